@@ -100,7 +100,8 @@ fn log_to_stderr() {
         .init();
 }
 
-/// Counts shutdown requests: SIGTERM, SIGINT, and the closing of the agent's terminal.
+/// Counts shutdown requests: SIGTERM, SIGINT, and the closing of the agent's terminal. `is_allocation` says that the
+/// agent runs with `--ends-in`; a quickly repeated SIGTERM is then ignored.
 async fn count_signals(requests: watch::Sender<u32>, is_allocation: bool) {
     let (Ok(mut term), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) else {
         tracing::error!("cannot listen for signals: SIGTERM will not drain the agent");

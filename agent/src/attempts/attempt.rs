@@ -23,7 +23,7 @@ use crate::{
     watchdog::handle::OrderSender,
 };
 
-/// How long a released attempt is kept if no node takes its remaining log lines.
+/// How long a [released](Attempt::release) attempt is kept if no node accepts its remaining log lines.
 const RELEASED_RETENTION_PERIOD: Duration = Duration::from_secs(600);
 
 /// The stage of an attempt's life cycle.
@@ -32,13 +32,15 @@ pub enum Phase {
     /// There is no free capacity for the attempt yet.
     #[default]
     Waiting,
-    /// The attempt is queued in a lane. The lane's watchdog starts it when the jobs ahead of it have ended.
+    /// The attempt is queued behind other jobs in a [lane](super::roster). The lane's watchdog starts the attempt
+    /// when those jobs have ended.
     Queued,
-    /// The attempt has a lane. The agent writes the intent and fetches the inputs, and the watchdog starts the process.
+    /// The attempt has the capacity to run. The agent records it on disk and fetches its inputs, and then the watchdog
+    /// starts the process.
     Starting,
     Running,
     /// No process is left. The outputs are being uploaded, or the result is being written. Another attempt may already
-    /// use the lane.
+    /// use this attempt's capacity.
     Ending,
     /// There is no process any more, or there never was one.
     Ended,
@@ -69,14 +71,14 @@ struct State {
     phase: Phase,
     /// The number of the attempt's [lane](super::roster). It is set as soon as the attempt is queued there.
     lane: Option<usize>,
-    /// Whether the attempt must wait for a free lane, instead of being queued behind another job.
+    /// Whether the attempt must wait for a free [lane](super::roster), instead of being queued behind another job.
     needs_own_lane: bool,
     /// Whether the watchdog has been ordered to start the attempt.
     is_ordered: bool,
     pid: u32,
     /// Sends orders to the attempt's watchdog. Set only while the watchdog has the job.
     orders: Option<OrderSender>,
-    /// Whether the attempt may have a record directory on disk.
+    /// Whether the attempt's record directory, which holds the agent's files about it, may exist on disk.
     has_record: bool,
     must_send_started: bool,
     /// The status of the job's file transfer, shown to users.
@@ -92,7 +94,7 @@ struct State {
 /// One attempt, as this process knows it.
 pub struct Attempt {
     pub key: AttemptKey,
-    /// The same key, as it is sent to nodes.
+    /// `key` as a protobuf message, for sending to nodes.
     pub wire: AttemptRef,
     pub log: Arc<Log>,
     pub request: ResourceRequest,
@@ -118,16 +120,16 @@ pub enum NextMessage {
 }
 
 impl Attempt {
-    /// An attempt that waits until it is given a lane.
+    /// Creates a new attempt, which waits for free capacity.
     #[must_use]
-    pub fn waiting(key: AttemptKey, needs: ResourceRequest) -> Self {
-        Self { request: needs, ..Self::new(key, Log::new(), Phase::Waiting, None) }
+    pub fn waiting(key: AttemptKey, request: ResourceRequest) -> Self {
+        Self { request, ..Self::new(key, Log::new(), Phase::Waiting, None) }
     }
 
-    /// An attempt that an earlier process has started and that continues in this one.
+    /// Creates an attempt that an earlier agent process has started, and that is still running.
     #[must_use]
-    pub fn adopted(key: AttemptKey, log: Log, pid: u32, needs: ResourceRequest, gpus: Vec<String>) -> Self {
-        let attempt = Self { request: needs, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
+    pub fn adopted(key: AttemptKey, log: Log, pid: u32, request: ResourceRequest, gpus: Vec<String>) -> Self {
+        let attempt = Self { request, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
         attempt.state.lock().pid = pid;
         attempt
     }
@@ -215,7 +217,7 @@ impl Attempt {
         self.gpus.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Gives the attempt a lane and GPUs.
+    /// Moves the attempt to [`Phase::Starting`], and assigns it a [lane](super::roster) and GPUs.
     pub fn start_at(&self, lane: usize, gpus: Vec<String>) {
         self.gpus.get_or_init(|| gpus);
         self.enter_lane(Phase::Starting, lane);
@@ -257,13 +259,13 @@ impl Attempt {
         state.is_ordered && state.phase == Phase::Starting
     }
 
-    /// Whether the attempt must wait for a free lane, instead of being queued behind another job.
+    /// Whether the attempt must wait for a free [lane](super::roster), instead of being queued behind another job.
     #[must_use]
     pub fn needs_own_lane(&self) -> bool {
         self.state.lock().needs_own_lane
     }
 
-    /// The phase, and the number of the lane.
+    /// The attempt's phase, and the number of its [lane](super::roster) if it has been assigned one.
     #[must_use]
     pub fn lane(&self) -> (Phase, Option<usize>) {
         let state = self.state.lock();
@@ -318,7 +320,7 @@ impl Attempt {
         self.peak_memory_kib.load(Ordering::Relaxed)
     }
 
-    /// Whether the attempt may have a record directory on disk.
+    /// Whether the attempt's record directory, which holds the agent's files about it, may exist on disk.
     #[must_use]
     pub fn has_record(&self) -> bool {
         self.state.lock().has_record
@@ -338,7 +340,8 @@ impl Attempt {
         self.state.lock().phase = Phase::Ending;
     }
 
-    /// Records that the attempt has ended with this result. Returns whether the attempt still had its lane.
+    /// Records that the attempt has ended with this result. Returns true if this frees the attempt's capacity, and
+    /// false if the capacity was already freed when its processes exited.
     pub fn mark_ended(&self, result: JobResult) -> bool {
         let mut state = self.state.lock();
         let had_lane = state.phase != Phase::Ending;
@@ -358,8 +361,8 @@ impl Attempt {
         Some(result)
     }
 
-    /// Records that the attempt is over without a known result. Some of its processes may be left, so its lease must
-    /// expire.
+    /// Records that the attempt is over without a known result. Some of its processes may still run, so the agent
+    /// reports no end. It stops renewing the lease instead, and lets the lease expire.
     pub fn mark_abandoned(&self) {
         let mut state = self.state.lock();
         state.phase = Phase::Ended;
@@ -437,7 +440,7 @@ impl Attempt {
         stops
     }
 
-    /// The status of the attempt, for `Attach`.
+    /// The attempt's status for the `Attach` message, with which the agent opens a stream to a node.
     #[must_use]
     pub fn status(&self) -> AttemptStatus {
         let phase = match self.phase() {

@@ -8,7 +8,7 @@ use crate::store::intent::ResourceRequest;
 /// How many attempts may wait for free capacity.
 pub const MAX_WAITING: usize = 64;
 
-/// How many attempts may be queued in a lane, behind the one that runs there.
+/// How many attempts may be queued behind one running job, for the same watchdog to start them.
 pub const MAX_QUEUED: usize = 8;
 
 /// The agent's capacity, as it was registered.
@@ -23,7 +23,7 @@ pub struct WorkerCapacity {
 
 struct Gpu {
     id: String,
-    /// Set if the GPU's last attempt was warm, so that an idle process may still hold the GPU.
+    /// Set if the GPU's last attempt ran in a warm process. That process is kept for reuse, and may still hold the GPU.
     warm: Option<WarmUse>,
 }
 
@@ -38,9 +38,9 @@ struct WarmUse {
 impl Gpu {
     /// The sort key for choosing GPUs. A GPU with a matching warm process comes first, then one without a process, then
     /// the least recently used.
-    fn cost(&self, needs: &ResourceRequest) -> (u8, u64) {
+    fn cost(&self, request: &ResourceRequest) -> (u8, u64) {
         match self.warm {
-            Some(WarmUse { hash, start }) if Some(hash) == needs.warm => (0, u64::MAX - start),
+            Some(WarmUse { hash, start }) if Some(hash) == request.warm => (0, u64::MAX - start),
             None => (1, 0),
             Some(WarmUse { start, .. }) => (2, start),
         }
@@ -76,17 +76,17 @@ impl WorkerCapacity {
 
     /// Whether an attempt with this request would fit if nothing else ran.
     #[must_use]
-    pub fn could_hold(&self, needs: &ResourceRequest) -> bool {
-        self.total.cpu_millis >= needs.cpu_millis
-            && self.total.memory_mb >= needs.memory_mb
-            && self.total.storage_mb >= needs.storage_mb
-            && self.total.gpu >= needs.gpu
+    pub fn could_hold(&self, request: &ResourceRequest) -> bool {
+        self.total.cpu_millis >= request.cpu_millis
+            && self.total.memory_mb >= request.memory_mb
+            && self.total.storage_mb >= request.storage_mb
+            && self.total.gpu >= request.gpu
     }
 
     /// Whether all these requests fit at the same time, with one slot each.
     pub fn could_hold_all(&self, requests: impl Iterator<Item = ResourceRequest>) -> bool {
         let (count, sum) =
-            requests.fold((0, ResourceRequest::default()), |(count, sum), needs| (count + 1, sum.plus(&needs)));
+            requests.fold((0, ResourceRequest::default()), |(count, sum), request| (count + 1, sum.plus(&request)));
         count <= self.slots && self.could_hold(&sum)
     }
 
@@ -97,11 +97,11 @@ impl WorkerCapacity {
     pub fn try_allocate<'a>(
         &mut self,
         attempts: impl Iterator<Item = &'a Attempt>,
-        needs: &ResourceRequest,
+        request: &ResourceRequest,
     ) -> Option<Vec<String>> {
         // Add up the requests of the new attempt and the running ones.
         let mut slots = 1;
-        let mut taken = *needs;
+        let mut taken = *request;
         let mut busy_gpus = Vec::new();
         for attempt in attempts.filter(|attempt| matches!(attempt.phase(), Phase::Starting | Phase::Running)) {
             slots += 1;
@@ -109,17 +109,17 @@ impl WorkerCapacity {
             busy_gpus.extend(attempt.gpus());
         }
 
-        // Busy GPUs are excluded by id instead of by count, because an adopted attempt may hold a GPU that this process
-        // does not manage.
-        taken.gpu = needs.gpu;
-        let chosen = self.cheapest_gpus(needs, &busy_gpus);
-        if slots > self.slots || !self.could_hold(&taken) || chosen.len() < needs.gpu {
+        // Leave the running attempts' GPUs out of the sum, and exclude them by id instead. An attempt from before the
+        // agent's restart may hold a GPU that is not part of the current total.
+        taken.gpu = request.gpu;
+        let chosen = self.cheapest_gpus(request, &busy_gpus);
+        if slots > self.slots || !self.could_hold(&taken) || chosen.len() < request.gpu {
             return None;
         }
 
         self.starts += 1;
         let take = |index: usize| {
-            self.gpus[index].warm = needs.warm.map(|hash| WarmUse { hash, start: self.starts });
+            self.gpus[index].warm = request.warm.map(|hash| WarmUse { hash, start: self.starts });
             self.gpus[index].id.clone()
         };
         Some(chosen.into_iter().map(take).collect())
@@ -127,14 +127,14 @@ impl WorkerCapacity {
 
     /// The indexes of the free GPUs with the lowest [cost](Gpu::cost), in ascending order. Returns fewer than requested
     /// if too few are free.
-    fn cheapest_gpus(&self, needs: &ResourceRequest, busy: &[&String]) -> Vec<usize> {
-        if needs.gpu == 0 {
+    fn cheapest_gpus(&self, request: &ResourceRequest, busy: &[&String]) -> Vec<usize> {
+        if request.gpu == 0 {
             return Vec::new();
         }
 
         let mut free: Vec<_> = (0..self.gpus.len()).filter(|&index| !busy.contains(&&self.gpus[index].id)).collect();
-        free.sort_by_key(|&index| self.gpus[index].cost(needs));
-        free.truncate(needs.gpu);
+        free.sort_by_key(|&index| self.gpus[index].cost(request));
+        free.truncate(request.gpu);
         free.sort_unstable();
         free
     }

@@ -21,10 +21,10 @@ use hodei_proto::{
 
 use crate::{host::clock::BootTime, store::key::AttemptKey};
 
-/// How many send times are kept. Old ones are not needed: a job is assigned on a heartbeat that is at most
-/// `lost_after / 3` old.
+/// How many send times of heartbeats are kept. Old ones are not needed: a new job's lease counts from a recent
+/// heartbeat, whose age is at most a third of the lease duration.
 const MAX_SEND_TIMES: usize = 65_536;
-/// How long send times are kept at least, unless there are too many.
+/// The minimum time for which a heartbeat's send time is kept, unless [`MAX_SEND_TIMES`] is exceeded.
 const SEND_TIME_RETENTION_PERIOD: Duration = Duration::from_secs(600);
 
 /// Why an attempt may not be started.
@@ -39,6 +39,7 @@ pub enum NotAdmitted {
 
 #[derive(Debug)]
 struct Lease {
+    /// The lease duration: how long the attempt may run after a heartbeat that the leader has confirmed.
     lost_after: Duration,
     deadline: BootTime,
     state: LeaseState,
@@ -60,14 +61,14 @@ enum LeaseState {
 pub struct LeaseTable {
     send_times: VecDeque<(u64, BootTime)>,
     leases: BTreeMap<AttemptKey, Lease>,
-    /// The shortest `lost_after` of all leases. Cached, because it is read for each message.
+    /// The shortest duration of any lease. Cached, because it is read for each outgoing message.
     shortest: Option<Duration>,
-    /// Whether the leader has allowed packed heartbeats on the current stream.
+    /// Whether the leader has allowed heartbeats on this stream to list attempts in the compact [`packed`] encoding.
     may_pack: bool,
 }
 
 impl LeaseTable {
-    /// Disables packed heartbeats, because a new stream may lead to a node of an earlier release.
+    /// Stops using the [`packed`] encoding in heartbeats, because the new stream's node may be too old to read it.
     pub fn new_stream(&mut self) {
         self.may_pack = false;
     }
@@ -139,8 +140,8 @@ impl LeaseTable {
         Ok(deadline)
     }
 
-    /// Adds an attempt that an earlier process has started. It may run until `deadline`, which that process was
-    /// granted.
+    /// Adds the lease of an attempt that an earlier agent process has started. `deadline` is the last deadline that
+    /// the leader granted to that agent process.
     pub fn adopt(&mut self, key: AttemptKey, lost_after: Duration, deadline: BootTime) {
         self.leases.insert(key, Lease { lost_after, deadline, state: LeaseState::Running, listed_in: 0..0 });
         self.shortest = self.shortest.into_iter().chain([lost_after]).min();
@@ -210,15 +211,15 @@ impl LeaseTable {
         self.leases.values().filter(|lease| lease.state == LeaseState::Running).map(|lease| lease.deadline).min()
     }
 
-    /// The shortest `lost_after` of all attempts. Ended attempts count too: the leader must not declare them lost
-    /// before it has heard of their end.
+    /// The shortest lease duration of all attempts, which determines the heartbeat interval. Ended attempts count too,
+    /// because their leases must last until the leader has their results.
     #[must_use]
     pub fn shortest(&self) -> Option<Duration> {
         self.shortest
     }
 
-    /// The longest `lost_after` of all attempts. After this time without a heartbeat, the leader has given up all of
-    /// them.
+    /// The longest lease duration of all attempts. After this time without a heartbeat, the leader considers all of
+    /// the attempts lost.
     #[must_use]
     pub fn longest(&self) -> Option<Duration> {
         self.leases.values().map(|lease| lease.lost_after).max()

@@ -29,7 +29,7 @@ use crate::{
 /// The longest time between two reads of the boot-time clock. The thread must poll, because its wait timeout does not
 /// advance while the machine is suspended.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before a tree that has not ended yet is killed again.
+/// The delay before a job's processes are killed again if they have not all exited.
 const KILL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The process tree of an attempt. The agent reaches it through the watchdog, and also through the cgroup,

@@ -71,7 +71,8 @@ pub struct Recovered {
     /// Attempts whose processes still run.
     pub alive: Vec<LiveAttempt>,
     pub exited: Vec<ExitedAttempt>,
-    /// The attempts that this session takes over from the earlier one: they run, have a result, or are declined.
+    /// The attempts that the new session takes over from the previous agent process. Each is still running, has a
+    /// result, or is about to be declined.
     pub adopted: Vec<AttemptRef>,
     /// The attempts that have no result and of which no process is left: this agent or a guardian has killed them all.
     pub dead: Vec<AttemptRef>,
@@ -82,8 +83,8 @@ pub struct Recovered {
     /// Whether some attempts may have processes that this agent does not know of: a file cannot be read, a watchdog
     /// cannot be reached, or a watchdog is gone and its job may be alive.
     pub may_have_unknown_processes: bool,
-    /// The ids of the slots whose directories are kept, because they may hold evidence about an attempt without a
-    /// result.
+    /// The ids of the watchdog slots whose directories must be kept. Their files may show what happened to an attempt
+    /// that has no result.
     slots: Vec<String>,
 }
 
@@ -106,7 +107,8 @@ pub struct ExitedAttempt {
 /// The record directories of attempts that have no known result, with their intents.
 type Unfinished = Vec<(PathBuf, Intent)>;
 
-/// Takes over from an earlier process. Blocking.
+/// Finds the attempts that the previous agent process left in `dir`, and removes files that none of them needs.
+/// Blocking.
 pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
     let mut recovered = Recovered::default();
     let mut unfinished = Vec::new();
@@ -143,6 +145,7 @@ fn read_journal(
                 recovered.merge(with_pending_outputs(dir, intent, result)?);
             }
             (_, Some(result)) => {
+                // A short log is stored in the journal with the result, instead of in spool files.
                 let delivered = with_result(&record, key, result)?;
                 if let (Some(short), [attempt]) = (dir.journal().short_log(key), &delivered.ended[..]) {
                     attempt.log.publish_short(short);
@@ -155,7 +158,8 @@ fn read_journal(
     }
 
     for key in dir.journal().waiting_attempts() {
-        // A copied journal may lack the record that the attempt was started later.
+        // There is no previous session if the journal is damaged or is a copy. Such a journal may show an attempt as
+        // waiting although the attempt was started later.
         let certainly_never_started = dir.journal().previous_session().is_some();
         if certainly_never_started {
             recovered.merge(as_declined(key, None, NEVER_STARTED));
@@ -278,7 +282,8 @@ enum Processes {
     MayRemain,
 }
 
-/// Whether the record directory holds a file that version 0.1.0 writes only after the intent.
+/// Whether the record directory holds a result or process file of version 0.1.0. Both are written after the intent
+/// file, so they show that the intent file should exist.
 fn has_run(record: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(record)? {
         let name = entry?.file_name();
@@ -348,6 +353,7 @@ fn recover_watchdog(
     attempts: &[UnfinishedAttempt],
     timeout: &RecoveryTimeout,
 ) -> io::Result<Recovered> {
+    // Take the results that version 0.1.0 has stored in files. The other attempts remain `unresolved`.
     let mut recovered = Recovered::default();
     let mut unresolved = Vec::new();
     for attempt in attempts {
@@ -375,6 +381,7 @@ fn recover_watchdog(
         }
     };
 
+    // Adopt the attempt that the watchdog is running. Its other attempts have ended or never started.
     let watchdog_is_alive = running.is_some();
     if let Some((attempt, live_job, deadline)) = running {
         recovered.merge(adopt_running(&attempt.record, &attempt.intent, live_job, deadline)?);
@@ -402,8 +409,10 @@ fn find_running<'a>(
     Ok(Some((unresolved.remove(index), *live_job, deadline)))
 }
 
-/// Recovers an attempt that is no longer running. If its watchdog is alive, it is running another attempt, which proves
-/// that no process of this one is left.
+/// Recovers an attempt that is no longer running. Depending on what its watchdog has written to disk, the attempt gets
+/// a result, is declined because it never started, or remains without a result.
+///
+/// `watchdog_is_alive` means that the watchdog now runs another attempt, so no process of this attempt is left.
 fn recover_ended(
     dir: &DataDir,
     unfinished: &UnfinishedAttempt,
@@ -414,8 +423,10 @@ fn recover_ended(
     let key = intent.key();
     let _span = key.span().entered();
 
-    // A missing result is evidence only if the journal is intact and is not a copy.
-    let mut left_no_trace = dir.journal().previous_session().is_some() && !record.exists();
+    // Track whether the disk shows no sign that the attempt ever ran. The absence of a result means nothing if the
+    // journal is damaged or is a copy, in which case it names no previous session.
+    let journal_is_complete = dir.journal().previous_session().is_some();
+    let mut left_no_trace = journal_is_complete && !record.exists();
 
     // Read the final report, or else the preliminary one.
     let mut report = FinalReport::read(record);
@@ -431,6 +442,7 @@ fn recover_ended(
         };
     }
 
+    // Decline the attempt if its start failed for a reason that is not the job's fault.
     if let Ok(Some(FinalReport { outcome: AttemptOutcome::NotStarted(reason), .. })) = &report
         && let Some(decline) = Decline::of(reason)
     {
@@ -489,7 +501,8 @@ fn result_from_report(
         AttemptOutcome::NotStarted(reason) => outcome::could_not_start(reason.clone()),
     };
 
-    // This process does not know the job's secrets. Without a mask, the values are not accepted.
+    // The values that the job wrote for later jobs must not contain its secrets. This agent process does not know the
+    // secrets, so it accepts the values only if the job had none, or if the watchdog has checked the values.
     let private = dir.work().join(unfinished.intent.private_dir());
     let is_free_of_secrets = !unfinished.intent.options.has_secrets || final_report.values_checked;
     let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
@@ -568,8 +581,8 @@ fn with_pending_outputs(dir: &DataDir, intent: Intent, result: JobResult) -> io:
     Ok(Recovered { exited, adopted: vec![key.to_wire()], ..Recovered::default() })
 }
 
-/// Declines an attempt that certainly never had a process. The slot's files prove this. They are kept in case this
-/// agent is also killed before it has registered.
+/// Declines an attempt that certainly never had a process. The watchdog's files in `slot` are the evidence for that.
+/// They are kept for the next agent process, in case this one is killed before it has registered.
 fn as_declined(key: AttemptKey, slot: Option<&str>, reason: impl Into<Decline>) -> Recovered {
     tracing::info!(parent: &key.span(), "found an attempt that never started");
     let slots = slot.map(str::to_owned).into_iter().collect();

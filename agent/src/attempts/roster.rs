@@ -95,7 +95,7 @@ impl From<&str> for Decline {
 
 /// The answer to a request to run an attempt.
 pub enum Admission {
-    /// The attempt is new. The caller runs it once it [has a lane](Attempt::wait_ended).
+    /// The attempt is new. The caller runs it once [`Attempt::await_lane`] returns.
     New(Arc<Attempt>),
     /// The agent has the attempt, or had it before. There is nothing to do.
     Known,
@@ -166,8 +166,9 @@ impl Roster {
         self.inner.lock().capacity.gpu_count()
     }
 
-    /// Decides on a request to run `key`.
-    pub fn admit(&self, key: AttemptKey, needs: ResourceRequest) -> Admission {
+    /// Handles a node's request to run the attempt `key`: adds it to the waiting attempts, declines it, or recognizes
+    /// the request as a duplicate.
+    pub fn admit(&self, key: AttemptKey, request: ResourceRequest) -> Admission {
         let mut inner = self.inner.lock();
 
         // The request is a duplicate, so send the attempt's state again.
@@ -192,20 +193,20 @@ impl Roster {
             return Admission::Declined;
         }
 
-        if let Some(reason) = inner.refusal(key, &needs) {
+        if let Some(reason) = inner.refusal(key, &request) {
             drop(inner);
             self.decline(key, reason);
             return Admission::Declined;
         }
 
-        let attempt = Arc::new(Attempt::waiting(key, needs));
+        let attempt = Arc::new(Attempt::waiting(key, request));
         inner.attempts.insert(key, Arc::clone(&attempt));
         inner.waiting.push_back(key);
         inner.assign_lanes();
         drop(inner);
 
         self.schedule_heartbeat(HeartbeatTrigger::Changed);
-        // A short lease makes the regular heartbeat due earlier.
+        // Wake the sender to recompute the heartbeat interval, which shrinks if the new attempt has a short lease.
         self.wake.notify_one();
         Admission::New(attempt)
     }
@@ -253,8 +254,8 @@ impl Roster {
         self.inner.lock().waiting.iter().copied().collect()
     }
 
-    /// Declines an attempt that is not in the roster. An earlier decline is repeated, and an attempt that has already
-    /// run is ignored.
+    /// Declines an attempt that is not in the roster. If it was declined before, the earlier reason is sent again. If
+    /// it has already run, nothing happens.
     pub fn decline_unseen(&self, key: AttemptKey, reason: impl Into<Decline>) {
         let previous = self.inner.lock().settled.get(&key).cloned();
         match previous {
@@ -292,7 +293,7 @@ impl Roster {
         self.inner.lock().capacity.could_hold_all(all)
     }
 
-    /// The attempts that heartbeats list.
+    /// The attempts whose leases the agent renews by listing them in its heartbeats.
     #[must_use]
     pub fn leased_attempts(&self) -> Vec<AttemptKey> {
         let inner = self.inner.lock();
@@ -389,7 +390,7 @@ impl Roster {
         self.inner.lock().heartbeat_at
     }
 
-    /// The attempts for the heartbeat that is sent now. The next one is due at its regular time again.
+    /// Returns the attempts to list in the heartbeat that is being sent, and clears any request for an early heartbeat.
     #[must_use]
     pub fn take_heartbeat(&self) -> Vec<AttemptKey> {
         self.inner.lock().heartbeat_at = None;
@@ -431,7 +432,7 @@ impl Roster {
         Outgoing::Nothing
     }
 
-    /// Declines new attempts from now on, and those that wait.
+    /// Declines the attempts that wait for capacity, and all attempts that arrive from now on.
     pub fn drain(&self) {
         self.inner.lock().draining = true;
         for key in self.waiting() {
@@ -460,13 +461,13 @@ impl Roster {
 }
 
 impl Inner {
-    fn refusal(&self, key: AttemptKey, needs: &ResourceRequest) -> Option<&'static str> {
+    fn refusal(&self, key: AttemptKey, request: &ResourceRequest) -> Option<&'static str> {
         let same = |other: &AttemptKey| other.job == key.job && other.attempt == key.attempt;
         if self.draining {
             Some(DRAINING)
         } else if self.waiting.len() >= MAX_WAITING {
             Some("the agent is full")
-        } else if !self.capacity.could_hold(needs) {
+        } else if !self.capacity.could_hold(request) {
             Some("the job requests more resources than the worker has")
         } else if self.attempts.keys().any(same) {
             Some("the agent has this attempt under another fence")
@@ -584,8 +585,9 @@ impl Inner {
     }
 }
 
-/// The delay between a change and the heartbeat that reports it. It grows with the number of attempts, because changes
-/// are then more frequent and heartbeats larger. Leases do not depend on this delay.
+/// The delay between a change of an attempt and the heartbeat that reports it. The delay grows with the number of
+/// attempts, because changes are then more frequent and heartbeats larger. It never postpones the regular heartbeat,
+/// so it cannot endanger a lease.
 #[must_use]
 pub fn change_delay(attempts: usize) -> Duration {
     CHANGE_DELAY_PER_ATTEMPT.saturating_mul(u32::try_from(attempts).unwrap_or(u32::MAX).max(1))

@@ -31,6 +31,7 @@ use crate::{
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Keeps the attempt's main process connected to rank 0 of its gang, until the caller drops the future.
 pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> Infallible {
     let mut tries = nodes.retry_state(attempt);
     let mut backoff = RETRY_BACKOFF;
@@ -38,6 +39,7 @@ pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> Infallible {
         let mut member = connect(attempt).await;
         match relay(&mut tries, &mut member, &mut backoff).await {
             Ok(()) => {}
+            // This attempt or that of rank 0 has ended, so stop reconnecting.
             Err(status) if status.code() == Code::FailedPrecondition => {
                 send(&mut member, TerminalInput { kind: Some(Kind::EndOfInput(true)) }).await;
                 return std::future::pending().await;
@@ -70,7 +72,8 @@ async fn connect(attempt: &Attempt) -> Connection {
     }
 }
 
-/// Relays data in both directions until either side disconnects.
+/// Relays data between the local gang `member` and rank 0, through a node, until either side disconnects. Resets
+/// `backoff` whenever data arrives from rank 0.
 async fn relay(tries: &mut RetryState<'_>, member: &mut Connection, backoff: &mut Backoff) -> Result<(), Status> {
     let open = OpenTerminal { attempt: Some(tries.attempt.wire.clone()), ..OpenTerminal::default() };
     let (to_node, body) = requests(&TerminalInput { kind: Some(Kind::Open(open)) });

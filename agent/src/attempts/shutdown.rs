@@ -27,7 +27,7 @@ const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How the process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShutdownMode {
-    /// The drain is complete: all jobs have ended or were handed back.
+    /// The drain is complete: each job has ended, or was stopped so that the cluster can requeue it.
     Drained,
     /// A second request came before the drain was complete.
     Immediate,
@@ -124,8 +124,8 @@ async fn hand_back(roster: &Roster, drain_timeout: Duration, end: BootTime) {
     }
 
     tracing::warn!("drain timed out: the remaining jobs are stopped and handed back");
-    // Of the time until the end, half is for the jobs, a quarter for their results, and the rest for leaving the
-    // cluster.
+    // Split the time until the agent must exit: at most half for the jobs' grace period, a quarter for delivering their
+    // results, and the rest for unregistering.
     let remaining = end.until(BootTime::now());
     let within = MAX_GRACE_PERIOD.min(remaining / 2);
     for attempt in roster.all() {

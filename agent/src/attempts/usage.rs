@@ -21,7 +21,7 @@ use crate::host::{blocking_queue::blocking, gpu_usage, job_processes::JobProcess
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
-/// The sampling interval is this multiple of the CPU time of the last round, which bounds the overhead.
+/// The sampler sleeps this many times as long as the CPU time that its last pass took, which bounds its overhead.
 const INTERVAL_PER_CPU_TIME: u32 = 30;
 /// The period over which CPU usage is measured. The kernel counts in steps of 10 ms.
 const CPU_WINDOW: Duration = Duration::from_millis(300);

@@ -105,7 +105,8 @@ impl CgroupRoot {
             let is_old = created.zip(now).is_some_and(|(created, now)| created + ABANDONED_GROUP_AGE < now);
 
             let group = Cgroup::at(entry.path());
-            // A frozen process in an abandoned slot has lost its watchdog and its guardian.
+            // A frozen group of an abandoned slot holds an idle warm process. Its watchdog and guardian are gone, so
+            // it must be killed here.
             let is_emptied = is_unstarted && group.is_frozen() && group.kill_until_empty();
             if is_emptied || ((is_unstarted || is_old) && group.is_empty() == Some(true)) {
                 group.remove();
@@ -183,8 +184,10 @@ impl Mounts {
         controllers.filter_map(|hierarchy| self.own_in(hierarchy)).map(|group| group.join("cgroup.procs")).collect()
     }
 
-    /// Puts jobs below the cgroup `configured`, if there is one. Otherwise the agent's own cgroup has to delegate its
-    /// controllers to its children. The kernel then lets no process join that cgroup, not even a restarted agent.
+    /// Makes the cgroup `configured` (from `--cgroup`) the parent of the jobs' cgroups. Fails if it does not exist.
+    ///
+    /// Without it, the agent's own cgroup has to delegate its controllers to its children. The kernel then lets no
+    /// process join that cgroup, not even a restarted agent.
     pub fn with_configured(mut self, configured: Option<&str>) -> io::Result<Self> {
         let Some(configured) = configured else { return Ok(self) };
         self.configured = Some(configured.trim_start_matches('/').to_owned());
@@ -220,7 +223,7 @@ impl Mounts {
 
     fn configured_in(&self, hierarchy: &str) -> Option<PathBuf> {
         let (root, mount_point) = self.mount(hierarchy)?;
-        // If only a part of the hierarchy is mounted, paths from its top cannot be found.
+        // The configured path starts at the hierarchy's root, so it can be resolved only if that root is mounted.
         let dir = Path::new(mount_point).join(self.configured.as_ref()?);
         (root == "/" && dir.is_dir()).then_some(dir)
     }
@@ -263,7 +266,7 @@ impl Mounts {
     }
 }
 
-/// The group of one attempt.
+/// The cgroup of one attempt.
 #[derive(Clone, Debug)]
 pub struct Cgroup {
     dir: PathBuf,

@@ -41,11 +41,13 @@ static INVOCATION: OnceLock<Invocation> = OnceLock::new();
 struct Invocation {
     /// The start time of the agent's process, which began as the bootstrap script.
     started: u64,
-    /// The agent's ancestors. Only they can adopt an orphan.
+    /// The agent's ancestors. A process of a job whose parent has exited is reparented to one of these.
     adopters: Vec<Pid>,
-    /// The sessions of the agent and of all older processes. A job has a new session, and cannot join another.
+    /// The Unix session ids of the agent and of all older processes. No process in these sessions belongs to a job,
+    /// because a job starts a new session and cannot join an existing one.
     sessions: BTreeSet<i32>,
-    /// The process that called [`enter`]. It is exempt, because a guardian looks like an orphan once its agent dies.
+    /// The process that called [`enter`]. It never counts as an orphan: if it is a guardian whose agent has died, it
+    /// would otherwise be mistaken for a process of the job.
     own_pid: Pid,
     confinement: Vec<String>,
 }

@@ -119,6 +119,8 @@ impl GpuSelection {
     }
 }
 
+/// Scans for GPUs periodically and publishes changes to `gpus`. If `may_grow` is false, the list of GPUs is fixed, and
+/// the scans stop once their model is known.
 async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infallible {
     let mut previous_scan = Gpus::default();
     loop {
@@ -139,8 +141,8 @@ async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infall
         };
         let Ok(found) = spawn_blocking(scan).await else { continue };
 
-        // The driver creates the device files one by one, and each change needs a new session. So publish a change only
-        // after two scans agree.
+        // Publish a change only after two scans agree. The driver creates the device files one by one, and each
+        // published change makes the agent register again.
         if found == previous_scan {
             gpus.send_replace(found.clone());
         }
@@ -154,6 +156,7 @@ fn model(root: &Path, ids: &[String]) -> Option<String> {
         return None;
     }
 
+    // Read the driver's description of each card, sorted by PCI address as GPU indexes are.
     let mut cards = BTreeMap::new();
     for pci_address in file_names(&root.join(DRIVER_DIR)) {
         let path = root.join(DRIVER_DIR).join(&pci_address).join("information");
@@ -164,6 +167,7 @@ fn model(root: &Path, ids: &[String]) -> Option<String> {
         }
     }
 
+    // Collect the distinct models in sorted order. An id is either an index or a UUID prefix.
     let mut models = Vec::new();
     for id in ids {
         let has_id = |card: &&String| value(card, "GPU UUID:").is_some_and(|uuid| uuid.starts_with(id));

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 const QUERY: [&str; 2] =
     ["--query-gpu=index,uuid,utilization.gpu,memory.used,memory.total", "--format=csv,noheader,nounits"];
-/// Slightly shorter than the node's timeout for the whole usage request.
+/// How long `nvidia-smi` may take. This is slightly shorter than the node's timeout for the whole usage request.
 pub const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a report is cached.

@@ -12,7 +12,7 @@ use super::procfs::{self, Stat};
 pub const WATCHDOG_NAME: &CStr = c"hodei-watchdog";
 
 pub struct JobProcesses {
-    /// One process for each address space.
+    /// The job's processes, except those that share their parent's address space, so that no memory counts twice.
     pids: Vec<Pid>,
     /// The total CPU time of the processes, including that of their reaped children.
     pub cpu_ms: u64,
@@ -30,7 +30,7 @@ impl JobProcesses {
             let Some(stat) = Stat::of(pid) else { continue };
             let sizes = Some(stat.sizes());
             processes.cpu_ms += stat.cpu_ms().iter().sum::<u64>();
-            // Between vfork and exec, a child shows the memory of its parent.
+            // Skip a child whose memory sizes equal its parent's: between vfork and exec, they share the same memory.
             if sizes != sizes_of_parent {
                 processes.pids.push(pid);
             }

@@ -1,8 +1,9 @@
 //! Disk space and inodes that the agent keeps for its own records.
 //!
 //! A job can fill the disk that its agent works on. The agent still has to record how the job ended. So it allocates a
-//! few placeholder files ([`DiskReserve::allocate`]). If one of its own writes finds no space, it removes these files and
-//! retries ([`DiskReserve::retry_when_full`]). [`crate::host::shortage`] restores the reserve once there is space again.
+//! few placeholder files ([`DiskReserve::allocate`]). If one of its own writes finds no space, it removes these files
+//! and retries ([`DiskReserve::retry_when_full`]). [`crate::host::shortage`] restores the reserve once there is space
+//! again.
 
 use std::{
     fs, io,
@@ -18,7 +19,8 @@ use super::disk;
 
 /// The directory of the placeholder files.
 const DIR_NAME: &str = "reserve";
-/// Each file also reserves an inode. A result and a spool file need one each, and one more while they are written.
+/// The number of placeholder files, and so of reserved inodes. A result and a spool file need one inode each, and one
+/// more while they are written.
 const FILE_COUNT: u64 = 4;
 /// The maximum size of the whole reserve, in bytes.
 const MAX_BYTES: u64 = 8 << 20;

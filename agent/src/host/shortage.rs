@@ -2,8 +2,8 @@
 //! disk.
 //!
 //! While one of these resources is short, the agent accepts no jobs, and each heartbeat names the resource
-//! ([`ShortageMonitor::current`]). A resource becomes short when less than its floor is free, and stays short until twice the
-//! floor is free (`Gauge::is_short`). This hysteresis keeps the worker from flapping.
+//! ([`ShortageMonitor::current`]). A resource becomes short when less than its floor is free, and stays short until
+//! twice the floor is free (`Gauge::is_short`). This hysteresis keeps the worker from flapping.
 //!
 //! A blocking task measures the resources, at most once a second. Heartbeats never wait for it. The agent tests whether
 //! the disk is writable only if it has reason to doubt it, because each test costs a write.
@@ -167,7 +167,9 @@ impl ShortageMonitor {
         failed || statvfs(&self.dir).is_ok_and(|disk| disk.flags().contains(FsFlags::ST_RDONLY))
     }
 
+    /// Measures all resources and updates the state. Calls `on_change` if a shortage begins or ends. Blocking.
     fn measure(&self) {
+        // Clear the input cache before the disk runs short: `is_short(true)` applies the higher of the two thresholds.
         let mut gauges = gauges(&self.dir);
         let is_disk_low = gauges.iter().any(|gauge| gauge.resource == DISK && gauge.is_short(true));
         if is_disk_low && (self.clear_cache)() {

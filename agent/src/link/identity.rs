@@ -102,8 +102,9 @@ impl Identity {
         }
     }
 
-    /// Rejects a token of another cluster, which indicates a mistake. An enrolled agent has no other use for its token.
-    /// The token may name a CA that has since been removed, so this also searches the chain, which still has that CA.
+    /// Rejects a token of another cluster, which indicates a configuration mistake. The token identifies its cluster by
+    /// the hash of a CA. That CA may have been rotated out since, so this also searches the agent's certificate chain,
+    /// which still contains it.
     pub fn check_token(&self, text: &str) -> Result<(), FatalError> {
         match text.parse::<Token>() {
             Ok(token) if !self.ca.iter().chain(&self.chain).any(|der| sha256(der) == token.ca_hash) => {

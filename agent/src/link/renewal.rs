@@ -160,7 +160,8 @@ impl Renewal {
     }
 
     async fn renew_at(&mut self, server: &str, key: &[u8], csr_der: &[u8]) -> Result<(), String> {
-        // Dropping the CA that has issued the current certificate takes two renewals.
+        // Dropping a removed CA takes two renewals if it has issued the current certificate: the first replaces the
+        // certificate, and the second removes the CA from `ca.pem`.
         for _ in 0..2 {
             let config = self.config.borrow().clone();
             let response =
@@ -187,8 +188,8 @@ impl Renewal {
             return Err("the node returned another agent's certificate".to_owned());
         }
         if renewed.validity.needs_renewal(now()) && !self.trusts_removed_ca() {
-            // The new certificate is already due, so the old one is as good. Keep it, because nodes of version 0.1.0
-            // would reject a certificate that is dated in the future.
+            // By this machine's clock, the new certificate is already due for renewal, so one of the clocks is wrong.
+            // Keep the old certificate: nodes of version 0.1.0 would reject one that is dated in the future.
             return Err(format!(
                 "the new certificate is dated {} and this machine's clock says {}: check both clocks",
                 date(renewed.validity.not_before),

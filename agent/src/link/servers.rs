@@ -11,9 +11,9 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 pub const RECONNECT_BACKOFF: Backoff = Backoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
 /// The fixed fraction of a backoff delay. The rest is random, so that agents do not reconnect in lockstep.
 pub const MIN_DELAY_SHARE: f64 = 0.5;
-/// The reconnect window is at most the agent's shortest lease divided by this.
+/// The random delay before a reconnect is at most the agent's shortest lease divided by this.
 const LEASE_DIVISOR: u32 = 8;
-/// The reconnect window doubles with each round in which no node has served the agent, up to this.
+/// The upper limit of the random delay before a reconnect. The delay's range doubles each time all nodes have failed.
 const MAX_RECONNECT_WINDOW: Duration = Duration::from_secs(30);
 
 /// The nodes, in the order in which the agent tries them.
@@ -58,12 +58,13 @@ impl Servers {
         self.rotation.all() != before.all()
     }
 
-    /// Sets the node to fail over to. The gateway picks the node that can best continue the agent's logs.
+    /// Sets the node to try first if the current one fails. The current node recommends it, as the best one to receive
+    /// the rest of the jobs' logs.
     pub fn set_failover(&mut self, next: String) {
         self.next = next;
     }
 
-    /// Makes `address` the current node, and the current one the next. Returns false if `address` is unknown.
+    /// Switches to the node `address`, with the previous node as its failover. Returns false if `address` is unknown.
     pub fn move_to(&mut self, address: &str) -> bool {
         let current = self.current().unwrap_or_default();
         let is_known = self.rotation.move_to(address);
@@ -87,7 +88,7 @@ impl Servers {
         other.into_iter().chain(current.filter(|_| has_become_large)).collect()
     }
 
-    /// Whether the cluster has so many workers that they must avoid overloading its nodes.
+    /// Whether the cluster has so many workers that its nodes have asked them to spread out their reconnects.
     #[must_use]
     pub fn is_large(&self) -> bool {
         !self.reconnect_window.is_zero()
@@ -129,9 +130,8 @@ impl Servers {
         }
     }
 
-    /// Like [`Servers::failures`], for the stream of a session. When a node dies, all its agents lose their streams at
-    /// once. So the first delay, and the one after each round over all nodes, includes a random part of the reconnect
-    /// window.
+    /// Like [`Servers::record_failure`], but may add a random delay, because all agents of a dead node lose their
+    /// streams at once. The delay is added after a working stream is lost, and each time all nodes have failed.
     pub fn record_stream_loss(&mut self, shortest_lease: Option<Duration>) -> Duration {
         let was_attached = std::mem::take(&mut self.is_attached);
         let delay = self.record_failure();

@@ -18,7 +18,8 @@ use tower::service_fn;
 use super::{Dial, RemovedCas, Timeouts, identity::Identity};
 use crate::host::error::FatalError;
 
-/// The timeout for connections that no lease depends on. A link that carries files may be slow.
+/// The connect timeout for file transfers, enrollment and renewal. It allows for a slow link, because no job's lease
+/// depends on these connections.
 const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum time to establish the TCP connection.
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,5 +1,5 @@
-//! Numbers entries and gathers them into batches. A batch has columns for all its entries, because a message for each
-//! line would cost more than the line.
+//! Numbers log entries and gathers them into batches. A batch stores its entries in parallel arrays (lengths, kinds and
+//! times), because a protobuf message for each line would cost more than the line itself.
 
 use bytes::BytesMut;
 use hodei_proto::v1::{LogBatch, LogEnd};
@@ -18,7 +18,8 @@ pub const UNKNOWN_GAP_SIZE: [u8; 8] = 0_u64.to_le_bytes();
 
 /// The maximum number of entries in a batch.
 pub const MAX_ENTRIES: usize = 3_000;
-/// The maximum bytes of output in a batch. With its columns, it fits into the 256 KiB that a node reads at once.
+/// The maximum bytes of output in a batch. Together with the entries' lengths, kinds and times, a batch then fits into
+/// the 256 KiB that a node reads at once.
 pub const MAX_BYTES: usize = 240 << 10;
 
 /// Builds the batches of one attempt, with one sequence for both streams, and keeps the totals of the log.
@@ -30,7 +31,7 @@ pub struct Batcher {
     previous_time_ms: i64,
     totals: LogTotals,
     dropped: u64,
-    /// How many bytes of each stream are numbered or dropped.
+    /// How many bytes of stdout and of stderr have been added to batches or dropped.
     consumed: [u64; 2],
     /// The progress at the moment when the last batch was closed.
     closed: Progress,

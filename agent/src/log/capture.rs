@@ -45,8 +45,8 @@ const MAX_SHORT_LOG_BYTES: u64 = 4 << 10;
 pub struct CapturedLog {
     /// The totals and the checksum of the log.
     pub end: LogEnd,
-    /// The whole log, if it has no spool. It is not published yet: until it is durable, the next agent process would
-    /// read the output again, and might give the same sequences to other lines.
+    /// The whole log, if it is too short to need a spool. It must not be sent until it is durable: after a crash, the
+    /// next agent process would read the output again, and might give the same sequence numbers to other lines.
     pub short: Option<LogBatch>,
 }
 
@@ -59,13 +59,13 @@ pub enum WhenFull {
     Drop,
 }
 
-/// Captures the output of one attempt. `published` is called after each batch that the session may take.
+/// Captures the output of one attempt.
 pub struct Capture<F> {
     pub log: Arc<Log>,
     pub writer: Writer,
     pub when_full: WhenFull,
     pub has_terminal: bool,
-    /// Wakes the session.
+    /// Called when new batches are ready to be sent to the node.
     pub on_publish: F,
     /// Cancelled when the job's main process has ended. From then on a full spool must not hold up the rest of the
     /// output.
@@ -74,7 +74,7 @@ pub struct Capture<F> {
     pub frozen: CancellationToken,
     /// Cancelled to stop reading the pipes, even if a process still holds them open.
     pub give_up: CancellationToken,
-    /// Disk space for the output that is left after the job's end. A running job must not use it up.
+    /// Reserved disk space for writing the last output of a job that has ended. It is not used while the job runs.
     pub reserve: DiskReserve,
 }
 
@@ -137,8 +137,8 @@ impl Cutter {
 }
 
 impl<F: Fn() + Send> Capture<F> {
-    /// Runs until both streams have ended or `give_up` is cancelled, then syncs the spool. Resumes where an earlier
-    /// agent process has stopped.
+    /// Copies the job's stdout and stderr to the spool until both have ended or `give_up` is cancelled, then syncs the
+    /// spool. Resumes where an earlier agent process has stopped.
     pub async fn run(mut self, output: Output) -> io::Result<CapturedLog> {
         let Output { pipes: [out_pipe, err_pipe], buffers: [out_buffer, err_buffer], progress: progress_file, mask } =
             output;
@@ -151,7 +151,7 @@ impl<F: Fn() + Send> Capture<F> {
         let err_buffer = StreamBuffer::open(err_pipe, err_buffer, start.consumed[1], self.frozen.clone())?;
         let mut out = Stream { kind: STDOUT, buffer: out_buffer, cutter: self.new_cutter(&mask) };
         let mut err = Stream { kind: STDERR, buffer: err_buffer, cutter: self.new_cutter(&mask) };
-        let mut pace = FlushTimer::new(self.has_terminal);
+        let mut timer = FlushTimer::new(self.has_terminal);
 
         while out.buffer.is_open() || err.buffer.is_open() {
             self.wait_for_space().await;
@@ -168,7 +168,7 @@ impl<F: Fn() + Send> Capture<F> {
                         }
                     }
                 }
-                () = tokio::time::sleep_until(pace.due().unwrap_or_else(Instant::now)), if pace.due().is_some() => {
+                () = tokio::time::sleep_until(timer.due().unwrap_or_else(Instant::now)), if timer.due().is_some() => {
                     batcher.flush(wall_ms());
                 }
                 () = self.give_up.cancelled() => break,
@@ -178,14 +178,14 @@ impl<F: Fn() + Send> Capture<F> {
             match self.write(&mut batcher, &progress_file).await? {
                 WriteOutcome::Nothing => {}
                 WriteOutcome::Written => {
-                    pace.batches_sent(Instant::now());
+                    timer.batches_sent(Instant::now());
                     out.buffer.release_up_to(batcher.progress().consumed[0]);
                     err.buffer.release_up_to(batcher.progress().consumed[1]);
                 }
                 WriteOutcome::Lost => return Ok(self.lose_rest(batcher)),
             }
             if batcher.is_open() {
-                pace.lines_added(Instant::now(), self.ended.is_cancelled());
+                timer.lines_added(Instant::now(), self.ended.is_cancelled());
             }
         }
 
@@ -201,7 +201,7 @@ impl<F: Fn() + Send> Capture<F> {
         Cutter { masker: Masker::new(mask.clone()), splitter: Splitter::default(), partial_since: None, max_delay }
     }
 
-    /// Writes the last entries and makes the spool durable, unless the log needs none.
+    /// Writes the last entries to the spool and syncs it. A short log is returned in memory instead.
     async fn close(mut self, mut batcher: Batcher, progress: &File) -> io::Result<CapturedLog> {
         batcher.flush(wall_ms());
         let end = batcher.totals();
@@ -255,8 +255,8 @@ impl<F: Fn() + Send> Capture<F> {
         move |entry| if drops { batcher.drop_entry(kind, entry) } else { batcher.push(kind, entry, now) }
     }
 
-    /// Writes the closed batches to disk, records the progress, and then offers them to the session. This order must
-    /// hold.
+    /// Writes the closed batches to the spool, records the progress, and only then offers them for sending. After a
+    /// crash, entries beyond the recorded progress are numbered anew, so no node may have received them.
     async fn write(&mut self, batcher: &mut Batcher, progress: &File) -> io::Result<WriteOutcome> {
         let batches = batcher.take_closed();
         if batches.is_empty() {

@@ -11,7 +11,7 @@ pub fn last_sequence_of(batch: &LogBatch) -> u64 {
     batch.first_sequence + batch.lens.len() as u64 - 1
 }
 
-/// The size with which a batch counts against the log's limits: its data plus its columns.
+/// The size with which a batch counts against the log's limits: its data, plus 16 bytes of metadata per entry.
 pub(super) fn weight(batch: &LogBatch) -> u64 {
     (batch.data.len() + 16 * batch.lens.len()) as u64
 }
@@ -57,7 +57,7 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// The entries of a batch; `None` if its columns do not agree.
+/// Splits a batch into its entries; `None` if its `lens` do not match its `kinds` or its `data`.
 #[must_use]
 pub fn entries(batch: &LogBatch) -> Option<Vec<Entry>> {
     let total: u64 = batch.lens.iter().map(|len| u64::from(*len)).sum();

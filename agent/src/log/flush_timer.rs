@@ -42,7 +42,8 @@ impl FlushTimer {
     /// Records that lines were added to the open batch, and schedules its flush.
     pub fn lines_added(&mut self, now: Instant, has_ended: bool) {
         let is_long_ago = |at: Option<Instant>| at.is_none_or(|at| now >= at + BATCH_DELAY);
-        // Also check the time of the last line: its batch may have been held back for most of the pause.
+        // The job has paused if the last line or the last send is long ago. The send time alone would miss a pause,
+        // because the last line's batch may have been sent only near the end of that pause.
         let is_after_pause = is_long_ago(self.last_line_at.replace(now)) || is_long_ago(self.sent);
         if self.due.is_some() {
             return;

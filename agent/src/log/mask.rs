@@ -8,8 +8,8 @@
 //! - **Derived** patterns are the forms in which scripts commonly print a secret: trimmed lines, shell-quoted lines,
 //!   and the strings inside a JSON secret. They may be harmless, such as the name of a region, so they are only masked.
 //!
-//! Patterns that are shorter than [`MIN_PATTERN_LEN`] or mere punctuation are not masked, because they would match everywhere.
-//! A secret that a job writes in another form, such as base64, is not masked either.
+//! Patterns that are shorter than [`MIN_PATTERN_LEN`] or mere punctuation are not masked, because they would match
+//! everywhere. A secret that a job writes in another form, such as base64, is not masked either.
 //!
 //! The watchdog keeps the list of patterns in memory, beside the output, for the next agent process.
 
@@ -30,8 +30,8 @@ use crate::host::disk;
 pub const MIN_PATTERN_LEN: usize = 4;
 /// Shorter strings inside a JSON secret are not masked.
 const MIN_JSON_STRING_LEN: usize = 8;
-/// The prefix that marks a derived pattern in the list. No pattern contains a newline, and agents of earlier releases
-/// can still read the list.
+/// The prefix that marks a pattern as derived from a secret, such as its shell-quoted form. A newline is unambiguous,
+/// because no pattern contains one, and agents of earlier releases can still read a list with this prefix.
 const DERIVED_MARKER: char = '\n';
 /// A line with only these characters, such as `},`, is a file's structure and not a secret.
 const PUNCTUATION: &[u8] = b"{}[]()<>,.;:\"'-=_*#+~|/\\";
@@ -71,13 +71,15 @@ impl Needle {
 pub fn patterns<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
     let mut literal = BTreeSet::new();
     let mut derived = BTreeSet::new();
+    // The patterns that get the `DERIVED_MARKER` prefix.
     let mut marked = Vec::new();
 
     for value in values {
         literal.extend(value.lines().map(str::to_owned));
         literal.insert(json_escaped(value));
         derive(value, &mut derived);
-        // A password may consist only of punctuation. Marking it as derived gets it masked anyway.
+        // Literal patterns that are only punctuation are not masked. If the whole secret is punctuation, add its lines
+        // as derived patterns, which are always masked.
         if is_punctuation(value.as_bytes()) {
             marked.extend(value.lines().map(|line| line.trim().to_owned()));
         }
@@ -132,6 +134,7 @@ fn json_strings(value: &str) -> Vec<&str> {
         } else if byte == b'"' {
             match opened.take() {
                 None => opened = Some(at),
+                // A string before a colon is an object key.
                 Some(_) if value[at + 1..].trim_start().starts_with(':') => {}
                 Some(start) => strings.push(&value[start..=at]),
             }
@@ -154,7 +157,8 @@ fn shell_quoted(line: &str) -> [String; 7] {
         escaped("\\\"$`"),
         // `printf %q`.
         escaped("\\ !\"$&'()*,;<>?[]^`{|}").replace("=~", r"=\~").replace(":~", r":\~"),
-        // These two commands write `$'…'` if a character is not printable. In the C locale, only ASCII is printable.
+        // Both `export -p` and `printf %q` write `$'…'` if a character is not printable. The second form is for the C
+        // locale, in which only ASCII is printable.
         ansi_c_quoted(line, |char| !char.is_control()),
         ansi_c_quoted(line, |char| char.is_ascii() && !char.is_control()),
     ]
@@ -210,7 +214,7 @@ impl Mask {
         matches.any(|found| needles.patterns[found.pattern().as_usize()].is_literal)
     }
 
-    /// Masks secrets in bytes that are complete: no secret continues before or after them.
+    /// Masks the secrets in a complete text. For a stream, where a secret may span two chunks, use [`Masker`].
     pub fn apply(&self, bytes: &mut [u8]) {
         if let Some(needles) = &self.0 {
             let raw = bytes.to_owned();

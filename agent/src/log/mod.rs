@@ -6,16 +6,17 @@
 //!    totals and the checksum that the end of the log is checked against.
 //! 4. Each batch is written to the [`spool`] on disk. [`progress`] then records how far the spool goes, so that the
 //!    next agent process can continue from there.
-//! 5. [`Log::publish`] offers the batch to the session, which takes the next one with [`Log::next_output`]. New batches are in
-//!    memory; older ones are read back from the spool.
+//! 5. [`Log::publish`] offers the batch to the session, which takes the next one with [`Log::next_output`]. New batches
+//!    are in memory; older ones are read back from the spool.
 //!
 //! The short log of a job that has ended skips steps 4 and 5: the journal has it, and [`Log::publish_short`] offers it.
 //!
 //! There are two bounds:
 //!
-//! - [`MAX_UNDURABLE_BYTES`] is for bytes that are not durable on the nodes yet. When the spool is full, the job waits or lines
-//!   are dropped, as the job has chosen.
-//! - [`SEND_WINDOW_BYTES`] is for bytes that are sent and not received yet, so that one noisy job cannot starve the others.
+//! - [`MAX_UNDURABLE_BYTES`] is for bytes that are not durable on the nodes yet. When the spool is full, the job waits
+//!   or lines are dropped, as the job has chosen.
+//! - [`SEND_WINDOW_BYTES`] is for bytes that are sent and not received yet, so that one noisy job cannot starve the
+//!   others.
 
 pub mod batch;
 pub mod capture;
@@ -62,7 +63,7 @@ pub struct Log {
 #[derive(Default)]
 struct Inner {
     index: Index,
-    /// The newest batches, without a gap up to `last`.
+    /// The newest batches, cached in memory. They are consecutive, and end at the sequence number `last`.
     recent: VecDeque<LogBatch>,
     recent_bytes: u64,
     /// The whole log, if it has no spool.
@@ -70,14 +71,14 @@ struct Inner {
     /// Batches that were read back from the spool, from the cursor on.
     replay: VecDeque<LogBatch>,
     reading: bool,
-    /// The next sequence to send on the current stream; `None` until the gateway has named it.
+    /// The next sequence number to send on the current stream; `None` until the node has said where to resume.
     cursor: Option<u64>,
     in_flight: PendingBytes,
     not_yet_durable: PendingBytes,
     last: u64,
     received: u64,
     durable: u64,
-    /// Where the cursor has to continue, because the entries before this cannot be read.
+    /// The sequence number to which `cursor` must jump, because the spool is damaged before it.
     skip: Option<u64>,
     /// The last sequence according to the job's result. It exceeds `last` only if the end of the spool was lost to a
     /// crash or a full disk.
@@ -117,12 +118,12 @@ impl Log {
 
     /// A log found on disk. Nothing is sent until the gateway has named the first sequence that it needs.
     #[must_use]
-    pub fn recovered(index: Index, last: u64, promised: u64) -> Self {
-        Self::with(index, last, promised, None)
+    pub fn recovered(index: Index, last: u64, final_sequence: u64) -> Self {
+        Self::with(index, last, final_sequence, None)
     }
 
-    fn with(index: Index, last: u64, promised: u64, cursor: Option<u64>) -> Self {
-        let inner = Inner { index, cursor, last, final_sequence: promised, ..Inner::default() };
+    fn with(index: Index, last: u64, final_sequence: u64, cursor: Option<u64>) -> Self {
+        let inner = Inner { index, cursor, last, final_sequence, ..Inner::default() };
         Self { inner: Mutex::new(inner), space: Notify::new() }
     }
 

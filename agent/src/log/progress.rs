@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::LogTotals;
 
 const LEN: usize = 72;
-/// The length of a record from version 0.1.0, which lacks the last word.
+/// The length of a record from version 0.1.0, which lacks the last 8 bytes: the `unfinished` flags.
 const OLD_LEN: usize = 64;
 
 /// How much of an attempt's output has been captured.
@@ -46,7 +46,7 @@ impl Progress {
     }
 
     #[must_use]
-    pub fn of(totals: &LogTotals, owed: u64, taken: [u64; 2]) -> Self {
+    pub fn of(totals: &LogTotals, unreported_drops: u64, consumed: [u64; 2]) -> Self {
         let LogEnd { last_sequence, lines, dropped, bytes, checksum } = totals.end;
         Self {
             last_sequence,
@@ -54,8 +54,8 @@ impl Progress {
             dropped,
             bytes,
             checksum,
-            unreported_drops: owed,
-            consumed: taken,
+            unreported_drops,
+            consumed,
             unfinished: totals.unfinished,
         }
     }

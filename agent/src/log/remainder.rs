@@ -40,18 +40,18 @@ pub fn complete(dir: &Path, from: &Progress, rest: [Vec<u8>; 2]) -> io::Result<(
 /// as one line, could hide the loss of hundreds. Idempotent.
 pub fn complete_with_gap(dir: &Path) -> io::Result<(Index, LogEnd)> {
     let (mut index, last) = spool::recover(dir, u64::MAX)?;
-    let (figures, ends_with_gap) = read_totals(&index, last)?;
+    let (totals, ends_with_gap) = read_totals(&index, last)?;
     if ends_with_gap {
-        return Ok((index, figures.end));
+        return Ok((index, totals.end));
     }
 
-    let mut batcher = Batcher::resume(&Progress::of(&figures, 0, [0; 2]));
+    let mut batcher = Batcher::resume(&Progress::of(&totals, 0, [0; 2]));
     batcher.push_unknown_gap(wall_ms());
     let end = append(dir, &mut index, batcher)?;
     Ok((index, end))
 }
 
-/// The end of a log with a [`append_remark`]. It is durable, and not published yet.
+/// A line that [`append_remark`] has added to a finished log. It is on disk, but is not offered for sending yet.
 pub struct PendingRemark {
     pub end: LogEnd,
     batches: Vec<LogBatch>,
@@ -84,7 +84,7 @@ impl PendingRemark {
 
 /// The totals of the readable part of a spool, and whether it ends with a gap record without a count.
 fn read_totals(index: &Index, last: u64) -> io::Result<(LogTotals, bool)> {
-    let mut figures = LogTotals::default();
+    let mut totals = LogTotals::default();
     let mut ends_with_gap = false;
     let mut from = index.first_available().unwrap_or(last + 1);
 
@@ -93,7 +93,7 @@ fn read_totals(index: &Index, last: u64) -> io::Result<(LogTotals, bool)> {
         let batches = spool::read(&location, from, u64::MAX)?;
         for batch in &batches {
             for entry in entries(batch).unwrap_or_default().into_iter().filter(|entry| entry.sequence >= from) {
-                figures.add(entry.sequence, entry.kind, &entry.data);
+                totals.add(entry.sequence, entry.kind, &entry.data);
                 ends_with_gap = entry.kind == GAP && *entry.data == UNKNOWN_GAP_SIZE;
             }
         }
@@ -103,8 +103,8 @@ fn read_totals(index: &Index, last: u64) -> io::Result<(LogTotals, bool)> {
         }
     }
 
-    figures.end.last_sequence = last;
-    Ok((figures, ends_with_gap))
+    totals.end.last_sequence = last;
+    Ok((totals, ends_with_gap))
 }
 
 fn append(dir: &Path, index: &mut Index, mut batcher: Batcher) -> io::Result<LogEnd> {

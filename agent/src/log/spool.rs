@@ -40,7 +40,7 @@ const INDEX_SPACING_BYTES: u64 = 256 << 10;
 /// The position of a frame in the spool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FramePosition {
-    /// The file, by its first sequence.
+    /// The spool file, identified by the sequence number of its first entry.
     chunk: u64,
     first: u64,
     offset: u64,
@@ -309,6 +309,7 @@ fn list_chunks(dir: &Path) -> io::Result<Vec<u64>> {
     first_sequences.sort_unstable();
     Ok(first_sequences)
 }
+
 fn recover_chunk(dir: &Path, chunk: u64, mut last: u64, upto: u64, index: &mut Index) -> io::Result<u64> {
     let file = OpenOptions::new().read(true).write(true).open(chunk_path(dir, chunk))?;
     let mut reader = BufReader::with_capacity(256 << 10, &file);

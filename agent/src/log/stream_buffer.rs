@@ -47,7 +47,8 @@ pub struct StreamBuffer {
     buffer: Vec<u8>,
     /// Whether the pipe has its final size.
     is_large: bool,
-    /// Cancelled when the writers are frozen. The stream then ends as soon as the pipe is empty.
+    /// Cancelled when the job's warm process is frozen for reuse. That process never closes the pipe, so the stream
+    /// then ends as soon as the pipe is empty.
     frozen: CancellationToken,
 }
 
@@ -73,6 +74,7 @@ impl StreamBuffer {
             let filled = tokio::select! {
                 biased;
                 filled = fill(pipe, &self.file, self.moved) => filled,
+                // A frozen process sends no EOF, so treat an empty pipe as the end.
                 () = self.frozen.cancelled() => match move_into(pipe.get_ref(), &self.file, self.moved) {
                     Err(Errno::EAGAIN) => Ok(0),
                     moved => moved.map_err(io::Error::from),

@@ -16,7 +16,7 @@ pub struct Account {
     pub home: String,
     /// The ids with which the process runs.
     pub ids: job_dir::User,
-    /// Whether the agent has [generated](super::owners) the account for an owner who has none.
+    /// Whether the agent has [generated](super::owners) the account, because the job's owner has no Unix account.
     pub is_generated: bool,
 }
 
@@ -52,7 +52,7 @@ impl Login {
 pub struct Accounts {
     /// The user for jobs that specify none. If absent, jobs run as the agent's user and may specify any user.
     pub default_user: Option<String>,
-    /// The other users that jobs may name. Only used together with `by_default`.
+    /// The other users that jobs may name. Only used together with `default_user`.
     pub allowed: Vec<String>,
 }
 
@@ -63,11 +63,12 @@ impl Accounts {
     /// The user is not known on this machine or not allowed, or the agent cannot start a process as this user.
     pub fn resolve(&self, requested: &str) -> Result<Option<Account>, StartError> {
         let account = resolve(requested, self.default_user.as_deref())?;
-        let Some(by_default) = &self.default_user else { return Ok(account) };
+        let Some(default_user) = &self.default_user else { return Ok(account) };
 
         // Several names may stand for the same user, so compare the ids.
         let uid = account.as_ref().map_or_else(|| geteuid().as_raw(), |account| account.ids.uid);
-        let mut listed = self.allowed.iter().chain([by_default]).filter_map(|name| users::by_name(name).ok().flatten());
+        let mut listed =
+            self.allowed.iter().chain([default_user]).filter_map(|name| users::by_name(name).ok().flatten());
         if requested.is_empty() || listed.any(|user| user.uid.as_raw() == uid) {
             return Ok(account);
         }
@@ -79,8 +80,8 @@ impl Accounts {
     /// The names of all users that jobs may run as. Empty if jobs may name any user.
     #[must_use]
     pub fn names(&self) -> Vec<&str> {
-        let Some(by_default) = &self.default_user else { return Vec::new() };
-        [by_default].into_iter().chain(&self.allowed).map(String::as_str).collect()
+        let Some(default_user) = &self.default_user else { return Vec::new() };
+        [default_user].into_iter().chain(&self.allowed).map(String::as_str).collect()
     }
 
     /// An error for each configured user that is unknown or that the agent cannot switch to, with the flag that names
@@ -101,14 +102,16 @@ impl Accounts {
     }
 }
 
-pub(super) fn resolve(requested: &str, by_default: Option<&str>) -> Result<Option<Account>, StartError> {
-    let name = Some(requested).filter(|requested| !requested.is_empty()).or(by_default);
+/// Looks up the user `requested`, or `default_user` if `requested` is empty. `Ok(None)` means that the job runs as the
+/// agent's own user. Blocking.
+pub(super) fn resolve(requested: &str, default_user: Option<&str>) -> Result<Option<Account>, StartError> {
+    let name = Some(requested).filter(|requested| !requested.is_empty()).or(default_user);
     let Some(name) = name else { return Ok(None) };
 
     let user = match users::by_name(name) {
         Ok(Some(user)) => user,
         found if requested.is_empty() => {
-            // Jobs that name no user are not at fault: the operator has named the default user.
+            // The operator's default user cannot be found. That is a fault of the worker, not of the job.
             let error = found.err().unwrap_or_else(|| io::Error::other("not known on this machine"));
             return Err(StartError::shortage(&format!("user {name}"), &error));
         }

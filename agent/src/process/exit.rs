@@ -8,7 +8,7 @@ use nix::{errno::Errno, libc, unistd::Pid};
 use serde::{Deserialize, Serialize};
 
 /// The resource usage of a job: of all processes that the watchdog has reaped, and of their reaped descendants.
-/// Watchdogs of other releases send and store it as JSON.
+/// The JSON form must stay compatible, because the agent may read it from a watchdog of another release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// CPU time in user mode.

@@ -1,4 +1,5 @@
-//! The homes of [generated accounts](super::owners), each behind its [gate].
+//! The home directories of [generated accounts](super::owners). Each lies in a [gate]: a directory that only its user
+//! can enter.
 //!
 //! Version 0.5.0 kept homes at `homes/UID`. That path remains as a symlink: running jobs, virtual environments and a
 //! downgraded agent use it. Everything here is blocking.
@@ -36,7 +37,7 @@ pub fn ensure(homes: &Path, user: &User) -> io::Result<PathBuf> {
     }
 
     let is_linked = fs::read_link(&old).is_ok_and(|found| found == target);
-    // If the operator has linked or mounted a home, it stays in its place.
+    // Move a home from its old path into the gate directory, unless the operator has made it a symlink or a mount.
     let is_gated = is_linked || (!old.is_symlink() && relocate(&old, &home, &target).is_ok());
     let home = if is_gated { home } else { old };
 

@@ -51,7 +51,8 @@ pub struct Mirrors {
     known: Mutex<BTreeMap<PathBuf, (Entries, Version)>>,
 }
 
-/// The names of the directories in `/` that a new sandbox covers with mirrors.
+/// The names of the top-level directories that a new sandbox replaces with mirrors, so that a generated account can be
+/// looked up by name.
 #[must_use]
 pub fn mirrored_dirs() -> &'static [&'static str] {
     let has_nscd = [NSCD_DIRECTORY, NSCD_CONFIG].iter().any(|path| Path::new(path).exists());
@@ -98,6 +99,7 @@ impl Mirrors {
                 continue;
             }
 
+            // Recover the account's passwd and group entries from the first lines of the existing copies.
             let [Some(user), Some(group)] = COPIED_FILES.map(|file| first_line(&copy_of(file, &root))) else {
                 continue;
             };
@@ -142,7 +144,8 @@ fn update(root: &Path, names: &[&str], entries: &Entries) -> io::Result<()> {
             disk::ensure_dir(dir, 0o755)?;
         }
 
-        // Link the other top-level directories into `.machine`, and the mirrored entries into the mirror.
+        // Fill `.machine` with links to the other top-level directories, so that relative links such as `../usr`
+        // resolve. Then fill the mirror with a link to each entry of the real directory.
         let mut siblings = links_to(Path::new("/"), Path::new("/"))?;
         siblings.retain(|other, _| other != name);
         set_links(&mirror.join(MACHINE_DIR), &siblings, &staged)?;

@@ -16,7 +16,7 @@ use crate::{host::job_dir::JobDir, log::mask::Mask};
 pub const VALUES_FILE: &str = ".hodei-values";
 /// The file in which the job reports its progress. Its path is in `HODEI_PROGRESS`.
 pub const PROGRESS_FILE: &str = ".hodei-progress";
-/// The file that says why the worker is unfit for the job. Its path is in `HODEI_DECLINE`.
+/// The file in which a job explains why it cannot run on this worker. Its path is in `HODEI_DECLINE`.
 pub const DECLINE_FILE: &str = ".hodei-decline";
 
 /// The maximum total size of a job's values, in bytes. The cluster rejects more.
@@ -61,6 +61,7 @@ impl Values {
         values
     }
 
+    /// Parses `name=value` lines into `accepted`. The first invalid line or oversized value is recorded in `refusal`.
     fn parse(&mut self, text: &str, mask: &Mask) {
         let mut last = BTreeMap::new();
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {

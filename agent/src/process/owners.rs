@@ -121,7 +121,7 @@ impl Owners {
         }
         match account::resolve(&own_name, None)? {
             Some(account) => Ok(Some(account)),
-            // The account is root. A worker that lists its users allows that only if root is among them.
+            // The owner's account is root. If the worker restricts the users of jobs, root must be among those allowed.
             None => listed.resolve(&own_name),
         }
     }
@@ -152,7 +152,8 @@ impl Owners {
         Ok(Account { home: home.to_string_lossy().into_owned(), ..account })
     }
 
-    /// Moves the homes of version 0.5.0 behind gates, also those whose owners run no more jobs. Blocking.
+    /// Moves all home directories of version 0.5.0 into per-user parent directories that other users cannot enter. This
+    /// includes the homes of owners who no longer run jobs. Blocking.
     pub fn migrate_homes(&self) {
         let entries = fs::read_dir(&self.homes).into_iter().flatten().flatten();
         let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
@@ -188,6 +189,7 @@ impl Owners {
         let end = self.uids.end;
         let first = start + crc32c::crc32c(owner.as_bytes()) % (end - start);
 
+        // Probe linearly from the owner's hash. Claim a uid with a symlink, unless the machine already uses that id.
         for uid in (first..end).chain(start..first).take(MAX_PROBES) {
             let link = self.table.join(uid.to_string());
             if fs::symlink_metadata(&link).is_err() {

@@ -14,12 +14,9 @@
 //! [`job_dir::gate`]. Nothing is mounted on a file or on a service's directory, because Linux drops such a mount when
 //! the machine replaces the mount point.
 //!
-//! A short-lived thread of the agent builds the [`Sandbox`]. The watchdog gets its [`SandboxHandle`], for the job and for
-//! `job exec`. Building takes longer than a short job, so the next job may reuse a sandbox that
+//! A short-lived thread of the agent builds the [`Sandbox`]. The watchdog gets its [`SandboxHandle`], for the job and
+//! for `job exec`. Building takes longer than a short job, so the next job may reuse a sandbox that
 //! [is empty](Sandbox::is_empty).
-//!
-//! A sandbox relies only on directories that the agent owns. A job can change the modes of its own directories, and a
-//! mount vanishes when an administrator replaces the file below it.
 
 use std::{
     ffi::OsStr,
@@ -71,11 +68,12 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 pub struct Layout {
     /// `None`: the agent's user.
     account: Option<Account>,
-    /// The directories that stay visible, even if they are below a covered one such as `/tmp`.
+    /// The machine's directories that stay visible, even below a directory that the sandbox replaces, such as `/tmp`.
     visible: Vec<PathBuf>,
-    /// The inodes of the directories that the sandbox mounts or covers. They reveal that one was replaced.
+    /// The inode numbers of the directories that the sandbox mounts or mounts over. If one of those directories is
+    /// replaced, the layouts no longer compare equal, so the old sandbox is not reused.
     inodes: Vec<Option<u64>>,
-    /// The names of the directories that mirrors cover.
+    /// The names of the top-level directories, such as `etc`, that the sandbox replaces with [`mirrors`].
     mirrored: &'static [&'static str],
 }
 
@@ -108,7 +106,8 @@ pub struct Sandbox {
     pub scratch: PathBuf,
     layout: Layout,
     built: Instant,
-    /// The machine's mount table, which is polled for changes, because not every machine propagates mounts.
+    /// The machine's mount table. A sandbox is not reused after the table has changed, because on some machines new
+    /// mounts do not propagate into the sandbox.
     mounts: File,
     /// Every place where a job can leave files or IPC objects, with its initial size.
     stores: Vec<(TempStore, usize)>,
@@ -139,7 +138,7 @@ impl Sandbox {
             mount_mirrors(mirrors, account, layout.mirrored)?;
         }
 
-        // Cover the temporary directories, and mount back the directories below them that the job needs.
+        // Mount private directories over `/tmp` and the like, then restore the paths below them that the job needs.
         let exposures = resolve_visible(&layout)?;
         let (covered, mut stores) = cover(scratch, |dir| exposures.iter().any(|(path, _)| path == dir))?;
         uncover(exposures, &covered)?;
@@ -152,6 +151,7 @@ impl Sandbox {
             stores.push(TempStore::Table(open(table)?));
         }
 
+        // Record the initial size of each temporary store, so that `is_empty` can detect a job's leftovers.
         let measure = |store: TempStore| store.size().map(|size| (store, size));
         let namespaces = [open("/proc/thread-self/ns/mnt")?.into(), open("/proc/thread-self/ns/ipc")?.into()];
         Ok(Self {
@@ -218,7 +218,7 @@ pub fn self_test(program: &Program, owners: &Owners, work: &Path) -> Result<(), 
     run().and(job_dir::remove(&scratch)).map_err(|error| error.to_string())
 }
 
-/// Covers directories of the machine with the account's mirrors.
+/// Mounts the account's [`mirrors`] over the top-level directories in `names`.
 fn mount_mirrors(mirrors: &Mirrors, account: &Account, names: &[&str]) -> Result<(), StartError> {
     let root = mirrors.ensure(account, names).map_err(failed("mirror of /etc"))?;
     let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
@@ -292,8 +292,8 @@ fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBu
     Ok((covered, stores))
 }
 
-/// Makes the needed directories below `covered` visible again. Nothing is created below a restored directory, so root
-/// follows no path that a job could write.
+/// Makes the job's needed directories visible again where the mounts in `covered` hide them. Paths below an already
+/// restored directory are skipped: jobs can write there, so the agent must not create anything there as root.
 fn uncover(exposures: Vec<(PathBuf, Exposure)>, covered: &[PathBuf]) -> Result<(), StartError> {
     let mut restored: Vec<PathBuf> = Vec::new();
     for (path, exposure) in exposures {
@@ -328,7 +328,8 @@ enum TempStore {
 }
 
 impl TempStore {
-    /// The number of entries, or of a table's bytes. It is capped, because it only has to reveal additions.
+    /// The number of entries in a directory, or of bytes in a table. The count is capped, because it only has to show
+    /// whether a job has added anything.
     fn size(&self) -> io::Result<usize> {
         const MAX_SIZE: usize = 1 << 10;
         match self {

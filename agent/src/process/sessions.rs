@@ -16,7 +16,8 @@ use crate::host::procfs::processes;
 
 /// How often a session is scanned and killed at most. A process may fork during a scan.
 const MAX_KILL_ROUNDS: usize = 10;
-/// Strays must be polled for, because no signal announces them.
+/// How often to check a stopped job for strays: processes in other sessions whose parent has exited. No signal reports
+/// that a process has become one.
 pub const STRAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends SIGTERM to each process group of a session. Groups that a signal handler creates are spared.

@@ -68,8 +68,8 @@ const CLONE_CLEAR_SIGHAND: u64 = 0x1_0000_0000;
 /// The stack of a process that shares the watchdog's memory, in bytes. The dynamic linker may need some of it.
 #[cfg(target_arch = "x86_64")]
 const CHILD_STACK_BYTES: usize = 32 << 10;
-/// The soft limit of a job's open files. The agent's own limit is much higher. With that limit `select()` breaks, and
-/// tools that close every possible descriptor take long. A job may raise its limit again.
+/// The soft limit of a job's open files. Jobs do not inherit the agent's much higher limit, which breaks `select()` and
+/// slows down tools that close every possible descriptor. A job may raise its limit again.
 const OPEN_FILES_LIMIT: libc::rlim_t = 65_536;
 /// The descriptor of a job's socket. It has one digit, so every shell can redirect to it.
 pub const SOCKET_FD: RawFd = 3;
@@ -133,7 +133,8 @@ impl Image {
         self.start_child(options).map_err(|error| StartError::shortage("cannot start a process", &error))?
     }
 
-    /// The outer error is a failure of this process, and the inner one explains why the child could not start.
+    /// Creates the output pipes and starts the child. The outer error is a failure of this process, and the inner one
+    /// explains why the child could not execute the program.
     fn start_child(&self, options: &SpawnOptions) -> io::Result<Result<SpawnedProcess, StartError>> {
         let stdin = match &options.stdin {
             Some(stdin) => stdin.as_raw_fd(),
@@ -155,7 +156,8 @@ impl Image {
         }
 
         let streams = [stdin, stdout_writer.as_raw_fd(), stderr_writer.as_raw_fd()];
-        // Descriptors 0 to 2 are open in every watchdog. So no source of a dup2 is also a target.
+        // The child copies these descriptors to 0, 1 and 2 with dup2, which must not overwrite one of the sources. The
+        // sources are above 2, because every watchdog keeps its own standard streams open.
         assert!(streams.iter().all(|fd| *fd > libc::STDERR_FILENO), "standard streams are open");
 
         let arguments = pointers(&self.arguments);
@@ -185,18 +187,19 @@ impl Image {
         })
     }
 
+    /// Turns the failure of a child's setup step into an error for the job's owner.
     fn explain_failure(&self, step: SetupStep, error: &io::Error, options: &SpawnOptions) -> StartError {
         let program = self.program.to_string_lossy();
         let directory = self.directory.to_string_lossy();
-        let is_covered = options.sandbox.is_some() && sandbox::covers(Path::new(&*program));
+        let is_in_tmp = options.sandbox.is_some() && sandbox::covers(Path::new(&*program));
 
         match (step, error.raw_os_error()) {
-            (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) if is_covered => StartError::not_found(format!(
+            (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) if is_in_tmp => StartError::not_found(format!(
                 "{program}: the program or its interpreter does not exist; an isolated job has its own /tmp"
             )),
             (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) => {
-                // If only the job's user can see the program, it is not known whether the program or its interpreter is
-                // missing.
+                // If the program exists, its interpreter must be missing. Otherwise either may be, because some file
+                // systems show the program only to the job's own processes.
                 let is_there = as_user(self.user.as_ref(), || Path::new(&*program).exists()).unwrap_or(false);
                 let missing = if is_there { "its interpreter" } else { "the program or its interpreter" };
                 StartError::not_found(format!("{program}: {missing} does not exist"))
@@ -294,7 +297,8 @@ impl ChildSetup<'_> {
         }
     }
 
-    /// Returns the pid, or the negative errno.
+    /// Calls `clone3` to create a child that shares this process's memory until exec. Returns the pid, or the negative
+    /// errno.
     #[cfg(target_arch = "x86_64")]
     fn clone(&self, clone_args: &mut libc::clone_args, _: Option<RawFd>) -> c_long {
         unsafe extern "C" fn child(setup: *const std::ffi::c_void) -> ! {
@@ -434,7 +438,7 @@ impl ChildSetup<'_> {
             // watchdog opens them all that way.
             libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
             if let Some(socket) = self.socket {
-                // This replaces the connection to the agent, which the watchdog has opened first.
+                // This overwrites nothing that the child needs: in the watchdog, descriptor 3 is the agent's socket.
                 check(SetupStep::Other, libc::dup2(socket, SOCKET_FD).into())?;
             }
 
@@ -471,8 +475,9 @@ enum SignalHandlers {
     Cleared,
 }
 
-/// Asks the kernel to kill this process when its parent dies. Ignores EPERM, so use it only in processes that work for
-/// a job: without `prctl`, jobs start only in a Lambda [`function`], where orphans are killed in another way.
+/// Asks the kernel to kill this process when its parent dies. Use this only in processes that work for a job, because
+/// it ignores EPERM. If `prctl` is denied, jobs run only in an AWS Lambda [`function`], where their orphaned processes
+/// are killed in another way.
 pub fn die_with_parent() -> nix::Result<()> {
     match set_pdeathsig(Signal::SIGKILL) {
         Err(Errno::EPERM) => Ok(()),

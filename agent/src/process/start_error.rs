@@ -104,14 +104,14 @@ impl StartError {
     /// Classifies an I/O error on a path that the job specifies.
     #[must_use]
     pub fn io(subject: &str, error: &io::Error) -> Self {
-        let obstacle = match error.kind() {
+        let kind = match error.kind() {
             io::ErrorKind::NotFound => StartErrorKind::NotFound,
             io::ErrorKind::PermissionDenied => StartErrorKind::NotPermitted,
             _ if ShortageMonitor::is_shortage_error(error) => StartErrorKind::Shortage,
             _ if is_unreachable(error) => StartErrorKind::Unreachable,
             _ => StartErrorKind::Other,
         };
-        Self { kind: obstacle, message: format!("{subject}: {error}") }
+        Self { kind, message: format!("{subject}: {error}") }
     }
 
     /// An I/O error on a resource that every job needs, which makes the worker pause. The error must not depend on the

@@ -27,7 +27,7 @@ use crate::{
     store::{data_dir::discard, intent::ResourceRequest, key::AttemptKey},
 };
 
-/// The `lost_after` of an attempt if `RunJob` does not name one.
+/// The lease duration of an attempt if `RunJob` does not set `lost_after_ms`.
 const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(120);
 
 /// Handles a message of the current stream.
@@ -62,16 +62,17 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     // Admit the attempt to the roster, unless it is already known.
     crate::failpoint!("agent::before-admit");
     let requested = ResourceRequest::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
-    let needs = requested.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
-    let needs = needs.with_inputs(run.spec.as_ref().is_some_and(files::has_inputs));
+    let request = requested.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
+    let request = request.with_inputs(run.spec.as_ref().is_some_and(files::has_inputs));
     let warm = run.spec.as_ref().and_then(|spec| warm::hash(spec, run.owner.as_ref()));
-    let needs = ResourceRequest { warm, memory_limit_mb: run.memory_limit_mb, ..needs };
-    let Admission::New(attempt) = shared.roster.admit(key, needs) else { return };
+    let request = ResourceRequest { warm, memory_limit_mb: run.memory_limit_mb, ..request };
+    let Admission::New(attempt) = shared.roster.admit(key, request) else { return };
     let Some(mut spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");
     };
 
-    // The scheduler checks this, too, unless the leader is of an older release or its clock is wrong.
+    // Decline a job that could outlast this worker. The scheduler normally prevents that, but the leader may run an
+    // older release or have a wrong clock.
     if Duration::from_millis(spec.timeout_ms) > shared.lifetime.remaining() {
         return shared.roster.decline(key, "the worker ends before the job's timeout would pass");
     }
@@ -85,6 +86,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     *shared.last_leader_reply.lock() = Instant::now();
 
     crate::failpoint!("agent::after-admit");
+    // Record an attempt that has to wait, so that the next agent process can decline it after a crash.
     if attempt.phase() != Phase::Starting {
         shared.dir.journal().write_waiting(key);
     }
@@ -166,8 +168,8 @@ fn log_wanted(shared: &Shared, wanted: &LogWanted) {
     }
 }
 
-/// Handles the cluster's release of an attempt. If it still runs, the lease keeper kills it. Its remaining log lines
-/// are still delivered.
+/// Handles the message that the cluster no longer needs an attempt. If the attempt still runs, the lease keeper kills
+/// it. Its remaining log lines are still delivered.
 fn released(shared: &Shared, release: &Release) {
     let Some(key) = AttemptKey::from_wire(release.attempt.as_ref()) else { return };
     shared.leases.refuse(key);

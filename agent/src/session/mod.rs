@@ -63,20 +63,21 @@ use crate::{
 
 /// The maximum size of a message from the node, in bytes. Some messages grow with the number of the worker's attempts.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
-/// The timeout for `Register`, and for `Attached` on a new stream, while there are other nodes to try. Both need a
-/// quorum. It is just longer than an election, because the node may be partitioned, and leases run out meanwhile.
+/// How long to wait for the reply to `Register` or `Attach` while there are other nodes to try. Both calls need a
+/// quorum, so the timeout outlasts an election. It is not much longer, because the node may be partitioned, and the
+/// jobs' leases run out while the agent waits.
 const FAST_ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The attach timeout once all nodes have been tried. It is long enough for a slow node.
 const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The attach timeout in a large cluster. If thousands of agents gave up on a busy node, its work for them would be
 /// wasted, and they would overload the next node.
 pub const LARGE_CLUSTER_ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// With a shorter lease, the agent neither moves nor uses a large cluster's timeouts: a hung node could cost it its
-/// jobs.
+/// If any job's lease is shorter than this, the agent ignores requests to move to another node, and does not use the
+/// longer timeouts of a large cluster. Otherwise that lease could expire while the agent waits for a hung node.
 const MIN_LONG_LEASE: Duration = Duration::from_secs(60);
 /// The timeout of `UpdateWorkerStatus`. It bounds how long an unreachable node delays the agent's exit.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest deadline that nodes accept. A longer drain timeout is announced as this one.
+/// The longest drain timeout that nodes accept. The agent caps the timeout that it announces at this value.
 const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// How long `UnregisterWorker` may take.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,8 +108,8 @@ pub struct Shared {
     pub allows_exec: bool,
     pub lifetime: Lifetime,
     pub start_checks: start_checks::StartChecks,
-    /// Notified when the cluster has released this worker. This does not count as a shutdown signal, so the provider's
-    /// SIGTERM that follows is not mistaken for a second one.
+    /// Notified when the cluster tells this agent to exit. This is not counted as a shutdown signal: the provider sends
+    /// SIGTERM soon afterwards, and a second shutdown signal would abort the drain.
     pub dismissal: tokio::sync::Notify,
     /// Owns every task that this session spawns.
     pub tasks: TaskTracker,
@@ -152,7 +153,7 @@ impl From<Status> for StreamEnd {
             Code::PermissionDenied | Code::Unauthenticated => Self::Refused(FatalError::not_allowed(status.message())),
             // Another process has opened a newer session for the same worker, so this one is over.
             Code::FailedPrecondition => Self::Refused(FatalError::other(status.message())),
-            // HTTP/2 drops the connection if a ping is not answered, and its streams see only that.
+            // HTTP/2 drops the connection if a ping is not answered. The stream's error does not name the ping.
             _ if is_dropped(&status) => Self::TimedOut("the node did not answer a ping in time"),
             code => Self::Broken(format!("{code:?}: {}", status.message())),
         }
@@ -289,7 +290,8 @@ impl<D: Dial> Session<D> {
         Some(FatalError { code: refusal.code, message: format!("refused by {server}: {}{hint}", refusal.message) })
     }
 
-    /// Opens a stream and serves it until it is lost.
+    /// Connects to `server`, registers the session if necessary, and serves a stream until it ends. `dialed` is an
+    /// existing connection to `server`, if the agent is moving there from another node.
     async fn stream(&self, server: &str, dialed: Option<Channel>, history: &mut StreamHistory) -> StreamEnd {
         let timeouts = self.link_timeouts();
         let started_at = Instant::now();
@@ -432,6 +434,7 @@ impl<D: Dial> Session<D> {
         Ok((messages, incoming))
     }
 
+    /// Exchanges messages on an attached stream, and returns why the stream ended.
     async fn serve(
         &self,
         server: &str,
@@ -451,6 +454,7 @@ impl<D: Dial> Session<D> {
         let mut check_timer = interval(STREAM_CHECK_INTERVAL);
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut jumps = ClockJumpDetector::new();
+        // Completes with a connection to another node, after a `Spread` message has asked the agent to move there.
         let mut moving: BoxFuture<'_, Channel> = Box::pin(pending());
 
         loop {
@@ -529,8 +533,8 @@ impl<D: Dial> Session<D> {
         }
     }
 
-    /// Rejects a node that is left over from before the cluster was restored from a backup on other nodes. It would
-    /// start jobs that the restored cluster also runs.
+    /// Rejects a node of the old cluster after the cluster has been restored from a backup on other nodes. Such a node
+    /// would start jobs that the restored cluster also runs.
     fn check_cluster(&self, message: &NodeMessage) -> Result<(), StreamEnd> {
         let Some(node_message::Kind::Attached(attached)) = &message.kind else { return Ok(()) };
         if attached.recovered_at_ms < self.cluster.lock().recovered_at_ms {
@@ -576,7 +580,7 @@ impl<D: Dial> Session<D> {
         let ping = self.link_timeouts().ping;
         let servers = self.servers.lock();
 
-        // If a large cluster is merely slow, thousands of new connections would make it slower.
+        // Wait longer in a large cluster: if it is merely slow, thousands of reconnecting agents would make it slower.
         let longest = Duration::from_secs(if servers.is_large() { 30 } else { 12 }).max(3 * ping);
         let max_silence = (shortest / 2).clamp(Duration::from_secs(2), longest);
         servers.has_alternative() && self.shared.last_leader_reply.lock().elapsed() > max_silence

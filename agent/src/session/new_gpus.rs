@@ -1,4 +1,4 @@
-//! Announces GPUs that have appeared since the registration, and a model that has become known.
+//! Tells the cluster of GPUs that have appeared since the registration, or of a GPU model that was detected late.
 //!
 //! A session's capacity and labels are fixed, so the agent opens a new session that adopts all attempts of the old one.
 //! To the nodes this is a restart of the agent. The attempts do not notice: their processes, leases and logs stay as

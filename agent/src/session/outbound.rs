@@ -18,8 +18,8 @@ use crate::{
 
 /// The time between two heartbeats if nothing happens and no lease needs them more often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
-/// While attempts wait for free capacity, messages wait this long for others, so that many short jobs share few
-/// packets.
+/// How long the sender waits to collect more messages while the worker has a backlog of attempts. The messages of many
+/// short jobs then share few packets.
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
 /// The delay before a failed read of a spool is retried.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -112,7 +112,7 @@ impl Config {
 
     /// If the token has the form `@FILE`, replaces it with the file's content.
     pub fn read_token_file(&mut self) -> Result<(), String> {
-        // A token is much shorter, so its parser rejects a file that is cut here.
+        // Limit the read in case the file is huge. A valid token is much shorter, so it is never truncated.
         const MAX_FILE_BYTES: u64 = 64 << 10;
 
         let Some(path) = self.token.as_ref().and_then(|token| token.strip_prefix('@')) else { return Ok(()) };

@@ -374,7 +374,8 @@ fn registration(
     let kernel =
         |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default().trim().to_owned();
     let (memory_mb, storage_mb) = metrics::capacity(&dir.work());
-    // Naming the previous session tells the cluster that its unlisted attempts never had a process.
+    // Name the previous session only if all its processes are accounted for. The cluster then concludes that any of
+    // its attempts that this request does not list never had a process.
     let previous = dir.journal().previous_session().filter(|_| !recovered.may_have_unknown_processes);
 
     RegisterRequest {

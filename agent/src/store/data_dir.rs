@@ -155,7 +155,7 @@ impl DataDir {
         self.root.join("slots")
     }
 
-    /// The accounts that an isolating agent generates.
+    /// Opens the store of the Unix accounts that an agent with `--isolate` generates for the owners of jobs.
     #[must_use]
     pub fn owners(&self) -> Owners {
         Owners::new(self.root.join("users"), self.homes(), self.root.join("mirrors"))
@@ -245,7 +245,7 @@ fn check_is_agent_dir(root: &Path) -> Result<(), FatalError> {
 struct Fingerprint {
     /// `/etc/machine-id`; empty if there is none.
     machine: String,
-    /// The directory's inode. The device does not help: devices get new numbers when a machine starts.
+    /// The directory's inode number. The device number is not stored, because it may change with each boot.
     inode: u64,
     /// The worker that the directory belongs to, once it is enrolled. Older versions neither write nor read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,6 +1,6 @@
 //! The records that the agent writes about an unfinished attempt: the [`Intent`] before the process starts, and the
-//! [`ProcessIdentity`] afterwards. The next agent process uses them to find and kill leftover processes, without killing an
-//! unrelated process that has reused a pid.
+//! [`ProcessIdentity`] afterwards. The next agent process uses them to find and kill leftover processes, without
+//! killing an unrelated process that has reused a pid.
 //!
 //! **Format.** Both are JSON. Fields are never removed or given another meaning. A new field is optional, because
 //! records of earlier versions lack it, and earlier versions ignore it.
@@ -60,7 +60,8 @@ pub struct Intent {
     /// The path of the private directory relative to `work`, if it differs from [`AttemptKey::dir_name`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     private: Option<String>,
-    /// The agent's container, if the agent is its first process; see [`container::init_start_time`].
+    /// Identifies the agent's container by its [start time](container::init_start_time). Set only if the agent is the
+    /// container's first process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     container: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -78,7 +79,7 @@ pub struct AttemptOptions {
     pub has_terminal: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_secrets: bool,
-    /// Set for a batch job.
+    /// The attempt's role in a Slurm batch job; `None` for other jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub batch: Option<crate::slurm::Role>,
 }
@@ -91,7 +92,7 @@ pub struct ResourceRequest {
     pub storage_mb: u64,
     #[serde(skip)]
     pub gpu: usize,
-    /// Whether the job has secrets. No other job gets its slot afterwards.
+    /// Whether the job has secrets. They may remain in its watchdog's memory, so that watchdog runs no further job.
     #[serde(skip)]
     pub has_secrets: bool,
     /// Whether the job has inputs. Such a job is not queued behind another, because its inputs must be fetched first.
@@ -189,8 +190,8 @@ impl Outputs {
         })
     }
 
-    /// Whether outputs are uploaded for an attempt that ended for this reason. Call this before the job's values are
-    /// added to the result, because refused values change the reason.
+    /// Whether output files are uploaded for an attempt that ended for this reason. Pass the original reason: if the
+    /// values that the job wrote are rejected, the reason becomes `could_not_start` although the job ran.
     #[must_use]
     pub fn are_kept_after(reason: Option<&Reason>) -> bool {
         reason.is_some_and(|reason| match reason.kind.as_str() {
@@ -205,7 +206,7 @@ impl Intent {
     pub fn new(
         key: AttemptKey,
         session: &str,
-        terms: AttemptOptions,
+        options: AttemptOptions,
         cgroup: Option<&Cgroup>,
         limits: &[Cgroup],
     ) -> Self {
@@ -217,7 +218,7 @@ impl Intent {
             boot_id: boot_id(),
             cgroup: cgroup.map(|cgroup| cgroup.dir().to_owned()),
             limits: limits.iter().map(|group| group.dir().to_owned()).collect(),
-            options: terms,
+            options,
             gpus: Vec::new(),
             request: ResourceRequest::default(),
             slot: None,
@@ -229,8 +230,8 @@ impl Intent {
 
     /// Adds the resources of the attempt.
     #[must_use]
-    pub fn with_resources(self, needs: ResourceRequest, gpus: &[String]) -> Self {
-        Self { request: needs, gpus: gpus.to_owned(), ..self }
+    pub fn with_resources(self, request: ResourceRequest, gpus: &[String]) -> Self {
+        Self { request, gpus: gpus.to_owned(), ..self }
     }
 
     #[must_use]
@@ -325,19 +326,20 @@ pub struct ProcessIdentity {
 }
 
 impl ProcessIdentity {
-    /// The mark of an existing process. It may be a zombie.
+    /// Reads the identity of an existing process, which may be a zombie.
     pub fn of(pid: u32) -> io::Result<Self> {
         let pid = i32::try_from(pid).map_err(io::Error::other)?;
         Ok(Self { pid, started: start_time(pid).ok_or(io::ErrorKind::NotFound)? })
     }
 
-    /// Writes the mark without a sync, because a pid is meaningless after a reboot.
+    /// Writes the identity to the `record` directory without a sync, because a pid is meaningless after a reboot.
     pub fn write(&self, record: &Path) -> io::Result<()> {
         let text = serde_json::to_vec(self).map_err(io::Error::other)?;
         disk::write_unsynced(&record.join(PROCESS), &text)
     }
 
-    /// Reads the mark. `None` if there is none or if it is damaged, because a damaged mark could name another process.
+    /// Reads the identity from the `record` directory. Returns `None` if the file is missing or damaged, because a
+    /// damaged file could name another process.
     #[must_use]
     pub fn read(record: &Path) -> Option<Self> {
         disk::read_json(&record.join(PROCESS)).unwrap_or_else(|error| {
@@ -352,7 +354,7 @@ impl ProcessIdentity {
         (self.pid > 1 && start_time(self.pid) == Some(self.started)).then(|| Pid::from_raw(self.pid))
     }
 
-    /// The mark of a later process that has reused the pid.
+    /// The identity of a later process that has reused the pid.
     #[cfg(test)]
     pub(crate) fn of_a_later_process(&self) -> Self {
         Self { started: self.started + 1, ..self.clone() }

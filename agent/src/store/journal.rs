@@ -66,7 +66,8 @@ const FORGOTTEN: u8 = 3;
 const WAITING: u8 = 4;
 const SESSION: u8 = 5;
 
-/// Fields that are appended to an encoded `JobResult`. Earlier releases skip them, and report the log as lost.
+/// Fields that the journal appends to an encoded `JobResult`. An agent of an earlier release skips them, and so reports
+/// a log that is stored in `short` as lost.
 #[derive(prost::Message)]
 struct ResultExtensions {
     #[prost(message, optional, tag = "1000")]
@@ -79,7 +80,8 @@ struct ResultExtensions {
 pub struct Journal {
     shared: Arc<Shared>,
     session: Mutex<Uuid>,
-    /// The previous session, if the journal on disk had all its attempts.
+    /// The id of the previous agent process's session. Set only if the journal on disk listed all of that session's
+    /// attempts: the file was intact and was not a copy.
     previous: Option<Uuid>,
     syncer: Option<JoinHandle<()>>,
 }
@@ -89,7 +91,8 @@ struct Shared {
     state: Mutex<State>,
     /// Wakes the thread that syncs.
     wake: Condvar,
-    /// Held during a sync. If two syncs ran at the same time, only one would return an error.
+    /// Held during a sync. The kernel reports a write error only once, so one of two concurrent syncs would wrongly
+    /// succeed.
     syncing: Mutex<()>,
 }
 
@@ -143,7 +146,8 @@ impl Journal {
         if let Some(offset) = damage {
             let error = disk::damaged(&path, &format!("the records from byte {offset} on cannot be read"));
             tracing::error!(%error, "the journal is damaged; attempts that are recorded only in the damaged part are lost");
-            // The intent of a waiting attempt may be lost, so the attempt may have had a process.
+            // Do not trust the records that show an attempt as waiting. The record of its start may be in the damaged
+            // part.
             live.retain(|_, records| records.waiting.is_none());
         }
 
@@ -192,7 +196,8 @@ impl Journal {
         std::mem::replace(&mut self.session.lock(), Uuid::now_v7())
     }
 
-    /// The previous session, if the journal has all its attempts that may have had a process.
+    /// The id of the previous agent process's session, if the journal lists every attempt that this session may have
+    /// started. `None` if the journal was missing, damaged or a copy.
     #[must_use]
     pub fn previous_session(&self) -> Option<Uuid> {
         self.previous
@@ -201,7 +206,7 @@ impl Journal {
     /// Rewrites the file so that it names the current session. Call this once the session is registered. Blocking.
     ///
     /// # Errors
-    /// The old file is still in use.
+    /// Fails if the new file cannot be written. The old file then remains in use.
     pub fn mark_registered(&self) -> io::Result<()> {
         let mut state = self.shared.state.lock();
         state.named_session = Some(self.session());
@@ -353,6 +358,7 @@ impl Shared {
         }
     }
 
+    /// Makes all written records durable, and sends the result to the callers that wait for them.
     fn sync(&self) {
         let _sync_guard = self.syncing.lock();
         let mut state = self.state.lock();
@@ -367,7 +373,8 @@ impl Shared {
                 drop(state);
                 let synced = file.sync_data();
                 state = self.state.lock();
-                // After a failed sync the file's content is unknown, and a retry would prove nothing. Force a new file.
+                // After a failed sync the file's content is unknown, even if a retry succeeds. So force a new file,
+                // unless the file was already replaced while the lock was released.
                 if synced.is_err() && state.file.as_ref().is_some_and(|current| Arc::ptr_eq(current, &file)) {
                     state.file = None;
                 }
@@ -442,12 +449,14 @@ fn key_record(kind: u8, key: AttemptKey) -> Vec<u8> {
     [vec![kind], key.to_wire().encode_to_vec()].concat()
 }
 
-/// Returns the live records in a file, and the offset of the first damaged record, if any.
+/// Replays a journal file. Returns the records of all attempts that are not forgotten, and the offset of the first
+/// damaged record, if any.
 fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
     let mut live = BTreeMap::<AttemptKey, Records>::new();
     let mut offset = 0;
     loop {
         let Some((payload, next)) = parse_record(content, offset) else {
+            // The unused part of the file is all zeros. Anything else is damage.
             let is_end = content[offset..].iter().all(|byte| *byte == 0);
             return (live, (!is_end).then_some(offset));
         };

@@ -22,7 +22,8 @@ const MAX_KEPT_FILES: usize = 64;
 
 pub struct Channel {
     ours: UnixStream,
-    /// The job's end of the socket. The watchdog keeps it open to check whether the job has read its attempt.
+    /// The job's end of the socket. The watchdog keeps it open to check whether a warm process has read the message
+    /// that announces its next attempt.
     pub theirs: Arc<OwnedFd>,
     received: Vec<u8>,
 }

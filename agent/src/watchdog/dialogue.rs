@@ -84,7 +84,8 @@ impl Dialogue {
         self.warmth.map_or(Duration::ZERO, |warmth| warmth.idle_timeout)
     }
 
-    /// Handles the lines that the process has written. Returns whether one of them is the attempt's answer.
+    /// Handles the lines that the process has written. Returns true if one of them is an [`Answer`], which says that
+    /// the attempt is finished. A protocol violation gets the process killed.
     pub fn read_lines(&mut self, termination: &mut Termination, now: BootTime) -> bool {
         if self.poll_fd().is_none() {
             return false;
@@ -117,8 +118,10 @@ impl Dialogue {
         self.answer.is_some()
     }
 
-    /// Freezes a process that has answered, or tells it to exit. Returns true once it is frozen, which ends its
-    /// attempt.
+    /// Tries to freeze a warm process that has finished its attempt, so that it can be reused. If the process cannot be
+    /// kept, tells it to exit. `may_stay` says whether the watchdog allows the reuse.
+    ///
+    /// Freezing is asynchronous, so call this repeatedly. Returns true once the process is frozen.
     pub fn try_to_keep(
         &mut self,
         tree: &ProcessTree,
@@ -128,12 +131,12 @@ impl Dialogue {
     ) -> bool {
         let Some(answer) = self.answer.as_ref().filter(|_| !self.is_dismissed) else { return false };
         let is_reusable = answer.exit_code == 0 || answer.stay;
-        let may_stay = may_stay && is_reusable && *termination.cause() == Cause::Exited;
-        if may_stay && self.freezer.is_none() {
+        let should_keep = may_stay && is_reusable && *termination.cause() == Cause::Exited;
+        if should_keep && self.freezer.is_none() {
             self.freezer = Freezer::start(tree, &answer.keep, now);
         }
 
-        if may_stay && let Some(freezer) = &mut self.freezer {
+        if should_keep && let Some(freezer) = &mut self.freezer {
             match freezer.check(now) {
                 FreezeState::InProgress => return false,
                 FreezeState::Frozen if self.channel.is_quiet() => return true,

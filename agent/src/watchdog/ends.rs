@@ -1,5 +1,5 @@
-//! The ended attempts that the agent has not confirmed yet. Each has a [`PreliminaryReport`] on disk and, if the agent is gone, a
-//! final report.
+//! The ended attempts whose results the agent has not confirmed as stored yet. Each has a [`PreliminaryReport`] on disk
+//! and, if the agent is gone, a [`FinalReport`].
 
 use std::{
     io,
@@ -48,7 +48,8 @@ pub struct UnconfirmedEnds {
     /// Preliminary reports that the agent has confirmed. Their files are reused.
     free_reports: Vec<PreliminaryReport>,
     report_count: usize,
-    /// The threads that write final reports. The next job may already run, and its lease must not wait for a disk.
+    /// The threads that write final reports. The main thread must not block on the disk, because it may already be
+    /// enforcing the lease of the next job.
     writers: Vec<JoinHandle<()>>,
 }
 
@@ -134,8 +135,9 @@ impl UnconfirmedEnds {
 }
 
 impl EndedAttempt {
-    /// Writes the final report, then removes the cgroups, because the report says that they were empty. Gives up
-    /// if the data directory is gone, or if writing keeps failing until the lease and the retry timeout have expired.
+    /// Writes the final report, then removes the cgroups: with the report on disk, they are no longer needed to show
+    /// that no process is left. Gives up if the data directory is gone, or if writing keeps failing until both the
+    /// lease and the retry timeout have expired.
     fn write_final_report(&self) {
         let retry_deadline = self.lease_deadline.max(BootTime::now().plus(DISK_RETRY_TIMEOUT));
         let reserve = DiskReserve::of(Path::new(DATA_DIR));

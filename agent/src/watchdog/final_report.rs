@@ -1,6 +1,6 @@
 //! The final report: if no agent is connected when a job ends, the watchdog writes the outcome to the attempt's record
-//! directory for the next agent. Until an agent has confirmed the outcome, the watchdog also keeps a [`PreliminaryReport`] in its
-//! own directory.
+//! directory for the next agent. Until an agent has confirmed the outcome, the watchdog also keeps a
+//! [`PreliminaryReport`] in its own directory.
 
 use std::{
     fs::{self, File},
@@ -42,14 +42,14 @@ pub enum AttemptOutcome {
 pub struct FinalReport {
     #[serde(rename = "fallen")]
     pub outcome: AttemptOutcome,
-    /// How much output is in the spool. The rest is in the files that [`output::read_remainder`] reads. `None` in a preliminary
-    /// report: agent and watchdog were both killed before all output was stored.
+    /// How much of the job's output is in the spool. The rest is in the files that [`output::read_remainder`] reads.
+    /// `None` in a [`PreliminaryReport`], which saves no output.
     pub progress: Option<Progress>,
     /// The name of the attempt. Files of older versions lack this field and the checksums.
     #[serde(default)]
     attempt: Option<String>,
-    /// The CRC-32C of both files that [`output::read_remainder`] reads, to detect a file that is missing or belongs to another
-    /// attempt.
+    /// The CRC-32C of both files that [`output::read_remainder`] reads, to detect a file that is missing or belongs to
+    /// another attempt.
     #[serde(default)]
     rest: Option<[u32; 2]>,
     /// Whether the watchdog has verified that the job's values contain no secret. The next agent cannot check this,
@@ -107,8 +107,8 @@ impl FinalReport {
     }
 }
 
-/// A preliminary report. It exists until the agent has confirmed the end of the job, in case both processes are killed
-/// before that. It survives a crash of the machine only after [`PreliminaryReport::sync`].
+/// A file with a job's outcome, in case agent and watchdog are both killed before the agent has stored the result. It
+/// survives a crash of the machine only after [`PreliminaryReport::sync`].
 #[derive(Debug)]
 pub struct PreliminaryReport {
     name: String,

@@ -29,7 +29,7 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Freezer {
     /// The job's cgroup; `None` if SIGSTOP is used instead.
     group: Option<Cgroup>,
-    /// The processes that may stay.
+    /// The processes that may survive the attempt: the main process, and those that the job has asked to keep.
     allowed: Vec<Pid>,
     /// The allowed processes that are alive.
     members: Vec<Pid>,

@@ -164,13 +164,15 @@ fn fork_watchdog() -> io::Result<Role> {
     let oom_score = protect_from_oom_killer();
     let lock = lock()?;
     let current_job = CurrentJob::new()?;
-    // A death signal (PR_SET_PDEATHSIG) instead of this pipe could be lost between fork and prctl.
+    // The watchdog detects the guardian's death by EOF on this pipe. PR_SET_PDEATHSIG would miss a death between
+    // fork and prctl.
     let (guardian, alive) = pipe2(OFlag::O_CLOEXEC)?;
 
     // SAFETY: this process has one thread, so its copy may call any function.
     match unsafe { fork() }? {
         ForkResult::Child => Ok(Role::Watchdog(Inherited { agent, guardian, current_job, oom_score })),
-        // Close the guardian's copy of the agent's socket, because the agent detects the watchdog's exit by EOF.
+        // Returning drops the guardian's copy of `agent`. That is required, because the agent detects the watchdog's
+        // exit by EOF on this socket.
         ForkResult::Parent { child } => Ok(Role::Guardian { watchdog: child, current_job, _held: (lock, alive) }),
     }
 }

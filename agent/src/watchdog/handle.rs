@@ -253,7 +253,7 @@ impl ChildGuardian {
     }
 }
 
-/// Kills a watchdog. If the watchdog is in another PID namespace, its pid is 0 here.
+/// Kills a watchdog. Does nothing for pid 0, which the kernel reports for a watchdog in another PID namespace.
 fn kill_watchdog(pid: i32) {
     if pid > 1 {
         // The watchdog may have exited already.

@@ -33,7 +33,7 @@ const START_REPORT_DELAY: Duration = Duration::from_millis(20);
 pub struct Job {
     pub tree: ProcessTree,
     pub output: Arc<Output>,
-    /// `None` unless the job is warm or has a setup.
+    /// The protocol on the job's socket. Set only if the job's process is warm, or must report the end of its setup.
     pub dialogue: Option<Dialogue>,
     /// The cgroups that limit its resources.
     pub limits: Vec<Cgroup>,
@@ -47,7 +47,8 @@ pub struct Job {
     /// The program, arguments and environment that the job was started with.
     image: Image,
     sandbox: Option<SandboxHandle>,
-    /// The job's private directory, which holds its values. Set only if the job has secrets.
+    /// The job's private directory. Set only if the job has secrets, because the watchdog may then have to check that
+    /// the [`Values`] in this directory contain none.
     private: Option<PathBuf>,
 }
 

@@ -45,7 +45,8 @@ pub struct Launch {
     pub masked: Vec<CString>,
     /// The job's private directory.
     pub private: PathBuf,
-    /// Whether the namespaces of a sandbox come with the order, before the stdin.
+    /// Whether the job runs in a sandbox. If so, the file descriptors of the sandbox's namespaces are attached to the
+    /// launch order, ahead of the descriptor for stdin.
     pub is_isolated: bool,
     /// See [`SandboxHandle::no_new_privs`].
     pub no_new_privs: bool,
@@ -124,6 +125,7 @@ impl Launch {
         Ok(bytes)
     }
 
+    /// Decodes the output of [`Launch::to_bytes`]: a JSON header followed by strings, each ending in a zero byte.
     pub fn read(bytes: &[u8]) -> io::Result<Self> {
         let mut strings = bytes.split_inclusive(|byte| *byte == 0);
         let mut next = || {

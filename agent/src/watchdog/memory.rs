@@ -27,7 +27,7 @@ impl OomKills {
         static ENCLOSING: OnceLock<Vec<Cgroup>> = OnceLock::new();
         let enclosing = || {
             let mounts = Mounts::read();
-            // With version 1, memory has a hierarchy of its own.
+            // Try the `memory` hierarchy of cgroup v1 first, then the unnamed hierarchy of cgroup v2.
             ["memory", ""].into_iter().filter_map(|controller| mounts.jobs_parent(controller)).map(Cgroup::at).collect()
         };
         Self::from_groups(groups, is_alone, || ENCLOSING.get_or_init(enclosing).clone())

@@ -21,7 +21,8 @@ pub fn requested_permille(requested_mb: u64, worker_mb: u64) -> Option<u16> {
 /// The `oom_score_adj` for a job with this [`requested_permille`].
 pub(super) fn of_job(agent_score: i32, requested_permille: Option<u16>) -> i32 {
     let Some(part) = requested_permille else { return MAX_SCORE };
-    // Subtract the request, so that a large job within its request is not killed before small jobs without a request.
+    // Lower the score by the job's requested share of memory. A large job that stays within its request is then killed
+    // only after small jobs that have requested nothing.
     let score = (MAX_SCORE - i32::from(part)).clamp(agent_score + MIN_MARGIN, agent_score + USUAL_MARGIN);
     score.clamp(0, MAX_SCORE)
 }

@@ -153,8 +153,8 @@ struct Watchdog {
     phase: Phase,
     /// The last attempt's frozen warm process, and the time at which it is killed. Set only in [`Phase::Idle`].
     frozen: Option<(Box<Job>, BootTime)>,
-    /// Whether the agent that started this watchdog is gone. Later agents would not know of a warm process, so none is
-    /// kept.
+    /// Whether the agent process that started this watchdog is gone. If so, no process is kept warm for reuse, because
+    /// the next agent process would not know of it.
     has_lost_agent: bool,
     queue: LaunchQueue,
     /// The ended attempts that the agent has not confirmed yet.
@@ -242,6 +242,7 @@ impl Watchdog {
         // Freezing takes microseconds. The timeout of poll(2) is too coarse for that, so use the timer.
         let is_freezing = dialogue.and_then(Dialogue::next_check).is_some();
         let timeout = if is_freezing { None } else { report_timeout };
+        // A poll timeout means that a job has just started. The agent, the listener and the timer are then left out.
         let polls_everything = timeout.is_none();
         if polls_everything {
             self.timer.fire_by(self.next_wakeup())?;
@@ -337,15 +338,9 @@ impl Watchdog {
 
         while let Some(queued) = self.queue.pop() {
             let groups = queued.groups();
-            let until = queued.launch.deadline;
+            let lease_deadline = queued.launch.deadline;
             let outcome = AttemptOutcome::NotStarted(StartError::withdrawn());
-            self.record_end(EndedAttempt {
-                attempt: queued.attempt,
-                outcome,
-                output: None,
-                groups,
-                lease_deadline: until,
-            });
+            self.record_end(EndedAttempt { attempt: queued.attempt, outcome, output: None, groups, lease_deadline });
         }
 
         self.ends.write_final_reports();
@@ -358,6 +353,7 @@ impl Watchdog {
         }
     }
 
+    /// Parses and carries out one message from the agent. Unknown messages are ignored.
     fn handle_order(&mut self, received: ReceivedMessage) {
         let ReceivedMessage { bytes, descriptors } = received;
         // The order is JSON. A zero byte and an encoded launch may follow.
@@ -375,6 +371,7 @@ impl Watchdog {
             Order::Evict => self.evict(),
             // The job is about to start, so there is no need to withdraw it.
             Order::Withdraw if matches!(self.phase, Phase::Idle) && self.queue.is_next(&attempt) => {}
+            // The other orders apply to a queued job or to the current one. Late orders for earlier jobs are ignored.
             order => match self.queue.apply(&attempt, &order) {
                 OrderEffect::Removed => self.report(&attempt, &Report::NotStarted(StartError::withdrawn())),
                 OrderEffect::NotQueued if attempt == self.attempt || crate::armed!("bug::late-order-obeyed") => {
@@ -428,6 +425,7 @@ impl Watchdog {
             return self.handle_agent_disconnect();
         }
 
+        // Take queued jobs until one starts. A closed watchdog rejects them all.
         while matches!(self.phase, Phase::Idle)
             && let Some(queued) = self.queue.pop()
         {
@@ -464,6 +462,7 @@ impl Watchdog {
         }
     }
 
+    /// Starts the current attempt in a new process, or in the frozen warm process. Returns the job and its deadlines.
     fn start(
         &mut self,
         launch: Launch,
@@ -522,7 +521,7 @@ impl Watchdog {
             Phase::Running(job, termination)
             | Phase::Stopping(job, termination)
             | Phase::Lingering(job, termination, _) => (job, termination.deadline()),
-            Phase::Ending(KilledJob { job, lease_deadline: until, .. }) => (job, *until),
+            Phase::Ending(KilledJob { job, lease_deadline, .. }) => (job, *lease_deadline),
             // The job has just ended. The new agent finds the final report when this process is gone.
             Phase::Idle => return self.handle_agent_disconnect(),
         };
@@ -539,7 +538,7 @@ impl Watchdog {
         }
     }
 
-    /// Replies to a pending adoption, and advances the job's [`Phase`].
+    /// Replies to a new agent's pending [`Order::Adopt`], and advances the job's [`Phase`].
     fn advance(&mut self, now: BootTime) {
         if self.adoption_deadline.is_some_and(|until| now >= until || self.ends.are_reports_written()) {
             self.adoption_deadline = None;
@@ -604,9 +603,15 @@ impl Watchdog {
         send_report(&mut self.agent, attempt, report, &[]);
     }
 
+    /// Advances a job in [`Phase::Running`]: handles the exit of its main process, sends due signals, and freezes a
+    /// warm process that has finished its attempt. The caller has taken the job out of `self.phase`, and this function
+    /// sets the next phase.
     fn check_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         let has_ended = job.tree.main_has_ended();
         let has_answered = job.dialogue.as_mut().is_some_and(|dialogue| dialogue.read_lines(&mut termination, now));
+
+        // The job may have ended because the machine is shutting down. The watchdog then gets SIGTERM too, perhaps
+        // a moment later, and the job must be requeued.
         if has_ended || has_answered {
             self.signals.await_sigterm(now.until(job.started_at), termination.next_due());
         }
@@ -624,7 +629,7 @@ impl Watchdog {
             None => {}
         }
 
-        // The attempt of a warm process ends when the process has answered and is frozen.
+        // The attempt of a warm process ends when the process has reported an exit code and is frozen.
         if let Some(dialogue) = &mut job.dialogue
             && dialogue.has_answered()
         {
@@ -670,8 +675,8 @@ impl Watchdog {
         self.check_lingering(job, termination, silence, now);
     }
 
-    /// When a job is stopped, SIGKILL comes at the end of the grace period or of the lease, not when the main process
-    /// exits: a shell dies of SIGTERM at once, while its child writes a checkpoint.
+    /// Advances a stopped job whose main process has exited. Its other processes get SIGKILL only at the end of the
+    /// grace period or of the lease, because a shell dies of SIGTERM at once while its child may write a checkpoint.
     fn check_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         let is_finished = termination.has_killed() || job.tree.has_only_main();
         if !is_finished && termination.due_signal(now) == Some(DueSignal::Terminate) {
@@ -704,10 +709,10 @@ impl Watchdog {
         self.phase = Phase::Lingering(job, termination, silence);
     }
 
-    fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, until: BootTime, now: BootTime) {
+    fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, lease_deadline: BootTime, now: BootTime) {
         job.tree.kill();
         let end = job.reap(cause);
-        self.check_killed(KilledJob { job, end, lease_deadline: until, backoff: POLL_BACKOFF, check_at: now }, now);
+        self.check_killed(KilledJob { job, end, lease_deadline, backoff: POLL_BACKOFF, check_at: now }, now);
     }
 
     /// Kills the remaining processes until none is left.
@@ -724,7 +729,7 @@ impl Watchdog {
     }
 
     /// Reports the end of a job that has no processes left.
-    fn finish_job(&mut self, mut job: Box<Job>, mut end: JobEnd, until: BootTime) {
+    fn finish_job(&mut self, mut job: Box<Job>, mut end: JobEnd, lease_deadline: BootTime) {
         end.usage = end.usage.plus(job.tree.orphan_usage());
         if let Some(dialogue) = &job.dialogue {
             dialogue.adjust_end(&mut end);
@@ -732,7 +737,7 @@ impl Watchdog {
         end.out_of_memory = job.oom_kills.hit_job(end.status());
         end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
 
-        let ended = self.ended_attempt(&mut job, end, until);
+        let ended = self.ended_attempt(&mut job, end, lease_deadline);
         if job.is_unreported() {
             self.memory = job.into_unused_memory();
         }
@@ -740,7 +745,7 @@ impl Watchdog {
     }
 
     /// Passes the job's output to the agent if there is any, and returns the attempt to report.
-    fn ended_attempt(&mut self, job: &mut Job, mut end: JobEnd, until: BootTime) -> EndedAttempt {
+    fn ended_attempt(&mut self, job: &mut Job, mut end: JobEnd, lease_deadline: BootTime) -> EndedAttempt {
         end.ran_ms = BootTime::now().until(job.started_at).as_millis().try_into().ok();
         if job.has_output() {
             self.report_start(job);
@@ -748,7 +753,7 @@ impl Watchdog {
 
         let attempt = self.attempt.clone();
         let outcome = AttemptOutcome::Ended(end);
-        EndedAttempt { attempt, outcome, output: job.kept_output(), groups: job.groups(), lease_deadline: until }
+        EndedAttempt { attempt, outcome, output: job.kept_output(), groups: job.groups(), lease_deadline }
     }
 }
 

@@ -17,7 +17,8 @@ use nix::{
 use super::termination::SIGTERM_WINDOW;
 use crate::host::clock::BootTime;
 
-/// The longest time that the watchdog waits for SIGTERM after the end of a job, unless SIGCONT has announced it.
+/// The longest time that the watchdog waits after a job's end for a SIGTERM, which would show that the machine is
+/// shutting down. It waits longer after a SIGCONT, which Slurm sends just before SIGTERM.
 const MAX_SIGTERM_DELAY: Duration = Duration::from_millis(20);
 /// The wait for SIGTERM is the job's run time divided by this, so that short jobs do not wait at all.
 const RUN_TIME_PER_DELAY: u32 = 200;
@@ -47,9 +48,9 @@ impl Signals {
         true
     }
 
-    /// Waits briefly for SIGTERM after the main process of a job has ended, but not beyond `limit`. Processes are
-    /// signalled one after the other, so a shell may lose its child and exit with 0 before the watchdog has its own
-    /// signal.
+    /// Waits briefly for SIGTERM after the main process of a job has ended, but not beyond `limit`. A machine shutdown
+    /// signals processes one after the other. So a job's shell may lose its child and exit with 0 before the watchdog
+    /// gets its own SIGTERM, and the interrupted job would look successful.
     pub fn await_sigterm(&mut self, run_time: Duration, limit: BootTime) {
         let default_deadline = BootTime::now().plus((run_time / RUN_TIME_PER_DELAY).min(MAX_SIGTERM_DELAY));
         loop {

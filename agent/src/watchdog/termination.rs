@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::wire::Cause;
 use crate::host::clock::BootTime;
 
-/// The longest grace period for jobs that are handed back. It bounds how long the agent's shutdown takes.
+/// The longest grace period for jobs that are stopped because the agent shuts down. It bounds the shutdown's duration.
 pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How far apart the signals to the agent and to its jobs may be when every process of the machine gets SIGTERM.
 pub const SIGTERM_WINDOW: Duration = Duration::from_secs(2);

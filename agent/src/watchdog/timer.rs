@@ -10,8 +10,8 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 
 use crate::host::clock::BootTime;
 
-/// A timer that can be polled. It may fire too early, but never too late. Setting it costs more than an unnecessary
-/// check, so it is set only if it would fire after the requested moment.
+/// A timer that can be polled. It may fire too early, but never too late. Setting the timer costs more than an
+/// unnecessary wake-up, so a timer that is already set is only ever moved to an earlier time.
 pub struct Timer {
     fd: TimerFd,
     armed_for: Option<BootTime>,

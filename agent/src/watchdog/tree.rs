@@ -58,8 +58,8 @@ impl Descendants {
             cgroup.kill();
         }
         for child in children() {
-            // The pid of an unreaped child cannot be reused. An orphan in AWS Lambda has no such guarantee, but it was
-            // listed just now.
+            // This cannot hit an unrelated process, because the pid of an unreaped child is not reused. In AWS Lambda
+            // the list also has orphans, which lack that guarantee, but their pids were read just now.
             let _ = kill(child, Signal::SIGKILL);
         }
     }

@@ -132,7 +132,8 @@ pub struct JobEnd {
     pub ran_ms: Option<u64>,
 }
 
-/// Additional facts about the end of a job that is warm or has a setup.
+/// Additional facts about the end of a job whose process talks to the watchdog over a socket, either to be reused for
+/// further attempts or to report the end of its setup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WarmEnd {
@@ -143,7 +144,7 @@ pub struct WarmEnd {
     pub keep_files: Vec<String>,
     /// The process has had earlier attempts.
     pub is_reused: bool,
-    /// The process has ended without reading this attempt.
+    /// The warm process exited before it read the message that announced this attempt.
     pub is_unread: bool,
     /// A description of the process's protocol violation, if any.
     pub violation: Option<String>,

@@ -91,6 +91,7 @@ impl Limiter {
         resources: &Resources,
         additional: &mut Vec<Cgroup>,
     ) -> io::Result<()> {
+        // Returns the directory and version of the cgroup that takes a controller's limit, if there is such a cgroup.
         let mut cgroup_for = |controller: Option<&LimitGroup>| -> io::Result<_> {
             match controller {
                 None => Ok(None),
@@ -185,7 +186,8 @@ fn enable_controller(root: &Path, controller: &str, is_dedicated: bool) -> bool 
 }
 
 /// Moves all processes in `root` into a leaf cgroup. Fails if any of them is not this agent, a watchdog or a guardian.
-/// A dedicated cgroup is exempt from that check, because its processes only keep it alive.
+/// That check is skipped if `root` was set with `--cgroup` (`is_dedicated`): other processes in such a cgroup are only
+/// placeholders that keep it from being removed.
 fn move_to_leaf(root: &Path, is_dedicated: bool) -> io::Result<()> {
     let members = fs::read_to_string(root.join("cgroup.procs"))?;
     let own = std::process::id().to_string();

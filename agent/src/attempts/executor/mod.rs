@@ -83,10 +83,11 @@ use crate::{
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long writing a result is retried. After that, the agent reports the result without having it on disk.
 const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an attempt stays queued behind another job. After that, it is withdrawn and waits for a free lane.
+/// How long an attempt may wait in a watchdog's queue behind another job. After that, the agent takes the attempt out
+/// of that queue, and it waits for free capacity instead.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(50);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The CPU time below which a job that ends at once reports no usage.
+/// A job that ends at once reports its resource usage only if it has used at least this much CPU time.
 const MIN_REPORTED_CPU_MS: u64 = 20;
 
 /// Runs the attempts of one session.
@@ -152,8 +153,11 @@ impl Executor {
         let _ = self.supervise(&attempt, job, &mut reports, Some(output)).await;
     }
 
-    /// Supervises an attempt from the launch order until its result is reported. `output` is set if the attempt is
-    /// adopted.
+    /// Supervises an attempt that was sent to its watchdog, until the attempt's result is reported. `output` is set if
+    /// an earlier agent process started the job.
+    ///
+    /// Returns `Ok` when the attempt is over, whatever its result. [`StartAborted`] means that the watchdog did not
+    /// start the job, and the caller should try again.
     async fn supervise(
         &self,
         attempt: &Arc<Attempt>,
@@ -161,17 +165,17 @@ impl Executor {
         reports: &mut Reports,
         output: Option<Output>,
     ) -> Result<(), StartAborted> {
-        // Wait for the job to end. Meanwhile, upload its outputs if it fails and is kept for inspection, and connect a
-        // member of a batch job to rank 0.
+        // Wait for the job to end. Two side tasks run meanwhile, and never return. The first uploads the outputs if
+        // the job fails and is kept for inspection. The second connects a Slurm batch job's other ranks to rank 0.
         let mut reader = output.map(|output| self.start_reader(attempt, &job, output, Spool::Recovered));
         attempt.set_orders(Some(job.orders.clone()));
         let mut packed = None;
-        let is_holder = job.intent.options.batch == Some(Role::Holder);
+        let must_link = job.intent.options.batch == Some(Role::Holder);
         let mut outcome = tokio::select! {
             biased;
             outcome = self.await_outcome(attempt, &job, reports, &mut reader) => outcome,
             never = self.upload_if_kept(attempt, &job, &mut packed) => match never {},
-            never = async { Box::pin(round::attach(&self.files.nodes, attempt)).await }, if is_holder => match never {},
+            never = async { Box::pin(round::attach(&self.files.nodes, attempt)).await }, if must_link => match never {},
         };
         attempt.set_orders(None);
 
@@ -183,7 +187,7 @@ impl Executor {
             end.cause = Cause::Exited;
         }
 
-        // These failures are not the job's fault, so the attempt waits for a lane again.
+        // These start failures are not the job's fault, so the start is tried again.
         if let Some(AttemptOutcome::NotStarted(error)) = &outcome
             && matches!(error.kind, StartErrorKind::Withdrawn | StartErrorKind::NoWatchdog)
         {
@@ -217,7 +221,8 @@ impl Executor {
     }
 
     /// Builds and reports the result of an attempt that has no running processes left. `outcome` is `None` if the
-    /// watchdog has died.
+    /// watchdog has died. `reader` is `None` if the watchdog never reported the start, as for a very short job without
+    /// output. `packed` holds the output files if they were packed earlier.
     async fn complete(
         &self,
         attempt: &Arc<Attempt>,
@@ -282,6 +287,7 @@ impl Executor {
         reader: &mut Option<Reader>,
     ) -> Option<AttemptOutcome> {
         let mut stops = attempt.stop_requests();
+        // The deadline for the watchdog's first report. A job that already has a reader is running, and needs none.
         let mut reply_deadline = reader.is_none().then(|| Instant::now() + QUEUE_TIMEOUT);
         let mut is_withdrawn = false;
 
@@ -304,7 +310,8 @@ impl Executor {
 
                 Ok(()) = stops.changed() => job.request_stop(stops.borrow_and_update().clone()),
 
-                // The job has not started in time. First withdraw it; if that gets no reply, kill the watchdog.
+                // The job has not started in time. On the first timeout, ask the watchdog to drop the job from its
+                // queue. On the second timeout, or if the watchdog is suspended, kill the watchdog.
                 () = sleep_until(reply_deadline.unwrap_or_else(Instant::now)), if reply_deadline.is_some() => {
                     if !is_withdrawn && !job.awaits_stopped_watchdog() {
                         // The watchdog ignores this order if the process has started.
@@ -414,9 +421,14 @@ impl Executor {
         self.roster.mark_changed(attempt);
     }
 
-    /// Writes the result to disk, releases the slot, and reports the result, in this order. If the cgroups were removed
-    /// before the result is on disk, the next agent process could not prove that the job has ended. If the result were
-    /// reported first, the intent that names the cgroups could be deleted before they are removed.
+    /// Finishes an attempt. `short` is its whole log, if that is small enough to be stored with the result.
+    ///
+    /// The order of the steps matters:
+    ///
+    /// 1. Write the result to disk. Until then, the job's empty cgroups are how the next agent process could tell that
+    ///    the job has ended.
+    /// 2. Release the slot and the cgroups.
+    /// 3. Report the result. The acknowledgement deletes the attempt's intent, which is the record of its cgroups.
     ///
     /// If the result cannot be written to disk, the agent reports it anyway, because the job would never end otherwise.
     /// If the agent then dies before the cluster has the result, the lease expires.
@@ -447,7 +459,7 @@ impl Executor {
         }
         self.roster.mark_changed(attempt);
 
-        // The job was released only if its result is on disk.
+        // `job` is still set if the result could not be written. Leave its cleanup to the next agent process.
         if let Some(job) = job {
             blocking(move || job.abandon()).await;
         }
@@ -462,7 +474,8 @@ impl Executor {
         short: Option<LogBatch>,
         job: &mut Option<SupervisedJob>,
     ) -> io::Result<()> {
-        // A job that was not short, or that has inputs, may have left many files to remove.
+        // Keep slow work off the disk queue that short jobs share. A job may have left many files to remove if it has
+        // inputs, or if it ran long enough to get a record directory.
         let needs_clearing = job.as_ref().is_some_and(|job| !job.cleared);
         let may_take_long = (attempt.has_record() || attempt.request.has_inputs) && needs_clearing;
         let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
@@ -487,8 +500,8 @@ impl Executor {
         }
         crate::failpoint!("agent::after-result");
 
-        // Reuse a warm process only if its own answer became the result. Otherwise the job may run again elsewhere, so
-        // the process must never be thawed.
+        // Reuse a warm process only if the result is the exit code that the process reported. With any other result,
+        // the job may run again elsewhere, so the frozen process must never resume.
         let Some(mut job) = job.take() else { return Ok(()) };
         job.is_frozen &= result.reason.as_ref().is_some_and(|reason| reason.kind == "exited");
         if job.cgroup_is_dirty && !job.is_frozen {
@@ -577,7 +590,8 @@ fn write_result_and_clear(
     }
     let written = dir.reserve().retry_when_full(|| dir.journal().write_result(key, result, short.cloned()));
 
-    // The next attempt of a warm process waits for this sync, so start it while the directory is being cleared.
+    // A warm process can take its next attempt only once this result is synced. Start the sync now, so that it runs
+    // while the directory is being cleared.
     let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
     if is_warm {
         dir.journal().sync_soon();
@@ -647,14 +661,14 @@ impl SupervisedJob {
         }
     }
 
-    /// Takes the values that the job has written, and clears its private directory. Blocking.
+    /// Returns the [`Values`] that the job has written for later jobs, and clears its private directory. Blocking.
     fn take_values_and_clear(&mut self, mask: Option<&Mask>) -> Values {
         let values = if self.cleared { Values::default() } else { self.values(mask) };
         self.clear();
         values
     }
 
-    /// Reads the values that the job has written. Blocking.
+    /// Reads the [`Values`] that the job has written for later jobs. Blocking.
     fn values(&self, mask: Option<&Mask>) -> Values {
         let no_secrets = (!self.intent.options.has_secrets).then(Mask::default);
         Values::read(&self.dirs.private, mask.or(no_secrets.as_ref()))
@@ -689,7 +703,9 @@ impl SupervisedJob {
         match self.supervisor {
             Supervisor::Own(slot, mut workspace) => {
                 match &mut workspace.warm_state {
+                    // The warm process stays frozen for its next attempt.
                     Some(warm_state) if self.is_frozen => warm_state.is_reused = true,
+                    // The warm process cannot be reused, so kill it and close its slot.
                     Some(_) => {
                         slot.evict();
                         let _ = slot.close();
@@ -712,7 +728,8 @@ impl SupervisedJob {
         }
     }
 
-    /// Leaves the job to the next agent process. The watchdog writes a final report when this connection ends.
+    /// Leaves the job's cleanup to the next agent process. When the agent disconnects from the watchdog, the watchdog
+    /// saves the job's outcome on disk for that process.
     fn abandon(self) {
         match self.supervisor {
             Supervisor::Own(slot, _) if slot.abandon() => shut_down_in_background(slot),

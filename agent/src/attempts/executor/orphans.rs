@@ -27,6 +27,7 @@ pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, 
         return true;
     }
 
+    // The recorded pid and cgroup are meaningless under another boot id.
     if !intent.is_of_this_boot() {
         return false;
     }

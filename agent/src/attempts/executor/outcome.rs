@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// The reason of an attempt that ran. It contains the exit code or the signal, whatever the cause.
+/// Builds the [`Reason`] for the end of an attempt that ran. It always includes the process's exit code or signal.
 #[must_use]
 pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
     let reason = Reason { exit_code: status.code(), signal: status.signal(), ..Reason::default() };
@@ -63,7 +63,7 @@ pub fn usage(outcome: &AttemptOutcome, sampled_kib: u64) -> Option<AttemptUsage>
     })
 }
 
-/// The reason of an attempt that never had a process.
+/// Builds the [`Reason`] for an attempt whose process could not be started.
 #[must_use]
 pub fn could_not_start(error: StartError) -> Reason {
     let cause = match error.kind {
@@ -92,10 +92,10 @@ pub fn lost(message: impl Into<String>) -> Reason {
     Reason { kind: "worker_lost".to_owned(), message: message.into(), ..Reason::default() }
 }
 
-/// Completes a result with the run time, a batch job's outcome, and failures of the warm-process protocol. The run time
-/// is omitted if the result has no usage.
-pub fn add_end(end: &JobEnd, terms: &AttemptOptions, result: &mut JobResult) {
-    if terms.batch.is_some() {
+/// Adds details of the job's `end` to its result: the run time, unless the result has no usage; the translated outcome
+/// of a Slurm batch job; and any failure of a warm process to follow its protocol.
+pub fn add_end(end: &JobEnd, options: &AttemptOptions, result: &mut JobResult) {
+    if options.batch.is_some() {
         result.reason = result.reason.take().map(slurm::outcome);
     }
     result.ran_ms = result.usage.and(end.ran_ms);
@@ -109,12 +109,13 @@ pub fn add_end(end: &JobEnd, terms: &AttemptOptions, result: &mut JobResult) {
         result.reason = Some(lost("its warm process ended before it read the attempt"));
         result.retry_cold = true;
     } else {
-        // Earlier attempts may have used up the process's memory.
+        // If a reused process ran out of memory, its earlier attempts may be to blame, so ask for a retry in a new one.
         result.retry_cold = end.warm.is_reused && end.out_of_memory && !end.status().success();
     }
 }
 
-/// Adds the values that the job has written to its result.
+/// Adds the values that the job has written for later jobs to its result. Also changes the result's reason if the job
+/// has declined this worker, or if its values are rejected.
 pub fn add_values(values: Values, result: &mut JobResult) {
     // A failed job can decline this worker by writing a message to `HODEI_DECLINE`.
     if let Some(message) = values.decline
@@ -134,7 +135,8 @@ pub fn add_values(values: Values, result: &mut JobResult) {
         && let Some(reason) = &mut result.reason
         && is_success(reason)
     {
-        // `could_not_start` is the only kind of failure with a message that nodes of all releases know.
+        // The job did start, but `could_not_start` is the only kind of failure that carries a message and that nodes
+        // of all releases understand.
         let message = format!("{}: {refusal}", hodei_common::VALUES_REFUSED);
         *reason = could_not_start(StartError { kind: StartErrorKind::Other, message });
     }

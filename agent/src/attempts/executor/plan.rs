@@ -67,7 +67,8 @@ pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A job as the node has sent it.
 pub struct Job {
     pub spec: JobSpec,
-    /// The resources that count against the capacity. They can differ from the spec, whose memory may be only a limit.
+    /// The resources that count against the worker's capacity. The memory in `spec` can differ, because it holds the
+    /// limit to enforce if the node has sent a separate one.
     pub requested: ResourceRequest,
     /// `None` if the node's release does not send the owner.
     pub owner: Option<JobOwner>,
@@ -104,7 +105,7 @@ pub struct Plan {
     /// The attempt's GPUs; `None` if this machine has no GPUs for jobs.
     pub gpus: Option<Vec<String>>,
     pub settings: Arc<JobSettings>,
-    /// The id of the slot, if the job is warm.
+    /// The id of the slot, if the job runs in a [`warm`] process that is kept for further attempts.
     pub warm_slot: Option<String>,
 }
 
@@ -118,7 +119,7 @@ pub struct Allocation {
     limits: Vec<Cgroup>,
 }
 
-/// An attempt whose intent is written.
+/// An attempt that has its slot, and whose [`Intent`] is written to the journal.
 pub struct PreparedAttempt {
     pub allocation: Allocation,
     pub intent: Intent,
@@ -153,7 +154,8 @@ impl Plan {
         Some(Identity::new(&self.job.spec, self.job.owner.clone(), user, layout, gpus))
     }
 
-    /// Like [`Plan::prepare`], in the slot of a warm process. All its attempts have the same private directory.
+    /// Like [`Plan::prepare`], but uses the given slot of a warm process. All attempts of that process have the same
+    /// private directory.
     pub fn prepare_warm(
         &mut self,
         (slot, workspace): (Arc<Slot>, Workspace),
@@ -167,7 +169,7 @@ impl Plan {
     /// Takes a slot, writes the intent, and creates the job's directory and sandbox. Blocking.
     ///
     /// # Errors
-    /// The attempt has no record on disk, and so no process.
+    /// Fails if the slot cannot be created or the intent cannot be written. No process has been started then.
     pub fn prepare(
         &mut self,
         lane: usize,
@@ -190,6 +192,11 @@ impl Plan {
         self.prepare_in((slot, workspace), journal).map(Some)
     }
 
+    /// Applies the resource limits, writes the intent, and creates the job's directory and sandbox in the given slot.
+    /// Returns the attempt, and the journal record that the caller must sync before the start.
+    ///
+    /// Fails only if the intent cannot be written. Other errors, such as an unknown user, are returned in
+    /// [`PreparedAttempt::ready`].
     fn prepare_in(
         &mut self,
         (slot, mut workspace): (Arc<Slot>, Workspace),
@@ -327,7 +334,8 @@ impl Plan {
         self.job.spec.resources.as_ref().is_some_and(|resources| resources.memory_mb > 0 || resources.cpu_millis > 0)
     }
 
-    /// Interactive jobs have no setup timeout, because their wrapper process does not pass the setup socket on.
+    /// How long the job may take to report on a socket that its setup is done. Interactive jobs have no such timeout,
+    /// because their wrapper process does not pass the socket on to the program.
     fn setup_timeout(&self) -> Option<Duration> {
         let JobSpec { setup_timeout_ms, attended, .. } = &self.job.spec;
         (*setup_timeout_ms > 0 && attended.is_none()).then(|| Duration::from_millis(*setup_timeout_ms))
@@ -493,6 +501,7 @@ impl Plan {
                 let text = script::text(script, |name| find(name, path).ok().filter(|found| found.is_absolute()));
                 let file = self.write_script(script::file(script, &text), ids)?;
 
+                // The program is the interpreter in the script's `#!` line, and the script file is its last argument.
                 let words = script::interpreter(&text);
                 let program = words.first().ok_or_else(|| StartError::not_found("the script names no interpreter"))?;
                 let (program, words) = match (find(program, ""), script::without_env(&words)) {
@@ -510,8 +519,8 @@ impl Plan {
         Ok((program, arguments))
     }
 
-    /// Wraps the command line in a helper process if necessary: [`interactive`] for an interactive job, or [`with_path_search`] for
-    /// a program whose path is not resolved yet.
+    /// Wraps the command line in a helper process if necessary: [`interactive`] for an interactive job, or
+    /// [`with_path_search`] for a program whose path is not resolved yet.
     fn wrap_command(&self, program: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
         let Some(attended) = &self.job.spec.attended else {
             return if program.as_bytes().contains(&b'/') {
@@ -540,16 +549,16 @@ impl Plan {
         let _fork_guard = FORK_LOCK.lock();
         match JobDir::open(&self.dirs.private).and_then(|dir| dir.write_new(script::NAME, text.as_bytes(), user)) {
             Ok(()) => Ok(self.dirs.private.join(script::NAME)),
-            // Another process of the job's user has created the file. Fail only this job: a shortage would pause the
-            // whole worker.
+            // Another process of the job's user has created the file. Fail only this job. Reporting a resource
+            // shortage, as for other errors, would stop the worker from accepting any job for a while.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(StartError::io("script", &error)),
             Err(error) => Err(StartError::shortage("script", &error)),
         }
     }
 
-    /// Checks the working directory before the start, because exec reports a missing directory and a missing program
-    /// with the same error. A directory that the agent may not access is accepted, because FUSE may show it only to its
-    /// owner's processes.
+    /// Returns the job's working directory. It is checked here, because a failed start would not show whether the
+    /// directory or the program is missing. "Permission denied" passes the check, because a FUSE mount may be
+    /// accessible to the job's processes but not to the agent.
     fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, StartError> {
         let requested = self.job.spec.working_directory.as_str();
         if requested.is_empty() {

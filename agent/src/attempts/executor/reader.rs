@@ -46,7 +46,8 @@ impl Executor {
     ) -> Reader {
         let (writer, index) = Writer::new(&job.dirs.record);
 
-        // Always read the mask of an adopted job: intents of earlier releases do not say whether it has secrets.
+        // Read the secrets to mask. Always do so for a job from before the agent's restart, because earlier releases
+        // did not record whether a job has secrets.
         let may_have_secrets = job.intent.options.has_secrets || spool == Spool::Recovered;
         let mask = if may_have_secrets { Mask::read(&output.mask) } else { Ok(Mask::default()) };
         if let Ok(mask) = mask {

@@ -58,8 +58,8 @@ pub fn interpreter(text: &str) -> Vec<String> {
     [program.trim_end()].into_iter().chain(arguments).map(str::to_owned).collect()
 }
 
-/// The interpreter without `env`, which only searches for it in PATH. For images without `env`. `None` if `env` has
-/// options or variables, or if the interpreter is not started by `env`.
+/// Strips the leading `env` from a `#!` line such as `/usr/bin/env python3`, for images that lack `env`. Returns `None`
+/// if the line does not start with `env`, or if it passes options or variables to `env`.
 #[must_use]
 pub fn without_env(words: &[String]) -> Option<&[String]> {
     let (env, rest) = words.split_first()?;

@@ -10,8 +10,9 @@
 //! - A slot that has run a job with secrets gets no other job, because the secrets may remain in the memory of its
 //!   processes.
 //! - The cgroup is reused only if it has no children, has no limits, and was not killed.
-//! - Only queued jobs of the same user share the directory, and only while it is [`PristineDir`]: a new one would slow
-//!   them down by a tenth. The [`PristineFolder`] of jobs with files is emptied. Every other job gets a new directory.
+//! - The directory is reused only by queued jobs of the same user, and only if it is unchanged ([`PristineDir`]).
+//!   Creating a new one would slow such short jobs down by 10%. Its folder for inputs and outputs ([`PristineFolder`])
+//!   is emptied between jobs. Every other job gets a new directory.
 //! - A [`Sandbox`] is reused only if it is empty, and the next job needs the same layout.
 //!
 //! Idle slots shut down after a few seconds, or with the agent. A [warm process](super::warm) has its own slot outside
@@ -47,7 +48,8 @@ use crate::{
 
 /// How long an idle slot waits for its next job before it shuts down.
 pub const SLOT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// An older cgroup is replaced instead of reused, because other agents remove empty cgroups that are much older.
+/// The age at which a cgroup is replaced instead of reused. Other agents on the machine remove old empty cgroups as
+/// leftovers, so a cgroup in use must stay well below their age limit.
 const MAX_GROUP_AGE: Duration = Duration::from_secs(300);
 /// How many idle sandboxes a slot keeps: enough for one owner's queued jobs, or for a few owners whose jobs alternate.
 const MAX_FREE_SANDBOXES: usize = 12;
@@ -64,7 +66,8 @@ pub struct Slots {
 /// The slot of one lane. It stays locked while the slot is created.
 type CurrentSlot = Arc<Mutex<Option<Arc<Slot>>>>;
 
-/// A watchdog with its guardian.
+/// The two processes that run jobs one after the other: a watchdog, which supervises the job, and its guardian, which
+/// kills the job if the watchdog dies.
 pub struct Slot {
     /// The name of the slot's directory.
     pub id: String,
@@ -102,7 +105,8 @@ pub struct Workspace {
     cgroup_created_at: Option<Instant>,
     /// The path of the empty directory. The directory may not exist yet.
     pub reusable_dir: PathBuf,
-    /// The initial state of the directory and its files folder; `None` if there is no reusable directory.
+    /// The initial state of `reusable_dir` and of its folder for inputs and outputs, used to detect a job's changes.
+    /// `None` if there is no reusable directory.
     created: Option<(PristineDir, Option<PristineFolder>)>,
     /// The sandbox of the current job.
     pub sandbox: Option<Sandbox>,
@@ -136,12 +140,13 @@ impl Slots {
         Ok((slot, workspace))
     }
 
-    /// Creates a slot outside the lanes, with a single workspace. Blocking.
+    /// Creates a slot that is dedicated to one warm process, with a single workspace. Blocking.
     pub fn take_for_warm_process(&self) -> io::Result<(Arc<Slot>, Workspace)> {
         let (slot, workspace) = self.create()?;
         Ok((slot, Workspace { warm_state: Some(WarmState::default()), ..workspace }))
     }
 
+    /// Starts a watchdog in a new directory, and returns the new slot with its first workspace. Blocking.
     fn create(&self) -> io::Result<(Arc<Slot>, Workspace)> {
         let id = uuid::Uuid::now_v7().simple().to_string();
         let dir = self.dir.join(&id);
@@ -181,7 +186,8 @@ impl Slots {
         Arc::clone(self.lanes.lock().entry(lane).or_default())
     }
 
-    /// Removes and returns the slots that have been idle for `idle_time`. The caller must [shut them down](Slot::shut_down).
+    /// Removes and returns the slots that have been idle for `idle_time`. The caller must
+    /// [shut them down](Slot::shut_down).
     #[must_use]
     pub fn remove_idle(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
         let lanes: Vec<_> = self.lanes.lock().values().cloned().collect();
@@ -277,8 +283,8 @@ impl Slot {
         Sandbox::build(layout, mirrors, &self.scratch.join(uuid::Uuid::now_v7().simple().to_string()))
     }
 
-    /// Releases a [cleared](Workspace::clear) workspace. Returns whether the caller must [shut down](Self::shut_down) the
-    /// slot.
+    /// Releases a [cleared](Workspace::clear) workspace. Returns whether the caller must [shut down](Self::shut_down)
+    /// the slot.
     #[must_use]
     pub fn release(&self, mut workspace: Workspace) -> bool {
         let mut state = self.state.lock();
@@ -425,7 +431,7 @@ impl Workspace {
         self.created.is_some()
     }
 
-    /// Empties the files folder. Returns whether the directory is back in its initial state.
+    /// Empties the folder for inputs and outputs. Returns whether the reusable directory is back in its initial state.
     fn restore(&mut self) -> bool {
         let Some((dir, folder)) = &mut self.created else { return false };
         dir.is_unchanged(&self.reusable_dir) && folder.as_ref().is_none_or(|folder| folder.restore(&self.reusable_dir))

@@ -29,7 +29,7 @@ use crate::{
     store::{journal::UnsyncedRecord, key::AttemptKey},
 };
 
-/// The attempt was not started, and must wait for a lane again.
+/// The attempt was not started. It goes back to waiting for capacity, and its start is then tried again.
 pub(super) struct StartAborted;
 
 /// What happens to a slot after its watchdog has not started an attempt.
@@ -87,7 +87,8 @@ impl Executor {
         Plan { key, job, dirs: self.dir.attempt_dirs(key), gpus, settings: self.settings.clone(), warm_slot: None }
     }
 
-    /// Prepares the attempt, orders its start, and supervises it to its end.
+    /// Prepares the attempt, orders its start, and supervises it to its end. Returns `Ok` when the attempt is over,
+    /// even if it failed or was declined, and [`StartAborted`] if the caller should try again.
     async fn start(&self, attempt: &Arc<Attempt>, job: &Arc<Job>, lane: usize) -> Result<(), StartAborted> {
         let gpus = (self.roster.gpu_count() > 0).then(|| attempt.gpus().to_owned());
         let plan = self.plan(attempt.key, Arc::clone(job), gpus);
@@ -107,25 +108,25 @@ impl Executor {
             }
         };
 
-        let ready = match ready {
-            Ok(Readiness::Ready(ready)) => Ok(ready),
+        let process_spec = match ready {
+            Ok(Readiness::Ready(spec)) => Ok(spec),
             Ok(Readiness::AwaitsInputs(user)) => {
                 Box::pin(self.prepare_inputs(attempt, &plan, &mut allocation.workspace, user, unsynced)).await
             }
             Err(error) => Err(error),
         };
 
-        // Set the mask now: a job without output gets no reader to set it, but its values must be checked for secrets
-        // too.
+        // Set the mask of the job's secrets, which is needed to check the values that the job writes. The task that
+        // reads the job's output also sets the mask, but a job without output may never get that task.
         let has_secrets = !job.spec.secrets.is_empty();
         if has_secrets
-            && let Ok(ready) = &ready
-            && let Ok(mask) = Mask::of(ready.masked.iter().map(CString::as_bytes))
+            && let Ok(spec) = &process_spec
+            && let Ok(mask) = Mask::of(spec.masked.iter().map(CString::as_bytes))
         {
             attempt.set_mask(mask);
         }
 
-        let (orders, mut reports) = match ready.and_then(|ready| plan.order(&allocation, ready, &self.leases)) {
+        let (orders, mut reports) = match process_spec.and_then(|spec| plan.order(&allocation, spec, &self.leases)) {
             Ok(launched) => launched,
             Err(error) => return self.handle_failed_start(attempt, plan, allocation, error, is_queued).await,
         };
@@ -175,7 +176,8 @@ impl Executor {
             }
             plan.release(allocation);
 
-            // Other workers will be asked to run this check, so blame the machine only if the check fails here.
+            // "Unfit" means that this machine lacks something that the job needs. The cluster then has other workers
+            // run `check_machine` to find a better one, which only helps if that check detects the problem.
             may_be_unfit && plan.check_machine().is_err()
         })
         .await;
@@ -197,6 +199,7 @@ impl Executor {
         user: Option<Account>,
         unsynced: Option<UnsyncedRecord>,
     ) -> Result<ProcessSpec, StartError> {
+        // Only a warm process has these: the number of uploads that stay unpacked, and the files that it keeps.
         let retained = workspace.warm_state.as_ref().map_or(0, |_| warm::retained_uploads(&plan.job.spec).len());
         let kept = workspace.warm_state.as_ref().map(|warm_state| warm_state.kept.clone()).unwrap_or_default();
 
@@ -227,7 +230,7 @@ impl Executor {
     }
 
     /// Takes a slot, writes the intent and syncs it. For a job with inputs, returns the unsynced record instead, so
-    /// that the sync overlaps with the fetch.
+    /// that the sync overlaps with the fetch. Never returns `Ok(None)`; the type matches [`Self::prepare_queued`].
     async fn prepare(
         &self,
         attempt: &Arc<Attempt>,
@@ -261,8 +264,8 @@ impl Executor {
         .await
     }
 
-    /// Like [`Self::prepare`], for a queued attempt. Its record shares a sync with others. `None` if the watchdog
-    /// takes no more jobs.
+    /// Like [`Self::prepare`], for an attempt that is queued behind another job. Its intent is synced in a batch with
+    /// other journal records. Returns `None` if the watchdog accepts no more jobs.
     async fn prepare_queued(
         &self,
         mut plan: Plan,
@@ -280,7 +283,8 @@ impl Executor {
         Ok(Some((plan, prepared, None)))
     }
 
-    /// Cleans up after a watchdog has not started the attempt. Declines the attempt if it may no longer start.
+    /// Cleans up after a watchdog has not started the attempt. Returns [`StartAborted`] if the start should be tried
+    /// again. If the attempt may no longer start, declines it and returns `Ok`.
     pub(super) async fn abort_start(
         &self,
         attempt: &Attempt,

@@ -56,7 +56,7 @@ const PROCESS_ENDED_DELAY: Duration = Duration::from_secs(1);
 pub struct PreliminaryResult {
     /// The result, if nothing goes wrong with the outputs.
     pub result: JobResult,
-    /// The whole log, if it was too short to be spooled.
+    /// The whole log, if it is so short that it is stored with the result instead of in spool files.
     pub short: Option<LogBatch>,
 }
 
@@ -70,7 +70,8 @@ struct StoredOutputs {
 }
 
 impl Executor {
-    /// Fetches a `part` of the inputs: see [`files::Files::fetch`].
+    /// Fetches the range `part` of the job's input bundles with [`files::Files::fetch`]. Stops early if the attempt may
+    /// no longer start. An error of kind `Withdrawn` is not the job's fault, so the attempt is declined, not failed.
     pub(super) async fn fetch_inputs(
         &self,
         attempt: &Attempt,
@@ -98,17 +99,17 @@ impl Executor {
         drop(fetch);
         attempt.set_transfer(None);
 
-        let (obstacle, message) = match (self.decline_reason(attempt), fetched) {
+        let (kind, message) = match (self.decline_reason(attempt), fetched) {
             (None, Ok(())) => return Ok(()),
             (Some(reason), _) => (StartErrorKind::Withdrawn, reason.to_owned()),
-            // The attempt starts again, with a new process.
+            // An input would overwrite a file of the warm process. This error makes the caller retry in a new process.
             (None, Err(TransferError::ConflictsWithKeptFile)) => return Err(StartError::watchdog_closed()),
             (None, Err(TransferError::Permanent(message) | TransferError::Damaged(message))) => {
                 (StartErrorKind::NoInput, message)
             }
             (None, Err(error)) => (StartErrorKind::Withdrawn, format!("cannot fetch the inputs: {error}")),
         };
-        Err(StartError { kind: obstacle, message })
+        Err(StartError { kind, message })
     }
 
     /// The reason to decline an attempt that has no process yet; `None` if it may still start.
@@ -137,6 +138,8 @@ impl Executor {
         pending().await
     }
 
+    /// Waits until the job has failed and is kept for inspection. Then packs its outputs into `packed`, uploads them,
+    /// and records the upload in the journal.
     async fn upload_after_failure(
         &self,
         attempt: &Attempt,
@@ -226,6 +229,7 @@ impl Executor {
         };
         let missing = |message: String| outputs_missing(masked(message));
 
+        // Store the outputs, unless the machine has rebooted: the job's files were not synced, so they may be damaged.
         let mut remark = String::new();
         let failure = if intent.is_of_this_boot() {
             tokio::select! {
@@ -285,8 +289,8 @@ impl Executor {
         Ok(StoredOutputs { digest, inline, missing: packed.missing, warnings: packed.warnings })
     }
 
-    /// Uploads the inline outputs of a result that the node has rejected, and reports the result again without them.
-    /// The journal keeps the original result.
+    /// Uploads the output files that were embedded in `result`, because the node did not accept them that way. Then
+    /// reports the result again without the embedded files. The journal keeps the original result.
     pub async fn upload_outputs(&self, attempt: Arc<Attempt>, mut result: JobResult) {
         if let Some(small) = result.bundle.take() {
             let packed = PackedOutputs::from(*small);
@@ -352,6 +356,7 @@ impl Executor {
         let PreliminaryResult { mut result, mut short } = exit;
         let end = result.log.unwrap_or_default();
 
+        // Append the remark only if the end of the log is available, in memory or in the spool.
         let mut added = None;
         if let Some(remark) = remark
             && (short.is_some() || attempt.log.ends_at(end.last_sequence))

@@ -55,8 +55,8 @@ pub fn may_stay_warm(spec: &JobSpec) -> bool {
     !spec.warm.is_empty() && spec.secrets.is_empty() && spec.attended.is_none() && !function::lacks_prctl()
 }
 
-/// Computes [`ResourceRequest::warm`]. The hash only guides the choice of GPUs; [`Identity`] decides which process an attempt
-/// gets.
+/// Hashes the job's `warm` key and owner for [`ResourceRequest::warm`]. The hash only guides the choice of GPUs;
+/// [`Identity`] decides which process an attempt gets.
 #[must_use]
 pub fn hash(spec: &JobSpec, owner: Option<&JobOwner>) -> Option<u64> {
     may_stay_warm(spec).then(|| {
@@ -66,7 +66,7 @@ pub fn hash(spec: &JobSpec, owner: Option<&JobOwner>) -> Option<u64> {
     })
 }
 
-/// The uploads that stay unpacked for the next attempt: all but the last.
+/// The uploaded bundles that stay unpacked in a warm process's directory between attempts: all but the job's last one.
 #[must_use]
 pub fn retained_uploads(spec: &JobSpec) -> &[String] {
     spec.files.as_ref().and_then(|files| files.bundles.split_last()).map_or(&[], |(_, retained)| retained)
@@ -281,6 +281,7 @@ fn evict_for(processes: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roste
     });
 
     loop {
+        // Evict one process per iteration: first those on the attempt's GPUs, then the least recently used.
         let mut idle = processes.iter().enumerate().filter(|(_, process)| !process.is_among(&running));
         let running_requests = running.iter().map(|other| other.request);
         let idle_requests = idle.clone().map(|(_, process)| process.idle_request());
@@ -305,7 +306,8 @@ impl WarmProcess {
         attempts.iter().any(|attempt| attempt.key == self.attempt)
     }
 
-    /// A frozen process uses no CPU, and keeps its memory whether it has asked for it or not.
+    /// The resources that the process occupies while it is frozen: no CPU or GPU, and the larger of its requested and
+    /// its measured memory.
     fn idle_request(&self) -> ResourceRequest {
         ResourceRequest {
             cpu_millis: 0,

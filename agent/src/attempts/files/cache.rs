@@ -22,7 +22,7 @@ pub struct Cache {
 
 pub(super) struct Entry {
     pub bundle: Bundle,
-    /// The first task that finds no file downloads it while holding the lock.
+    /// The bundle's content, once it is downloaded. The first task that finds `None` downloads it under the lock.
     pub file: tokio::sync::Mutex<Option<Arc<ScratchFile>>>,
 }
 

@@ -93,6 +93,8 @@ impl Files {
 }
 
 impl Fetch<'_> {
+    /// Downloads and unpacks the bundles whose indexes are in `part`. The job's first [`CACHED_BUNDLES_PER_JOB`]
+    /// bundles go through the cache one by one, and the rest are downloaded in batches.
     async fn fetch_all(&mut self, wanted: &JobFiles, part: &Range<usize>) -> Result<(), TransferError> {
         if let Some(cached) = self.cached(wanted, part) {
             for placed in cached {
@@ -130,7 +132,8 @@ impl Fetch<'_> {
         if batch.is_empty() { Ok(()) } else { self.fetch_batch(&batch).await }
     }
 
-    /// The bundles in `part`, if the job has only uploads and all of these are cached.
+    /// Returns the bundles in `part` if no node needs to be asked: all of them are cached, and the job takes no inputs
+    /// from upstream jobs.
     fn cached(&self, wanted: &JobFiles, part: &Range<usize>) -> Option<Vec<PlacedBundle>> {
         let placed = |digest: &String| {
             let bundle = Some(self.files.cache.find(digest)?);
@@ -157,6 +160,7 @@ impl Fetch<'_> {
     async fn fetch_cached(&mut self, placed: PlacedBundle) -> Result<(), TransferError> {
         let entry = self.files.cache.entry(bundle(&placed));
         let placed = [placed];
+        // The file that the first try could not read. The second try discards it, unless another task has replaced it.
         let mut damaged: Option<Arc<ScratchFile>> = None;
         loop {
             let obtain = async {
@@ -174,7 +178,7 @@ impl Fetch<'_> {
             let file = self.unless_stopped(obtain).await?;
 
             match self.unpack(&placed, Arc::clone(&file)).await {
-                // Read errors of the disk count as transient.
+                // Retry once with a new download. `Transient` covers read errors of the local disk.
                 Err(TransferError::Damaged(message) | TransferError::Transient(message))
                     if damaged.is_none() && !self.stop.is_cancelled() =>
                 {

@@ -129,6 +129,7 @@ impl RetryState<'_> {
         Ok(timeout(STALL_TIMEOUT, calling).await.map_err(|_| stalled())??.into_inner())
     }
 
+    /// Returns the shared connection to the current node, and opens it if there is none.
     async fn channel(&mut self) -> Result<Channel, Status> {
         let _dial_guard = self.nodes.dialing.lock().await;
         let server = {
@@ -142,6 +143,7 @@ impl RetryState<'_> {
 
         match (self.nodes.dial)(server).await {
             Ok(channel) => {
+                // Share the connection only if the current node has not changed while connecting.
                 let mut route = self.nodes.route.lock();
                 if route.generation == self.generation {
                     route.channel = Some(channel.clone());
@@ -190,8 +192,8 @@ impl RetryState<'_> {
         let space_error = no_space(status);
         let is_too_large = space_error.as_ref().is_some_and(|detail| !detail.field.is_empty());
         if space_error.is_some() && !is_too_large {
-            // Retention or an operator may free space, so retry until a timeout. This also forgives the failures of
-            // other nodes.
+            // Retention or an operator may free space, so retry until a timeout. Until then, the retry budget is
+            // reset, including the part that failures of other nodes have used.
             let is_cancelled = matches!(*self.attempt.stop_requests().borrow(), StopRequest::Cancel { .. });
             let limit = if is_cancelled { CANCELLED_NO_SPACE_TIMEOUT } else { NO_SPACE_TIMEOUT };
             self.spent = if self.advanced_at.elapsed() < limit { 0 } else { RETRY_BUDGET };

@@ -221,6 +221,7 @@ async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content: &Content) 
         Some(bytes) => rpc::decode::<UploadResponse>(bytes).map(|decoded| decoded.kind),
         None => Ok(None),
     };
+    // The node either has the whole bundle now, or names the offset from which to stream it.
     let mut response = kind(nodes::next(&mut responses).await?)?;
     if let (Some(Kind::Offset(offset)), Some((source, sender))) = (&response, streamed) {
         let offset = *offset;

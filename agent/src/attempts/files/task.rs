@@ -137,7 +137,7 @@ fn unpack(
     let mut output = TaskOutput::default();
     for BundleLocation { start, end, folder, pattern, input } in pieces {
         let pattern = (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose()?;
-        // Only uploads have per-task files.
+        // Select per-task files only in bundles that the user uploaded, not in the outputs of upstream jobs.
         let task = task.filter(|_| input.is_none());
         let mut has_match = pattern.is_none();
         let mut wanted = |path: &Path| {
@@ -158,6 +158,7 @@ fn is_for_another_task(path: &Path, task: &str) -> bool {
     names.next().is_some_and(|name| name == TASKS_FOLDER) && names.next().is_some_and(|name| name != task)
 }
 
+/// Carries out [`Task::Pack`]: selects the files in `dir` that match the output patterns, and packs them into `file`.
 fn pack(
     outputs: &Outputs,
     dir: &Path,
@@ -177,7 +178,8 @@ fn pack(
         && !found.is_empty()
         && let Some(message) = &mut missing
     {
-        // Append one digit per pattern. The core parses them to check whether another rank has the missing outputs.
+        // Append 1 or 0 for each pattern, to say whether it matched. The cluster's state machine parses these digits
+        // to check whether another member of the gang has the missing outputs.
         message.push_str("; found: ");
         message.extend(found.into_iter().map(|has| if has { '1' } else { '0' }));
     }

@@ -6,8 +6,8 @@
 //!   [`JobDir`], [`remove`].
 //! - It accesses the paths that a job names only [`as_user`].
 //! - Inputs and outputs are moved by a [process of the job's user](crate::process::spawn::helper).
-//! - A directory is reused only for the same user, and only if it is [`PristineDir`] or was restored from a [`PristineFolder`] or
-//!   a [`Snapshot`].
+//! - A directory is reused only for the same user, and only if it is unchanged ([`PristineDir`]) or was restored from a
+//!   [`PristineFolder`] or a [`Snapshot`].
 //! - A job decides the mode of its directories, so an isolating agent puts them behind a [gate].
 //!
 //! No other user can write to the rest of the [data directory](crate::store::data_dir). Everything here is blocking.
@@ -58,7 +58,8 @@ pub struct User {
 pub struct JobDir(File);
 
 impl JobDir {
-    /// Creates a private directory, its gate if the path has one, and `folder` in it. Ownership passes to `user` last.
+    /// Creates a job's private directory with `folder` in it. If the path's parent is a per-user [`gate`] directory,
+    /// creates that too. Ownership passes to `user` last, so that the user cannot interfere.
     pub fn create(path: &Path, folder: Option<&str>, user: Option<&User>) -> io::Result<()> {
         if path.parent().is_some_and(gate::is_gate) {
             gate::create(work_dir_of(path), user)?;
@@ -103,9 +104,11 @@ impl JobDir {
         self.entry(name, std::os::unix::fs::FileTypeExt::is_socket, 0)
     }
 
-    /// Opens an entry that the job's user owns, or that has the mode bit `public`. The latter is for files that a job's
-    /// container writes as root. Checking the link count is not enough: a job could hard-link another user's file, and
-    /// remove the link once the agent has opened it.
+    /// Opens the entry `name` if it has the expected file type, and either belongs to the job's user or has the mode
+    /// bit `public`. That bit admits files that a job's container writes as root.
+    ///
+    /// The owner check keeps a job from reading another user's file through a hard link. Checking the link count is not
+    /// enough, because the job could remove the link once the agent has opened it.
     fn entry(&self, name: &str, is_kind: fn(&fs::FileType) -> bool, public: u32) -> io::Result<Entry> {
         let entry = open(&self.0, name, OFlags::PATH)?;
         let meta = entry.metadata()?;
@@ -122,7 +125,7 @@ impl JobDir {
     }
 }
 
-/// The parent of a private directory, not counting a gate.
+/// The `work` directory that contains a job's private directory, skipping a per-user [`gate`] directory in between.
 #[must_use]
 pub fn work_dir_of(private: &Path) -> &Path {
     private.ancestors().skip(1).find(|dir| !gate::is_gate(dir)).expect("private directories are in the data directory")
@@ -155,8 +158,8 @@ pub struct PristineDir {
     /// The length of the list of extended attributes, which include ACLs.
     attributes: usize,
     entries: usize,
-    /// Whether the directory was found unchanged after the clock tick of its ctime. From then on, any change moves the
-    /// ctime.
+    /// Whether comparing the inode's metadata is now enough to detect a change. Set once a full check has passed after
+    /// the clock has moved beyond the recorded ctime, because any later change gets a different ctime.
     is_settled: bool,
 }
 
@@ -191,7 +194,7 @@ impl PristineDir {
 
         let (seconds, nanos) = self.inode.changed;
         let changed = UNIX_EPOCH + Duration::new(seconds.unsigned_abs(), nanos as u32);
-        // Without nanoseconds, a tick of the file system may last seconds.
+        // A ctime without nanoseconds suggests a file system whose timestamps advance only in whole seconds.
         let is_past_tick = nanos != 0 && changed.elapsed().is_ok_and(|age| age > MAX_CLOCK_TICK);
 
         let holds = Self::of(path, self.entries).as_ref() == Some(self);

@@ -22,8 +22,8 @@ use rustix::{
 
 use super::{Entry, open};
 
-/// A deeper directory is moved to the top and removed from there, so that no tree exhausts the stack or the
-/// descriptors.
+/// The maximum recursion depth. A deeper directory is moved to the top of the tree and removed from there, so that no
+/// tree exhausts the stack or the file descriptors.
 const MAX_DEPTH: usize = 32;
 
 /// Removes a file or a tree. Follows no link and enters no mount. After an error, it still removes what it can.

@@ -21,7 +21,8 @@ pub struct Size {
     pub entries: u64,
 }
 
-/// The largest directory in `parents` or in their gates. Only the file system of the first parent counts.
+/// The largest directory in `parents` or in their per-user [`gate`] directories. Only files on the first parent's file
+/// system count.
 #[must_use]
 pub fn largest(parents: &[&Path], metric: fn(Size) -> u64) -> Option<(PathBuf, Size)> {
     let device = fs::metadata(parents.first()?).ok()?.dev();

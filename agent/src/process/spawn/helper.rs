@@ -20,7 +20,9 @@ use crate::host::{disk, job_dir::User, socket::Socket};
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs a task in a new process, and reaps it. Blocking: the process dies with this thread.
+/// Runs a task in a new process as `user`, and returns its answer. Blocking. The process is killed if `stop` is
+/// cancelled or the calling thread exits.
+///
 /// The inner error is the status of a process that has exited without an answer.
 pub fn run<Answer: DeserializeOwned>(
     (program, subcommand): (&Program, &str),
@@ -70,7 +72,7 @@ pub fn main<Task: DeserializeOwned, Output: Serialize, Error: Serialize + From<i
         let [request, file] = descriptors.ok_or_else(|| io::Error::other("received no task"))?;
         let (user, task) = serde_json::from_slice(&disk::read_all(&request.into())?).map_err(io::Error::other)?;
 
-        // In this order, because the kernel drops the death signal when the user changes.
+        // Change the user first, because that clears the parent-death signal.
         let changed = become_user(&user).and_then(|()| die_with_parent());
         changed.map_err(|error| refused(format!("cannot run as the job's user: {error}")))?;
 

@@ -81,6 +81,7 @@ pub fn main() -> ExitCode {
     if served.is_ok() { ExitCode::SUCCESS } else { ExitCode::from(NOT_RUN_EXIT_CODE) }
 }
 
+/// Receives a command from the agent and runs it, while sending its output and its exit code back.
 async fn serve(agent: OwnedFd) -> io::Result<()> {
     let closing = socket::readable(agent.try_clone()?)?;
     let agent = net::UnixStream::from(agent);
@@ -108,6 +109,8 @@ async fn serve(agent: OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
+/// Runs the requested command, and relays its input and output. Sends its exit code to `outputs` unless it returns an
+/// error. `agent` is only watched for a disconnect.
 async fn run(
     request: &OpenTerminal,
     inputs: &mut SplitStream<Connection>,
@@ -128,7 +131,8 @@ async fn run(
     };
     let errors = child.stderr.take().map(|pipe| Box::new(pipe) as _);
 
-    // Relay input and output until the command exits. Hang it up if the client disconnects first.
+    // Relay input and output until the command exits. If the client disconnects first, `ended` is `None`, and the
+    // command gets SIGHUP.
     let exited = CancellationToken::new();
     let waiting = async {
         let ended = tokio::select! {
@@ -158,7 +162,7 @@ async fn run(
         status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN_EXIT_CODE.into());
     let _ = outputs.send(Kind::End(TerminalEnd { exit_code, message: String::new() })).await;
 
-    // Background processes of the command may keep writing.
+    // Background processes of the command may keep writing, so keep the pipes open and discard their output.
     drop(input);
     join_all([output, errors].into_iter().flatten().map(Output::discard)).await;
     Ok(())

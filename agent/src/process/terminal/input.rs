@@ -112,8 +112,10 @@ impl<'a> InputServer<'a> {
         let mut disconnected_at = Instant::now();
 
         loop {
+            // Only piped input that is still open has a reconnect timeout. A terminal may stay without a client.
             let awaits_reconnect = client.is_none() && self.input.is_some() && self.screen.is_none();
             tokio::select! {
+                // A new client replaces the current one, and is told from which byte to resume its input.
                 Ok((stream, _)) = listener.accept() => if stream.peer_cred().is_ok_and(|peer| peer.uid() == agent) {
                     let message = "another client has taken over".to_owned();
                     let end = TerminalEnd { exit_code: 0, message };
@@ -159,7 +161,8 @@ impl<'a> InputServer<'a> {
     async fn handle_input(&mut self, input: TerminalInput) -> bool {
         match (input.kind, self.screen) {
             (Some(Kind::Data(data)), _) => {
-                // The client's progress reports may be queued behind a long paste.
+                // Stop throttling the output during a long paste. The client's reports of displayed output may be
+                // queued behind the pasted data, which would stall the program.
                 if data.len() > PASTE_THRESHOLD_BYTES {
                     self.stop_throttling();
                 }

@@ -48,7 +48,8 @@ use crate::{
 pub const COMMAND: &str = "attend-job";
 /// A marker file in the job's private directory: the program has failed, and the job is being kept for inspection.
 const KEPT_MARKER: &str = ".hodei-kept";
-/// A kept job exits this long before its timeout, so that its exit code is reported instead of a timeout.
+/// A failed job that is kept for inspection exits this long before its timeout, so that its exit code is reported
+/// instead of a timeout.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// How long to wait for SIGTERM after the program has exited. If both processes get the signal, the runtime may report
 /// the program's death first.
@@ -101,6 +102,8 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Runs the job's program, relays its input and output, and returns its exit status. After a failure, first keeps the
+/// job alive for inspection if `settings` ask for that.
 async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitStatus> {
     let started_at = Instant::now();
     let job = env::var("HODEI_JOB_ID").unwrap_or_default();
@@ -140,6 +143,7 @@ async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<Ex
                     }
                 }
                 status = child.wait() => break status?,
+                // The input server returns only if a client that pipes input has not reconnected in time.
                 () = &mut serving => {
                     if is_terminated {
                         break child.wait().await?;
@@ -206,10 +210,13 @@ async fn keep_for_inspection(private: &Path, job: &str, status: ExitStatus, keep
 }
 
 /// Waits for the other processes of a stopped job. During their grace period, the terminal and the input pipe must stay
-/// open, so that truncated input does not look complete. The watchdog signals strays only after the main process has
-/// exited, so this process signals them instead.
+/// open, so that truncated input does not look complete.
+///
+/// Also sends SIGTERM to orphaned processes in other sessions ([`Strays`]). The watchdog would do that only after this
+/// process, the job's main process, has exited.
 async fn wait_for_other_processes(leader: Pid) {
-    // A child that the watchdog is just starting is still in the watchdog's session.
+    // Exclude the watchdog's session too. A child that it is just starting is still in that session, and signalling
+    // the session would hit the watchdog.
     let mut strays = Strays::excluding(&[Pid::this(), leader, Pid::parent()]);
     loop {
         let remaining = children_of(Pid::parent());

@@ -1,4 +1,5 @@
-//! Interactive access to running jobs: a user runs a command inside one ([`command`]), or types into one ([`interactive`]).
+//! Interactive access to running jobs: a user runs a command inside a job ([`command`]), or types into a job
+//! ([`interactive`]).
 //!
 //! Either way, a process inside the job does the work, and the agent only passes messages on between it and a client.
 

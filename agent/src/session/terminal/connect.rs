@@ -120,7 +120,8 @@ fn owner(dir: &Path) -> io::Result<User> {
     Ok(User { uid: meta.uid(), gid: meta.gid(), groups: groups.unwrap_or_else(|| vec![meta.gid()]) })
 }
 
-/// A child of the agent, which is reaped on drop. It exits once its command has exited and the output pipes are closed.
+/// The helper process of a `job exec` command, if the agent has started it instead of the watchdog. Dropping this value
+/// reaps the helper, which exits once the command has exited and its output pipes are closed.
 pub struct OwnChild(Pid);
 
 impl Drop for OwnChild {

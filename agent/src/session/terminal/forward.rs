@@ -29,9 +29,13 @@ use crate::{
 /// Limits forwarded connections, because each one needs buffers and two of the agent's file descriptors.
 static CONNECTIONS: Semaphore = Semaphore::const_new(512);
 const CHUNK_BYTES: usize = 16 << 10;
-/// The end of the attempt must be polled for, because the sockets of a warm process stay open after it.
+/// How often to check whether the attempt has ended. EOF does not show that, because a warm process keeps its sockets
+/// open between attempts.
 const JOB_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Connects to the job's port, and relays data between the client and the job until both directions are closed.
+///
+/// With `only_check`, nothing is relayed: the result has exit code 0, and a message if the job does not listen.
 pub async fn serve(
     attempt: &Attempt,
     wanted: ForwardedPort,
@@ -75,7 +79,7 @@ pub async fn serve(
         return Ok(TerminalEnd::default());
     }
 
-    // Reset the connection. This is common, so the client gets no error message.
+    // The transfer broke off, so reset the connection to the job. This is common, so the client gets no error message.
     stream.set_zero_linger()?;
     Ok(TerminalEnd { exit_code: NOT_RUN_EXIT_CODE.into(), message: String::new() })
 }

@@ -51,7 +51,8 @@ fn job_has_ended() -> io::Error {
     io::Error::other("the job has ended")
 }
 
-/// Serves a client that a node has announced.
+/// Serves one client request that the node `server` has passed on: `job exec`, `job attach`, `job forward`, or a
+/// measurement of a job's resource usage. `allowed` says whether this worker permits `job exec` and `job forward`.
 pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, order: OpenTerminal, allowed: bool) {
     // Open a stream to the node. The ticket identifies the waiting client.
     let Ok(Ok(channel)) = timeout(CONNECT_TIMEOUT, dialer.dial_for_files(&server)).await else {
@@ -105,6 +106,7 @@ async fn attach(
     Ok(relay(connect::input(attempt).await?, inputs, outputs).await.unwrap_or_default())
 }
 
+/// Runs a command of `job exec` inside the job, relays its input and output, and returns how it ended.
 async fn run(
     attempt: &Attempt,
     order: OpenTerminal,
@@ -113,6 +115,8 @@ async fn run(
 ) -> io::Result<TerminalEnd> {
     let is_running = || attempt.phase() == Phase::Running;
     let pid = attempt.pid().filter(|_| is_running()).ok_or_else(job_has_ended)?;
+
+    // If the command uses up the job's memory, the job itself should neither be killed nor fail.
     let _oom_pause = GroupOomKillPause::job_of(pid);
     let kills = OomKillBaseline::job_of(pid);
 

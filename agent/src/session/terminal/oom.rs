@@ -23,9 +23,9 @@ impl OomKillBaseline {
         Self(groups.filter_map(|group| group.oom_kills().map(|kills| (group, kills))).collect())
     }
 
-    /// Attributes the OOM kills since the start to the command, so that they do not fail the job. If the command itself
-    /// was killed, only one kill is excused, because the others may have hit the job. Returns whether there was any
-    /// kill.
+    /// Attributes the OOM kills since this baseline to the `job exec` command, so that they do not fail the job. If the
+    /// command itself was killed, only one kill is attributed to it, because the others may have hit the job's own
+    /// processes. Returns whether there was any kill.
     pub fn excuse(self, was_killed: bool) -> bool {
         let mut were_any = false;
         for (group, before) in self.0 {

@@ -66,7 +66,7 @@ fn find(main: u32, port: u16) -> io::Result<Vec<Target>> {
     if targets.is_empty() { Err(not_listening(port)) } else { Ok(targets) }
 }
 
-/// The addresses at which only listeners in `own` accept connections.
+/// The addresses at which a connection can reach only the job. `own` holds the inodes of the job's sockets.
 fn targets(sockets: &[TcpSocket], own: &[u64]) -> Vec<Target> {
     let mut targets = Vec::new();
     for listener in sockets.iter().filter(|socket| socket.is_listening && own.contains(&socket.inode)) {
