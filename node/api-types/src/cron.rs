@@ -33,7 +33,7 @@ pub struct CronSchedule {
 }
 
 impl CronSchedule {
-    /// Parses a new expression. Unlike [`CronSchedule::new`], rejects steps that would not mean what their author expects.
+    /// Parses a user's expression. Unlike [`CronSchedule::new`], rejects misleading steps such as `*/90` minutes.
     ///
     /// # Errors
     /// The expression or the time zone is invalid. For a misleading step, the error suggests what to write instead.
@@ -118,13 +118,12 @@ fn check_steps(text: &str) -> Result<(), String> {
         }
     }
 
-    // Vixie cron requires both the day and the weekday to match if one of them begins with `*`. Others require either.
+    // If both the day and the weekday are restricted, most crons run when either matches. Vixie cron requires both if
+    // one of them begins with `*`. Reject that case, unless a `+` before the weekday explicitly requires both.
     let is_restricted = |part: &str| part != "*" && part != "?";
-    if is_restricted(day)
-        && is_restricted(weekday)
-        && !weekday.starts_with('+')
-        && [day, weekday].iter().any(|part| part.starts_with('*'))
-    {
+    let are_both_restricted = is_restricted(day) && is_restricted(weekday);
+    let has_star = || day.starts_with('*') || weekday.starts_with('*');
+    if are_both_restricted && has_star() && !weekday.starts_with('+') {
         return Err("no */step in the day or the weekday if both are given, because crons disagree on its meaning: \
                     write SUN#1 for the first Sunday, +SUN for both to match, or a range such as 1-31/2 for either"
             .to_owned());

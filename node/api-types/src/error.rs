@@ -84,7 +84,7 @@ pub mod code {
     pub const TOKEN: &str = "token_refused";
     /// The node is stopping or not ready to serve yet.
     pub const NOT_READY: &str = "not_ready";
-    /// The nodes that hold the output do not answer the node that was asked.
+    /// This node cannot reach the nodes that hold the requested output.
     pub const OUTPUT_AWAY: &str = "output_away";
     /// Too few nodes have disk space for an upload.
     pub const NO_SPACE: &str = "no_space";
@@ -327,8 +327,9 @@ pub fn refusal(refusal: &Refusal) -> Status {
         R::UnknownJob { .. } => not_found(code::UNKNOWN_JOB, message),
         R::UnknownWorker { .. } => not_found(code::UNKNOWN_WORKER, message),
         R::UnknownUser { .. } => not_found(code::UNKNOWN_USER, message),
-        R::Unknown { object: what } => {
-            let code = match what.split(' ').next() {
+        R::Unknown { object } => {
+            // The first word of the object's description is its kind.
+            let code = match object.split(' ').next() {
                 Some("bundle") => code::UNKNOWN_BUNDLE,
                 Some("CA") => code::UNKNOWN_CA,
                 Some("limit") => code::UNKNOWN_LIMIT,

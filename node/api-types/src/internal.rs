@@ -13,7 +13,7 @@ pub fn is_internal_label(key: &str) -> bool {
     key.starts_with("hodei.")
 }
 
-/// Whether Hodei adds this constraint itself, to require a recent agent or to keep a gang off pools.
+/// Whether Hodei adds this constraint itself: to require a recent agent, or to keep multi-machine jobs out of pools.
 #[must_use]
 pub fn is_internal_constraint(constraint: &v1::Constraint) -> bool {
     match constraint.attribute.strip_prefix("label.") {

@@ -20,7 +20,7 @@ pub const MAX_BATCH_BYTES: usize = 1 << 20;
 #[error("malformed log batch: {0}")]
 pub struct MalformedBatch(pub &'static str);
 
-/// Checks that the columns of a batch match each other.
+/// Checks that a batch's columns (`kinds`, `lens`, `times_ms` and `data`) describe the same valid entries.
 ///
 /// # Errors
 /// The columns do not match, or the batch is empty or too large.
@@ -65,8 +65,9 @@ pub fn last_sequence(batch: &LogBatch) -> u64 {
     batch.first_sequence + batch.lens.len() as u64 - 1
 }
 
-/// Whether the batch starts after the expected sequence `next`, without a leading gap that covers all missing entries.
-/// A gap that covers only some must not be accepted, because the others would never be requested again.
+/// Whether appending the batch would silently skip entries, given that the sequence `next` is expected. A batch may
+/// start later only if its first entry is a [`GAP`] that accounts for all skipped entries. Otherwise they would never
+/// be requested again.
 #[must_use]
 pub fn leaves_hole(batch: &LogBatch, next: u64) -> bool {
     let missing = batch.first_sequence.saturating_sub(next);

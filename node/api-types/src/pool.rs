@@ -63,7 +63,7 @@ pub struct Pool {
     pub team: Option<String>,
     /// The age at which a worker drains and is replaced, in milliseconds; 0: none.
     pub max_age_ms: i64,
-    /// Whether it serves only jobs that name it.
+    /// Whether the pool runs only jobs that request it by name.
     pub on_request: bool,
 }
 
@@ -121,7 +121,7 @@ pub struct NewPool {
     /// The age at which a worker drains and is replaced, in milliseconds; 0: none.
     #[serde(default)]
     max_age_ms: i64,
-    /// Whether it serves only jobs that name it.
+    /// Whether the pool runs only jobs that request it by name.
     #[serde(default)]
     on_request: bool,
 }
@@ -243,8 +243,8 @@ pub fn put_command(pool: v1::Pool) -> PutPool {
     }
 }
 
-/// The pool's extension fields. Unset fields are omitted, so that a pool without them can be created before an upgrade
-/// is finalized.
+/// The pool's settings that later releases have added. They need a higher feature level, so unset ones are omitted: a
+/// pool that uses none of them can be created before an upgrade is finalized.
 fn extension_fields(pool: &v1::Pool) -> PoolFields {
     let mut fields = PoolFields::default();
     if pool.start_within_ms != 0 {

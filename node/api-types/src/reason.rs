@@ -44,8 +44,8 @@ pub fn blocker_text(blocker: &str) -> &str {
     }
 }
 
-/// If a job is `barred` from the suitable workers, describes the restrictions that apply to them. Returns `None` for
-/// other blockers, or if the workers are hidden from the caller.
+/// Describes why a job is not allowed on the workers that would otherwise suit it. Returns `None` if the job waits for
+/// another reason, or if the caller may not see the workers.
 #[must_use]
 pub fn restriction_text(explanation: &GetSchedulingDecisionResponse) -> Option<String> {
     if explanation.blocker != "barred" {

@@ -18,7 +18,7 @@ use crate::{
     reason::{array_limit_text, blocker_text, reason_text},
 };
 
-/// The inputs of a summary besides the job. Unknown fields keep their defaults.
+/// What a summary needs besides the job itself. A caller leaves the fields that it does not know at their defaults.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
     pub wait: Option<v1::JobWait>,
@@ -54,7 +54,8 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
     }
 }
 
-/// The label of a job in this [state](json::state). The dashboard uses the same labels (`node/dashboard/page/lib/status.js`).
+/// The label of a job in this [state](json::state). The dashboard uses the same labels
+/// (`node/dashboard/page/lib/status.js`).
 #[must_use]
 pub fn state_label(state: &str, is_held: bool, is_skipped: bool) -> &str {
     match state {
@@ -145,8 +146,8 @@ fn misfit_text(misfit: &Misfit) -> String {
     match misfit {
         Misfit::TooSmall(shortages) if shortages.is_empty() => "none has all the requested resources".to_owned(),
         Misfit::TooSmall(shortages) => shortages.iter().map(shortage_text).collect::<Vec<_>>().join("; "),
-        Misfit::TooFewWorkers { needed, available: there } => {
-            format!("it needs {needed} machines, and only {there} could run it")
+        Misfit::TooFewWorkers { needed, available } => {
+            format!("it needs {needed} machines, and only {available} could run it")
         }
         Misfit::EndTooSoon => "its timeout is longer than the workers' lifetime".to_owned(),
         Misfit::Restricted => "the suitable workers are restricted; `job explain` shows how".to_owned(),
@@ -157,20 +158,20 @@ fn misfit_text(misfit: &Misfit) -> String {
     }
 }
 
-fn shortage_text(&Shortage { resource: what, needed, available: there }: &Shortage) -> String {
-    let [needed_text, available_text] = [needed, there].map(|amount| amount_text(what, amount));
-    match what {
+fn shortage_text(&Shortage { resource, needed, available }: &Shortage) -> String {
+    let [needed_text, available_text] = [needed, available].map(|amount| amount_text(resource, amount));
+    match resource {
         // Rounding can hide the difference: a machine with 16 GiB offers slightly less than 16 GiB.
         "memory_mb" if needed_text == available_text => {
-            format!("it needs {needed} MiB of memory, and the largest has {there} MiB")
+            format!("it needs {needed} MiB of memory, and the largest has {available} MiB")
         }
         "memory_mb" => format!("it needs {needed_text} of memory, and the largest has {available_text}"),
-        _ if there == 0 => format!("it needs {needed_text}, and they have none"),
+        _ if available == 0 => format!("it needs {needed_text}, and they have none"),
         _ => format!("it needs {needed_text}, and the largest has {available_text}"),
     }
 }
 
-/// Formats an amount of a resource. `what` is a resource name as in [`Shortage::what`].
+/// Formats an amount of a resource. `what` is a resource name as in [`Shortage::resource`].
 #[must_use]
 pub fn amount_text(what: &str, amount: u64) -> String {
     let pluralize =

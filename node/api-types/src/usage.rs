@@ -37,6 +37,7 @@ pub fn report(
     now: WallTime,
 ) -> Result<v1::GetUsageResponse, Status> {
     let or_default = |given: &str, default| text::text(given).unwrap_or_else(|| String::from(default));
+    // Determine the first and the last day. By default, the report ends "0s" ago, which is today.
     let (_, last) = parse_day_bounds(&or_default(&request.until, "0s"), now)
         .ok_or_else(|| error::invalid("until", EXPECTED_TIME))?;
     let first = match request.since.as_str() {
@@ -47,6 +48,7 @@ pub fn report(
         return Err(error::invalid("since", format!("a time before the end of {}", day_text(last))));
     }
 
+    // Choose the name by which rows are grouped.
     let by = or_default(&request.by, "user");
     let name: &dyn Fn(&DailyUsage, Day) -> String = match by.as_str() {
         "user" => &|row, _| state.display_name(row.account.owner),
@@ -79,6 +81,7 @@ pub fn report(
         rows.sort_by(|a, b| b.gpu_hours.total_cmp(&a.gpu_hours).then(b.core_hours.total_cmp(&a.core_hours)));
     }
 
+    // Tell the client if counting began only after the start of the first day.
     let counted_since_ms = wall_ms(Some(ledger.clock.since).filter(|since| *since > start_of(first)));
     Ok(v1::GetUsageResponse {
         rows,
@@ -91,7 +94,7 @@ pub fn report(
 }
 
 fn row(day: Option<Day>, name: String, used: &Amounts) -> v1::UsageRow {
-    // Convert milliseconds to hours (3.6e6 ms), rounded to six decimal places.
+    // Convert milliseconds to hours with six decimal places: round to millionths of an hour, which are 3.6 ms each.
     let hours = |measure, unit: f64| (used.of(measure) as f64 / unit / 3.6).round() / 1e6;
     v1::UsageRow {
         day: day.map(day_text).unwrap_or_default(),

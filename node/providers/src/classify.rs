@@ -1,4 +1,4 @@
-//! Classifies the error messages of engines, which have error codes for few failures.
+//! Classifies failures by their message, because engines such as Docker rarely return a specific error code.
 
 use crate::FailureKind;
 

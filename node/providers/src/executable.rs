@@ -20,7 +20,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Enough for a list of tens of thousands of workers.
+/// The limit on stdout. It is enough for a list of tens of thousands of workers.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// How many of the last bytes of stderr are kept.
 const MAX_STDERR_BYTES: usize = 64 << 10;
@@ -117,6 +117,8 @@ async fn communicate(
         Ok(())
     });
 
+    // Either the pipes close first, or the executable exits first. After an exit, read only for a short time, because a
+    // child of the executable may keep the pipes open.
     let mut pipes = std::pin::pin!(async { tokio::join!(write, read_stdout, read_stderr) });
     tokio::select! {
         ((), read_stdout, read_stderr) = &mut pipes => {
@@ -148,8 +150,8 @@ async fn read(
 /// Kills the executable's process group when dropped, unless [`Self::keep`] was called.
 struct ProcessGroup {
     id: Option<Pid>,
-    /// A shell in the group that kills the group if the node dies, which closes the shell's stdin. `None` if no shell
-    /// could be started.
+    /// A shell that kills the group if the node dies. The shell is a member of the group, and detects the node's death
+    /// by EOF on its stdin. `None` if no shell could be started.
     guard: Option<Child>,
 }
 
@@ -175,7 +177,7 @@ impl ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = self.id {
-            // The runtime has not reaped the executable yet, so its id cannot have been reused.
+            // Tokio has not reaped the executable yet, so its pid, which is the group's id, cannot have been reused.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }

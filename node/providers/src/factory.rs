@@ -32,7 +32,7 @@ pub trait WorkerLogs: Send + Sync {
 
 /// Where workers reach the node that provisions them.
 pub trait WorkerNetwork: Send + Sync {
-    /// The address that this machine has on the workers' network. `None`: workers reach nodes as all other agents do.
+    /// This machine's address on the workers' network. `None` if workers use the nodes' usual addresses.
     fn machine_address(&self) -> ProviderFuture<'_, Option<IpAddr>>;
 }
 
@@ -58,7 +58,7 @@ pub type BuildResult = Result<Arc<dyn Provider>, Failure>;
 pub struct Kind {
     /// The name that users give, such as `docker`.
     pub name: &'static str,
-    /// Whether an engine of this kind with these settings runs on the machine of one node.
+    /// Whether these settings refer to an engine on a node's own machine, so that only that node can use the provider.
     pub is_local: fn(&Settings) -> bool,
     /// The settings that this kind accepts.
     pub settings: &'static [Setting],

@@ -25,7 +25,8 @@ pub enum FailureKind {
     NoGpu,
     /// The engine has no capacity for a worker of this size.
     Unschedulable,
-    /// The engine or the image's registry has failed temporarily or timed out. Only workers of this image back off.
+    /// The engine or the image's registry has failed temporarily or timed out. This delays only new workers that use
+    /// the same image.
     StartTimeout,
     /// The engine has rejected the call for another reason. The message has the details.
     Refused,

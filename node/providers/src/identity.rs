@@ -35,7 +35,7 @@ pub struct Capabilities {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Description {
-    /// Whether the provider runs images.
+    /// Whether the provider can create workers from container images.
     pub images: bool,
     /// Whether the provider can list and stop its workers.
     pub list: bool,

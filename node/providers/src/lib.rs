@@ -12,13 +12,13 @@
 //! The life of a worker:
 //!
 //! ```text
-//! WorkerSpec ── create ──► Observed { id, phase: Running } ── stop ──► Exited { code, .. } ── destroy ──► nothing
+//! WorkerSpec ── create ──► ObservedWorker { id, phase: Running } ── stop ──► Exited ── destroy ──► nothing
 //! ```
 //!
 //! Every call has a deadline and is idempotent. A worker is looked up by its name, which is derived from the worker's
 //! id. It is stopped and destroyed by its *engine id*, which the engine assigns and never reuses, so that a node that
-//! was paused cannot stop a successor of the same name. A failed call returns a [`Failure`], which has a kind and the
-//! engine's message.
+//! was paused cannot stop a newer worker of the same name. A failed call returns a [`Failure`], which has a kind and
+//! the engine's message.
 //!
 //! A new provider implements the traits, passes the suite in `tests/conformance`, and gets a row in [`KINDS`].
 

@@ -22,13 +22,13 @@ pub enum CreateStep {
     EndsIn(Duration),
 }
 
-/// A callback for each step.
+/// The callback through which [`WorkerLifecycle::create`] reports its progress.
 pub type OnCreateStep<'a> = &'a (dyn Fn(CreateStep) + Send + Sync);
 
 /// Operations on workers. Each may be repeated, even by another node or while an earlier call is still running.
 pub trait WorkerLifecycle: Send + Sync {
-    /// Creates and starts a worker. If the worker already exists, it is started unless it is running or has exited. A
-    /// custom provider may return before the worker has started.
+    /// Creates and starts a worker. A worker that already exists is started only if it has never been started. A custom
+    /// provider may return before the worker has started.
     fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: OnCreateStep<'a>) -> ProviderFuture<'a, ObservedWorker>;
 
     /// A worker's status. `None` if the engine has no such worker, which does not prove that its processes have exited.

@@ -41,9 +41,10 @@ impl Exit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolledWorker {
     pub observed: ObservedWorker,
-    /// The kind of failure if the worker has exited before its agent enrolled.
+    /// The kind of failure to report if the worker has exited before its agent enrolled.
     pub cause: FailureKind,
-    /// Whether the engine has given up on a [`Phase::Running`] worker, with no proof that its processes have ended.
+    /// Whether the engine reports the worker as exited, but without an exit code. Its processes may still be alive, so
+    /// its phase stays [`Phase::Running`].
     pub is_lost: bool,
     /// The last line of the worker's output, if the engine has shown any.
     pub last_line: Option<String>,

@@ -89,6 +89,8 @@ fn is_host(host: &str) -> bool {
 /// A path component has lower-case letters and digits, separated by a period, one or two underscores, or hyphens.
 fn is_component(part: &str) -> bool {
     let is_word = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    // Splitting at each letter and digit leaves the separators. An empty first and last piece mean that the component
+    // starts and ends with a letter or digit.
     let separators: Vec<&str> = part.split(|c: char| u8::try_from(c).is_ok_and(is_word)).collect();
     let (Some(first), Some(last)) = (separators.first(), separators.last()) else { return false };
     let is_separator = |part: &&str| matches!(*part, "" | "." | "_" | "__") || part.bytes().all(|byte| byte == b'-');

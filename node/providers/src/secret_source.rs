@@ -63,7 +63,7 @@ impl SourceError {
 pub struct SourceValues {
     /// The value of the reference that was asked for.
     pub value: Secret,
-    /// The values of other references that the same read has yielded, by reference.
+    /// Other secrets that the source has returned in the same response, by their reference.
     pub others: BTreeMap<String, Secret>,
 }
 

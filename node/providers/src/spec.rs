@@ -19,7 +19,8 @@ pub struct WorkerSpec {
     pub credential: Option<Credential>,
     /// What the worker's jobs may use in total.
     pub size: Size,
-    /// The capacity that a machine must have free. It is less than `size` if that is only a default.
+    /// The capacity that a machine must have free for this worker. It can be less than `size` if `size` is a default
+    /// that the user did not request.
     pub min_size: Size,
     /// Whether the worker may wait until the engine has capacity. If not, another provider is tried.
     pub may_wait: bool,

@@ -150,15 +150,15 @@ pub(crate) fn parent(path: &Path) -> &Path {
 /// Why a bundle cannot hold this entry, or `None` if the entry is valid.
 pub(crate) fn invalid_reason(path: &Path, meta: &Meta) -> Option<&'static str> {
     let names = || bytes(path).split(|byte| *byte == b'/');
+    let has_valid_target = || (1..=MAX_PATH).contains(&meta.target().len()) && !meta.target().contains(&0);
+
     if bytes(path).len() > MAX_PATH || names().any(|name| name.len() > MAX_NAME) {
         Some("its name is too long")
     } else if names().count() > MAX_DEPTH {
         Some("it is nested in too many folders")
     } else if bytes(path).contains(&0) || names().any(|name| matches!(name, b"" | b"." | b"..")) {
         Some("its name is not a plain relative path")
-    } else if matches!(meta.kind, Kind::Link(_))
-        && (!(1..=MAX_PATH).contains(&meta.target().len()) || meta.target().contains(&0))
-    {
+    } else if matches!(meta.kind, Kind::Link(_)) && !has_valid_target() {
         Some("the target of the link is not a path")
     } else {
         None

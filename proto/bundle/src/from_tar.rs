@@ -89,6 +89,7 @@ struct Spool<'a> {
 }
 
 impl Spool<'_> {
+    /// Reads a whole tar: its entries into `tree`, and their contents into the scratch file.
     fn read(&mut self, tar: &mut dyn Read) -> Result<()> {
         // Keep the first block, to recognize other formats in case of an error.
         let mut start = Vec::new();
@@ -116,6 +117,8 @@ impl Spool<'_> {
         Ok(())
     }
 
+    /// Adds one tar entry to `tree`, and appends its content to the scratch file. Resets the guard's read limit, which
+    /// bounds the size of the next entry's headers.
     fn add(&mut self, entry: &mut tar::Entry<'_, impl Read>, guard: &ReadGuard) -> Result<()> {
         let entry_type = entry.header().entry_type();
         if entry_type == EntryType::XGlobalHeader {
@@ -243,7 +246,7 @@ fn not_a_tar(start: &[u8]) -> Error {
 struct ReadGuard {
     /// How many more bytes may be read.
     allowance: Cell<u64>,
-    /// Why the last read failed. This distinguishes errors of the source from those of the `tar` crate.
+    /// Why the last read failed. If this is `None`, an error comes from the `tar` crate's parser and not from reading.
     failure: Cell<Option<Error>>,
 }
 
@@ -270,6 +273,7 @@ impl<R: Read> Read for GuardedReader<'_, R> {
             }
         };
 
+        // A successful read returns early. Any failure is stored in the guard, and the `tar` crate gets a placeholder.
         let failure = match result {
             Err(error) => Error::Stream(error),
             Ok(0) if buffer.is_empty() => return Ok(0),

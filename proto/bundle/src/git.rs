@@ -118,6 +118,7 @@ impl<'a> Bytes<'a> {
         Some(self.take(len)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
+    /// Parses the header and the entries of a Git index, and returns their paths. `None` if the index is invalid.
     fn entries(&mut self, hash_len: usize) -> Option<Vec<PathBuf>> {
         let magic = self.take(4)?;
         let version = self.number(4)?;
@@ -128,6 +129,7 @@ impl<'a> Bytes<'a> {
         let mut paths = Vec::new();
         let mut path = Vec::new();
         for _ in 0..self.number(4)? {
+            // Skip the stat data, the object's hash and the flags.
             let start = self.0.len();
             self.take(STAT_LEN + hash_len)?;
             if self.number(2)? & EXTENDED_FLAG != 0 {
@@ -163,6 +165,7 @@ impl<'a> Bytes<'a> {
     /// Parses the `link` extension of a split index. Returns the hash of the shared index, and a predicate for the
     /// positions of its deleted entries.
     fn link(&mut self, hash_len: usize) -> Option<(String, impl Fn(u64) -> bool)> {
+        // Skip the other extensions.
         let mut link = loop {
             let name = self.take(4)?;
             let len = self.number(4)?;
@@ -175,11 +178,12 @@ impl<'a> Bytes<'a> {
 
         // The deletions are an EWAH bitmap. Each marker word has a fill bit (bit 0), the number of words filled with
         // that bit (bits 1 to 32), and the number of literal words that follow (bits 33 to 63). Decode it into runs of
-        // (end position, word).
+        // equal 64-bit words, each stored as (index of the first word after the run, word).
         let mut runs = Vec::new();
         let mut end = 0;
-        let words = link.take(4).and_then(|_| link.number(4)).unwrap_or(0);
-        let mut words = Bytes(link.take(words as usize * 8)?);
+        // The bitmap starts with its length in bits, which is skipped, and its number of encoded words.
+        let word_count = link.take(4).and_then(|_| link.number(4)).unwrap_or(0);
+        let mut words = Bytes(link.take(word_count as usize * 8)?);
         while let Some(marker) = words.number(8) {
             end += marker >> 1 & 0xffff_ffff;
             runs.push((end, if marker & 1 == 1 { u64::MAX } else { 0 }));
@@ -189,6 +193,7 @@ impl<'a> Bytes<'a> {
             }
         }
 
+        // An entry is deleted if its bit is set. Find the bit's word by a binary search of the runs.
         let word =
             move |number: u64| runs.get(runs.partition_point(|(end, _)| *end <= number)).map_or(0, |(_, word)| *word);
         Some((hash, move |at: u64| word(at / 64) >> (at % 64) & 1 == 1))

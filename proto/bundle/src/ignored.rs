@@ -127,7 +127,7 @@ fn translate_git_pattern(line: &str) -> String {
 }
 
 struct Walk {
-    /// Canonical, so that it can be compared with the excluded paths.
+    /// The directory to walk. The path is canonical, so that it can be compared with the excluded paths.
     root: PathBuf,
     excluded: Vec<PathBuf>,
     ignored: RefCell<Vec<Ignored>>,
@@ -167,6 +167,7 @@ impl Filter for NotIgnored<'_> {
         }
 
         // `.hodeiignore` decides first. Otherwise Git's rules apply, but they never exclude a tracked path.
+        // So a path can be both ignored and sent. In such a directory, the children inherit `ignored_by`.
         let is_tracked = || self.repository.as_ref().is_some_and(|repository| repository.tracks(&path, is_dir));
         let (ignored_by, is_sent) = match Rules::verdict(self.hodei.as_ref(), &path, is_dir) {
             Match::Whitelist(_) => (None, true),

@@ -25,7 +25,7 @@ use crate::{Entry, Error, Kind, MAX_ENTRIES, MAX_NAMES, MAX_UNPACKED, Result};
 pub const FOOTER_LEN: usize = 24;
 /// The uncompressed size of a frame.
 pub(crate) const FRAME_LEN: usize = 1 << 20;
-/// The size limit of the index, both compressed and uncompressed. Everything but the names takes less than 8 MiB.
+/// The size limit of the index, both compressed and uncompressed: the limit on names, plus 8 MiB for all other fields.
 const MAX_INDEX_LEN: u64 = MAX_NAMES as u64 + (8 << 20);
 const VERSION: u32 = 1;
 const MAGIC: [u8; 8] = *b"hodeibdl";
@@ -214,7 +214,7 @@ pub(crate) fn read_range(source: &mut (impl Read + Seek), range: Range<u64>, int
     Ok(())
 }
 
-/// The entries, and the length of their tar.
+/// Parses and validates the index's entries. Returns them with the length of the uncompressed tar.
 fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
     let over_limit = || Error::damaged("it is larger than the limits allow");
     let count = fields.u32()? as usize;
@@ -233,10 +233,10 @@ fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
 
         // The parent must be a directory entry. Entries are sorted, so it can only be the previous entry or one of that
         // entry's ancestors, which are known to be directories.
-        let dir =
-            if entries.last().is_some_and(|entry| entry.kind == Kind::Directory) { previous } else { parent(previous) };
-        let misplaced =
-            (path <= previous || !dir.starts_with(parent(path))).then_some("it is out of order or in no folder");
+        let previous_is_dir = entries.last().is_some_and(|entry| entry.kind == Kind::Directory);
+        let last_dir = if previous_is_dir { previous } else { parent(previous) };
+        let is_in_place = path > previous && last_dir.starts_with(parent(path));
+        let misplaced = (!is_in_place).then_some("it is out of order or in no folder");
         if let Some(reason) = invalid_reason(path, &meta).or(misplaced) {
             return Err(Error::Damaged(format!("`{}` is refused: {reason}", bytes(path).escape_ascii())));
         }

@@ -16,6 +16,7 @@ pub(crate) fn resolve(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> O
     let mut resolved = PathBuf::new();
     let mut rest = link.to_owned();
 
+    // Move one component at a time from `rest` to `resolved`. A link instead prepends its target to `rest`.
     loop {
         let mut components = rest.components();
         let Some(next) = components.next() else { break };
@@ -32,6 +33,7 @@ pub(crate) fn resolve(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> O
                 Kind::Link(_) => return None,
                 Kind::File | Kind::Directory => resolved.push(name),
             },
+            // An absolute path, or a `..` above the root.
             _ => return None,
         }
         rest = after;

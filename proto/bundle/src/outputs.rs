@@ -43,8 +43,8 @@ pub struct SelectedOutputs {
 struct WalkNotes {
     /// For each pattern, whether it has matched.
     matched: Vec<Cell<bool>>,
-    /// Paths in which a pattern could continue to match if they turn out to be links to directories. Each has the
-    /// pattern's index and position.
+    /// Paths that match the beginning of a pattern and may be links to directories. The walk follows no links, so they
+    /// are examined afterwards. Each has the pattern's index, and how far the pattern has matched.
     link_candidates: RefCell<Vec<(PathBuf, usize, Position)>>,
 }
 
@@ -68,12 +68,14 @@ impl Outputs<'_> {
     pub fn choose(self, root: &Path) -> Result<SelectedOutputs> {
         let notes =
             WalkNotes { matched: vec![Cell::new(false); self.patterns.len()], link_candidates: RefCell::default() };
+        // Try all patterns in one walk. If there are too many entries, start over with one pattern at a time.
         let all: Vec<_> = (0..self.patterns.len()).collect();
         let mut chosen = SelectedOutputs::default();
         if !self.add(&mut chosen.selection, root, &all, &notes)? {
             chosen = self.choose_by_priority(root, all, &notes)?;
         }
 
+        // Add the targets of links, and then drop files until the size limit is met.
         let required_targets = self.add_targets(&mut chosen, root, self.match_through_links(root, &notes))?;
         self.fit(&mut chosen, &required_targets);
 
@@ -81,11 +83,13 @@ impl Outputs<'_> {
             chosen.missing = Some(format!("cannot read {}: Permission denied", path.display()));
         }
 
+        // If nothing else is wrong, report the first required pattern without a match.
         let required = || self.patterns.iter().zip(&notes.matched).filter(|((_, is_optional), _)| !is_optional);
         if chosen.missing.is_none()
             && let Some(((pattern, _), _)) = required().find(|(_, matched)| !matched.get())
         {
-            // Do not reword: the core matches this text to recognize that nothing else is wrong.
+            // Do not reword: the state machine matches this text to recognize that unmatched patterns are the only
+            // problem.
             chosen.missing = Some(format!("nothing matches `{pattern}`"));
             chosen.matched = required().map(|(_, matched)| matched.get()).collect();
         }
@@ -137,12 +141,13 @@ impl Outputs<'_> {
         self.excluded.iter().any(|pattern| pattern.matches(path))
     }
 
-    /// Continues matching through links to directories, which the walk does not follow. Returns the real path of each
-    /// match and the links that lead to it, each with whether it is required.
+    /// Finds matches behind links to directories, which the walk does not follow: `latest/*.log` matches `run7/a.log`
+    /// if `latest` links to `run7`. Returns the matches' real paths and the links to them, with `true` if required.
     fn match_through_links(self, root: &Path, notes: &WalkNotes) -> BTreeMap<PathBuf, bool> {
         let mut pending = notes.link_candidates.take();
         let mut found = BTreeMap::new();
 
+        // The number of steps is bounded, because links can form cycles.
         for _ in 0..MAX_ENTRIES {
             let Some((path, index, position)) = pending.pop() else { break };
             let Some(chain) = link::resolve(&path, &|path| kind_on_disk(root, path)) else { continue };
@@ -150,6 +155,8 @@ impl Outputs<'_> {
                 continue;
             }
 
+            // On a full match, keep the target and every link on the way. An empty path is the root, which has no
+            // entry.
             let (pattern, is_optional) = &self.patterns[index];
             if pattern.is_match(&position) {
                 notes.matched[index].set(true);
@@ -159,6 +166,7 @@ impl Outputs<'_> {
                 continue;
             }
 
+            // The pattern has matched only in part, so queue the children that can still match.
             for entry in fs::read_dir(root.join(&path)).into_iter().flatten().flatten() {
                 let name = entry.file_name();
                 let is_dir = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
@@ -205,13 +213,15 @@ impl Outputs<'_> {
                 break;
             }
 
+            // Walk the job's directory again, selecting only the pending targets.
             targets.added.extend(pending.iter().cloned());
             let aliases = &targets.aliases;
             let filter = TargetFilter { outputs: self, all: &pending, aliases, path: PathBuf::new(), is_within: false };
             if !chosen.selection.add_what_fits(root, &filter)? {
                 let message =
                     format!("not all targets of links are kept: the limit is {MAX_ENTRIES} files and folders");
-                chosen.note(message, targets.required.is_empty());
+                let is_optional = targets.required.is_empty();
+                chosen.note(message, is_optional);
             }
         }
 
@@ -222,14 +232,15 @@ impl Outputs<'_> {
         Ok(targets.required)
     }
 
-    /// Resolves one selected link, and queues the paths that it depends on.
+    /// Resolves one selected link, and adds its target and any intermediate links to `targets.pending`. Reports the
+    /// link instead if its target is missing or excluded.
     fn follow_link(self, chosen: &mut SelectedOutputs, root: &Path, link: &Path, targets: &mut LinkTargets) {
         // Store an absolute link into the job's directory as a relative one, or it would dangle after unpacking.
         if let Some(kind @ Kind::Link(_)) = kind_on_disk(root, link) {
             chosen.selection.tree.relink(link, kind);
         }
 
-        // A link that was added only as a hop in another link's chain must not pull in its whole target.
+        // Skip a link that was added only because another path leads through it. The rest of its target is not wanted.
         let is_in_added_dir = link.ancestors().skip(1).any(|dir| targets.added.contains(dir));
         if targets.added.contains(link) && !is_in_added_dir {
             return;
@@ -240,7 +251,8 @@ impl Outputs<'_> {
             return;
         };
 
-        // An excluded target is an error only if the link itself is required, and not just its directory.
+        // An excluded target is an error if a required output names the link itself. It is only a warning if the link
+        // is optional, or merely lies in a required directory.
         let is_required = self.is_required(link, &targets.required);
         if chain.iter().any(|hop| self.is_excluded(hop)) {
             if is_required && !self.is_required(parent(link), &targets.required) {
@@ -367,6 +379,7 @@ impl Filter for PatternFilter<'_> {
 
     fn child(&self, name: &OsStr, is_dir: bool) -> Result<Option<Self>> {
         let Outputs { patterns, excluded: exclusions, .. } = self.outputs;
+        // Advance each pattern by this name. A matching exclusion rejects the child with everything below it.
         let excluded: Vec<_> =
             exclusions.iter().zip(&self.excluded).map(|(pattern, from)| pattern.step(from, name)).collect();
         if exclusions.iter().zip(&excluded).any(|(pattern, position)| pattern.is_match(position)) {
@@ -376,7 +389,8 @@ impl Filter for PatternFilter<'_> {
         let wanted = self.wanted.iter().map(|(index, from)| (*index, patterns[*index].0.step(from, name))).collect();
         let child = Self { wanted, excluded, path: self.path.join(name), ..*self };
 
-        // This may be a link to a directory. Remember the patterns that could match through it.
+        // Anything but a directory may be a link to one. Record the patterns that have matched only in part, so that
+        // `match_through_links` can continue with them.
         if !is_dir {
             for (index, from) in &self.wanted {
                 let position = patterns[*index].0.step_into_link(from, name);
@@ -386,6 +400,7 @@ impl Filter for PatternFilter<'_> {
             }
         }
 
+        // Enter a directory if any pattern can still match. Other entries need a full match.
         let is_wanted = if is_dir {
             !child.wanted.iter().all(|(_, position)| position.is_dead())
         } else {
@@ -411,6 +426,7 @@ struct TargetFilter<'a> {
     /// For each target, the links that resolve to it. An exclusion may name a file by its path through such a link.
     aliases: &'a BTreeMap<PathBuf, Vec<PathBuf>>,
     path: PathBuf,
+    /// Whether `path` is one of the targets, or lies below one.
     is_within: bool,
 }
 

@@ -50,6 +50,7 @@ fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u6
             return Err(changed());
         }
 
+        // Copy the content. If the metadata differs afterwards, the file was modified meanwhile.
         writer.add(path, &before, &file, |error| match error.kind() {
             ErrorKind::UnexpectedEof => changed(),
             _ => Error::file("read", &root.source(path), error),
@@ -62,7 +63,7 @@ fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u6
     writer.finish()
 }
 
-/// The open directories from a root down to the previous file. The next file usually shares most of them.
+/// The open directories on the path of the last opened file, outermost first. The next file usually shares most.
 #[derive(Default)]
 struct OpenDirs<'a>(Vec<(&'a OsStr, OwnedFd)>);
 
@@ -74,6 +75,7 @@ impl<'a> OpenDirs<'a> {
         let unreadable = |error| root.unreadable(entry, error);
         let relative = root.relative_path(entry);
         let Some(file_name) = relative.file_name() else {
+            // The root itself is the file.
             return rustix::fs::open(&root.path, flags, Mode::empty()).map(File::from).map_err(unreadable);
         };
 

@@ -33,8 +33,8 @@ enum Token {
     Set { negated: bool, ranges: Vec<(char, char)> },
 }
 
-/// The state of matching a path one component at a time, as in an NFA: the ascending indexes of the parts that the next
-/// component may match.
+/// How far a pattern has matched a path, which is fed to it one component at a time. `**` allows several states at
+/// once, as in an NFA. Each is the index of a pattern part that may match next, in ascending order.
 pub(crate) struct Position(Vec<usize>);
 
 impl Pattern {
@@ -158,6 +158,7 @@ fn parse_name(name: &str) -> Result<Vec<Token>, &'static str> {
     Ok(tokens)
 }
 
+/// Parses a character set such as `[!a-z]`. `chars` starts after the `[`, and is advanced past the `]`.
 fn parse_set(chars: &mut Chars<'_>) -> Result<Token, &'static str> {
     let member = |chars: &mut Chars<'_>| {
         let char = chars.next().and_then(|char| if char == '\\' { chars.next() } else { Some(char) });
@@ -178,6 +179,7 @@ fn parse_set(chars: &mut Chars<'_>) -> Result<Token, &'static str> {
 
         let first = member(chars)?;
         let is_range = chars.as_str().starts_with('-') && !chars.as_str().starts_with("-]");
+        // In a range, skip the `-` and read the upper bound.
         let last = if is_range { member(chars).and_then(|_| member(chars))? } else { first };
         if last < first {
             return Err("has a range that runs backwards");
@@ -189,8 +191,9 @@ fn parse_set(chars: &mut Chars<'_>) -> Result<Token, &'static str> {
     Ok(Token::Set { negated, ranges })
 }
 
-/// Backtracks only to the last star, so the time is at most the product of the two lengths.
+/// Whether a file name matches a glob's tokens. Backtracks only to the last star, so it takes O(tokens × name) time.
 fn name_matches(mut tokens: &[Token], mut name: &[u8]) -> bool {
+    // The backtracking point: the tokens after the last star, and the part of the name that the star has not consumed.
     let mut after_star: Option<(&[Token], &[u8])> = None;
     while !name.is_empty() {
         let (char, rest) = first_char(name);

@@ -29,7 +29,7 @@ pub struct Selection {
     #[cfg(feature = "ignore")]
     pub(crate) ignored: Vec<Ignored>,
     left_out: Vec<PathBuf>,
-    /// The first file or directory that a lenient walk had no permission to read, by its path in the bundle.
+    /// The first file or directory that was skipped for lack of read permission, by its path in the bundle.
     pub(crate) denied: Option<PathBuf>,
     has_overflowed: bool,
 }
@@ -126,7 +126,8 @@ impl Selection {
         links.filter(|path| link::resolve(path, &kind_of).is_none()).map(Path::to_path_buf).collect()
     }
 
-    /// Walks a directory with a lenient filter. Returns whether all entries fit. File sizes are not checked.
+    /// Adds what `filter` selects below `dir`, and returns `false` if entries were skipped because of a bundle's
+    /// limits. The filter must set [`Filter::IS_LENIENT`]. File sizes are not checked.
     pub(crate) fn add_what_fits(&mut self, dir: &Path, filter: &impl Filter) -> Result<bool> {
         self.roots.push(Root { path: dir.to_owned(), name: PathBuf::new() });
         self.walk(open_root(dir)?, Path::new(""), filter)?;
@@ -140,8 +141,8 @@ impl Selection {
         self.tree.check()
     }
 
-    /// Walks a directory below the last root. `dir_path` is the directory's path in the bundle. Returns whether
-    /// anything was selected.
+    /// Recursively adds the entries of `dir` that `filter` selects. `dir` lies in the most recently added root, and
+    /// `dir_path` is its path in the bundle. Returns whether anything was selected.
     fn walk<F: Filter>(&mut self, dir: OwnedFd, dir_path: &Path, filter: &F) -> Result<bool> {
         let mut listing = Dir::new(dir).map_err(|error| self.unreadable(dir_path, error))?;
         let mut selected_any = false;
@@ -170,13 +171,14 @@ impl Selection {
                 self.denied.get_or_insert_with(|| path.clone());
                 continue;
             }
-            let is_selected = F::IS_LENIENT && self.tree.entries().contains_key(&*path);
-            if F::IS_LENIENT && !is_selected && !self.tree.has_capacity_for(&path) {
+            let is_already_selected = F::IS_LENIENT && self.tree.entries().contains_key(&*path);
+            if F::IS_LENIENT && !is_already_selected && !self.tree.has_capacity_for(&path) {
                 // A skipped directory may contain wanted files, so it counts as an overflow too.
                 self.has_overflowed |= filter.select() || file_type == FileType::Directory;
                 continue;
             }
 
+            // Determine the entry's kind, and descend into a directory. Sockets, FIFOs and devices are left out.
             let stat = stat()?;
             let (kind, selected_below) = match FileType::from_raw_mode(stat.st_mode) {
                 FileType::RegularFile => (Kind::File, false),
@@ -198,7 +200,7 @@ impl Selection {
             };
 
             if filter.select() || selected_below {
-                if !is_selected {
+                if !is_already_selected {
                     self.insert(&path, kind, &stat)?;
                 }
                 selected_any = true;
@@ -207,6 +209,7 @@ impl Selection {
         Ok(selected_any)
     }
 
+    /// Adds an entry of the most recently added root. Fails if a different file already has this path in the bundle.
     fn insert(&mut self, path: &Path, kind: Kind, stat: &Stat) -> Result<()> {
         if let Some((earlier, root)) = self.tree.entries().get(path) {
             if earlier.kind == kind && kind != Kind::File {

@@ -14,7 +14,7 @@ const MAX_LISTED_PATHS: usize = 5;
 #[derive(Debug, Default)]
 pub(crate) struct Tree<T> {
     entries: BTreeMap<Box<Path>, (Meta, T)>,
-    /// The total size of all files. A few sparse files can overflow a `u64`.
+    /// The total size of all files. It is a `u128`, because the sizes of a few sparse files can overflow a `u64`.
     bytes: u128,
     names: usize,
 }

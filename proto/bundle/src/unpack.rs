@@ -76,14 +76,14 @@ pub fn choose_if<'i>(index: &'i Index, wanted: &mut dyn FnMut(&Path) -> bool) ->
     if is_wanted.contains(&false) {
         let traversed = mark_through_links(index, &mut is_wanted, wanted);
         add_targets(index, &mut is_wanted);
-        // Mark these links last, so that they do not pull in their whole targets.
+        // Mark the traversed links only after `add_targets`, which would otherwise select their whole targets.
         for position in traversed {
             is_wanted[position] = true;
         }
     }
 
-    // In reverse order, a directory directly follows its content. So it is needed if it is the parent of the last
-    // selected entry.
+    // Collect the wanted entries and their parent directories. In reverse order, a directory directly follows its
+    // content, so it is needed exactly if it is the parent of the entry that was chosen last.
     let mut chosen: Vec<&Entry> = Vec::new();
     let mut total = Unpacked::default();
     for (entry, is_wanted) in index.entries().iter().zip(is_wanted).rev() {
@@ -107,8 +107,8 @@ fn subtree(entries: &[Entry], top: &Path) -> Range<usize> {
     first..first + entries[first..].partition_point(|entry| entry.path.starts_with(top))
 }
 
-/// Marks the entries that `wanted` accepts by their path through a link to a directory. Returns the positions of the
-/// links that these paths traverse.
+/// Marks the entries that are wanted under another path: `run7/a.log`, if `wanted` accepts `latest/a.log` and `latest`
+/// links to `run7`. Returns the positions of such links in the index.
 fn mark_through_links(index: &Index, is_wanted: &mut [bool], wanted: &mut dyn FnMut(&Path) -> bool) -> Vec<usize> {
     let entries = index.entries();
     let mut traversed = Vec::new();
@@ -405,6 +405,7 @@ impl<'a> Target<'a> {
         let name = entry.path.file_name().expect("the index has only plain names");
         let path = self.path.join(name);
 
+        // Create the entry. As long as the name is taken, retry with a new temporary name.
         let mut actual_name = name.to_owned();
         let mut needs_temp_name = entry.size > MAX_IN_PLACE_BYTES;
         let created = loop {
@@ -424,6 +425,7 @@ impl<'a> Target<'a> {
             }
         };
 
+        // Write the content, and move the entry to its real name. Remove it if either step fails.
         let mut placed = fill(created, &path);
         if placed.is_ok() && actual_name != name {
             placed = rustix::fs::renameat(dir, &actual_name, dir, name)
@@ -451,6 +453,7 @@ fn open_or_create_dir<'a>(parent: BorrowedFd<'_>, name: &'a OsStr, mode: Mode) -
         Err(error) => Err(error),
     };
 
+    // `NOENT` means that the name is free. `NOTDIR` and `LOOP` mean that it belongs to a file or a link.
     let opened = open_dir(parent, name);
     let is_new = matches!(opened, Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP));
     let opened = match opened {
@@ -461,6 +464,7 @@ fn open_or_create_dir<'a>(parent: BorrowedFd<'_>, name: &'a OsStr, mode: Mode) -
         other => other,
     };
 
+    // Give the owner full access, and remember the old mode so that it can be restored.
     let (fd, old_mode) = match opened {
         Ok(fd) => {
             let old_mode = Mode::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode);

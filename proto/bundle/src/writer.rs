@@ -23,7 +23,7 @@ pub struct Summary {
     pub files: u64,
 }
 
-/// Buffers and zstd's tables grow with the content, so a small bundle is cheap.
+/// Writes a bundle. Its buffers and zstd's tables grow on demand, so a small bundle needs little memory.
 pub(crate) struct Writer<'a> {
     out: &'a mut dyn Write,
     progress: &'a mut dyn FnMut(u64),

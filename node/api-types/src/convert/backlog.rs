@@ -14,20 +14,12 @@ const MAX_CLASSES: usize = 100;
 /// Builds the response to `GetQueueStatus`.
 #[must_use]
 pub fn response(state: &State, position: v1::Position, backlog: &Backlog, now: Now) -> v1::GetQueueStatusResponse {
-    let Backlog {
-        counts,
-        priorities,
-        oldest,
-        blocked,
-        classes,
-        omitted: left_off,
-        capacity,
-        used,
-        workers,
-        has_heartbeats: heard,
-    } = backlog;
+    let Backlog { counts, priorities, oldest, blocked, classes, omitted, capacity, used, workers, has_heartbeats } =
+        backlog;
     let WorkerCounts { ready, draining, set_aside, lacking, absent } = *workers;
-    let (unjudged_classes, unjudged_jobs) = *left_off;
+    // A class is a group of jobs with the same requirements. The response lacks the classes that the scheduler has not
+    // examined, and those beyond `MAX_CLASSES`.
+    let (unjudged_classes, unjudged_jobs) = *omitted;
     let unlisted_classes = classes.len().saturating_sub(MAX_CLASSES) as u64;
 
     v1::GetQueueStatusResponse {
@@ -45,7 +37,7 @@ pub fn response(state: &State, position: v1::Position, backlog: &Backlog, now: N
         capacity: Some(to_proto::capacity(capacity)),
         used: Some(to_proto::capacity(used)),
         workers: Some(v1::WorkerCounts { ready, draining, set_aside, absent, lacking }),
-        heard: *heard,
+        heard: *has_heartbeats,
     }
 }
 

@@ -219,7 +219,7 @@ fn by(event: &Event) -> Option<Caller> {
     }
 }
 
-/// Fills in the fields that only some kinds have.
+/// Fills in the fields of the protobuf message that are specific to the event's kind.
 fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
     match event {
         Event::NodeJoined { node }
@@ -240,7 +240,7 @@ fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
             wire.token_id = token.to_string();
             wire.issued = Some(identity(issued));
         }
-        Event::UserRevoked { user: person, .. } => wire.revoked = Some(identity(person)),
+        Event::UserRevoked { user, .. } => wire.revoked = Some(identity(user)),
         Event::TokenRevoked { token, .. } => wire.token_id = token.to_string(),
         Event::JobScheduled { attempt, .. }
         | Event::JobStarted { attempt, .. }

@@ -18,16 +18,17 @@ use crate::reason::array_limit_text;
 
 const MAX_WORKERS: usize = 1_000;
 
-/// Overrides the explanation of an unsubmitted spec that a limit would block, even if a worker is free.
+/// Changes the explanation of a spec that is not submitted yet, to say that a limit would block the job. Clears the
+/// chosen worker and the start estimate, because a free worker would not help.
 #[must_use]
 pub fn blocked_by_limit(
     state: &State,
-    full: &BlockingLimit,
+    blocking: &BlockingLimit,
     response: v1::GetSchedulingDecisionResponse,
 ) -> v1::GetSchedulingDecisionResponse {
     v1::GetSchedulingDecisionResponse {
         blocker: blocker(Blocker::Limit).to_owned(),
-        limit: Some(super::limits::blocking_limit(state, full)),
+        limit: Some(super::limits::blocking_limit(state, blocking)),
         start: start(StartEstimate::Unknown).0.to_owned(),
         start_at_ms: 0,
         backfill_timeout_ms: 0,
@@ -37,7 +38,8 @@ pub fn blocked_by_limit(
     }
 }
 
-/// Builds the explanation of a job, or of an unsubmitted spec if `job` is `None`.
+/// Converts the scheduler's explanation of why a job waits or where it runs. `job` is `None` for a spec that is not
+/// submitted yet.
 #[must_use]
 pub fn response(
     state: &State,
@@ -67,13 +69,14 @@ pub fn response(
             .map(providers::provisioned_worker),
         heard: explanation.has_heartbeats,
         backfill_timeout_ms: explanation.backfill_timeout_ms.map_or(0, round_timeout),
+        // The number of upstream jobs or array entries that the job still waits for.
         open: match explanation.blocker {
-            Some(Blocker::Dependencies { unfinished: open }) => open,
+            Some(Blocker::Dependencies { unfinished }) => unfinished,
             Some(Blocker::Entries { missing }) => missing,
             _ => 0,
         },
         progress: explanation.progress.clone().unwrap_or_default(),
-        limit: explanation.limit.as_ref().map(|full| super::limits::blocking_limit(state, full)),
+        limit: explanation.limit.as_ref().map(|blocking| super::limits::blocking_limit(state, blocking)),
         note: note(state, job, explanation).unwrap_or_default(),
         standing: standing(&explanation.standing).to_owned(),
         ..v1::GetSchedulingDecisionResponse::default()
@@ -101,7 +104,7 @@ pub fn response(
     response
 }
 
-/// Details on the blocker or, if there are none, on why the job's last attempt did not start.
+/// A sentence with details on what blocks the job. Falls back to the reason why its last attempt did not start.
 fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<String> {
     let blocker_note = match explanation.blocker {
         Some(Blocker::SecretSource) => {
@@ -122,8 +125,8 @@ fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<
     })
 }
 
-/// Rounds a backfill timeout to whole minutes, or to whole seconds below a minute. It rounds down, because the job
-/// could not be backfilled with a longer timeout.
+/// Rounds the longest timeout with which a job could be backfilled to whole minutes, or to seconds if it is below a
+/// minute. Rounds down, so that the suggested timeout still fits.
 fn round_timeout(ms: u64) -> u64 {
     let unit = if ms < 60_000 { 1_000 } else { 60_000 };
     ms - ms % unit
@@ -167,7 +170,7 @@ fn decline_note(state: &State, job: JobId) -> Option<String> {
     }
 }
 
-/// Why a gang's newest round was declined, or which ranks still have to stop.
+/// A note on a gang's latest attempt (round): which members are still stopping, or why a worker declined a member.
 fn gang_note(state: &State, gang: JobId) -> Option<String> {
     let ranks = || state.round(gang).enumerate();
     let stopping = ranks().filter(|(_, attempt)| attempt.is_live() && attempt.eviction.is_some());
@@ -179,8 +182,8 @@ fn gang_note(state: &State, gang: JobId) -> Option<String> {
     ranks().find_map(|(rank, attempt)| Some(format!("rank {rank}: {}", decline_note(state, attempt.id.job)?)))
 }
 
-/// A note if a worker's agent is too old for a job with files. That constraint is checked last, so the worker meets all
-/// other constraints.
+/// A hint to upgrade, if a worker was rejected because its agent is too old to transfer the job's files. The agent's
+/// version is checked last, so such a worker meets all other constraints.
 fn outdated_agent_note(workers: &[(WorkerId, WorkerVerdict)]) -> Option<String> {
     let is_old = |(_, verdict): &(WorkerId, WorkerVerdict)| match verdict {
         WorkerVerdict::Constraint { constraint, .. } => agent::required_by(constraint) == Some(agent::FILES),
@@ -266,6 +269,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
     }
 }
 
+/// Converts the scheduler's verdict on whether one worker can run the job.
 fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::WorkerVerdict {
     let hostname = state.worker(worker).map(|worker| worker.hostname.clone()).unwrap_or_default();
     let with_verdict = |verdict: &str| v1::WorkerVerdict {
@@ -302,8 +306,8 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         WorkerVerdict::EndsSoon { at } => {
             v1::WorkerVerdict { ends_at_ms: to_proto::ms(*at), ..with_verdict("ends_soon") }
         }
-        WorkerVerdict::Lacking { shortage: what } => {
-            v1::WorkerVerdict { lacking: what.clone(), ..with_verdict("lacking") }
+        WorkerVerdict::Lacking { shortage } => {
+            v1::WorkerVerdict { lacking: shortage.clone(), ..with_verdict("lacking") }
         }
         WorkerVerdict::Restricted(Restriction::OtherTeam) => with_verdict("other_team"),
         WorkerVerdict::Restricted(Restriction::NotIsolating) => with_verdict("not_isolating"),
@@ -331,6 +335,8 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
     }
 }
 
+/// Converts the scheduler's verdict on whether the pool `name` can provision a worker for the job. `chosen` is the pool
+/// that the scheduler would use.
 fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVerdict {
     use PoolVerdict as S;
     let with_verdict =
@@ -366,11 +372,11 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
         )),
         S::NoProvider => with_verdict("no_provider"),
         S::Full { max } => v1::PoolVerdict { message: max.to_string(), ..with_verdict("full") },
-        S::ProviderFails { provider, error: trouble } => v1::PoolVerdict {
+        S::ProviderFails { provider, error } => v1::PoolVerdict {
             provider: provider.clone(),
-            failure: trouble.failure.name().to_owned(),
-            message: trouble.message.clone(),
-            next_try_at_ms: to_proto::ms(trouble.next_try),
+            failure: error.failure.name().to_owned(),
+            message: error.message.clone(),
+            next_try_at_ms: to_proto::ms(error.next_try),
             ..with_verdict("trouble")
         },
         S::ImageFails { failure, message, next_try, .. } => v1::PoolVerdict {

@@ -66,7 +66,7 @@ pub fn bundle(info: &BundleInfo) -> v1::Bundle {
     v1::Bundle { digest: hex(&info.digest), size: info.size, unpacked: info.unpacked, files: info.files }
 }
 
-/// The files of a spec, unless all lists are empty.
+/// A spec's bundles, inputs and outputs; `None` if it has none of them.
 #[must_use]
 pub fn of_spec(spec: &v1::JobSpec) -> Option<&v1::JobFiles> {
     spec.files.as_ref().filter(|files| **files != v1::JobFiles::default())
@@ -84,7 +84,7 @@ pub fn totals(state: &State, job: JobId) -> Option<v1::OutputTotals> {
     state.output_totals(job).map(|(files, bytes)| v1::OutputTotals { files, bytes })
 }
 
-/// Appends bundles to a job's own. They are unpacked last, so their files take precedence.
+/// Appends bundles to those of a spec. Bundles are unpacked in order, so the new ones overwrite earlier files.
 pub fn add_bundles(spec: &mut v1::JobSpec, bundles: &[String]) {
     for bundle in bundles {
         let own = &mut spec.files.get_or_insert_default().bundles;
@@ -145,7 +145,8 @@ pub fn check_paths(files: &v1::JobFiles) -> Result<(), FieldError> {
         Err(error) => Err(FieldError::new(field, format!("a pattern such as dist/*.deb ({error})"))),
     };
 
-    // Parse each pattern once, because all inputs from a matrix repeat it. The empty pattern means all files.
+    // Parse each distinct pattern only once: an input from a matrix expands to many inputs with the same pattern. The
+    // empty pattern means all files, and needs no check.
     let mut checked = BTreeSet::from([""]);
     for (at, input) in files.inputs.iter().enumerate() {
         normalize_folder(&input.to, at)?;

@@ -64,7 +64,8 @@ pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T
     if id == T::default() { Err(bad()) } else { Ok(id) }
 }
 
-/// Validates a submission. The digest covers the spec as it was received, before defaults are filled in.
+/// Validates a submission, and computes the digest by which a retried request is recognized. The digest covers the spec
+/// as it was received, before defaults are filled in.
 ///
 /// # Errors
 /// The first invalid field.
@@ -184,7 +185,7 @@ fn preference((at, preference): (usize, v1::Preference)) -> Result<Preference, F
     Ok(Preference { constraint: constraint(inner), weight: preference.weight })
 }
 
-/// The attempt that a message is about. Its fence is 0 if the sender does not know it.
+/// Converts a message's reference to an attempt. The fencing token is 0 if the sender does not know it.
 ///
 /// # Errors
 /// The attempt is missing, its job id is invalid, or its number is 0.

@@ -26,50 +26,52 @@ pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Interactive>, FieldError
         let columns = size("columns", wire.columns)?;
         Ok::<_, FieldError>(Terminal { kind: wire.term.clone(), rows, columns })
     };
-    let attended = Interactive {
+    let interactive = Interactive {
         has_stdin: wire.input,
         terminal: wire.tty.then(|| terminal(wire)).transpose()?,
         keep_on_failure_ms: wire.keep_on_failure_ms,
         extensions: Extensions::default(),
     };
-    attended.check()?;
+    interactive.check()?;
 
+    // Reject the other fields of the spec that conflict with an interactive job.
     if spec.array.is_some() {
         return Err(FieldError::new("array", "no array, because the job is interactive"));
     }
-    let takes_input = attended.has_stdin || attended.terminal.is_some();
+    let takes_input = interactive.has_stdin || interactive.terminal.is_some();
     if takes_input && let Some(at) = spec.secrets.iter().position(|secret| secret.env.is_empty()) {
         let expected = "the name of a variable, because stdin is reserved for the job's input";
         return Err(FieldError::new(format!("secrets[{at}].env"), expected));
     }
 
     let retry = spec.retry.get_or_insert_default();
-    if attended.keep_on_failure_ms > 0 && retry.failure.unwrap_or(0) > 0 {
+    if interactive.keep_on_failure_ms > 0 && retry.failure.unwrap_or(0) > 0 {
         return Err(FieldError::new("retry.failure", "0, because the job is kept after a failure"));
     }
-    if attended.has_stdin {
+    if interactive.has_stdin {
         if retry.max_attempts > 1 {
             return Err(FieldError::new("retry.max_attempts", "1, because input cannot be repeated"));
         }
         retry.max_attempts = 1;
     }
 
+    // Add the constraint that the worker's agent supports interactive jobs.
     let mut constraints = spec.constraints.drain(..).map(from_proto::constraint).collect();
     agent::require(&mut constraints, agent::INTERACTIVE);
     spec.constraints.extend(constraints.iter().map(to_proto::constraint));
-    Ok(Some(attended))
+    Ok(Some(interactive))
 }
 
 #[must_use]
-pub fn to_wire(attended: &Interactive) -> v1::Attended {
-    let Terminal { kind, rows, columns } = attended.terminal.clone().unwrap_or_default();
+pub fn to_wire(interactive: &Interactive) -> v1::Attended {
+    let Terminal { kind, rows, columns } = interactive.terminal.clone().unwrap_or_default();
     v1::Attended {
-        input: attended.has_stdin,
-        tty: attended.terminal.is_some(),
+        input: interactive.has_stdin,
+        tty: interactive.terminal.is_some(),
         term: kind,
         rows: rows.into(),
         columns: columns.into(),
-        keep_on_failure_ms: attended.keep_on_failure_ms,
+        keep_on_failure_ms: interactive.keep_on_failure_ms,
     }
 }
 

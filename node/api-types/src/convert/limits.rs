@@ -32,6 +32,7 @@ pub fn stored_name(name: &str) -> String {
 pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32) -> PutLimit {
     use v1::put_limit_request::Most;
     let limit = request.limit.unwrap_or_default();
+    // For each bound, an absent value leaves the limit unchanged, and an inner `None` removes the bound.
     let running = limit.most.map(|bound| match bound {
         Most::Running(max) => Some(max),
         Most::Unlimited(_) => None,
@@ -41,8 +42,8 @@ pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32)
         [(Measure::Cpu, request.cpu_millis), (Measure::Memory, request.memory_mb), (Measure::Gpus, request.gpus)];
     let mut changes: BTreeMap<_, _> =
         bounds.into_iter().filter_map(|(measure, bound)| Some((measure, bound?.most))).collect();
-    // Below `USAGE_LEVEL` there are no resource quotas to remove. Drop such removals, so that a client can send back a
-    // limit exactly as it has read it.
+    // Resource quotas need the feature level `USAGE_LEVEL`. Below it, ignore requests to remove a quota instead of
+    // rejecting them, so that a client can send back a limit exactly as it has read it.
     changes.retain(|_, max| max.is_some() || level >= USAGE_LEVEL);
 
     let extensions = if changes.is_empty() {

@@ -158,7 +158,8 @@ pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
 /// The value in `Job.omitted` that marks an array's entries as omitted.
 pub const OMITTED_ENTRIES: &str = "array.entries";
 
-/// Completes a converted job with its outputs and job options: pipeline, hold, dependencies and tasks.
+/// Fills in the fields that [`to_proto::job`] leaves empty because they need the state: the job's outputs, pipeline,
+/// hold, dependencies and tasks.
 pub fn add_job_options(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.runs_alone = true;
     wire.outputs = files::totals(state, job.id);
@@ -174,18 +175,18 @@ pub fn add_job_options(wire: &mut v1::Job, state: &State, job: &Job) {
 
     wire.pipeline_id = options.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
     wire.description = options.description.clone().unwrap_or_default();
-    let hold = |Hold { by, since, never_queued: fresh }| v1::JobHold {
+    let hold = |Hold { by, since, never_queued }| v1::JobHold {
         by: Some(named_identity(state, &by)),
         since_ms: ms(since),
-        fresh,
+        fresh: never_queued,
     };
     wire.hold = state.hold(job).map(hold);
     wire.state = to_proto::state(state.display_state(job)).into();
 
     wire.open_needs = if job.state.is_terminal() { 0 } else { state.open_dependencies(job.id) };
     wire.has_dependencies = state.dependencies(job.id).next().is_some();
-    // Below feature level 4, the state does not keep `depends_on`, so mark it as omitted. A job from a pipeline file
-    // needs no mark, because the file lists its dependencies.
+    // Below feature level 4, the state does not keep a job's `depends_on` list, so tell the client that it is missing.
+    // This is unnecessary for a job from a pipeline file, because the file lists its dependencies.
     if !is_from_file && !wire.has_dependencies && options.dependency_state().is_some() {
         wire.omitted.push("depends_on".to_owned());
     }
@@ -194,6 +195,7 @@ pub fn add_job_options(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.start_by_ms = optional_ms(options.start_by);
     submissions::show_deferred(wire);
 
+    // Array entries are not included. `omitted` names the fields that are therefore incomplete.
     if task.is_some() {
         wire.omitted.push("task".to_owned());
     }

@@ -45,12 +45,12 @@ pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
         settings: provider.settings.clone(),
         node_id: provider.node.map_or(0, |node| state.data_holder(node)),
         state: wire.into(),
-        trouble: provider.error.as_ref().map(|trouble| v1::ProviderTrouble {
-            failure: trouble.failure.name().into(),
-            message: trouble.message.clone(),
-            times: trouble.consecutive_failures,
-            at_ms: ms(trouble.at),
-            next_try_at_ms: ms(trouble.next_try),
+        trouble: provider.error.as_ref().map(|error| v1::ProviderTrouble {
+            failure: error.failure.name().into(),
+            message: error.message.clone(),
+            times: error.consecutive_failures,
+            at_ms: ms(error.at),
+            next_try_at_ms: ms(error.next_try),
         }),
         added_at_ms: ms(provider.added_at),
         workers: u32::try_from(workers.count()).unwrap_or(u32::MAX),

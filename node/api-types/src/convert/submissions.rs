@@ -86,15 +86,16 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let v1::SubmitJobRequest { job, pipeline: pipeline_selector, description, hold } = request;
     let mut job = job.unwrap_or_default();
 
-    // Extract the job options first: the core stores them outside of the spec, whose conversion consumes the message.
-    let attended = job.spec.as_mut().map(interactive::prepare).transpose()?.flatten();
+    // Extract the options that the core stores beside the spec. This must come first, because converting the spec
+    // consumes the message.
+    let interactive = job.spec.as_mut().map(interactive::prepare).transpose()?.flatten();
     if let Some(spec) = &job.spec {
         files::check_directory(spec)?;
     }
     let spec = job.spec.as_ref();
     let files = spec.and_then(files::of_spec).map(files::job_files).transpose()?;
     let tasks = spec.and_then(|spec| spec.array.as_ref()).map(tasks).transpose()?;
-    let needs = spec.map(|spec| dependencies(spec, files.as_ref())).transpose()?.flatten();
+    let dependencies = spec.map(|spec| dependencies(spec, files.as_ref())).transpose()?.flatten();
     let queuing = spec.map(queue_options).transpose()?.unwrap_or_default();
 
     let team = spec.and_then(|spec| optional(spec.team.clone()));
@@ -114,7 +115,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let has_captured_env = spec.is_some_and(|spec| !spec.captured_env.is_empty());
     let is_exclusive = spec.is_some_and(|spec| spec.exclusive);
 
-    // Convert the spec, and extend its digest with the request's other fields if any is set.
+    // Convert the spec. Its digest identifies retries of this request, so also hash the request's other fields if set.
     let mut job = from_proto::submission(job)?;
     validate::description(optional(description.clone()).as_deref())?;
     let other_fields =
@@ -139,9 +140,9 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         description,
         hold,
         tasks,
-        dependencies: needs,
+        dependencies,
         queuing,
-        interactive: attended,
+        interactive,
         files,
         team,
         charged_team,
@@ -160,8 +161,8 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
 /// The inverse of [`submission`], except that array entries are omitted. `execution` is the job's decoded body.
 #[must_use]
 pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::JobSpec {
-    let Submission { job, dependencies: needs, queuing, .. } = submission;
-    let Dependencies { jobs, when, .. } = needs.filter(|needs| !needs.jobs.is_empty()).unwrap_or_default();
+    let Submission { job, dependencies, queuing, .. } = submission;
+    let Dependencies { jobs, when, .. } = dependencies.filter(|upstream| !upstream.jobs.is_empty()).unwrap_or_default();
     let mut spec = to_proto::spec(&job.spec, execution);
     spec.depends_on.extend(jobs.iter().map(ToString::to_string));
 
@@ -226,8 +227,8 @@ pub fn check_immutable_fields(new: &mut v1::JobSpec, mut old: Submission) -> Res
     }
 }
 
-/// For a job with a future start time, replaces the placeholder [`DEFERRED`] by that time, and fills in the start
-/// deadline that follows from it.
+/// Shows the real start time and start deadline of a job that waits for its `start_at`. Until then, the state holds the
+/// placeholder [`DEFERRED`] as the job's earliest start.
 pub(super) fn show_deferred(wire: &mut v1::Job) {
     if let Some(spec) = wire.spec.as_ref().filter(|_| wire.not_before_ms == to_proto::ms(DEFERRED)) {
         wire.not_before_ms = spec.start_at_ms;
@@ -274,6 +275,7 @@ fn task_set(tasks: &TaskSet) -> v1::Array {
 pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), FieldError> {
     let v1::Array { count, max_parallel, ids, max_fails, entries, entries_to_come } = array;
     let has_entries = !entries.is_empty() || entries_to_come.is_some();
+
     // The tasks must be specified in only one way. But entries may come with a matching `count`, or with `ids` that
     // number them.
     let given = [
@@ -287,6 +289,7 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), FieldError> {
     }
     check_entries(entries, 0)?;
 
+    // Number the tasks by `ids`, or else from 1. `entries_to_come` announces entries that later requests will upload.
     let inline_count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
     let count =
         if has_entries { entries_to_come.as_ref().map_or(inline_count, |to_come| to_come.count) } else { *count };

@@ -18,8 +18,8 @@ use crate::reason::worker_lost_text;
 /// An upgrade that is not finalized.
 #[must_use]
 pub fn pending_upgrade(pending: UnfinalizedUpgrade) -> v1::PendingUpgrade {
-    let UnfinalizedUpgrade { level, begun, unreachable: off, outdated: old, manual_only: never, due_in_ms } = pending;
-    v1::PendingUpgrade { feature_level: level, begun, off, old, never, due_in_ms }
+    let UnfinalizedUpgrade { level, begun, unreachable, outdated, manual_only, due_in_ms } = pending;
+    v1::PendingUpgrade { feature_level: level, begun, off: unreachable, old: outdated, never: manual_only, due_in_ms }
 }
 
 #[must_use]
@@ -254,7 +254,7 @@ pub fn reason(reason: &Reason) -> v1::Reason {
     }
 }
 
-/// The reason of a skipped job: an upstream job has `failed`, or else the job's condition was false.
+/// Why a job was skipped: because an upstream job failed if `failed` is true, and otherwise because of its condition.
 #[must_use]
 pub fn skipped(failed: bool) -> v1::Reason {
     let cause = if failed { "needs_failed" } else { "condition" };
@@ -363,7 +363,7 @@ pub fn weights(weights: &Weights) -> v1::SchedulerWeights {
     v1::SchedulerWeights { bin_packing, spread, load, affinity, reliability }
 }
 
-/// The rules by which workers are set aside.
+/// Converts the policy that decides when a flapping worker temporarily gets no jobs, and for how long.
 #[must_use]
 pub fn set_aside_policy(policy: &SetAsidePolicy) -> v1::SetAsidePolicy {
     let SetAsidePolicy { flaps, window_ms, first_ms, longest_ms } = *policy;
@@ -447,7 +447,7 @@ pub fn capacity(capacity: &Capacity) -> v1::Capacity {
     }
 }
 
-/// Converts a stamp to Unix milliseconds.
+/// Converts a timestamp of the replicated state to Unix milliseconds.
 #[must_use]
 pub fn ms(at: Millis) -> i64 {
     i64::try_from(at.0).unwrap_or(i64::MAX)

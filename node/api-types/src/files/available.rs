@@ -60,8 +60,8 @@ pub fn check_inherited_outputs(state: &State, jobs: impl IntoIterator<Item = Job
     }
 }
 
-/// Checks that the files exist for the new job `id` to retry the job `of`. A duplicate request passes, so that it gets
-/// the same response as the original.
+/// Checks that the cluster still has the files that a retry of the job `of` needs. `id` is the retry's id. If that job
+/// already exists, the request is a duplicate, and passes so that it gets the same response as the original.
 ///
 /// # Errors
 /// As [`check_available`] and [`check_inherited_outputs`].
@@ -71,7 +71,8 @@ pub fn check_retry(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
     }
     check_available(state, state.retried_files(of))?;
 
-    // The retry of an array inherits its successful tasks, unless all have succeeded: then all run again.
+    // The retry of an array reuses the outputs of its successful tasks. If every task has succeeded, it reruns them all
+    // instead, and needs no earlier outputs.
     let is_resumed = state.array(of).is_some_and(|array| array.tasks.succeeded < array.tasks.all && !array.is_gang());
     check_inherited_outputs(state, is_resumed.then_some(of))
 }

@@ -1,4 +1,4 @@
-//! Rules for the files of jobs that the core leaves to nodes and clients.
+//! Checks that a job's files are still available, and names the folders of outputs. The state machine does neither.
 
 mod available;
 mod folders;

@@ -65,7 +65,8 @@ impl Array {
             Err(JobFileError::Field { field: field.to_owned(), problem: problem.to_owned() })
         };
 
-        // Ignore a redundant `count`, as in a printed spec: 0 together with `ids`, or the number of `entries`.
+        // Ignore a redundant `count`, which the specs that Hodei prints contain. It is redundant if it is 0 and `ids`
+        // is set, or if it equals the number of `entries`.
         let count = self.count.filter(|count| *count > 0 || self.ids.is_none());
         let count = count.filter(|count| self.entries.as_ref().is_none_or(|entries| entries.len() != *count as usize));
 
@@ -156,7 +157,7 @@ impl de::Visitor<'_> for IdsVisitor {
         self.visit_str(&number.to_string())
     }
 
-    /// Some programs write every number with a decimal point.
+    /// Accepts `7.0` as the task number 7, because some programs write every number with a decimal point.
     fn visit_f64<E: de::Error>(self, number: f64) -> Result<Ids, E> {
         self.visit_str(&number.to_string())
     }

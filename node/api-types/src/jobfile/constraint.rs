@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 
 use super::{Constraint, Preference};
 
-/// Longer symbols come first, because `<=` begins with `<`.
+/// The operators that are symbols. The first match wins, so `<=` must come before `<`.
 const SYMBOL_OPERATORS: [&str; 6] = ["<=", ">=", "!=", "=", "<", ">"];
 const OPERATOR_CHARACTERS: [char; 4] = ['=', '~', '<', '>'];
 const WORD_OPERATORS: [&str; 4] = ["in", "not_in", "exists", "not_exists"];
@@ -30,6 +30,7 @@ impl FromStr for Constraint {
         let (attribute, rest) = text.split_at(end);
         let rest = rest.trim();
 
+        // The operator is a symbol, with `==` as an alias of `=`, or else a word such as `in`.
         let symbol = SYMBOL_OPERATORS.iter().find_map(|symbol| Some((*symbol, rest.strip_prefix(symbol)?)));
         let symbol = rest.strip_prefix("==").map(|value| ("=", value)).or(symbol);
         // Reject other tools' operators, such as `=~` and `<>`. A value that really begins with an operator character

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::JobFileError;
 
-/// The file is parsed again for each suspicious character, so the search is bounded in attempts and in time.
+/// How many suspicious characters are tried as the cause of an error. Each try parses the whole file again.
 const MAX_ATTEMPTS: usize = 64;
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -72,6 +72,7 @@ fn find_culprit<T>(
     deadline: Instant,
 ) -> Option<JobFileError> {
     let suspicious = text.char_indices().filter(|(_, c)| classify(*c).is_some());
+    // Compare the result after replacing one character with the original error.
     let helps = |at: usize, c: char| match (parse(&replace_at(text, at)), error) {
         (Ok(_), _) | (Err(JobFileError::Field { .. }), JobFileError::Syntax(_)) => true,
         // The syntax error has moved to a later position.

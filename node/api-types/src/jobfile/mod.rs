@@ -458,8 +458,8 @@ impl JobFile {
         }
     }
 
-    /// Sets variables explicitly. They no longer count as captured, so any user who may read the job's command may read
-    /// them.
+    /// Sets environment variables, and removes them from `captured_env`, whose values only the job's owner may read. So
+    /// any user who may read the job's command may read them.
     pub fn set_env(&mut self, variables: BTreeMap<String, String>) {
         let captured = hodei_state::captured::names(&self.captured_env, &self.env);
         self.captured_env = captured.into_iter().filter(|name| !variables.contains_key(name)).collect();

@@ -15,7 +15,8 @@ use crate::toml_error;
 /// The maximum number of tables in a file. Each takes over 1 KB of memory during parsing, and a TOML key such as
 /// `a.a.a` creates a table for every two bytes.
 pub(super) const MAX_TABLES: usize = 100_000;
-/// The most values in a TOML text, which is loaded whole before any field is checked. An array may have a million entries.
+/// The maximum number of values in a TOML file. It bounds memory, because the whole file is loaded before any field is
+/// checked. It is this high because a job array may have a million entries.
 const MAX_TOML_VALUES: usize = 1_500_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +89,7 @@ fn unknown_format(text: &str, noun: &str) -> JobFileError {
     ))
 }
 
+/// Detects a file's format from its first line that is neither blank nor a comment. `None` if no format fits.
 fn detect_format(text: &str) -> Option<Format> {
     if text.trim_start().starts_with('{') || is_json(text) {
         return Some(Format::Json);

@@ -179,7 +179,7 @@ impl de::Visitor<'_> for SizeVisitor {
         u64::try_from(mb).map(Size).map_err(|_| E::invalid_value(de::Unexpected::Signed(mb), &self))
     }
 
-    /// Some programs write every number with a decimal point.
+    /// Accepts `512.0` as 512, because some programs write every number with a decimal point.
     fn visit_f64<E: de::Error>(self, mb: f64) -> Result<Size, E> {
         mb.to_string().parse().map(Size).map_err(|_| E::invalid_value(de::Unexpected::Float(mb), &self))
     }
@@ -212,8 +212,8 @@ impl de::Visitor<'_> for CoresVisitor {
         self.visit_u64(integer)
     }
 
-    /// A float is printed as the shortest decimal that reads back as the same float. Up to 15 digits, this is the
-    /// number that the author wrote.
+    /// Converts through a string to avoid rounding errors. Rust prints the shortest decimal that parses to the same
+    /// float, which is the number that the author wrote if that has at most 15 digits.
     fn visit_f64<E: de::Error>(self, cores: f64) -> Result<Cores, E> {
         let unexpected = de::Unexpected::Float(cores);
         units::cores_millis(&cores.to_string()).map(Cores).map_err(|_| E::invalid_value(unexpected, &self))

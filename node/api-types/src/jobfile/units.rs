@@ -36,6 +36,7 @@ pub fn duration_ms(text: &str) -> Result<u64, UnitError> {
         let number: u64 = number.parse().map_err(|_| bad.clone())?;
         let (unit, after) = split_unit(after);
 
+        // Each unit must be smaller than the previous one.
         let at = UNITS.iter().position(|(name, _)| *name == unit).ok_or_else(|| bad.clone())?;
         if at < next_unit {
             return Err(bad);

@@ -116,7 +116,7 @@ pub enum Details {
     },
     /// `worker_registered`
     WorkerRegistered {
-        /// The agent process.
+        /// The worker's new session. Each start of its agent opens one.
         session_id: Option<String>,
     },
     /// `worker_drained`

@@ -72,7 +72,7 @@ view! {
         pub pipeline_id: Option<String> = text(&job.pipeline_id),
         /// A free-form description.
         pub description: Option<String> = text(&job.description),
-        /// Who held the job, and when; null if it is not held. A held job waits until a user starts it.
+        /// Who put the job on hold, and when; null if it is not held. A held job waits until a user starts it.
         pub hold: Option<Hold> = job.hold.as_ref().map(|hold| Hold {
             by: hold.by.as_ref().map(role_and_id),
             by_name: super::name(hold.by.as_ref()),
@@ -127,7 +127,7 @@ pub struct TaskOf {
     pub array_id: String,
     /// The number of the task.
     pub number: u32,
-    /// Its entry, if the array has entries.
+    /// The task's input string (`HODEI_ENTRY`), if the array was defined by `entries`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entry: Option<String>,
 }
@@ -164,7 +164,7 @@ view! {
 /// A hold on a job. A held job is `Pending`, but not in the queue.
 #[derive(Debug, Serialize)]
 pub struct Hold {
-    /// Who held it, as `role/id`.
+    /// Who put the job on hold, as `role/id`.
     pub by: Option<String>,
     /// The name of the user in `by`.
     pub by_name: Option<String>,

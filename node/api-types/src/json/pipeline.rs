@@ -35,7 +35,7 @@ view! {
         pub result: Option<String> = text(&pipeline.result),
         /// Its labels.
         pub labels: BTreeMap<String, String>,
-        /// The group in which it replaces earlier pipelines.
+        /// The name of a group of pipelines. This pipeline replaces the earlier pipelines of that group.
         pub replace: Option<String> = text(&pipeline.replace),
         /// Who created it, as `role/id`.
         pub created_by: Option<String> = pipeline.created_by.as_ref().map(role_and_id),
@@ -54,7 +54,8 @@ view! {
         pub started_at: Option<String> = time(pipeline.started_at_ms),
         /// When its last job ended.
         pub finished_at: Option<String> = time(pipeline.ended_at_ms),
-        /// The parameters that it was given. Empty in lists, like `template`, `schedule` and `bundles`.
+        /// The parameter values of this run. Lists of pipelines omit them, and also `template`, `schedule` and
+        /// `bundles`.
         pub params: BTreeMap<String, String>,
         /// The template that it runs, as `NAME@VERSION`.
         pub template: Option<String> = text(&pipeline.template),
@@ -68,9 +69,10 @@ view! {
         pub jobs_ended: u32,
         /// The number of its jobs that have ended without success.
         pub jobs_failed: u32,
-        /// The limits that the pipeline holds as a whole. While it waits for them, the list includes its jobs' limits.
+        /// The concurrency limits that count the entire pipeline once, from its start to its end. While the pipeline
+        /// waits for a slot, the list also includes the limits of its jobs.
         pub limits: Vec<String>,
-        /// Whether it waits for a free slot in these limits.
+        /// Whether the pipeline waits for a free slot in one of its `limits`.
         pub waits_for_limits: bool,
         /// The job that was started last.
         pub last_started: Option<PipelineJob> = pipeline.last_started.as_ref().map(PipelineJob::from),

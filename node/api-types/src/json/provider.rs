@@ -92,7 +92,7 @@ pub struct ProviderCheck {
     pub message: Option<String>,
 }
 
-/// A provisioning phase that the check's worker reached.
+/// A provisioning phase that the test worker of a provider check has reached.
 #[derive(Debug, Serialize)]
 pub struct CheckStep {
     /// The phase, with the same values as a provisioned worker's `phase`.

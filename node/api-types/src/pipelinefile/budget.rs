@@ -12,10 +12,11 @@ const MAX_BYTES: usize = 256 << 20;
 /// memory.
 const MAX_SUBSTITUTED_BYTES: usize = 16 << 20;
 const MAX_VALUES: usize = 1_500_000;
-/// Multiplies [`MAX_VALUES`] for legacy files, which were stored before that limit existed.
+/// Files that release 0.3.0 stored may have this many times [`MAX_VALUES`], because that limit did not exist then.
 const LEGACY_FACTOR: usize = 10;
 
-/// The size of some data. Other work is expressed as the number of values that take as long to process.
+/// The cost of expanding a part of a file, as a number of values and of bytes. Work that produces no values is charged
+/// as the number of values that would take equally long to process.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Cost {
     pub values: usize,

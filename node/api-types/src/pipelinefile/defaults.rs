@@ -25,7 +25,7 @@ pub(super) struct JobFields {
     pub keys: Map<String, Value>,
     /// The fields that job files have too.
     pub table: Map<String, Value>,
-    /// The size of all fields except the matrix. Each combination gets a copy of them.
+    /// The size of all fields except the matrix. These fields are copied for each combination of the matrix.
     pub cost: Cost,
     /// The size of the matrix, which is parsed only once per job.
     pub matrix_cost: Cost,

@@ -36,7 +36,7 @@ pub(super) struct File {
     /// What the pipeline is for, at most 1,024 bytes.
     #[serde(default)]
     pub description: String,
-    /// Concurrency limits that the pipeline holds as a whole, from its start to its end. At most 4.
+    /// Concurrency limits that count the entire pipeline once, from its start to its end. At most 4.
     #[serde(default)]
     pub limits: Vec<String>,
     /// The parameters of a run. Jobs refer to them as `${params.NAME}`.

@@ -25,7 +25,8 @@ use crate::jobfile::JobFileError;
 
 /// The maximum number of edges to traverse when computing the warnings of one file.
 const MAX_EDGES_VISITED: usize = 1_000_000;
-/// The maximum number of rollbacks that a step's condition lists separately if they differ only in `undoes`.
+/// If a job continues more rollbacks than this, its condition tests only one of each group of rollbacks that differ
+/// only in `undoes`. This bounds the condition's size.
 const MAX_ROLLBACKS_CONTINUED: usize = 24;
 
 /// A job as the file declares it, even if the run's parameters disable it.
@@ -38,17 +39,20 @@ pub(super) struct DeclaredJob {
     pub depends_on: Vec<u32>,
 }
 
-/// How a job relates to the handlers before it.
+/// How a job relates to its upstream handlers, which are the jobs with `if: failure` or `if: always`.
 #[derive(Clone, Default)]
 struct HandlerContext {
-    /// For a step, the handlers that it continues. For a `failure` handler, its own position.
+    /// The positions of the `if: failure` jobs that this job continues. Such a job itself lists its own position.
     handlers: Vec<u32>,
-    /// The ancestors whose failures a handler would hide from this job.
+    /// The ancestors behind the handlers that this job depends on. A successful handler would mask their failures, so
+    /// version 2 makes them direct dependencies.
     hidden: Vec<u32>,
+    /// Whether the job depends only on `if: failure` jobs and their steps, and so continues their work.
     is_step: bool,
 }
 
-/// Adds the dependencies and conditions of version 2 to the jobs. For version 1, only emits warnings.
+/// Rewrites the jobs of a version 2 file so that a successful handler (`if: failure` or `if: always`) does not mask a
+/// failure from later jobs. A version 1 file stays unchanged, and only gets warnings.
 pub(super) fn translate(
     jobs: &mut [PlannedJob],
     declared: &[DeclaredJob],
@@ -67,6 +71,8 @@ pub(super) fn translate(
         flow.check(at, diagnostics)?;
     }
 
+    // A job that continues a failure handler (a step) must run only if the handler has run. Any other job gets direct
+    // dependencies on the ancestors whose failures a handler would mask.
     let contexts = flow.contexts;
     for (at, HandlerContext { handlers, hidden, is_step }) in contexts.into_iter().enumerate() {
         if is_step {
@@ -87,7 +93,8 @@ pub(super) fn translate(
     Ok(())
 }
 
-/// Adds to a step the condition that one of its handlers has run. Disables the step if all its handlers are disabled.
+/// Makes the job at position `step` run only if one of the failure `handlers` that it continues has run. Disables the
+/// job if all of those handlers are disabled.
 fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32>, diagnostics: &Diagnostics) {
     handlers.retain(|at| jobs[*at as usize].when != RunWhen::Never);
     if handlers.is_empty() {
@@ -120,8 +127,8 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
         test: Predicate::Equal("true".to_owned()),
     };
     let mut all = vec![Condition::Any(handlers.into_iter().map(has_run).collect())];
-    for Comparison { job, key, default, is_equal, operand: other } in std::mem::take(&mut jobs[step].comparisons) {
-        let test = if is_equal { Predicate::Equal(other) } else { Predicate::NotEqual(other) };
+    for Comparison { job, key, default, is_equal, operand } in std::mem::take(&mut jobs[step].comparisons) {
+        let test = if is_equal { Predicate::Equal(operand) } else { Predicate::NotEqual(operand) };
         all.push(Condition::Value { job: Some(job), key, default, test });
     }
     all.extend(jobs[step].condition.take());
@@ -135,21 +142,23 @@ struct Flow<'a> {
 }
 
 impl<'a> Flow<'a> {
-    /// Analyzes the jobs in topological order.
+    /// Computes each job's [`HandlerContext`]. Visits the jobs in topological order, because a job's context is built
+    /// from those of its dependencies.
     fn new(jobs: &'a [PlannedJob], declared: &'a [DeclaredJob]) -> Result<Self, JobFileError> {
         let mut flow = Self { jobs, declared, contexts: vec![HandlerContext::default(); jobs.len()] };
         let mut work = 0;
         for at in graph::order(jobs) {
             let job = &jobs[at];
 
-            // Collect the ancestors behind each handler that the job depends on.
+            // A handler can succeed after a failure, and so hides the results of its ancestors. Collect those.
             let mut hidden = BTreeSet::new();
             for handler in job.dependencies.iter().map(|at| *at as usize).filter(|at| flow.hides_failures(*at)) {
-                let needs = &jobs[handler].dependencies;
+                let parents = &jobs[handler].dependencies;
                 let context = &flow.contexts[handler];
-                work += (needs.len() + context.hidden.len() + context.handlers.len()) / 16;
-                hidden.extend(needs.iter().chain(&context.hidden).copied());
+                work += (parents.len() + context.hidden.len() + context.handlers.len()) / 16;
+                hidden.extend(parents.iter().chain(&context.hidden).copied());
             }
+
             // Drop the ancestors that the job already depends on, directly or through `*`.
             hidden.retain(|ancestor| {
                 let is_direct = job.dependencies.binary_search(ancestor).is_ok();
@@ -157,6 +166,7 @@ impl<'a> Flow<'a> {
                 !is_direct && !is_in_wildcard
             });
 
+            // Find the failure handlers that the job continues. A handler lists itself, for its dependents to inherit.
             let continued = flow.continued(at).filter(|_| !job.after_rest);
             let is_step = continued.is_some();
             let handlers = match continued {
@@ -180,8 +190,8 @@ impl<'a> Flow<'a> {
         self.declared[at].when != RunWhen::Success || self.contexts[at].is_step
     }
 
-    /// The handlers that a job continues; `None` unless it is a `success` job that depends only on `failure` handlers
-    /// and their steps.
+    /// The failure handlers whose work a job continues. `None` unless the job has `if: success`, and each of its
+    /// dependencies is a failure handler or continues one.
     fn continued(&self, at: usize) -> Option<Vec<u32>> {
         let job = &self.jobs[at];
         let DeclaredJob { when, depends_on, .. } = &self.declared[at];
@@ -200,7 +210,7 @@ impl<'a> Flow<'a> {
     fn check(&self, at: usize, diagnostics: &Diagnostics) -> Result<(), JobFileError> {
         let DeclaredJob { name, when, depends_on } = &self.declared[at];
 
-        // Warn about a step if some of its handlers are disabled, but not all.
+        // Warn if the job continues several failure handlers, of which only some are disabled.
         let is_disabled = |handler: &u32| self.jobs[*handler as usize].when == RunWhen::Never;
         let handlers = &self.contexts[at].handlers;
         if let Some(disabled) = handlers.iter().copied().find(is_disabled)
@@ -212,8 +222,8 @@ impl<'a> Flow<'a> {
             ));
         }
 
-        // A `success` job that depends on both a handler and an ordinary job is not a step, although it looks like one.
-        // It runs only if the handler is skipped.
+        // Report an `if: success` job that depends on both a failure handler and an ordinary job. Its author probably
+        // wants it to run after the handler, but it runs only if nothing fails and the handler is skipped.
         if *when != RunWhen::Success || self.contexts[at].is_step {
             return Ok(());
         }
@@ -245,6 +255,8 @@ impl<'a> Flow<'a> {
                 job.dependencies.iter().find(|parent| predicate(**parent as usize)).map(|parent| self.name(*parent))
             };
 
+            // The versions differ in three cases: the job continues a failure handler, a handler masks an ancestor's
+            // failure from the job, or the job depends on a job with `allow_failure`.
             let difference = if let Some(handlers) = self.continued(at) {
                 format!("{name} also runs if the failure handler {} is skipped", self.name(handlers[0]))
             } else if *when != RunWhen::Always

@@ -47,7 +47,8 @@ pub(super) fn order(jobs: &[PlannedJob]) -> Vec<usize> {
 
 struct Graph<'a> {
     jobs: &'a [PlannedJob],
-    /// The dependencies of the rest barrier, which is the node `jobs.len()`.
+    /// The jobs without `depends_on: "*"`. They are the dependencies of the extra node `jobs.len()`, which stands for
+    /// `*`.
     rest: Vec<u32>,
 }
 
@@ -58,11 +59,11 @@ impl<'a> Graph<'a> {
     }
 
     fn needs(&self, node: u32) -> impl Iterator<Item = u32> {
-        let (needs, rest) = match self.jobs.get(node as usize) {
+        let (dependencies, rest) = match self.jobs.get(node as usize) {
             Some(job) => (&job.dependencies, job.after_rest.then_some(self.jobs.len() as u32)),
             None => (&self.rest, None),
         };
-        needs.iter().copied().chain(rest)
+        dependencies.iter().copied().chain(rest)
     }
 
     /// Sorts all nodes topologically, by depth-first search. On failure, returns a cycle whose first node is repeated
@@ -85,9 +86,10 @@ impl<'a> Graph<'a> {
             states[start as usize] = VisitState::InProgress;
             // The current path, with each node's unvisited dependencies.
             let mut stack = vec![(start, self.needs(start))];
-            while let Some((node, needs)) = stack.last_mut() {
+            while let Some((node, dependencies)) = stack.last_mut() {
                 let node = *node;
-                match needs.next() {
+                match dependencies.next() {
+                    // The dependency is already on the current path, which closes a cycle.
                     Some(next) if states[next as usize] == VisitState::InProgress => {
                         let nodes = stack.iter().map(|(node, _)| *node).skip_while(|node| *node != next);
                         return Err(nodes.chain([next]).collect());
@@ -108,7 +110,7 @@ impl<'a> Graph<'a> {
         Ok(order)
     }
 
-    /// Formats a cycle as `a → b → a`, without the rest barrier.
+    /// Formats a cycle as `a → b → a`, without the extra node that stands for `*`.
     fn format_cycle(&self, cycle: &[u32]) -> String {
         let nodes = &cycle[..cycle.len() - 1];
         let names: Vec<_> = nodes.iter().filter_map(|at| Some(self.jobs.get(*at as usize)?.name.as_str())).collect();
@@ -116,7 +118,7 @@ impl<'a> Graph<'a> {
         format!("{}{ellipsis} → {}", names[..names.len().min(MAX_CYCLE_NAMES)].join(" → "), names[0])
     }
 
-    /// Finds a use of a value whose producer is not an ancestor of its consumer. Prefers consumers at low positions.
+    /// Finds a job that uses a value of a job that is not its ancestor. Of several, prefers those early in the plan.
     fn find_invalid_use<'u>(&self, order: &[u32], uses: &'u [ValueUse]) -> Option<&'u ValueUse> {
         // A node's rank is its index in the topological order.
         let mut ranks = vec![0; order.len()];
@@ -135,8 +137,11 @@ impl<'a> Graph<'a> {
         invalid.min_by_key(|usage| usage.consumer)
     }
 
-    /// Checks the uses of up to 64 producers in one pass, with one bit for each producer. `batch` has the uses of each
-    /// producer, and is sorted by the producers' ranks.
+    /// Finds a use of a value whose producer is not an ancestor of its consumer, for up to 64 producers in one pass.
+    /// Each producer gets one bit, which is propagated to its descendants.
+    ///
+    /// `order` is the topological order, and `ranks` has each node's index in it. `batch` has one slice of uses for
+    /// each producer, in that order.
     fn find_invalid_use_in_batch<'u>(
         &self,
         order: &[u32],

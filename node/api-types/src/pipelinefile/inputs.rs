@@ -35,6 +35,8 @@ pub(super) fn resolve(
             budget
                 .spend(Cost { values: 1, bytes: input.path.len() + input.to.len() + name.len() })
                 .map_err(to_error)?;
+
+            // If the input names a whole matrix, each combination's files go into their own folder.
             let names_single_job = name == input.job_id;
             let to = match input.to.as_str() {
                 to if names_single_job => to.to_owned(),

@@ -36,7 +36,7 @@ const IDS_PER_VALUE: usize = 64;
 /// Keys are truncated to this many bytes in the path of an error.
 const MAX_KEY_SHOWN: usize = 128;
 
-/// The keys that a disabled job always keeps, because they are required or link it to other jobs.
+/// The keys that a job keeps even if its `if` is false: every job needs a command, and the others link jobs together.
 const KEYS_KEPT_IF_DISABLED: [&str; 3] = ["command", "inputs", "outputs"];
 
 /// The result of expanding one combination of a job.
@@ -51,10 +51,10 @@ pub(super) struct Expanded {
 pub(super) struct Job<'a> {
     pub name: &'a str,
     own: JobFields,
-    /// Defaults are merged on demand, because a copy in every job could take a lot of memory.
+    /// The file's `defaults`. They are merged on demand, because a copy in every job could take a lot of memory.
     defaults: &'a JobFields,
     params: &'a Params,
-    /// The parsed keys without the matrix, cached if there are several combinations.
+    /// The parsed pipeline-specific keys, such as `depends_on` and `if`. Cached only if several combinations need them.
     cached_keys: Option<JobKeys>,
     pub has_matrix: bool,
     pub combinations: Vec<Combination>,
@@ -65,6 +65,8 @@ pub(super) struct Job<'a> {
 }
 
 impl<'a> Job<'a> {
+    /// Reads a job's table, and computes the combinations of its matrix. Their cost is charged to the budget that
+    /// limits the expansion of the whole file.
     pub(super) fn new(
         name: &'a str,
         written: Value,
@@ -126,9 +128,10 @@ impl<'a> Job<'a> {
         read::from_value(with_defaults(&self.own.keys, &self.defaults.keys)).map_err(|error| self.locate(error))
     }
 
-    /// Expands one combination of the job.
+    /// Builds the planned job for one combination of the matrix. A job without a matrix has a single combination.
     pub(super) fn expand(&self, combination: &Combination, names: &JobIndex<'_>) -> Result<Expanded, JobFileError> {
         self.params.budget.next_job();
+        // Only the first combination sees the whole matrix, so that checks of the matrix run once.
         let is_first = combination.name == self.combinations[0].name;
         let all = if is_first { &self.combinations[..] } else { &[] };
         let scope = Scope { params: self.params, matrix: &combination.values, all };
@@ -139,12 +142,13 @@ impl<'a> Job<'a> {
         };
 
         // Resolve `depends_on` and `if`. A condition that is already known to be false disables the job.
-        let (mut needs, after_rest) = self.needs(&keys, scope, names)?;
+        let (mut dependencies, after_rest) = self.needs(&keys, scope, names)?;
         let mut compared_jobs = Vec::new();
         let (when, conditions) = self.condition(&keys, scope, names, &mut compared_jobs)?;
         let is_disabled = conditions.is_none();
         let (comparisons, condition) = condition::to_stored_form(conditions.unwrap_or_default());
-        let declared = DeclaredJob { name: self.name.to_owned(), when, depends_on: needs.iter().copied().collect() };
+        let declared =
+            DeclaredJob { name: self.name.to_owned(), when, depends_on: dependencies.iter().copied().collect() };
 
         // Build the spec from the other fields.
         let mut resolver = ReferenceResolver { scope, names, used: BTreeMap::new() };
@@ -158,22 +162,24 @@ impl<'a> Job<'a> {
         let mut spec = file.into_spec();
 
         // Inputs imply dependencies.
-        needs.extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|error| self.locate(error))?);
-        if needs.len() > MAX_JOB_DEPENDENCIES {
+        dependencies
+            .extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|error| self.locate(error))?);
+        if dependencies.len() > MAX_JOB_DEPENDENCIES {
             return Err(error_at("inputs", "expected at most 1,000 jobs, together with depends_on".to_owned()));
         }
-        let needs: Vec<_> = needs.into_iter().collect();
+        let dependencies: Vec<_> = dependencies.into_iter().collect();
 
         // Report likely mistakes.
         for warning in pattern_warnings(&spec) {
             self.params.diagnostics.warn(self.path(&warning));
         }
-        if when == RunWhen::Failure && needs.is_empty() && !after_rest {
+        if when == RunWhen::Failure && dependencies.is_empty() && !after_rest {
             let expected = "expected `depends_on` with the jobs whose failure it handles";
             self.params.diagnostics.reject_or_warn(self.path("if"), "failure", expected)?;
         }
 
-        // The spec's strings stay escaped only if values of upstream jobs will be substituted later.
+        // A literal `${` is still escaped as `$${`. Unescape it now, unless `fill_values` will do so when it
+        // substitutes the values of upstream jobs.
         let uses_values = !resolver.used.is_empty();
         if !uses_values {
             references::unescape_spec(&mut spec);
@@ -184,8 +190,8 @@ impl<'a> Job<'a> {
         let mut job = PlannedJob {
             name: combination.name.clone(),
             spec,
-            declared_dependencies: needs.clone(),
-            dependencies: needs,
+            declared_dependencies: dependencies.clone(),
+            dependencies,
             after_rest,
             when,
             comparisons,
@@ -202,15 +208,15 @@ impl<'a> Job<'a> {
         Ok(Expanded { job, declared, used })
     }
 
-    /// Merges the defaults into the fields that job files have too, and substitutes the references in them.
+    /// Builds the job's table in the form of a job file: merges in the defaults, and substitutes `${…}` references.
     fn resolve_table(&self, resolver: &mut ReferenceResolver<'_>, is_disabled: bool) -> Result<Value, JobFileError> {
         let mut table = with_defaults(&self.own.table, &self.defaults.table);
         self.check_script(&table, resolver.names)?;
         let unresolved = is_disabled.then(|| table.clone());
         resolver.fill(&mut table, &String::new, FieldKind::Job).map_err(|error| self.locate(error))?;
 
-        // A disabled job drops the fields that had references. The parameter that disables it may be invalid there,
-        // such as 0 for `array.count`.
+        // If the job's `if` is false, drop the fields that substitution has changed. The parameter value that disables
+        // the job may be invalid in them, such as 0 in `array.count`.
         if let Some(unresolved) = unresolved
             && let Some(table) = table.as_object_mut()
         {
@@ -266,7 +272,7 @@ impl<'a> Job<'a> {
         scope: Scope<'_>,
         names: &JobIndex<'_>,
     ) -> Result<(BTreeSet<u32>, bool), JobFileError> {
-        let mut needs = BTreeSet::new();
+        let mut dependencies = BTreeSet::new();
         let mut seen_ranges = HashSet::new();
         let mut after_rest = false;
         for (at, text) in keys.depends_on.each() {
@@ -279,13 +285,13 @@ impl<'a> Job<'a> {
 
             let jobs = names.positions(&name).map_err(to_error)?;
             if seen_ranges.insert(jobs.clone()) {
-                needs.extend(jobs);
+                dependencies.extend(jobs);
             }
-            if needs.len() > MAX_JOB_DEPENDENCIES {
+            if dependencies.len() > MAX_JOB_DEPENDENCIES {
                 return Err(self.locate(field_error("depends_on", "expected at most 1,000 jobs")));
             }
         }
-        Ok((needs, after_rest))
+        Ok((dependencies, after_rest))
     }
 
     fn undoes(
@@ -321,8 +327,8 @@ impl<'a> Job<'a> {
 
         for (at, text) in keys.condition.each() {
             let to_error = |problem| self.locate(field_error(element_path("if", at), problem));
-            let (parts, doubt) = condition::read(text, scope, names, used).map_err(to_error)?;
-            if let Some(expected) = doubt {
+            let (parts, likely_mistake) = condition::read(text, scope, names, used).map_err(to_error)?;
+            if let Some(expected) = likely_mistake {
                 self.params.diagnostics.reject_or_warn(self.path(&element_path("if", at)), text, &expected)?;
             }
 

@@ -1,4 +1,4 @@
-//! The top-level `limits` of a file: concurrency limits that the pipeline holds as a whole.
+//! The top-level `limits` of a file: concurrency limits that count the entire pipeline once, from its start to its end.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub(super) fn read(written: &[String], params: &Params) -> Result<Vec<String>, J
 }
 
 impl Plan {
-    /// The limits of the pipeline's jobs, except those that the pipeline itself holds.
+    /// The concurrency limits that individual jobs name, except those that are also in the file's top-level `limits`.
     pub(super) fn job_limits(&self) -> Vec<String> {
         let all: BTreeSet<_> = self.jobs.iter().flat_map(|job| &job.spec.limits).map(|it| stored_name(it)).collect();
         all.into_iter().filter(|limit| !self.limits.contains(limit)).collect()

@@ -27,7 +27,7 @@ pub(super) struct Binding {
     pub value: String,
 }
 
-/// A binding that all combinations with this value share.
+/// A matrix key and its value. It is reference-counted, because many combinations contain it.
 pub(super) type Variable = Rc<Binding>;
 
 /// One combination of matrix values. It becomes one job.
@@ -39,11 +39,12 @@ pub(super) struct Combination {
     pub values: Vec<Variable>,
 }
 
-/// All combinations of a job. The lists are processed in alphabetical order, because TOML and JSON maps are unordered.
+/// Expands a job's matrix: builds the product of its lists, and applies `exclude` and `include`. A job without a matrix
+/// has one combination. The lists are processed in alphabetical order, because TOML and JSON maps are unordered.
 pub(super) fn combinations(job: &str, keys: &JobKeys, params: &Params) -> Result<Vec<Combination>, JobFileError> {
     let matrix = Matrix { job, keys, params };
 
-    // Build the Cartesian product, one list at a time.
+    // Build the Cartesian product, one list at a time. The filter skips `include` and `exclude`.
     let mut all = vec![matrix.new_combination(Vec::new())?];
     let mut lists = Vec::new();
     for (list, values) in keys.matrix.iter().filter(|(list, _)| matrix.entries(list).is_none()) {
@@ -91,17 +92,19 @@ impl Matrix<'_> {
         field_error(format!("jobs.{}.matrix{subpath}", self.job), problem)
     }
 
-    /// Charges the budget. Callers divide by 8 for operations that are much cheaper than processing a value.
+    /// Deducts the cost of `values` values from the file's expansion budget. Callers count cheap operations as 1/8.
     fn spend(&self, values: usize) -> Result<(), JobFileError> {
         self.params.budget.spend(Cost::values(values)).map_err(|problem| field_error("jobs", problem))
     }
 
-    /// Creates a combination, named after its values. The length limit of names also bounds the number of lists.
+    /// Creates a combination named `job/value/…`. Each list lengthens the name, so the limit on a name's length also
+    /// limits the number of lists.
     fn new_combination(&self, values: Vec<Variable>) -> Result<Combination, JobFileError> {
         let name = values.iter().fold(self.job.to_owned(), |name, variable| name + "/" + &variable.value);
         let to_error =
             |expected| field_error(format!("jobs.{}", self.job.escape_debug()), format!("expected {expected}"));
-        // A matrix job's bare name is only a prefix, so it need not be valid: `last` is reserved, but `last/1` is not.
+        // The product starts from a combination without values, which never becomes a job, so its name may be invalid.
+        // For example, `last` is a reserved name, but `last/1` is not.
         let is_prefix = values.is_empty() && !self.keys.matrix.is_empty();
         match validate::name(&name) {
             Err(invalid) if !is_prefix => Err(to_error(invalid.expected)),
@@ -180,8 +183,8 @@ impl Matrix<'_> {
         Ok(())
     }
 
-    /// Applies `include`. An entry's keys that name lists select combinations, and its other keys are added to those.
-    /// An entry that selects nothing becomes a new combination.
+    /// Applies `include`. If `os` is one of the matrix's `lists`, the entry `{os: linux, cc: gcc}` adds `cc` to every
+    /// combination with `os: linux`. If there is no such combination, the entry becomes a new one.
     fn include(&self, all: &mut Vec<Combination>, lists: &[&str]) -> Result<(), JobFileError> {
         let product_len = all.len();
         for (at, Tree(written)) in self.entries("include").unwrap_or_default().iter().enumerate() {
@@ -190,7 +193,7 @@ impl Matrix<'_> {
             let is_listed = |variable: &Variable| lists.is_empty() || lists.contains(&&*variable.key);
             let (selectors, extras): (Vec<_>, Vec<_>) = entry.into_iter().partition(is_listed);
 
-            // Only the original combinations can be selected, and only by their original values.
+            // Match only against the Cartesian product, and not against what earlier entries have added.
             let mut is_new = true;
             for combination in &mut all[..product_len] {
                 if selectors.iter().all(|variable| combination.values[..lists.len()].contains(variable)) {

@@ -4,7 +4,7 @@
 //! Jobs refer to each other by their *position* in that list.
 //!
 //! ```text
-//! text ── read ──► File ── params, defaults, matrix, ${…} ──► Plan ── rest ──► Plan of what did not succeed
+//! text ── read ──► File ── params, defaults, matrix, ${…} ──► Plan ── without_done ──► Plan of a retry
 //!                                                              └─ fill_values, when a job is sent
 //! ```
 //!
@@ -70,8 +70,8 @@ const MAX_TOTAL_DEPENDENCIES: usize = 1_000_000;
 const TOO_MANY_DEPENDENCIES: &str = "expected at most 1,000,000 dependencies in total";
 /// The size limit of a new file, in bytes.
 const MAX_FILE_BYTES: usize = 1 << 20;
-/// The memory limit for specs until the whole file is validated. Further specs are dropped, and rebuilt after
-/// validation.
+/// How much memory the expanded job specs may take before the whole file is known to be valid. Specs beyond this are
+/// dropped, and rebuilt after validation.
 const MAX_UNVALIDATED_BYTES: usize = 16 << 20;
 /// The approximate memory overhead of each value in a spec, including its share of a map's node.
 const VALUE_BYTES: usize = 200;
@@ -84,7 +84,7 @@ pub struct Plan {
     /// At most 1,024 bytes; empty: none.
     pub description: String,
     pub labels: BTreeMap<String, String>,
-    /// The limits that the pipeline holds as a whole.
+    /// The concurrency limits that count the entire pipeline once, from its start to its end.
     pub limits: Vec<String>,
     /// The jobs, sorted by their names in the file.
     pub jobs: Vec<PlannedJob>,
@@ -124,8 +124,8 @@ pub struct PlannedJob {
     pub spec: v1::JobSpec,
     /// The positions of the upstream jobs, sorted and unique.
     pub dependencies: Vec<u32>,
-    /// The upstream jobs that the file names, without those inherited from handlers. The positions refer to the
-    /// complete plan, even in a retry.
+    /// The upstream jobs that the file itself names, without those that [`flow`] adds. The positions refer to the
+    /// complete plan, even in a retry that omits some jobs.
     pub declared_dependencies: Vec<u32>,
     /// Whether `depends_on` contains `*`. The job then also depends on all jobs without `*`.
     pub after_rest: bool,
@@ -140,7 +140,8 @@ pub struct PlannedJob {
     pub allow_failure: bool,
     /// The jobs that this job undoes, as positions in the complete plan; `None` if it has no `undoes` key.
     pub undoes: Option<Vec<Range<u32>>>,
-    /// Whether the job continues a `failure` handler (see [`flow`]).
+    /// Whether the job depends only on `if: failure` jobs, directly or through other such steps. It then runs only if
+    /// one of them has run (see [`flow`]).
     pub is_handler_step: bool,
     /// Whether the command, environment or working directory contains `${job.key}`. If so, [`fill_values`] must be
     /// called before the job is sent to a worker. Otherwise, it must not be called.
@@ -205,6 +206,7 @@ fn parse_again(source: &v1::PipelineSource, purpose: Purpose) -> Result<Plan, Jo
     parse_in(&source.file, &source.params, dialect, purpose)
 }
 
+/// Parses, validates and expands a file by the rules of `dialect`.
 fn parse_in(
     text: &str,
     params: &BTreeMap<String, String>,
@@ -213,6 +215,7 @@ fn parse_in(
 ) -> Result<Plan, JobFileError> {
     let Document { file, has_extensions } = read::read(text, "pipeline", dialect)?;
     let version = Version::read(file.version.as_ref(), dialect)?;
+    // Older nodes cannot parse these keys, so a file that uses them needs a higher feature level.
     let has_new_keys = file.version.is_some() || has_extensions || !file.labels.is_empty();
     let diagnostics = Diagnostics::new(version, if has_new_keys { version::LEVEL } else { 1 });
 
@@ -333,6 +336,8 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
     let combinations: Vec<_> =
         jobs.iter().flat_map(|job| job.combinations.iter().map(move |combination| (job, combination))).collect();
 
+    // Expand the jobs. `declarations` is for `flow::translate`, and `value_uses` is for `graph::check`. The first
+    // `kept_specs` jobs keep their specs.
     let mut planned_jobs = Vec::with_capacity(combinations.len());
     let mut declarations = Vec::with_capacity(combinations.len());
     let mut value_uses = Vec::new();
@@ -364,7 +369,8 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
         planned_jobs.push(planned_job);
     }
 
-    // Validate the graph. The paths of fields were not kept, so an error expands its job again to find the path.
+    // Validate the graph. An error must name the field that uses a value. To save memory, that path was not kept, so
+    // the callback expands the job again. Renew the budget, because jobs are now expanded a second time.
     params.budget.renew();
     graph::check(&planned_jobs, &value_uses, |invalid_use| {
         let (job, combination) = combinations[invalid_use.consumer as usize];

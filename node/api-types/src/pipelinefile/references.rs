@@ -52,6 +52,7 @@ fn tokenize(mut text: &str) -> Vec<Token<'_>> {
             continue;
         }
 
+        // `${$}` is a literal `$`. Anything else that is not a reference, such as `${HOME}`, stays as it is.
         tokens.push(Token::Text(before));
         text = match braced_content(rest) {
             Some("$") => {

@@ -47,6 +47,7 @@ impl Plan {
 /// Substitutes the values of completed jobs into a job's conditions, and renumbers the other jobs in them. `names` and
 /// `new_positions` are indexed by old position, and a completed job has no new position.
 fn resolve_conditions(job: &mut PlannedJob, names: &[String], new_positions: &[Option<u32>], done: &ValuesByJob) {
+    // Comparisons with completed jobs that cannot be decided here.
     let mut undecided = Vec::new();
     for mut comparison in std::mem::take(&mut job.comparisons) {
         if let Some(at) = new_positions[comparison.job as usize] {
@@ -61,11 +62,12 @@ fn resolve_conditions(job: &mut PlannedJob, names: &[String], new_positions: &[O
         match comparison.evaluate(value) {
             Some(true) => {}
             Some(false) if undecided.is_empty() => job.when = RunWhen::Never,
-            // This value or a preceding one is missing. Leave the comparison to the core, so that only this job fails,
-            // and only once it is ready to start.
+            // The value of this comparison or of an earlier one is missing, which is an error. Let the core report it,
+            // so that only this job fails, and only once it is ready to start. The upstream job is not part of the
+            // retry, so its value is passed as the default.
             _ => {
-                let Comparison { key, default, is_equal, operand: other, .. } = comparison;
-                let test = if is_equal { Predicate::Equal(other) } else { Predicate::NotEqual(other) };
+                let Comparison { key, default, is_equal, operand, .. } = comparison;
+                let test = if is_equal { Predicate::Equal(operand) } else { Predicate::NotEqual(operand) };
                 undecided.push(Condition::Value {
                     job: None,
                     key,
@@ -76,6 +78,7 @@ fn resolve_conditions(job: &mut PlannedJob, names: &[String], new_positions: &[O
         }
     }
 
+    // Do the same for the general condition. `Ok` is a remaining job's new position, and `Err` a completed job's value.
     let position_or_value = |at: u32, key: &str| match new_positions[at as usize] {
         Some(position) => Ok(position),
         None => Err(done[&names[at as usize]].get(key).cloned()),

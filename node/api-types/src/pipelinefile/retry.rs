@@ -11,7 +11,8 @@
 //! | was undone by another job, such as a teardown, and a job that runs again needs it | are kept |
 //! | is a handler, and an ancestor or a job that it undoes runs again | are kept |
 //!
-//! Runs without [the rules for rollbacks](hodei_state::dependencies::ROLLBACK_LEVEL) use [`legacy_verdicts`] instead.
+//! Version 1 files, and pipelines that were first run below feature level
+//! [`ROLLBACK_LEVEL`](hodei_state::dependencies::ROLLBACK_LEVEL), use [`legacy_verdicts`] instead.
 
 use super::{
     Plan, PlannedJob, RunWhen, Version, graph,
@@ -36,10 +37,10 @@ pub(super) struct JobHistory {
     pub has_lost_outputs: bool,
     /// The job may have started in the previous run.
     pub has_run: bool,
-    /// The job may have left effects: it may have started in the previous run, or in an earlier run without being
-    /// undone successfully before the previous run.
+    /// The job may have left side effects. Either it may have started in the previous run, or the effects of a still
+    /// earlier run had not been undone when the previous run began.
     pub has_effect: bool,
-    /// The job's result was inherited, but a teardown had undone its effects.
+    /// The previous run inherited the job's result, although another job's `undoes` had reverted its effects.
     pub was_torn_down: bool,
 }
 
@@ -54,7 +55,7 @@ pub(super) enum Verdict {
 }
 
 /// Computes for each job whether any of its ancestors satisfies `predicate`. `predicate` is called in topological
-/// order, with a job's position and the result for that job.
+/// order, with a job's position and whether one of that job's ancestors has satisfied it.
 fn with_ancestor(jobs: &[PlannedJob], order: &[usize], mut predicate: impl FnMut(usize, bool) -> bool) -> Vec<bool> {
     let mut has_ancestor = vec![false; jobs.len()];
     let mut propagates = vec![false; jobs.len()];
@@ -104,14 +105,15 @@ pub(super) fn verdicts(jobs: &[PlannedJob], history: &[JobHistory]) -> Vec<Verdi
     let is_undone = undone(jobs, history);
     let mut verdicts = initial_verdicts(jobs, &order, history, &is_undone);
 
-    // Add handlers and torn-down jobs until no verdict changes.
+    // Rerunning a job also reruns the handlers after it and the jobs that undo it. Those may in turn need a setup job
+    // whose effects were undone. Repeat until no verdict changes.
     let mut teardowns = Teardowns::new(jobs);
     for round in 0.. {
         let is_out_of_rounds = round >= MAX_ROUNDS;
         let undoes_any = undo::undoing(jobs, |at| is_out_of_rounds || verdicts[at] != Verdict::Keep);
         let mut is_changed = repeat_handlers(jobs, &order, &undoes_any, &mut verdicts);
 
-        // Rerun the torn-down jobs that are needed. Go backwards, because one setup job may need an earlier one.
+        // Rerun an undone setup job if a rerun job needs it. Go backwards, because it may need an earlier setup job.
         for &at in order.iter().rev().filter(|at| is_undone[**at]) {
             let runs_again = |job: usize| verdicts[job] != Verdict::Keep;
             if !runs_again(at) && (is_out_of_rounds || teardowns.is_needed(at, runs_again)) {
@@ -127,13 +129,16 @@ pub(super) fn verdicts(jobs: &[PlannedJob], history: &[JobHistory]) -> Vec<Verdi
     verdicts
 }
 
-/// The verdicts that follow from failures, rollbacks and lost outputs.
+/// Decides which jobs run again because of a failure, a rollback or lost outputs. `order` is the topological order, and
+/// the other slices are indexed by job position.
 fn initial_verdicts(jobs: &[PlannedJob], order: &[usize], history: &[JobHistory], is_undone: &[bool]) -> Vec<Verdict> {
+    // A job is rolled back if a failure handler has undone its effects.
     let by_rollback = undo::undone_by(jobs, |at| history[at].has_run && jobs[at].handles_failure());
     let is_rolled_back = |at: usize| by_rollback[at] && is_undone[at];
     let follows_rollback = with_ancestor(jobs, order, |at, _| is_rolled_back(at));
 
-    // An allowed failure counts as done only if a descendant has produced a result. Skipped descendants do not count.
+    // A failed job with `allow_failure` is not rerun if a descendant has run and succeeded despite the failure. A
+    // descendant that was only skipped does not count.
     let has_result = |job: JobHistory| {
         job.has_succeeded && (job.has_run || (job.was_inherited && job.has_effect) || job.was_torn_down)
     };
@@ -142,9 +147,10 @@ fn initial_verdicts(jobs: &[PlannedJob], order: &[usize], history: &[JobHistory]
     let follows_failure = with_ancestor(jobs, order, |at, _| !is_done(at));
 
     let verdict = |at: usize| {
-        // A result that was inherited from an earlier run cannot be based on a failure in the previous run.
-        let is_result_of_run = !history[at].was_inherited && (history[at].has_run || history[at].has_succeeded);
-        if is_rolled_back(at) || follows_rollback[at] || (follows_failure[at] && is_result_of_run) {
+        // A result is invalid if the job or an ancestor was rolled back, or if the previous run produced it after an
+        // ancestor's failure. A result from a still earlier run predates that failure.
+        let is_from_previous_run = !history[at].was_inherited && (history[at].has_run || history[at].has_succeeded);
+        if is_rolled_back(at) || follows_rollback[at] || (follows_failure[at] && is_from_previous_run) {
             Verdict::Repeat
         } else if is_done(at) && !history[at].has_lost_outputs {
             Verdict::Keep
@@ -157,8 +163,8 @@ fn initial_verdicts(jobs: &[PlannedJob], order: &[usize], history: &[JobHistory]
     (0..jobs.len()).map(verdict).collect()
 }
 
-/// Marks the handlers to repeat: those with an ancestor that runs again, and those in `undoes_any`, which undo a job
-/// that runs again. Returns whether any of them was to be kept before.
+/// Sets `Repeat` for each handler (`if: failure` or `if: always`) with an ancestor that runs again, and for each job
+/// that undoes a job that runs again, as marked in `undoes_any`. Returns whether any verdict changed from `Keep`.
 fn repeat_handlers(jobs: &[PlannedJob], order: &[usize], undoes_any: &[bool], verdicts: &mut [Verdict]) -> bool {
     let mut is_changed = false;
     with_ancestor(jobs, order, |at, has_ancestor| {

@@ -37,11 +37,13 @@ pub struct Run {
     pub plan: Plan,
     /// The file, parameters and retry state that are stored with the pipeline.
     pub source: PipelineSource,
-    /// The names of the jobs that a user had held in the previous run.
+    /// The names of the jobs that a user had put on hold in the previous run.
     pub held: Vec<String>,
-    /// The names of the handlers that ran in the previous run and have no `undoes` key.
+    /// The names of the cleanup jobs, such as those with `if: failure`, that ran in the previous run but have no
+    /// `undoes` key. The retry cannot know which work they have reverted.
     pub handlers_without_undoes: Vec<String>,
-    /// Whether the run follows the rules of [`ROLLBACK_LEVEL`], provided that the cluster has that level.
+    /// Whether a rollback runs only if a job that it undoes may have started, and retries use [`retry::verdicts`]. Has
+    /// no effect below the feature level [`ROLLBACK_LEVEL`].
     has_rollback_rules: bool,
     /// The names of all jobs of the complete plan. The positions in `undoes` index this list.
     all_names: Vec<String>,
@@ -59,6 +61,7 @@ impl Run {
     /// There are too many dependencies.
     pub fn new(mut plan: Plan, source: PipelineSource) -> Result<Self, JobFileError> {
         let all_names = plan.jobs.iter().map(|job| job.name.clone()).collect();
+        // In a retry, remove the jobs that are done, and substitute the values that they wrote into the other jobs.
         if source.done.iter().any(|bits| *bits != 0) {
             bypass_done_jobs(&mut plan.jobs, &source)?;
             let done =
@@ -68,13 +71,15 @@ impl Run {
             plan = plan.without_done(&done);
         }
 
+        // Apply the labels, environment and uploads of this run.
         plan.labels.extend(source.labels.clone());
         for job in &mut plan.jobs {
             add_env(&mut job.spec, &source.env);
             if job.when != RunWhen::Never {
                 files::add_bundles(&mut job.spec, &source.bundles);
             }
-            // Drop the limits that the pipeline holds, or the job would wait for its own pipeline.
+            // Drop a job's concurrency limit if the pipeline itself occupies it, or the job would wait for its
+            // pipeline.
             job.spec.limits.retain(|limit| !plan.limits.contains(&stored_name(limit)));
         }
 
@@ -106,20 +111,22 @@ impl Run {
         Ok(Self::new(plan, source)?.into_retry_of(state, of))
     }
 
-    /// Creates a retry of the finished pipeline `of`. `plan` is the complete plan of its `source`.
+    /// Creates a retry of the finished pipeline `of`, which reruns some jobs and inherits the results of the others.
+    /// `plan` has all jobs of the file in `source`. If `of` is itself a retry, it has inherited results too.
     ///
     /// # Errors
     /// As for [`Run::new`].
     pub fn retry(state: &State, of: PipelineId, plan: Plan, mut source: PipelineSource) -> Result<Self, JobFileError> {
         let has_rollback_rules = state.pipeline(of).is_some_and(Pipeline::has_rollback_rules);
-        let mut taken_over: BTreeMap<_, _> = state.inherited_outputs(of).map(|(job, name)| (name, job)).collect();
+        let mut inherited: BTreeMap<_, _> = state.inherited_outputs(of).map(|(job, name)| (name, job)).collect();
 
-        // Find each job in the previous run, and its latest instance, which may be inherited from an earlier run.
+        // For each position in the plan, find the job in the previous run. If that run omitted the job, its latest id
+        // is the one that was inherited from an earlier run.
         let previous_job =
             |at: usize| state.job(planned_job_id(of, &plan.jobs[at].name)).filter(|_| !has_bit(&source.done, at));
         let previous_jobs: Vec<_> = (0..plan.jobs.len()).map(previous_job).collect();
         let latest = |at: usize| {
-            previous_jobs[at].map(|previous| previous.id).or_else(|| taken_over.get(&plan.jobs[at].name).copied())
+            previous_jobs[at].map(|previous| previous.id).or_else(|| inherited.get(&plan.jobs[at].name).copied())
         };
         let latest_ids: Vec<_> = (0..plan.jobs.len()).map(latest).collect();
 
@@ -134,6 +141,8 @@ impl Run {
             retry::legacy_verdicts(&plan, &history)
         };
 
+        // Apply the verdicts. `resumes` collects the arrays that keep their successful tasks, and `held` the jobs that
+        // a user had put on hold.
         let uses_values = uses_values(&plan);
         let mut resumes = BTreeMap::new();
         let mut held = Vec::new();
@@ -145,14 +154,14 @@ impl Run {
                     if uses_values && let Some(values) = state.values(previous) {
                         source.values.insert(job.name.clone(), JobValues { values: values.clone() });
                     }
-                    taken_over.insert(job.name.clone(), previous);
+                    inherited.insert(job.name.clone(), previous);
                 }
                 continue;
             }
 
             // The job runs again.
             source.values.remove(&job.name);
-            taken_over.remove(&job.name);
+            inherited.remove(&job.name);
             let hold = previous.and_then(|previous| state.job_options(previous)?.hold);
             if hold.is_some_and(|hold| !hold.is_from_restore()) {
                 held.push(job.name.clone());
@@ -165,7 +174,8 @@ impl Run {
             }
         }
 
-        // Record the decisions in the source, for this retry and later ones.
+        // Record three bitmaps for this retry and later ones: the jobs that are kept (`done`), the kept jobs whose
+        // effects were undone (`torn_down`), and the jobs with effects that a rollback can still undo (`started`).
         source.done = bits(history.len(), |at| verdicts[at] == Verdict::Keep);
         if has_rollback_rules {
             let is_undone = retry::undone(&plan.jobs, &history);
@@ -174,17 +184,17 @@ impl Run {
             source.started = bits(history.len(), |at| history[at].has_effect && !is_fully_undone[at]);
         }
 
-        let unclear_handlers = find_handlers_without_undoes(&plan.jobs, &history, has_rollback_rules);
+        let handlers_without_undoes = find_handlers_without_undoes(&plan.jobs, &history, has_rollback_rules);
         Ok(Self {
             held,
-            handlers_without_undoes: unclear_handlers,
+            handlers_without_undoes,
             resumes,
-            inherited: taken_over,
+            inherited,
             ..Self::new(plan, source)?.into_retry_of(state, of)
         })
     }
 
-    /// Marks the run as a retry of the pipeline `of`, whose rollback rules it keeps.
+    /// Marks the run as a retry of the pipeline `of`, and makes it treat rollbacks the same way as that pipeline.
     fn into_retry_of(self, state: &State, of: PipelineId) -> Self {
         let has_rollback_rules = state.pipeline(of).is_some_and(Pipeline::has_rollback_rules);
         Self { retry_of: Some(of), has_rollback_rules, ..self }
@@ -238,7 +248,7 @@ impl Run {
         let id_at = |at: u32| ids.get(at as usize).copied().unwrap_or_default();
         let id_by_name =
             |name: &str| self.inherited.get(name).copied().unwrap_or_else(|| planned_job_id(pipeline, name));
-        let are_lists_small = undo::are_lists_small(&self.plan.jobs);
+        let can_store_undo_lists = undo::are_lists_small(&self.plan.jobs);
         let has_rollback_rules = self.has_rollback_rules && level >= ROLLBACK_LEVEL;
 
         let mut first_by_dependencies = BTreeMap::new();
@@ -251,7 +261,8 @@ impl Run {
                 agent::require(&mut submission.job.spec.extras.get_or_insert_default().constraints, agent::VALUES);
             }
 
-            // Jobs with identical dependencies share the rows of the first such job.
+            // Each stored dependency takes a row. To save rows, a job with the same dependencies as an earlier job
+            // refers to that job's list.
             let mut dependencies = dependencies_of(job, id_at);
             let first = *first_by_dependencies.entry((&job.dependencies, job.after_rest)).or_insert(id);
             if first != id && level >= SHARED_DEPENDENCIES_LEVEL {
@@ -259,7 +270,7 @@ impl Run {
             }
 
             let resumes = self.resumes.get(&job.name).copied().filter(|_| level >= ANCESTRY_LEVEL);
-            let undoes = if has_rollback_rules { self.undoes(pipeline, job, are_lists_small) } else { None };
+            let undoes = if has_rollback_rules { self.undoes(pipeline, job, can_store_undo_lists) } else { None };
             submissions.push(Submission {
                 pipeline: Some(pipeline),
                 dependencies: Some(dependencies),
@@ -271,8 +282,8 @@ impl Run {
         Ok(submissions)
     }
 
-    /// The jobs that a rollback undoes; `None` if `job` is not a rollback. If the list cannot be stored, the rollback
-    /// is assumed to have something to undo.
+    /// The jobs that a rollback undoes, so that the core can skip it if none of them has started. `None` unless `job`
+    /// handles a failure and has `undoes`. If the list is too long to store, the rollback is never skipped that way.
     fn undoes(&self, pipeline: PipelineId, job: &PlannedJob, can_store_list: bool) -> Option<RollbackTargets> {
         if !job.handles_failure() || job.undone().next().is_none() {
             return None;
@@ -315,7 +326,8 @@ fn job_history(
     });
     let array = previous.and_then(|previous| state.array(previous.id)).filter(|array| !array.is_gang());
 
-    // Under the rollback rules, a retry may also inherit an allowed failure, so the outputs of failed jobs count too.
+    // With `has_rollback_rules`, a retry can keep a failed job that has `allow_failure`. So check all outputs then, and
+    // not only those of successful jobs.
     let has_lost_outputs = |job| {
         let lacks_any = || state.outputs(job, None).any(|output| state.is_bundle_lost(&output.bundle.digest));
         state.outputs_to_recreate(job).next().is_some()
@@ -361,20 +373,20 @@ fn bits(jobs: usize, is_set: impl Fn(usize) -> bool) -> Vec<u8> {
 fn bypass_done_jobs(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), JobFileError> {
     let mut dependency_count = 0;
     for at in graph::order(jobs) {
-        let mut needs = BTreeSet::new();
+        let mut dependencies = BTreeSet::new();
         for parent in &jobs[at].dependencies {
             if has_bit(&source.done, *parent as usize) {
-                needs.extend(&jobs[*parent as usize].dependencies);
+                dependencies.extend(&jobs[*parent as usize].dependencies);
             } else {
-                needs.insert(*parent);
+                dependencies.insert(*parent);
             }
         }
 
-        dependency_count += needs.len();
+        dependency_count += dependencies.len();
         if dependency_count > MAX_TOTAL_DEPENDENCIES {
             return Err(field_error("jobs", TOO_MANY_DEPENDENCIES));
         }
-        jobs[at].dependencies = needs.into_iter().collect();
+        jobs[at].dependencies = dependencies.into_iter().collect();
     }
     Ok(())
 }
@@ -384,14 +396,14 @@ fn uses_values(plan: &Plan) -> bool {
     plan.jobs.iter().any(PlannedJob::reads_values)
 }
 
-/// Replaces a job's dependencies by one dependency on the ancestors of `first`, if that takes fewer rows. `first` must
-/// have the same dependencies. Jobs that provide inputs must remain direct dependencies.
-fn share_dependencies(needs: &mut Vec<JobId>, first: JobId, submission: &Submission) {
+/// Replaces a job's dependencies by a single pseudo job id that stands for the dependencies of `first`, which must be
+/// the same. Jobs that provide inputs remain direct dependencies. Does nothing unless the list gets shorter.
+fn share_dependencies(dependencies: &mut Vec<JobId>, first: JobId, submission: &Submission) {
     let inputs = submission.files.iter().flat_map(|files| &files.inputs).map(|input| input.job);
     let shared: BTreeSet<_> =
-        inputs.filter(|job| needs.binary_search(job).is_ok()).chain([ancestors_barrier(first)]).collect();
-    if shared.len() < needs.len() {
-        *needs = shared.into_iter().collect();
+        inputs.filter(|job| dependencies.binary_search(job).is_ok()).chain([ancestors_barrier(first)]).collect();
+    if shared.len() < dependencies.len() {
+        *dependencies = shared.into_iter().collect();
     }
 }
 

@@ -19,8 +19,8 @@ use super::{
 pub(super) struct Scope<'a> {
     pub params: &'a Params,
     pub matrix: &'a [Variable],
-    /// All combinations of the job while its first one is expanded, and otherwise empty. So checks of the whole matrix
-    /// run only once.
+    /// All combinations of the job's matrix. It is filled only while the first combination is expanded, so that checks
+    /// of the whole matrix run once.
     pub all: &'a [Combination],
 }
 
@@ -29,7 +29,8 @@ impl<'a> Scope<'a> {
         Self { params, matrix: &[], all: &[] }
     }
 
-    /// Resolves `params.x` or `matrix.x`. Any other reference is to an upstream job, and is deferred.
+    /// Resolves the content of one `${…}`: `params.x` or `matrix.x`. Any other reference is to the value of an upstream
+    /// job, and is kept for run time.
     pub(super) fn value(&self, inner: &str) -> Result<Replacement, String> {
         // Resolve nested references first.
         let mut inner = Cow::Borrowed(inner);

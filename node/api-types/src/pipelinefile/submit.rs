@@ -91,8 +91,8 @@ impl PlannedJob {
         }
 
         let comparisons = self.comparisons.iter().cloned().map(|comparison| {
-            let super::Comparison { job: _, key, default, is_equal, operand: other } = comparison;
-            dependencies::Comparison { job: id, key, default, is_equal, operand: other }
+            let super::Comparison { job: _, key, default, is_equal, operand } = comparison;
+            dependencies::Comparison { job: id, key, default, is_equal, operand }
         });
         Ok(dependencies::validate_dependencies(
             &Dependencies { comparisons: comparisons.collect(), ..Dependencies::default() },

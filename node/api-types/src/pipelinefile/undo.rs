@@ -8,12 +8,12 @@ use hodei_state::dependencies::MAX_UNDONE;
 
 use super::{MAX_TOTAL_DEPENDENCIES, PlannedJob, RunWhen};
 
-/// The maximum number of edges that [`Teardowns`] traverses for one retry. After that, every torn-down job counts as
-/// needed.
+/// The maximum number of edges that [`Teardowns`] traverses for one retry. After that, the retry simply reruns the
+/// remaining jobs whose effects were undone.
 const MAX_EDGES_VISITED: usize = 20_000_000;
 
 impl PlannedJob {
-    /// Whether the job is a `failure` handler or a step of one.
+    /// Whether the job has `if: failure`, or continues the work of such a job.
     pub(super) fn handles_failure(&self) -> bool {
         self.when == RunWhen::Failure || self.is_handler_step
     }
@@ -24,7 +24,7 @@ impl PlannedJob {
     }
 }
 
-/// Whether the `undoes` lists of all rollbacks are small enough to store. Each entry takes a row.
+/// Whether the `undoes` lists of all failure handlers fit the limits of the state, which stores a row for each entry.
 pub(super) fn are_lists_small(jobs: &[PlannedJob]) -> bool {
     let count = |job: &PlannedJob| job.undoes.iter().flatten().map(ExactSizeIterator::len).sum::<usize>();
     let counts = || jobs.iter().filter(|job| job.handles_failure()).map(count);
@@ -69,7 +69,7 @@ pub(super) fn undoing(jobs: &[PlannedJob], predicate: impl Fn(usize) -> bool) ->
 /// itself, and `publish` never does.
 pub(super) struct Teardowns<'a> {
     jobs: &'a [PlannedJob],
-    /// The edges in both directions, including those of the rest barrier (see [`super::graph`]).
+    /// Each job's direct dependencies, by position. The last node stands for `depends_on: "*"` (see [`super::graph`]).
     parents: Vec<Vec<usize>>,
     children: Vec<Vec<usize>>,
     undoers: Vec<usize>,

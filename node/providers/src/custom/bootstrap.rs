@@ -9,9 +9,9 @@ use crate::{Secret, WorkerSpec};
 /// Where a machine downloads its agent, and how it verifies the nodes and the download.
 #[derive(Clone, Debug)]
 pub struct Bootstrap<'a> {
-    /// The path of the agent's URL on every node.
+    /// The URL path at which every node serves the agent binary.
     pub path: &'a str,
-    /// SHA-256 of the agent, in hex.
+    /// SHA-256 of the agent binary, in hex.
     pub sha256: &'a str,
     pub ca_pem: &'a str,
     /// The DNS name in every node's certificate.
@@ -43,10 +43,11 @@ impl Bootstrap<'_> {
     }
 }
 
-/// The start of a script that runs an agent: exports its variables, and puts its arguments before those of the script.
+/// The first lines of a script that runs an agent. They export the agent's environment, and prepend the agent's
+/// arguments to `$@`.
 #[must_use]
 pub fn preamble(spec: &WorkerSpec) -> String {
-    // A provider that pastes the script into its own may have switched on tracing, which would print the token.
+    // Turn off shell tracing, which would print the token. A provider may embed this script in one that has `set -x`.
     let mut script = "#!/bin/sh\nset +xv\n".to_owned();
     for (name, value) in spec.variables() {
         let _ = writeln!(script, "export {name}={}", quote(&value));

@@ -27,7 +27,8 @@ pub(super) async fn run(command: &Path, verb: Verb, request: &Request<'_>) -> Re
     })
 }
 
-/// A line may begin with the name of a kind of failure, such as `quota: no machines are left`.
+/// Splits an error line such as `quota: no machines are left` into a failure kind and a message. A line that names no
+/// kind counts as `Refused`.
 fn classify(line: &str) -> (FailureKind, &str) {
     let named = line.split_once(':').and_then(|(name, message)| {
         let kind = FailureKind::ALL.into_iter().find(|kind| kind.name() == name)?;

@@ -1,7 +1,7 @@
 //! Rate limits the calls to an executable, because clouds and batch systems throttle their clients.
 //!
-//! All waiting polls share the next `list`. If its entries have no states, the polls call `status` one at a time.
-//! Either way, the call rate does not depend on the number of workers.
+//! The node polls each worker's state. All pending polls share one `list` call. If the executable's list does not
+//! include states, the polls call `status` one at a time. Either way, more workers do not raise the call rate.
 //!
 //! Each call is a process on the node's machine, so concurrency is limited too. `create` has a lower limit, so that it
 //! cannot starve the calls that stop and destroy workers.
@@ -28,8 +28,8 @@ const MAX_CALLS: usize = 16;
 const MAX_CREATES: usize = 12;
 /// How long a response to `describe` is cached. The executable may be replaced at any time.
 const DESCRIPTION_TTL: Duration = Duration::from_secs(60);
-/// How soon `describe` is retried if it has never succeeded. The failure may be transient, and jobs with an image would
-/// fail meanwhile.
+/// How soon `describe` is retried if it has never succeeded. This is short because the provider is meanwhile assumed to
+/// support images. If it does not, jobs with an image fail.
 const NO_DESCRIPTION_TTL: Duration = Duration::from_secs(5);
 /// The id passed to `describe`. It matches no worker, because an executable may treat an unknown verb as `destroy`.
 const NO_WORKER: &str = "hodei-describe";
@@ -37,8 +37,8 @@ const NO_WORKER: &str = "hodei-describe";
 const CALL_INTERVAL: Duration = Duration::from_millis(50);
 /// The minimum time between two `list` calls for polls.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum time between two `status` calls for polls. Even with the periodic sweeps, the rate stays below one call
-/// a second.
+/// The minimum time between two `status` calls for polls. It keeps the total below one call a second, including the
+/// node's periodic `list` calls.
 const STATUS_INTERVAL: Duration = Duration::from_millis(1_100);
 
 /// The limits and caches that all calls of one provider share.
@@ -166,8 +166,8 @@ impl Custom {
         Ok(listed)
     }
 
-    /// A worker's state, from a call that starts after this function does. Falls back to `status`, which may work even
-    /// if `list` fails, for example because one host is down.
+    /// A worker's current state, taken from the next `list` call if possible. Falls back to `status`, which may work
+    /// even if `list` fails, for example because one host is down. `None` if the worker does not exist.
     pub(super) async fn poll_state(&self, worker: &str) -> Result<Option<State>, Failure> {
         let lacks_states = self.calls.history().lacks_states;
         let listed = if lacks_states { None } else { self.find_in_next_list(worker).await.ok().flatten() };
@@ -180,8 +180,8 @@ impl Custom {
         self.fetch_state(worker).await.or_else(|failure| listed.map(Some).ok_or(failure))
     }
 
-    /// A worker's state including its output, which lists lack. Returns `None` if the rate limit of `status` would
-    /// delay the call beyond the next list.
+    /// Calls `status`, which unlike `list` includes the worker's output. Returns `None` without calling if the rate
+    /// limit would delay the call for more than [`LIST_INTERVAL`].
     pub(super) async fn fetch_state_unless_busy(&self, worker: &str) -> Result<Option<State>, Failure> {
         if self.calls.history().lacks_states {
             // Each poll calls `status` anyway.
@@ -193,7 +193,8 @@ impl Custom {
         }
     }
 
-    /// Looks up a worker in a `list` that starts after this function does. Concurrent callers share that call.
+    /// Looks up a worker in the result of the next `list` call, which concurrent callers share. The result of a call
+    /// that is already running is not used, because it may be stale.
     async fn find_in_next_list(&self, worker: &str) -> Result<Option<State>, Failure> {
         let requested_at = Instant::now();
         let mut latest_listing = self.calls.latest_listing.lock().await;

@@ -35,7 +35,7 @@ pub const KIND: Kind = Kind {
     build,
 };
 
-/// Does not check that the executable exists, because it may be installed later.
+/// Builds the provider. Does not check that the executable exists, because it may be installed later.
 fn build(settings: &Settings, context: ProviderContext) -> Result<Arc<dyn Provider>, Failure> {
     let name = settings
         .get("command")

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Exit, FailureKind, ObservedWorker, Phase, PolledWorker, PullPolicy, Secret, WorkerSpec, worker_name};
 
-/// Shorter lines of a secret are not masked, because they would match unrelated output.
+/// The minimum length for masking a line of a secret. Shorter lines would match unrelated output.
 const MIN_MASKED_LEN: usize = 4;
 /// The prefix of every worker's token.
 const TOKEN_PREFIX: &str = "hodei1.agent.";
@@ -88,7 +88,7 @@ fn without_tokens(text: &str) -> String {
     })
 }
 
-/// What the call is about. Its fields follow those of the request.
+/// The worker or workers that a call refers to. Its fields are flattened into the request's JSON object.
 #[derive(Serialize)]
 #[serde(untagged)]
 pub(super) enum Subject<'a> {
@@ -202,7 +202,7 @@ impl Report {
         self.phase == ReportedPhase::Exited
     }
 
-    /// The kind of failure if the worker has exited before its agent enrolled.
+    /// The kind of failure to report if the worker has exited before its agent enrolled.
     fn cause(&self) -> FailureKind {
         let named = FailureKind::ALL.into_iter().find(|kind| Some(kind.name()) == self.failure.as_deref());
         named.unwrap_or(if self.exit_code == Some(Exit::RECLAIMED) {
@@ -224,6 +224,7 @@ impl Report {
 }
 
 impl State {
+    /// Converts the executable's report to the result of a poll.
     pub(super) fn polled(self, worker: &str) -> PolledWorker {
         let cause = self.report.cause();
         let blames_agent = self.report.blames_agent();
@@ -239,7 +240,8 @@ impl State {
 
         let mut observed = ObservedWorker { id: self.id, worker: worker.to_owned(), phase, message };
 
-        // Explain a failure with the last line of output.
+        // If the worker has failed, its last line of output replaces an empty message. The line is appended to an
+        // existing message only if the agent is at fault.
         let last_line = output.pop();
         if let Some(line) = &last_line
             && observed.failure().is_some()

@@ -113,6 +113,7 @@ impl Custom {
     async fn create_worker(&self, spec: &WorkerSpec, steps: OnCreateStep<'_>) -> Result<ObservedWorker, Failure> {
         let state = self.create_with_retries(spec, steps).await.map_err(|failure| with_agent_hint(failure, spec))?;
 
+        // Without `list`, the node cannot observe the worker's exit, so the executable must state a maximum lifetime.
         if !self.can_list().await {
             let seconds = state.report.ends_in.as_ref().and_then(serde_json::Value::as_u64);
             let missing = || {

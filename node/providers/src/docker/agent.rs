@@ -41,16 +41,16 @@ pub(super) const DIRECTORY: &str = "/.hodei-agent";
 pub(super) const BINARY: &str = "hodei-agent";
 /// The last file of the archive.
 const COMPLETE: &str = "complete";
-/// The label that marks agent volumes and loaders.
+/// The label that marks agent volumes, and the loader containers through which they are filled.
 pub(super) const LABEL: &str = "hodei.agent";
-/// The label with the provider that created a loader.
+/// The label that records which provider created a loader container.
 const PROVIDER_LABEL: &str = "hodei.agent.provider";
-/// The label with the incarnation of the node that created a loader.
+/// The label that records which run of the node's process created a loader container.
 const INCARNATION_LABEL: &str = "hodei.agent.life";
-/// A loader that exists for longer than an upload can take is considered abandoned.
+/// A loader container counts as abandoned after this time, which is longer than any upload of the agent can take.
 const STALE_LOADER_AGE: Duration = UPLOAD_TIMEOUT.saturating_add(CALL_TIMEOUT);
 
-/// A static agent for the engine's architecture.
+/// A statically linked agent binary for the engine's architecture.
 #[derive(Clone)]
 pub struct Agent {
     binary: Bytes,
@@ -69,8 +69,8 @@ impl Agent {
 
     /// Reads an agent from a file. Blocking.
     ///
-    /// A dynamically linked agent fails [`Agent::check`] instead of this call: its provider must still be able to
-    /// remove workers, or the failed ones would fill the pool.
+    /// A dynamically linked agent is unusable, but only [`Agent::check`] rejects it. An error here would leave the node
+    /// without a provider to remove failed workers, and those would fill the pool.
     pub fn read(path: &Path) -> io::Result<Self> {
         let binary = std::fs::read(path)?;
         if !is_dynamically_linked(&binary) {
@@ -134,7 +134,7 @@ impl fmt::Debug for Agent {
     }
 }
 
-/// The creator of a loader: a provider, in one incarnation of its node.
+/// Identifies who created a loader container. The incarnation changes when the node restarts.
 #[derive(Clone, Debug)]
 pub(super) struct LoaderOwner {
     provider: String,
@@ -155,7 +155,7 @@ impl LoaderOwner {
         labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
     }
 
-    /// Whether an earlier incarnation of this provider created the loader, so that its upload will never finish.
+    /// Whether this provider created the loader container before a restart, so that its upload will never finish.
     fn has_abandoned(&self, loader: &ContainerInspectResponse) -> bool {
         let labels = loader.config.as_ref().and_then(|config| config.labels.as_ref());
         let label = |name: &str| labels.and_then(|labels| labels.get(name));
@@ -163,7 +163,10 @@ impl LoaderOwner {
     }
 }
 
-/// Ensures that the agent is in the volume of `container`, which was created from `image`.
+/// Ensures that the shared volume that `container` mounts contains the agent binary.
+///
+/// The binary is uploaded through a *loader*: a temporary container of `image` that mounts the volume writable. The
+/// loader has a fixed name, so only one call at a time can create it, and the other calls wait.
 pub(super) async fn install(
     client: &Client,
     agent: &Agent,
@@ -193,6 +196,7 @@ pub(super) async fn install(
                     continue;
                 }
 
+                // Measure how long the same loader has existed, and remove it once no upload can still be running.
                 if loader != awaited_loader {
                     awaited_loader = loader;
                     waiting_since = Instant::now();
@@ -244,7 +248,8 @@ async fn fill(client: &Client, agent: &Agent, loader: &str) -> Result<(), ApiErr
     client.upload(loader, DIRECTORY, archive).await
 }
 
-/// Also checks the binary's size: after a power loss, `complete` can exist although the binary is truncated.
+/// Whether the volume has the marker file `complete` and a binary of the right size. The marker alone is not enough,
+/// because a power loss can truncate the binary.
 async fn is_installed(client: &Client, agent: &Agent, container: &str) -> Result<bool, ApiError> {
     for (name, size) in [(COMPLETE, 0), (BINARY, agent.binary.len())] {
         let options = ContainerArchiveInfoOptionsBuilder::default().path(&format!("{DIRECTORY}/{name}")).build();

@@ -36,7 +36,7 @@ impl ApiError {
         self.cause == Some(io::ErrorKind::TimedOut)
     }
 
-    /// Stopping or removing an object that is gone is not a failure.
+    /// Treats "not found" as success, for calls that stop or remove an object.
     pub(super) fn ignore_not_found(self) -> Result<(), Self> {
         if self.is_not_found() { Ok(()) } else { Err(self) }
     }

@@ -21,7 +21,7 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to poll while another call is working on the same object.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The library's own timeout for response headers. Ours are shorter.
+/// The timeout for response headers that bollard requires. It is long, so that each call's own timeout expires first.
 const HEADER_TIMEOUT_SECS: u64 = 600;
 /// The API of Docker 20.10.
 const MIN_API_VERSION: (usize, usize) = (1, 41);

@@ -21,7 +21,7 @@ pub(super) const DATA_DIRECTORY: &str = ".hodei-data";
 const PIDS_LIMIT: i64 = 4_096;
 /// The label with the GPUs that the container has, as `0,1`.
 pub(super) const GPUS_LABEL: &str = "hodei.gpus";
-/// The label of a pool whose workers gain no privileges from setuid programs such as `sudo`.
+/// A pool label. If it is `true`, setuid programs such as `sudo` gain no privileges in the pool's workers.
 pub const NO_NEW_PRIVILEGES: &str = "hodei.no-new-privileges";
 /// The capabilities that root keeps under `no-new-privileges`. It needs them to `chown`, `su` and kill the processes of
 /// other users.

@@ -90,7 +90,8 @@ impl Docker {
             // Another call for the same worker was faster.
             Err(error) if error.is_conflict() => Ok(()),
             Err(error) if error.is_timeout() => Err(timed_out("created")),
-            // The image was removed after the check. That is permanent only if it may not be pulled again.
+            // The image was removed after `image::ensure` found it. A retry would pull it again, unless the policy is
+            // `never`.
             Err(error) if error.is_not_found() && spec.pull == PullPolicy::Never => {
                 Err(error.or_kind(FailureKind::ImageMissing))
             }
@@ -110,8 +111,8 @@ impl Docker {
             return Err(timed_out("started"));
         }
 
-        // The container will never start, so remove it. Without `force`, this is safe even if another call has started
-        // it.
+        // Remove the container that failed to start. If a concurrent call has started it after all, the engine rejects
+        // the removal, because `force` is not set.
         let options = RemoveContainerOptionsBuilder::default().v(true).build();
         if let Err(error) = client.call(CALL_TIMEOUT, client.docker.remove_container(id, Some(options))).await {
             tracing::debug!(container = id, error = %Failure::from(error), "cannot remove a container that failed to start");

@@ -109,12 +109,13 @@ fn context(config: &Path, name: &str) -> Result<Option<DiscoveredEngine>, Failur
     parse_host(&host, tls_dir.exists().then_some(&*tls_dir), by).map(Some)
 }
 
-/// Parses an engine's address, and reads its certificates from `tls_dir`.
-fn parse_host(host: &str, tls_dir: Option<&Path>, by: String) -> Result<DiscoveredEngine, Failure> {
-    let invalid = |reason: &str| refused(format!("{by} names {host}: {reason}"));
+/// Parses an engine's address, and reads its certificates from `tls_dir`. `source` says where the address was
+/// configured, for messages.
+fn parse_host(host: &str, tls_dir: Option<&Path>, source: String) -> Result<DiscoveredEngine, Failure> {
+    let invalid = |reason: &str| refused(format!("{source} names {host}: {reason}"));
     let host = match host.split_once("://") {
         Some(("unix", path)) if path.starts_with('/') => {
-            return Ok(DiscoveredEngine { host: host.to_owned(), tls: None, source: by });
+            return Ok(DiscoveredEngine { host: host.to_owned(), tls: None, source });
         }
         Some(("tcp" | "http" | "https", address)) => address,
         Some(("ssh", _)) => {
@@ -126,6 +127,7 @@ fn parse_host(host: &str, tls_dir: Option<&Path>, by: String) -> Result<Discover
         _ => return Err(invalid("expected unix:///PATH or tcp://HOST:PORT")),
     };
 
+    // Add Docker's default port if the address has none.
     let address = host.trim_end_matches('/');
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let port = if tls_dir.is_some() { 2376 } else { 2375 };
@@ -141,7 +143,7 @@ fn parse_host(host: &str, tls_dir: Option<&Path>, by: String) -> Result<Discover
     };
     let tls = tls_dir.map(read).transpose()?;
 
-    Ok(DiscoveredEngine { host: format!("tcp://{address}"), tls, source: by })
+    Ok(DiscoveredEngine { host: format!("tcp://{address}"), tls, source })
 }
 
 /// The user's rootless engine, if the system's engine does not answer.

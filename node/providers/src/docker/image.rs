@@ -46,6 +46,7 @@ pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: OnCreateSt
     Err(Failure::new(FailureKind::WrongArchitecture, message))
 }
 
+/// Pulls the image. There is no overall deadline: the pull times out only if it stops making progress.
 async fn pull(client: &Client, spec: &WorkerSpec) -> Result<(), Failure> {
     let (repository, tag) = split(&spec.image);
     let options = CreateImageOptionsBuilder::default().from_image(repository).tag(tag).build();
@@ -124,7 +125,8 @@ fn split(image: &str) -> (&str, &str) {
     }
 }
 
-/// An architecture also runs the programs of its 32-bit predecessor. An unknown architecture matches any other.
+/// Whether an image's architecture runs on the engine's. A 64-bit engine also runs the 32-bit images of its family. An
+/// empty name is unknown, and matches any architecture.
 fn runs_on(image: &str, engine: &str) -> bool {
     image.is_empty()
         || engine.is_empty()

@@ -65,6 +65,7 @@ fn tls_credentials(settings: &Settings) -> Result<Tls, Failure> {
         key: settings.secret("key")?.clone(),
     })
 }
+
 fn socket(host: &str) -> Result<PathBuf, Failure> {
     let path = host.strip_prefix("unix://").unwrap_or(host);
     if path.starts_with('/') {

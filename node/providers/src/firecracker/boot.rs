@@ -28,7 +28,7 @@ use crate::{
 pub(super) const MAX_CORES: u64 = 32;
 /// Memory for the guest's kernel and init.
 const KERNEL_MEMORY: u64 = 64 << 20;
-/// The kernel's overhead also grows with the guest's memory: its page descriptors alone take 1/64. Reserve 1/32.
+/// A guest gets an extra 1/32 of its memory for kernel overhead. Page descriptors alone take 1/64.
 const KERNEL_SHARE_DIVISOR: u64 = 32;
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The directory that Firecracker sees as its root, or as its working directory if there is no jailer.
@@ -76,13 +76,14 @@ impl Firecracker {
         launch(directory, lock, &self.options.command(directory), &[])?;
         wait_for_api(directory).await?;
 
-        // Firecracker and the guest share one output file, whose last lines must be the guest's, so limit Firecracker's
-        // log to errors. Old releases reject this request unless it names a log file.
         let jail = jail(directory);
 
+        // Make Firecracker log only errors. It shares an output file with the guest, and would otherwise bury the
+        // guest's last lines. Ignore a failure, because old releases reject this request unless it names a log file.
         if let Err(failure) = api::put(&jail, "logger", &json!({ "level": "Error" })).await {
             tracing::debug!(%failure, "Firecracker logs more than errors");
         }
+
         for (path, body) in requests(spec, &tap) {
             api::put(&jail, path, &body).await?;
         }
@@ -182,7 +183,7 @@ impl Options {
         command.into_iter().chain(api).collect()
     }
 
-    /// Checks the prerequisites of machines, and returns Firecracker's version.
+    /// Checks that this host can run virtual machines, and returns Firecracker's version.
     pub(super) async fn check(&self) -> Result<String, Failure> {
         let options = self.clone();
         blocking(move || {

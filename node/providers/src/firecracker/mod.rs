@@ -35,7 +35,7 @@ use crate::{
     process::{POLL_INTERVAL, Processes, STOP_GRACE_PERIOD, WorkerDirectory, blocking, kill},
 };
 
-/// How long another call may take to boot a machine. After that, its node is assumed to have died.
+/// How long to wait for a concurrent call to boot a machine. After that, the node that made the call is presumed dead.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The prefix of the line in which init prints the agent's exit code.
 const EXIT_CODE_MARKER: &str = "hodei-init: exit code ";
@@ -69,7 +69,7 @@ pub struct Options {
 }
 
 impl Firecracker {
-    /// Nothing is started before the first worker.
+    /// Creates the provider without starting any process.
     #[must_use]
     pub fn new(options: Options) -> Self {
         // The jailer uses the layout `<base directory>/<program name>/<machine>`.
@@ -79,6 +79,8 @@ impl Firecracker {
         Self { options, processes }
     }
 
+    /// Creates the worker's directory and boots its machine, or waits while a concurrent call boots it. A machine that
+    /// fails to boot is removed.
     async fn create_worker(&self, spec: &WorkerSpec, steps: OnCreateStep<'_>) -> Result<ObservedWorker, Failure> {
         let image = self.options.image(spec)?;
         let directories = self.processes.directories.clone();
@@ -147,7 +149,7 @@ impl Firecracker {
     }
 }
 
-/// Only a fully configured machine counts as running.
+/// A machine's status. It stays `Created` until Firecracker is fully configured, even though its process runs.
 fn observe(directory: &WorkerDirectory) -> Result<ObservedWorker, Failure> {
     let mut observed = directory.observe()?;
     match observed.phase {

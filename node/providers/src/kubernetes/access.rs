@@ -67,6 +67,7 @@ fn parse_kubeconfig(text: &Secret, context: Option<&str>) -> Result<Config, Fail
         kubeconfig.current_context = Some(context.to_owned());
     }
 
+    // Reject a kubeconfig that would make the node read a file, run a program or use a proxy.
     let users = kubeconfig.auth_infos.iter().filter_map(|user| user.auth_info.as_ref());
     let mut clusters = kubeconfig.clusters.iter().filter_map(|cluster| cluster.cluster.as_ref());
     let mut local_fields = users.filter_map(local_user_field).chain(clusters.clone().filter_map(local_cluster_field));

@@ -88,7 +88,7 @@ impl From<Error> for ApiError {
     }
 }
 
-/// Quotas, limits and policies all cause a 403. Only the message distinguishes them from a missing permission.
+/// Classifies an error response. A 403 can mean a quota, a limit or a missing permission, so its message decides.
 fn classify(status: &Status) -> FailureKind {
     let message = &status.message;
     match status.code {

@@ -26,6 +26,7 @@ pub(super) fn next_poll_interval(interval: Duration) -> Duration {
 }
 
 impl Kubernetes {
+    /// Creates the worker's Secret and Pod unless they exist, and waits until the agent runs.
     pub(super) async fn create_worker(
         &self,
         spec: &WorkerSpec,
@@ -44,6 +45,7 @@ impl Kubernetes {
             return Ok(existing);
         }
 
+        // Make the Pod the owner of its Secret, and wait for the Pod to start.
         let id = Id::parse(&existing.id);
         let started = match cluster.adopt(&id).await {
             // Two errors are harmless. A missing Secret shows up in the Pod's status. A transient error leaves the
@@ -52,7 +54,7 @@ impl Kubernetes {
             _ => self.wait_until_started(&cluster, spec, &id, started_at, &mut reporter).await,
         };
 
-        // Delete a Pod that cannot start.
+        // Delete a Pod that cannot start, unless the API server is unreachable.
         if let Err(failure) = &started
             && failure.kind != FailureKind::Unreachable
             && let Err(error) = self.remove_pod(&cluster, &id).await
@@ -73,7 +75,7 @@ impl Kubernetes {
         let secret = pod::secret(&self.settings, spec)?;
         let name = worker_name(&spec.worker);
 
-        // The UID is `None` if the Secret already existed.
+        // Create the Secret. Only a Secret that this call has created yields a UID, for the cleanup below.
         let new_secret_uid = create_or_find(
             || async {
                 cluster.secrets.create(&PostParams::default(), &secret).await.map(|secret| secret.metadata.uid)
@@ -81,6 +83,7 @@ impl Kubernetes {
             || async {
                 let Some(existing) = cluster.secret(&name).await? else { return Ok(None) };
                 observe::worker_of(&self.settings.owner, &existing)?;
+                // The Secret was found (`Some`), but it is not new (`None`).
                 Ok(Some(None))
             },
             deadline,
@@ -89,8 +92,9 @@ impl Kubernetes {
         .await?;
 
         let mut created = self.create_pod(cluster, spec, deadline, reporter).await;
-        // A default size may violate the namespace's LimitRange. Retry with requests equal to limits: raise the
-        // requests if they are below the minimum, and otherwise lower the limits.
+        // `min_size` (the Pod's requests) and `size` (its limits) differ if the size is a default, which the
+        // namespace's LimitRange may reject. Retry with one value for both: the larger if a minimum was missed, else
+        // the smaller.
         if let Err(failure) = &created
             && failure.kind == FailureKind::Unschedulable
             && spec.min_size != spec.size
@@ -101,6 +105,7 @@ impl Kubernetes {
                 .await;
         }
 
+        // If the Pod could not be created, delete the new Secret again.
         if created.is_err()
             && let Some(uid) = new_secret_uid
         {
@@ -139,7 +144,8 @@ impl Kubernetes {
 
         let Some(secret) = cluster.secret(&id.name).await? else { return Ok(()) };
         observe::worker_of(&self.settings.owner, &secret)?;
-        // The Secret has no owner if the node died before `adopt`. If another Pod owns it, it belongs to a successor.
+        // Delete the Secret unless a newer Pod of the same name owns it. It has no owner if the node died before
+        // `adopt`.
         let owner = secret.metadata.owner_references.iter().flatten().next();
         match secret.metadata.uid {
             Some(uid) if owner.is_none_or(|owner| owner.uid == id.uid) => {
@@ -150,8 +156,8 @@ impl Kubernetes {
     }
 }
 
-/// Creates an object, or finds the one that another call for the same worker has created. Waits while a quota is
-/// exhausted.
+/// Creates an object with `create`. If a concurrent call has already created it, returns the result of `find` instead.
+/// Retries an exhausted quota until `deadline`, and a race with another update a few times.
 async fn create_or_find<
     T,
     C: Future<Output = Result<T, kube::Error>>,

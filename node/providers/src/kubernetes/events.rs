@@ -39,6 +39,8 @@ impl PodEvents {
     pub(super) fn image_error(&self, image: &str) -> Option<(&'static str, &str)> {
         let failed_pull = format!("Failed to pull image \"{image}\": ");
         let image = format!("\"{image}\"");
+        // Find the newest event about the image's outcome. `?` skips other events, and `Some(None)` is a successful
+        // pull.
         let newest = self.0.iter().rev().find_map(|event| {
             let message = event.message.as_deref().filter(|message| message.contains(&image))?;
             Some(match event.reason.as_deref()? {

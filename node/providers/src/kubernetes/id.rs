@@ -34,7 +34,7 @@ impl Id {
         Self { resource, name: name.to_owned(), uid: uid.to_owned() }
     }
 
-    /// Whether `metadata` belongs to this object, and not to a successor of the same name.
+    /// Whether `metadata` belongs to this object, and not to a newer object of the same name.
     pub(super) fn identifies(&self, metadata: &ObjectMeta) -> bool {
         metadata.uid.as_ref() == Some(&self.uid)
     }

@@ -49,8 +49,8 @@ use crate::{
 
 /// How long a kubelet may take to stop a worker: the agent's grace period, plus time to notice the deadline.
 const STOP_TIMEOUT: Duration = Duration::from_secs(pod::STOP_GRACE_PERIOD_SECS as u64 + 15);
-/// The longest time that a Pod may wait for capacity. The state abandons a worker that makes no progress for five
-/// minutes.
+/// The longest time that a Pod may wait for capacity. It must be below five minutes, after which Hodei gives up on a
+/// worker that makes no progress.
 const MAX_NODE_WAIT: Duration = Duration::from_secs(240);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -101,7 +101,7 @@ impl Kubernetes {
         observe::observe(&self.settings.owner, &pod).map(Some)
     }
 
-    /// Like [`Self::observe_by_name`], but ignores a successor of the same name.
+    /// Like [`Self::observe_by_name`], but ignores a newer Pod of the same name.
     async fn observe_by_id(&self, cluster: &Cluster, id: &Id) -> Result<Option<ObservedWorker>, Failure> {
         let found = self.observe_by_name(cluster, &id.name).await?;
         Ok(found.filter(|found| found.id == id.to_string()))
@@ -190,7 +190,7 @@ impl Kubernetes {
         Ok(listed.collect())
     }
 
-    /// Also lists Pods, because a server reports its version even to callers without permissions.
+    /// Checks the connection and the credentials. Any caller may read the server's version, so this also lists Pods.
     async fn probe(&self) -> Result<Health, Failure> {
         let started_at = Instant::now();
         let cluster = self.connect().await?;
@@ -209,7 +209,7 @@ impl WorkerProviderIdentity for Kubernetes {
         &self.settings.owner.provider
     }
 
-    /// Permissions in one namespace do not reveal the capacity of the cluster's machines.
+    /// Reports no capabilities, because the provider can read only one namespace, and not the cluster's machines.
     fn capabilities(&self) -> ProviderFuture<'_, Capabilities> {
         async move { self.probe().await.map(|_| Capabilities::default()) }.boxed()
     }
@@ -227,7 +227,7 @@ impl WorkerLifecycle for Kubernetes {
     fn stop<'a>(&'a self, id: &'a str) -> ProviderFuture<'a, ()> {
         async move {
             let id = Id::parse(id);
-            // Nothing runs in a Secret.
+            // The id of a Secret stands for a worker without a Pod, so there is nothing to stop.
             if id.resource == Resource::Secret { Ok(()) } else { self.stop_worker(&id).await }
         }
         .boxed()
@@ -263,7 +263,7 @@ impl WorkerLogs for Kubernetes {
 }
 
 impl WorkerNetwork for Kubernetes {
-    /// Pods reach nodes as all other agents do.
+    /// Always `None`, because Pods use the nodes' usual addresses.
     fn machine_address(&self) -> ProviderFuture<'_, Option<IpAddr>> {
         async { Ok(None) }.boxed()
     }

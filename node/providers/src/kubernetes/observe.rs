@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{Exit, Failure, FailureKind, ObservedWorker, Owner, Phase};
 
-/// The reason of a termination that the kubelet has not observed. Its exit code is made up.
+/// The termination reason that the kubelet reports if it has lost track of a container. The exit code is then made up.
 const STATUS_UNKNOWN: &str = "ContainerStatusUnknown";
 
 /// The worker id in an object's labels. Fails if the object belongs to another owner.
@@ -61,7 +61,8 @@ pub(super) fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
     state(pod)?.terminated.as_ref().filter(|exit| exit.reason.as_deref() != Some(STATUS_UNKNOWN))
 }
 
-/// The first that applies: the reason for a disruption, the exited agent's last line, or the Pod's own message.
+/// A message about the Pod's status. In order of preference, it is the reason for a disruption such as preemption, the
+/// last output line of an exited agent, or the Pod's own message.
 pub(super) fn status_message(pod: &Pod) -> String {
     let last_line = |text: &String| text.lines().rev().map(str::trim).find(|line| !line.is_empty()).map(str::to_owned);
     let status = pod.status.clone().unwrap_or_default();

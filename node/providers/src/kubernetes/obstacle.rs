@@ -39,6 +39,7 @@ pub(super) fn find_obstacle(pod: &Pod, events: &PodEvents) -> Option<Obstacle> {
         return could_not_start.then(|| Obstacle::Permanent(Failure::new(kind, message)));
     }
 
+    // Is the Pod being evicted or deleted?
     if let Some(disruption) = condition(pod, "DisruptionTarget", "True") {
         return Some(Obstacle::Permanent(Failure::new(FailureKind::Unschedulable, condition_message(disruption))));
     }
@@ -52,6 +53,7 @@ pub(super) fn find_obstacle(pod: &Pod, events: &PodEvents) -> Option<Obstacle> {
         return Some(obstacle);
     }
 
+    // No container explains the delay. A Pod that has failed or cannot be scheduled is taken to lack capacity.
     let capacity_failure = |message: &str| {
         let kind = if message.contains(GPU) { FailureKind::NoGpu } else { FailureKind::Unschedulable };
         Failure::new(kind, if message.is_empty() { "the Pod has failed without a reason" } else { message })
@@ -64,6 +66,7 @@ pub(super) fn find_obstacle(pod: &Pod, events: &PodEvents) -> Option<Obstacle> {
     if let Some(unscheduled) = unscheduled
         && unscheduled.reason.as_deref() == Some("Unschedulable")
     {
+        // The scheduler nominates a machine while it preempts other Pods there.
         let is_nominated = status.nominated_node_name.is_some_and(|name| !name.is_empty());
         let failure = capacity_failure(unscheduled.message.as_deref().unwrap_or_default());
         return Some(if is_nominated { Obstacle::Preempting } else { Obstacle::NoCapacity(failure) });
@@ -72,6 +75,8 @@ pub(super) fn find_obstacle(pod: &Pod, events: &PodEvents) -> Option<Obstacle> {
     events.warning().map(|message| Obstacle::Transient(Failure::new(FailureKind::StartTimeout, message)))
 }
 
+/// What keeps one container from starting, if anything. The container is the worker's own, the init container that
+/// copies the agent, or one from the user's template.
 fn container_obstacle(container: &ContainerStatus, events: &PodEvents) -> Option<Obstacle> {
     let state = container.state.as_ref()?;
     let is_worker = container.name == CONTAINER;
@@ -94,7 +99,7 @@ fn container_obstacle(container: &ContainerStatus, events: &PodEvents) -> Option
     let (permanent_cause, fallback) = match reason {
         "InvalidImageName" | "ErrImageNeverPull" => (Some(FailureKind::ImageMissing), FailureKind::ImageMissing),
         "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" | "ImageInspectError" => {
-            // The kubelet retries after a registry's rate limit.
+            // A registry's rate limit (`Quota`) is not permanent, because the kubelet retries the pull.
             let common = classify_common(message).filter(|kind| *kind != FailureKind::Quota);
             (common.or_else(|| classify_pull_error(message)), FailureKind::StartTimeout)
         }
@@ -110,7 +115,7 @@ fn container_obstacle(container: &ContainerStatus, events: &PodEvents) -> Option
     };
 
     let kind = permanent_cause.unwrap_or(fallback);
-    // If the image of another container fails, such as the agent's, the jobs of the worker's image must not be blamed.
+    // An image fault fails the jobs that use the worker's image, so only the worker's own container may report one.
     let kind = if is_worker || !kind.is_image_fault() { kind } else { FailureKind::Refused };
     let name = if is_worker { String::new() } else { format!("{}: ", container.image) };
     let failure = Failure::new(kind, format!("{name}{reason}: {message}"));

@@ -135,8 +135,8 @@ fn environment(spec: &WorkerSpec) -> Vec<Value> {
     plain.chain([json!({"name": "HODEI_TOKEN", "valueFrom": token})]).collect()
 }
 
-/// Requests equal limits unless the size is only a default. The Pod's QoS class is then Guaranteed, so the kubelet
-/// evicts other Pods first under memory pressure.
+/// A container's resource requests and limits. They differ only if the worker's size is a default. If they are equal,
+/// the Pod has the QoS class Guaranteed, and the kubelet evicts other Pods first under memory pressure.
 fn resources(spec: &WorkerSpec, gpus: u32) -> Value {
     let amounts = |size: &Size| {
         let mut amounts = json!({

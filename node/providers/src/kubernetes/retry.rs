@@ -1,4 +1,4 @@
-//! Retries requests to an API server that is overloaded or starting. Such a response says nothing about the request.
+//! Retries requests that the API server has rejected only because it is overloaded or starting.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(super) const fn is_busy(status: u16) -> bool {
     matches!(status, 429 | 502..=504)
 }
 
-/// The retry policy. Each call gets its own copy at its first rejection.
+/// The retry policy. It is cloned for each call, and the deadline is set when that call is first rejected.
 #[derive(Clone, Debug)]
 pub(super) struct BusyRetries {
     deadline: Option<Instant>,

@@ -21,12 +21,12 @@ use crate::{CreateStep, Failure, FailureKind, ObservedWorker, OnCreateStep, Phas
 /// How long a transient failure may keep a scheduled Pod from starting. This covers the kubelet's retries after 10 and
 /// 30 seconds. After that, Hodei retries with new Pods, one at a time.
 const TRANSIENT_FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a Pod may take to start while no image is being pulled. The state abandons a worker that makes no progress
-/// for five minutes.
+/// How long a Pod may take to start while no image is being pulled. It must be below five minutes, after which Hodei
+/// gives up on a worker that makes no progress.
 const START_TIMEOUT: Duration = Duration::from_secs(285);
-/// Kubelets do not report the progress of a pull, but their runtimes abort one that stalls.
+/// How long a pull may take. This is long because kubelets report no progress. The runtime aborts a pull that stalls.
 const PULL_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// How long the API server may be unreachable. Pods start without it.
+/// How long to keep waiting for a Pod while the API server is unreachable. A Pod can start during such an outage.
 const API_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reports what a worker is waiting for, whenever that changes.
@@ -54,6 +54,9 @@ impl<'a> WaitReporter<'a> {
 
 impl Kubernetes {
     /// Polls the Pod until its agent has started. `started_at` is when the worker's creation began.
+    ///
+    /// Fails at once if the Pod can never start. Waiting for capacity, a transient failure and a lack of progress each
+    /// have their own timeout.
     pub(super) async fn wait_until_started(
         &self,
         cluster: &Cluster,
@@ -70,6 +73,7 @@ impl Kubernetes {
         let mut failing_since = None;
 
         loop {
+            // Fetch the Pod, and tolerate a short outage of the API server.
             let pod = match cluster.pod(&id.name).await {
                 Err(error) if error.is_transient() && last_response.elapsed() < API_OUTAGE_TIMEOUT => {
                     sleep(MAX_POLL_INTERVAL).await;
@@ -87,6 +91,8 @@ impl Kubernetes {
                 reporter.step(CreateStep::Pulling);
                 reported_pull = true;
             }
+
+            // The start and the end of a pull count as progress, which restarts the timeout below.
             if is_pulling != events.is_pulling() {
                 is_pulling = !is_pulling;
                 last_progress = last_response;

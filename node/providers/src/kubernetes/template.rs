@@ -41,7 +41,7 @@ impl Template {
         }
     }
 
-    /// Merges the three layers.
+    /// Applies the template on top of `defaults`, and then `required` on top of both.
     pub(super) fn merge_between(&self, defaults: Value, required: Value) -> Value {
         let mut pod = defaults;
         merge(&mut pod, self.0.clone());
@@ -66,6 +66,8 @@ fn find_unknown_field(given: &Value, known: &Value) -> Option<String> {
     }
 }
 
+/// Merges `overlay` into `base`. Objects are merged by field, and lists of objects by [`merge_key`]. Any other value
+/// replaces the one in `base`, unless it is null.
 fn merge(base: &mut Value, overlay: Value) {
     match (base, overlay) {
         (Value::Object(base), Value::Object(overlay)) => {

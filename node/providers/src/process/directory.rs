@@ -27,7 +27,7 @@ use crate::{Exit, Failure, FailureKind, ObservedWorker, Owner, Phase, factory::r
 const RECORD: &str = "worker.json";
 const STARTED: &str = "started";
 const OUTPUT: &str = "output";
-/// Written by the shell of [`super::start`].
+/// The file with the agent's exit code. The wrapper shell in [`super::start`] writes it.
 const EXIT: &str = "exit";
 const DATA: &str = "data";
 /// The name prefix of directories that are being created.
@@ -82,6 +82,7 @@ impl WorkerDirectories {
                 id,
             };
 
+            // Fill the directory under a temporary name, so that it never appears without its record.
             let staging = self.directory.join(format!("{STAGING_PREFIX}{}", record.id));
             let created = populate(&staging, &record).and_then(|()| fs::rename(&staging, self.directory.join(name)));
             if let Err(error) = created {
@@ -92,6 +93,7 @@ impl WorkerDirectories {
                 }
             }
 
+            // The record shows which call has won. If the directory has already been removed again, retry.
             if let Some(directory) = self.named(worker)? {
                 let is_new = directory.record.id == record.id;
                 return Ok((directory, is_new));
@@ -178,7 +180,7 @@ fn populate(new: &Path, record: &Record) -> io::Result<()> {
     fs::write(new.join(RECORD), serde_json::to_vec(record)?)
 }
 
-/// Also removes directories that a job has made read-only, as some package managers do.
+/// Removes a directory tree, even if a job has made parts of it read-only, as some package managers do.
 fn remove_all(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -231,7 +233,7 @@ impl WorkerDirectory {
 
     /// Whether a process of the worker is alive, or another call is about to start one.
     pub(crate) fn is_locked(&self) -> Result<bool, Failure> {
-        // A shared lock, so that two concurrent checks do not mistake each other for the worker.
+        // Try a shared lock. With an exclusive one, a concurrent check could see it and conclude that the worker lives.
         Ok(self.try_lock(File::try_lock_shared)?.is_none())
     }
 

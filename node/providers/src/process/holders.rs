@@ -9,8 +9,8 @@ use super::directory::WorkerDirectory;
 
 /// The file descriptors at which a worker's processes may have the locked file open.
 const DESCRIPTORS: [u32; 3] = [1, 2, 9];
-/// The name of the process that kills a job if its watchdog dies. Guardians are spared: jobs do not hold the lock, so
-/// nothing else would kill them.
+/// The name of the process that kills a job if its watchdog dies. [`signal`] must leave it alive to do so, because
+/// a job's own processes do not hold the worker's lock and are therefore not signalled.
 const GUARDIAN: &str = "hodei-guardian";
 
 /// Sends a signal to all processes that hold the lock of this worker, except guardians. The shell ignores SIGTERM, and

@@ -9,8 +9,9 @@ use crate::{Failure, WorkerSpec, factory::refused};
 
 /// Runs the agent and records its exit code, even if the node has exited by then.
 ///
-/// The locked file is also stdin. It becomes descriptor 9, which all processes of the worker inherit, even those that
-/// print elsewhere. The shell ignores the signals that stop the agent, because it still has to write the exit code.
+/// The script gets the worker's locked output file as stdin, and moves it to descriptor 9. So child processes inherit
+/// the lock even if they redirect their output. The shell ignores the signals that stop the agent, because it still has
+/// to write the exit code.
 const WRAPPER_SCRIPT: &str = r#"
 exec 9<&0 </dev/null
 trap '' HUP INT TERM
@@ -37,7 +38,7 @@ pub(super) fn agent(directory: &WorkerDirectory, lock: File, agent: &Path, spec:
     let mut variables: Vec<(OsString, OsString)> =
         spec.variables().into_iter().map(|(name, value)| (name.into(), value.into())).collect();
     variables.push(("HODEI_DATA_DIR".into(), directory.data().into()));
-    // Workers do not know of each other, so they cannot divide the machine's GPUs.
+    // Offer no GPUs: the workers on this machine do not coordinate, so each would claim all of them.
     variables.push(("HODEI_GPUS".into(), "0".into()));
 
     launch(directory, lock, &argv, &variables)

@@ -101,6 +101,8 @@ impl Expansion {
         if self.memory > MAX_MEMORY_BYTES { Err(too_large()) } else { Ok(()) }
     }
 
+    /// Converts a node to a JSON value, and counts its memory against the limit. `position` is where the node is in the
+    /// file, which decides whether an unquoted scalar stays a string.
     fn value(&mut self, node: &Node, position: Position) -> Result<Value, JobFileError> {
         match node {
             Node::Plain(text) | Node::String(text) => {

@@ -100,7 +100,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the value that begins with `event`.
+    /// Reads the value that begins with `event`, nested `depth` levels deep. Also returns how many levels the value
+    /// itself has, so that an alias to it can be checked against [`MAX_DEPTH`].
     fn node(&mut self, event: Event<'a>, depth: usize) -> Result<NodeWithDepth, JobFileError> {
         if depth > MAX_DEPTH {
             return Err(too_deep());
@@ -128,7 +129,7 @@ impl<'a> Reader<'a> {
         };
 
         let nested = (Rc::new(node), levels);
-        // The parser numbers anchors from 1.
+        // Remember the value for aliases. The anchor id 0 means that the value has no anchor.
         if anchor > 0 {
             self.anchors.insert(anchor, nested.clone());
         }
@@ -150,6 +151,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads a map's entries up to its end. Returns the map, and the number of levels below it.
     fn mapping(&mut self, depth: usize) -> Result<(Node, usize), JobFileError> {
         self.maps += 1;
         if self.maps > MAX_TABLES {

@@ -44,8 +44,9 @@ impl From<String> for ConditionError {
     }
 }
 
-/// Evaluates one expression of `if` as far as possible, and adds the jobs whose values it uses to `used`. Returns its
-/// terms, and a message if it has a likely mistake that only version 2 rejects.
+/// Evaluates one expression of `if` as far as possible, and adds the upstream jobs whose values it reads to `used`.
+/// Returns the expression's `&&` terms, and a message if it has a likely mistake. The caller reports that message as an
+/// error in a version 2 file, and as a warning in version 1.
 ///
 /// # Errors
 /// The expression is invalid, or a value has the wrong type.
@@ -68,6 +69,7 @@ pub(super) fn read(
             used.append(&mut evaluator.used);
             Ok((parts, evaluator.likely_mistake))
         }
+        // A file that release 0.3.0 stored may use that release's looser syntax.
         Err(ConditionError::Expression(_)) if scope.params.dialect == Dialect::Legacy => {
             legacy::read(text, scope, names, used).map(|part| (vec![part], None))
         }
@@ -75,8 +77,8 @@ pub(super) fn read(
     }
 }
 
-/// Converts a conjunction to the core's form. Uses plain comparisons if possible, because they need only feature level
-/// 3.
+/// Converts conditions that must all be true to the form that the core stores. If all are `==` or `!=`, they become a
+/// list of comparisons, which needs only feature level 3. Otherwise they become a single [`Condition`].
 pub(super) fn to_stored_form(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condition<u32>>) {
     let comparison = |condition: &Condition<u32>| match condition {
         Condition::Value { job, key, default, test: test @ (Predicate::Equal(other) | Predicate::NotEqual(other)) } => {
@@ -197,6 +199,7 @@ impl Evaluator<'_> {
 
     /// Returns a message if `subject == value` or `subject != value` is likely a mistake.
     fn find_likely_mistake(&self, subject: Word<'_>, value: Word<'_>) -> Option<String> {
+        // An unquoted value with special characters was probably meant as a pattern or an expression.
         if !value.is_quoted && references::literals(value.text).any(|text| text.contains('*')) {
             let pattern = value.text;
             return Some(format!("expected `matches '{pattern}'` for a pattern, or quotes around a plain *"));
@@ -218,7 +221,8 @@ impl Evaluator<'_> {
             return self.scope.params.excludes(reference.key, value.text);
         }
 
-        // For a matrix, only warn: with other parameters, the matrix may have the value.
+        // Warn if no combination of the matrix has the value. This is not an error, because other parameters may give
+        // the matrix other values. `scope.all` is filled only for a job's first combination, so this runs once per job.
         let mut variables = self.scope.all.iter().flat_map(|combination| &combination.values);
         if reference.job == "matrix"
             && reference.default.is_none()
@@ -235,13 +239,14 @@ impl Evaluator<'_> {
         None
     }
 
+    /// Evaluates `text matches pattern`, or defers it to run time if `text` is the value of an upstream job.
     fn matches(&mut self, text: &str, pattern: &str, is_negated: bool) -> Result<Part, ConditionError> {
         self.scope.params.diagnostics.level.update(|level| level.max(PATTERNS_LEVEL));
 
         if let Some(other) = references::literals(pattern).flat_map(str::chars).find(|c| "?[]{}|^$\\".contains(*c)) {
             return Err(format!("expected a pattern without {other}: only * has a meaning").into());
         }
-        // These sequences suggest a regular expression. `.*` alone does not, because `v1.*` is a sensible pattern.
+        // Reject sequences that suggest a regular expression. `.*` by itself is allowed, as in the pattern `v1.*`.
         let occurs = |sequence: &&str| references::literals(pattern).any(|part| part.contains(sequence));
         if let Some(other) = ["/.*", "-.*", "_.*", ".+"].into_iter().find(occurs) {
             return Err(format!("expected a pattern without {other}: * alone stands for any characters").into());
@@ -318,6 +323,7 @@ fn compare_resolved(
     }
 
     let is_equality = matches!(operator, Operator::Equal | Operator::NotEqual);
+    // If only one side is a typed parameter, the other side is parsed as the same type.
     let kind = match (left.kind, right.kind) {
         (kind, Kind::String) | (Kind::String, kind) => kind,
         (kind, other) if kind == other => kind,

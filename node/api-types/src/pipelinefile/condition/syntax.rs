@@ -13,7 +13,7 @@ use crate::pipelinefile::references;
 
 /// The maximum nesting depth of parentheses. It bounds the recursion here and in the core.
 const MAX_DEPTH: usize = 16;
-/// Longer symbols come first, because `<=` begins with `<`.
+/// The comparison operators. The first match wins, so `<=` must come before `<`.
 const OPERATORS: [(&str, Operator); 6] = [
     ("==", Operator::Equal),
     ("!=", Operator::NotEqual),
@@ -127,6 +127,7 @@ impl<'a> Parser<'a> {
         Ok(if parts.len() == 1 { parts.remove(0) } else { Expression::All(parts) })
     }
 
+    /// Parses any number of `!`, followed by an expression in parentheses, a comparison or a single operand.
     fn term(&mut self, depth: usize) -> Result<Expression<'a>, String> {
         let negations = std::iter::from_fn(|| self.take("!").then_some(())).count();
         let term = if self.take("(") {
