@@ -1,4 +1,5 @@
-//! Decides when the stamp follows the majority's wall clock ([`hodei_state::clock_step`]).
+//! Decides when the stamp (the time of log entries) jumps forward to catch up with the wall clock of a majority of the
+//! nodes ([`hodei_state::clock_step`]).
 
 use hodei_state::{
     clock_step::CLOCK_STEP_LEVEL,
@@ -16,7 +17,7 @@ pub struct ClockWatch {
     lead: Option<Lead>,
 }
 
-/// Consecutive readings that were all well ahead of the stamp.
+/// A series of consecutive wall clock readings that were all at least [`MIN_LEAD_MS`] ahead of the stamp.
 #[derive(Debug)]
 struct Lead {
     since: Millis,

@@ -44,8 +44,8 @@ impl<'a> Purpose<'a> {
         let Some(provisioned) = state.provisioned_worker(worker) else { return Self::default() };
         let image = provisioned.image.as_deref();
 
-        // The workers of a removed pool exist until they are released. The pool may have been on request, so assume it
-        // was.
+        // A worker outlives its removed pool until it is released. That pool may have been restricted to the jobs that
+        // name it, so keep other jobs off the worker.
         let orphaned = Self { image, on_request: Some(&provisioned.pool), sized: None };
         state.pool(&provisioned.pool).map_or(orphaned, |pool| Self::of_order(pool, image, provisioned.size))
     }
@@ -69,7 +69,8 @@ impl<'a> Purpose<'a> {
     }
 }
 
-/// Jobs with the same key suit the same workers.
+/// A hash of a job's requirements, and its owner if that restricts the workers. Jobs with the same key can run on the
+/// same workers.
 pub(crate) type DemandKey = (FitHash, Option<Caller>);
 
 pub(crate) fn key_of(state: &State, job: &Job, class: JobClass) -> DemandKey {

@@ -21,7 +21,7 @@ use crate::retention::{archived_before, remove_pipeline};
 
 /// An upper bound on the disk overhead of a log line.
 const BYTES_PER_LINE: u64 = 32;
-/// A guess for the log of a lost attempt.
+/// The size that is assumed for a log whose real size was never reported, because its attempt was lost.
 const UNKNOWN_LOG_BYTES: u64 = 4_096;
 
 /// A request to free disk space.
@@ -30,7 +30,7 @@ pub struct SpaceRequest {
     pub bytes: u64,
     /// Only work that finished before this time may be removed.
     pub ended_before: Millis,
-    /// Whether work stays until the archive has it.
+    /// Whether jobs and pipelines must be archived before they may be removed.
     pub awaits_archive: bool,
 }
 
@@ -60,7 +60,8 @@ pub fn free_disk_space(state: &State, request: SpaceRequest) -> Vec<Command> {
         chosen.push((at, work, holds));
     }
 
-    // The last choice may free far more than needed. Spare the work that this surplus covers, newest first.
+    // The last job or pipeline chosen may free far more than needed. So go through the choices, newest first, and keep
+    // each one without which enough is still freed. Work that finished at or after `cutoff` may not be removed yet.
     let mut jobs = Vec::new();
     let mut commands = Vec::new();
     let mut surplus = freed.saturating_sub(request.bytes);
@@ -76,7 +77,7 @@ pub fn free_disk_space(state: &State, request: SpaceRequest) -> Vec<Command> {
     jobs.reverse();
     commands.reverse();
 
-    // Leave running arrays alone if some of the chosen work becomes removable later.
+    // Take any missing bytes from running arrays, unless the postponed work will free space later.
     if !has_postponed_work {
         jobs.extend(tasks_of_running_arrays(state, request.bytes.saturating_sub(freed), cutoff));
     }
@@ -148,7 +149,8 @@ impl<'a> DiskMeter<'a> {
         Self { state, pinned: state.pinned_bundles(), task_logs, upload_users: BTreeMap::new() }
     }
 
-    /// Returns `None` if the work must be kept or uses no disk space.
+    /// Sums the logs, outputs and uploads of a job or pipeline. Returns `None` if it uses no disk space, or if it must
+    /// be kept because other jobs depend on it.
     fn measure(&mut self, work: Work) -> Option<DiskUsage> {
         let state = self.state;
         let jobs: Vec<_> = match work {
@@ -159,6 +161,7 @@ impl<'a> DiskMeter<'a> {
             return None;
         }
 
+        // `bytes` is what the removal frees. `shared` has the sizes of the uploads that other jobs would still use.
         let mut bytes = 0_u64;
         let mut shared = BTreeMap::new();
         for job in jobs {

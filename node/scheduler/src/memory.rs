@@ -117,7 +117,8 @@ impl LeaderMemory {
         self.start_checks.defects()
     }
 
-    /// Sequence and age in milliseconds of a session's newest confirmed heartbeat. An Assign is based on it.
+    /// The sequence number and the age in milliseconds of a session's newest confirmed heartbeat. The lease of a newly
+    /// assigned attempt counts from this heartbeat.
     #[must_use]
     pub fn heartbeat(&self, on: SessionRef, now: Mono) -> Option<(u64, u64)> {
         let latest = self.latest(on)?;
@@ -206,7 +207,8 @@ impl LeaderMemory {
         self.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session)
     }
 
-    /// Records a heartbeat. If a newer heartbeat of the session arrived before it, its sequence and age are ignored.
+    /// Records a heartbeat. A heartbeat that arrives after a newer one of the same session updates only
+    /// `last_received`.
     pub(crate) fn record_heartbeat(&mut self, on: SessionRef, sequence: u64, received: Mono) {
         self.asked.remove(&on.worker);
 

@@ -13,7 +13,7 @@ use hodei_state::{
     retention::Policy,
 };
 
-/// How long an array waits for its entries, and a pipeline for its jobs: one hour.
+/// How long a submission in several parts may take. An array or pipeline that is still incomplete then is cancelled.
 const SUBMISSION_TIMEOUT_MS: u64 = 3_600_000;
 /// The first feature level at which arrays and pipelines can be submitted in several parts.
 const MULTIPART_LEVEL: u32 = 3;
@@ -84,10 +84,11 @@ pub(super) fn archived_before(state: &State) -> Option<Millis> {
 /// The command that removes the oldest jobs or pipeline beyond the age or count limit.
 fn next_removal(state: &State, now: Millis, keep: Retention) -> Option<Command> {
     if !state.indexes().settling.is_empty() {
-        // Dependents have yet to read the results of some finished jobs.
+        // Remove nothing yet: dependent jobs must first read the results of some finished jobs.
         return None;
     }
 
+    // `excess` is the number of finished jobs beyond the count limit.
     let Counts { succeeded, failed, cancelled, timeout, .. } = state.counts();
     let ended = succeeded + failed + cancelled + timeout;
     let excess = ended.saturating_sub(keep.count);
@@ -124,7 +125,8 @@ fn oldest_pipeline(state: &State) -> Option<(Millis, PipelineId)> {
     state.indexes().finished_pipelines.get_min().filter(|(is_empty, ..)| !is_empty).map(|&(_, at, id)| (at, id))
 }
 
-/// The oldest pipeline without jobs, unless it is a tombstone whose idempotency key is still valid.
+/// The oldest pipeline without jobs. Returns `None` if it is a tombstone: a removed pipeline whose row must stay until
+/// its idempotency key expires.
 fn oldest_empty_pipeline(state: &State, now: Millis) -> Option<(Millis, PipelineId)> {
     let &(_, at, id) = state.indexes().finished_pipelines.range((true, Millis(0), PipelineId(0))..).next()?;
     let is_tombstone = state.pipeline_row(id).is_some_and(Pipeline::is_tombstone);
@@ -178,12 +180,14 @@ fn remove_near_maximum(state: &State, now: Millis) -> Option<Command> {
     if state.pipeline_count() > MAX_PIPELINES / 10 * 9 {
         let oldest = |empty| state.indexes().finished_pipelines.range((empty, Millis(0), PipelineId(0))..).next();
         let oldest = oldest(false).into_iter().chain(oldest(true)).min_by_key(|(_, at, _)| *at);
-        // A pipeline that is being submitted has no jobs at first.
+        // Spare a recent pipeline without jobs, because its jobs may still be on their way.
         if let Some((.., id)) = oldest.filter(|(empty, at, _)| !empty || at.plus(SUBMISSION_TIMEOUT_MS) <= now) {
             return Some(remove_pipeline(*id));
         }
     }
 
+    // If array entries use over three quarters of their maximum size, remove the oldest finished array with entries.
+    // An array in a pipeline is removed with the whole pipeline.
     if state.indexes().entry_bytes <= MAX_ALL_ENTRIES / 4 * 3 {
         return None;
     }
@@ -219,7 +223,7 @@ fn cancel_abandoned(state: &State, now: Millis) -> Option<Command> {
 
     let is_abandoned = |pipeline: &&Pipeline| match pipeline.state {
         PipelineState::Created => {
-            is_late(pipeline.updated_at) && pipeline.progress().is_some_and(|planned| !planned.started)
+            is_late(pipeline.updated_at) && pipeline.progress().is_some_and(|progress| !progress.started)
         }
         PipelineState::Cancelled => !pipeline.all_jobs_ended() && !state.jobs_to_cancel(pipeline, false, 1).is_empty(),
         _ => false,

@@ -80,7 +80,7 @@ fn is_cancelled(state: &State, run: u128) -> bool {
 /// Decides whether the run at `next` is still ahead, due or missed, and advances the schedule accordingly.
 fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: WallTime) -> ScheduleStep {
     let following = calendar.after(now);
-    // Ignore a `since` in the future: it comes from a clock that was ahead.
+    // Only times after `since` can be due. Ignore a `since` in the future: it comes from a clock that was ahead.
     let since = if schedule.since > now { WallTime(0) } else { schedule.since };
 
     let due = if next > now {
@@ -90,10 +90,11 @@ fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: W
         // The calendar has another next time, so `next` was computed by a clock that was ahead.
         DueDecision::Moved
     } else if now.0 - next.0 <= MAX_START_DELAY_MS && next > since && calendar.last(next, now).is_none() {
+        // The run is on time, and no later run has become due.
         DueDecision::Run(next)
     } else {
-        // Only the latest due time may still run. If the schedule was updated, its calendar may no longer contain
-        // `next`.
+        // Of the times that have passed, only the latest may still run. Fall back to `next` explicitly, because an
+        // update of the schedule may have removed that time from the calendar.
         let last = calendar.last(since.max(next), now).or(Some(next).filter(|next| *next > since));
         let is_wanted =
             |last: &WallTime| schedule.timing.missed == MissedRuns::Latest || now.0 - last.0 <= MAX_START_DELAY_MS;

@@ -37,32 +37,32 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{demand::Demand, provision::pools};
 
-/// How long a round waits for its answers, and the time between two rounds.
+/// How long the leader waits for the workers' answers to a round of [`StartQuestion`]s, and the time between rounds.
 const ROUND_INTERVAL_MS: u64 = 5_000;
 const RESEND_INTERVAL_MS: u64 = 1_000;
-/// How long a positive answer stays valid, and how long a disconnected worker is awaited. An agent restarts within this
-/// time.
+/// The time within which an agent is expected to restart. For this long, the leader waits for a disconnected worker,
+/// and trusts a worker's answer that it can start a job.
 pub(super) const RESTART_TIMEOUT_MS: u64 = 60_000;
 /// How long declined jobs wait for a new machine, or for workers to come back.
 const TRIAL_TIMEOUT_MS: u64 = 120_000;
 /// How long a check that has found a defective worker is kept after its last declined job.
 const DEFECT_RETENTION_MS: u64 = 3_600_000;
-/// How long other checks are kept after their last declined job.
+/// How long a check that has found no defective worker is kept after its last declined job.
 const RETENTION_MS: u64 = 10_000;
-/// How long jobs avoid a worker that a process of the same kind has declined. It is short, because only a retry can
-/// show that the worker was repaired.
+/// How long similar jobs avoid a worker after a job's own process has refused to run there. It is short, because only
+/// running a job there again can show that the worker was repaired.
 const AVOIDANCE_MS: u64 = 60_000;
 /// After declining this many kinds of one owner's jobs, a worker gets no new kind from that owner for a while. If each
 /// job has its own directory below a missing one, every job is a new kind and would be declined in turn.
 const PAUSE_AFTER_CHECKS: u32 = 3;
 const PAUSE_DURATION_MS: u64 = 10_000;
-/// The number of unfit machines from which the job or the pool is blamed instead of the machines.
+/// Once this many machines cannot start a job, the cause is assumed to be the job or the pool, not the single machine.
 const MIN_UNFIT_MACHINES: usize = 2;
 /// A job fails after this many declines, whatever the workers answer.
 const MAX_DECLINES: usize = 16;
 /// Maximum number of checks, and of declined jobs that one call processes.
 const MAX_CHECKS: usize = 256;
-/// Once a call has collected this many questions, the remaining checks wait for the next call.
+/// Once [`StartChecks::advance`] has this many [`StartQuestion`]s to send, the remaining checks wait for its next call.
 const MAX_QUESTIONS: usize = 10_000;
 
 /// Asks a worker whether it could start a job. The answer repeats `key` and `round`.
@@ -81,7 +81,7 @@ pub(crate) struct UnfitWorkers {
     pub(crate) pools: Vec<String>,
     /// Whether the job itself may be at fault, because no worker is known to be able to start it.
     pub(crate) is_in_doubt: bool,
-    /// Whether the job must not be assigned until the workers have answered.
+    /// Whether the job must not be assigned until the workers have answered whether they could start it.
     pub(crate) awaits_check: bool,
 }
 
@@ -91,6 +91,7 @@ impl UnfitWorkers {
     }
 }
 
+/// What a [`Check`] has found so far. The module's documentation explains each stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stage {
     #[default]
@@ -98,19 +99,21 @@ enum Stage {
     Proven,
     Awaited,
     Trial,
-    /// Contains the start time of the round that found no able worker.
+    /// No worker can start the jobs. Contains the start time of the [`Round`] that has shown this.
     Refuted(Millis),
 }
 
+/// One pass of asking workers whether they could start a job.
 #[derive(Clone, Debug, Default)]
 struct Round {
     began: Millis,
-    /// Whether all suitable workers are asked, and the verdict is still to come.
+    /// Whether this round asks all suitable workers, and [`Check::decide`] has yet to evaluate their answers.
     decides: bool,
     unanswered: BTreeSet<WorkerId>,
     resend_at: Millis,
 }
 
+/// What is known about which workers can start one kind of job.
 #[derive(Clone, Debug)]
 struct Check {
     /// The job that workers are asked about.
@@ -118,7 +121,8 @@ struct Check {
     owner: Caller,
     /// The kind of the jobs: see [`agent_kind`] and [`process_kind`].
     kind: u64,
-    /// Whether the job's own process has declined the workers. Otherwise agents have declined the job.
+    /// True if the job's own process has refused to run on the workers, and false if their agents have declined the
+    /// job.
     is_by_process: bool,
     stage: Stage,
     opened_at: Millis,
@@ -150,7 +154,7 @@ pub(crate) struct StartChecks {
     paused: BTreeMap<Caller, OrdSet<WorkerId>>,
     /// For each class, the number of declined jobs that no worker is known to be able to start.
     in_doubt: BTreeMap<JobClass, u64>,
-    /// [`State::stepped_ms`] when the checks began.
+    /// [`State::stepped_ms`] when the checks began. A different value shows that the cluster's clock has jumped since.
     stepped_ms: u64,
 }
 
@@ -163,7 +167,8 @@ impl StartChecks {
             return UnfitWorkers { workers, awaits_check: is_declined, ..UnfitWorkers::default() };
         };
 
-        // If no worker is known to be able, let further jobs of this kind be declined too, so that all fail together.
+        // No worker is known to be able to start this kind of job. Exclude no worker for a job that has not tried yet:
+        // it is then declined too, and fails together with the others.
         if !is_declined && matches!(check.stage, Stage::Trial | Stage::Refuted(_)) {
             return UnfitWorkers::default();
         }
@@ -194,7 +199,8 @@ impl StartChecks {
             return own;
         }
 
-        // Use only the newest check of the same kind: several checks together could exclude every worker.
+        // A job without a check of its own borrows that of a similar job. It borrows only the newest, because several
+        // checks together could exclude every worker.
         let alike = self.checks.values().filter(|check| check.kind == kind && check.stage == Stage::Proven);
         own.or_else(of_agents).or_else(|| alike.max_by_key(|check| check.last_decline))
     }
@@ -205,7 +211,8 @@ impl StartChecks {
         self.in_doubt.get(&class).copied().unwrap_or_default()
     }
 
-    /// The jobs for which a pool should provision a trial machine, one job of each kind.
+    /// The declined jobs, one of each kind, for which a pool should provision another machine to see if they start
+    /// there.
     pub(crate) fn trials<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Job> {
         let trials = self.checks.values().filter(|check| check.stage == Stage::Trial);
         let jobs: BTreeMap<_, _> =
@@ -237,7 +244,9 @@ impl StartChecks {
         }
     }
 
-    /// Processes new declines and answers. Returns the questions to send, and the command that fails the hopeless jobs.
+    /// Processes new declines and the workers' answers. Returns the [`StartQuestion`]s to send to workers, and the
+    /// command that fails the jobs that no worker can start.
+    ///
     /// `has_recent_heartbeat` says whether a worker has sent a heartbeat within [`RESTART_TIMEOUT_MS`].
     pub(crate) fn advance(
         &mut self,
@@ -250,6 +259,7 @@ impl StartChecks {
             *self = Self { stepped_ms: state.stepped_ms(), ..Self::default() };
         }
 
+        // Add the next batch of declined jobs to their checks. The next call continues after this batch.
         let mut ids = state.indexes().declined.range(self.resume_at.unwrap_or(JobId(0))..).copied();
         let declined: Vec<_> =
             ids.by_ref().take(MAX_CHECKS).filter_map(|id| self.add_declined(state, id, now)).collect();
@@ -271,7 +281,8 @@ impl StartChecks {
         (questions, self.judge_declined(state, declined))
     }
 
-    /// Recounts the jobs that are in doubt, and returns the command that fails those that no worker can start.
+    /// Recounts the declined jobs that no worker is known to be able to start. Returns the command that fails the jobs
+    /// that certainly cannot start, or that were declined too often.
     fn judge_declined(&mut self, state: &State, declined: Vec<DeclinedJob>) -> Option<Command> {
         self.in_doubt.clear();
         let mut jobs = Vec::new();
@@ -324,7 +335,8 @@ impl StartChecks {
         });
 
         check.needed_at = now;
-        // A decline from before the current round is superseded by the worker's answer in that round.
+        // Mark the worker as unfit. Ignore an agent's decline from before the current round of questions, because the
+        // worker's answer in that round is more recent.
         if end.at > check.round.began || is_by_process {
             check.last_decline = check.last_decline.max((end.at, attempt.worker));
             check.unfit_workers.insert(attempt.worker);
@@ -386,18 +398,21 @@ impl Check {
         self.round.unanswered.iter().map(move |&worker| StartQuestion { worker, job: self.job, key, round })
     }
 
-    /// Records a successful start of the job as proof, because that worker may be gone before it can be asked.
+    /// If the job has started on a worker, records that as evidence that this worker can start such jobs. Asking is not
+    /// enough, because the worker may be gone before it answers.
     fn record_start(&mut self, state: &State) {
         let newest = state.attempts(self.job).next_back().filter(|_| !self.is_by_process);
         self.proof = self.proof.max(newest.and_then(|attempt| Some((attempt.started_at?, attempt.worker))));
     }
 
+    /// Updates the stage from the workers' answers so far, and starts the next round of questions when it is due.
     fn advance(&mut self, state: &State, job: &Job, now: Millis, has_recent_heartbeat: &dyn Fn(WorkerId) -> bool) {
         if self.is_by_process {
             return self.advance_by_retries(state, job, now, has_recent_heartbeat);
         }
 
-        // Reopen the check if its proof has expired, or if the trial machine has declined too.
+        // The check is proven while there is recent evidence that a worker can start the job. It reopens if that
+        // evidence has expired, or if the machine that was provisioned as a trial has declined the job too.
         self.record_start(state);
         self.proof =
             self.proof.filter(|(at, worker)| now < at.plus(RESTART_TIMEOUT_MS) && !self.unfit_workers.contains(worker));
@@ -418,16 +433,19 @@ impl Check {
         }
         self.decide(state, job, now, has_recent_heartbeat);
 
-        let has_new_decline = self.proof.is_none() && self.last_decline.0 > self.round.began;
+        let (declined_at, _) = self.last_decline;
+        let has_new_decline = self.proof.is_none() && declined_at > self.round.began;
         if is_due || self.stage == Stage::Open || has_new_decline {
             self.begin_round(state, job, now);
+            // If there is no worker to ask, the new round is already complete.
             if self.round.unanswered.is_empty() {
                 self.decide(state, job, now, has_recent_heartbeat);
             }
         }
     }
 
-    /// Advances a check of declines by the job's own process. It stays proven while enough workers are untried.
+    /// Advances the check of a job whose own process has refused workers. Agents cannot predict that, so the job is
+    /// assumed to be able to start as long as there are enough suitable workers that it has not tried.
     fn advance_by_retries(
         &mut self,
         state: &State,
@@ -453,8 +471,8 @@ impl Check {
         }
     }
 
-    /// The pools in which several machines cannot start the job, except the pool of the worker that is known to be
-    /// able.
+    /// The pools in which several machines cannot start the job. A pool is left out if one of its workers is known to
+    /// be able to start the job.
     fn find_unfit_pools(&self, state: &State) -> Vec<String> {
         let mut machines = BTreeMap::<&String, usize>::new();
         for provisioned in self.unfit_workers.iter().filter_map(|worker| state.provisioned_worker(*worker)) {
@@ -482,6 +500,7 @@ impl Check {
                 && demand.as_ref().is_some_and(|demand| demand.accepts(state, worker, now))
         };
 
+        // Before giving up, try a new machine from a pool, or wait for a suitable worker that has just disconnected.
         let may_wait = now < self.opened_at.plus(TRIAL_TIMEOUT_MS);
         self.stage = if may_wait
             && self.unfit_workers.len() < MIN_UNFIT_MACHINES
@@ -518,13 +537,14 @@ impl Check {
     }
 }
 
-/// The key of the check for the declines of a job's process, which the tasks of an array share.
+/// The key of the [`Check`] for a job whose own process has refused a worker. The tasks of an array share one key.
 fn process_key(state: &State, job: &Job, kind: u64) -> u64 {
     xxh3_64(&codec::encode(&(kind, state.array_or_job(job.id))))
 }
 
-/// A job's class, and its kind for declines by its own process. The process may depend on the job's whole body and
-/// uploads, so the hash covers both. For a warm job, the warm key and the first upload suffice.
+/// Returns a job's class, and a hash that is equal for jobs whose processes probably refuse the same workers. A process
+/// may depend on the job's whole body and its uploads, so the hash covers both. If the job reuses a warm process, the
+/// hash covers that process's key, and only the first upload.
 fn process_kind(state: &State, job: &Job, spec: &JobSpec) -> (JobClass, u64) {
     let class = class_of(spec, job.owner, state.job_options(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
@@ -535,8 +555,9 @@ fn process_kind(state: &State, job: &Job, spec: &JobSpec) -> (JobClass, u64) {
     (class, xxh3_64(&codec::encode(&(class, user, &spec.body, warm, uploads))))
 }
 
-/// A job's class, and its kind for declines by agents: a hash of its class, account, program, working directory and
-/// `PATH`. A body in a payload file cannot be read here, so its digest is hashed instead.
+/// Returns a job's class, and a hash that is equal for jobs that the same agents would decline. It covers the class,
+/// account, program, working directory and `PATH`. If the job's body is stored in a payload file, these cannot all be
+/// read here, so the file's digest is hashed instead.
 fn agent_kind(state: &State, job: &Job, spec: &JobSpec) -> (JobClass, u64) {
     let class = class_of(spec, job.owner, state.job_options(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());

@@ -71,13 +71,13 @@ pub enum UpgradeStep {
 /// The upgrade that is not finalized yet, if there is one. `advertised` is this node's feature level.
 #[must_use]
 pub fn pending(state: &State, advertised: u32, reachable: &ReachableMembers) -> Option<UnfinalizedUpgrade> {
-    let speaks = reachable.values().map(|member| member.supported_level).max()?;
-    let level = speaks.max(highest_level(state));
+    let supported = reachable.values().map(|member| member.supported_level).max()?;
+    let level = supported.max(highest_level(state));
     if state.cluster().is_none() || level <= state.feature_level() {
         return None;
     }
 
-    // The Hello with this node's new level may not be committed yet.
+    // Include `advertised`, because the state shows this node's new level only once its Hello is committed.
     let begun = highest_level(state).max(advertised) == level;
     let mut pending = UnfinalizedUpgrade {
         level,
@@ -114,20 +114,20 @@ pub fn next(
     reachable: &ReachableMembers,
     is_requested: bool,
 ) -> UpgradeStep {
-    // Step 2: follow a member that has begun.
+    // Step 2 of the module's documentation: if another member advertises a higher level, advertise it too.
     let supported = reachable.get(&node).map_or(advertised, |own| own.supported_level);
     let highest_level = highest_level(state);
     if advertised < highest_level && highest_level <= supported {
         return UpgradeStep::Advertise(highest_level);
     }
 
-    // Step 3: all members have followed.
+    // Step 3: if all members advertise a higher level, raise the cluster to it.
     let lowest = current_members(state).map(|member| member.feature_level).min().unwrap_or(0);
     if lowest > state.feature_level() {
         return UpgradeStep::Raise(lowest);
     }
 
-    // Step 1: begin, if all members are ready.
+    // Step 1: be the first to advertise the new level, if all members are ready.
     let Some(pending) = pending(state, advertised, reachable) else { return UpgradeStep::Idle };
     let ready = pending.unreachable.is_empty() && pending.outdated.is_empty();
     let agreed = is_requested || pending.due_in_ms == Some(0);

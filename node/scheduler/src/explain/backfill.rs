@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// Maximum number of timeouts that are tried. Each costs O(workers).
+/// Maximum number of timeouts that [`backfill_timeout_ms`] tries. Each try costs O(workers).
 const MAX_TIMEOUTS: usize = 8;
 /// The shortest timeout that is worth suggesting.
 const MIN_TIMEOUT_MS: u64 = 1_000;
@@ -55,8 +55,8 @@ pub(super) fn reservations(
     (reservations_until(Context { state, memory, now }, (precedence.order, class)), precedence)
 }
 
-/// Refines `start` with the expected start of the job's reservation. A start that timeouts guarantee is kept, unless it
-/// is later or backfilled jobs with wrong estimates could delay it.
+/// Returns the expected start of the job's reservation, or `start` if there is none. If the timeouts of running jobs
+/// guarantee `start`, it is preferred, provided that it is no later and that no backfilled job can delay it.
 pub(super) fn expected_start(
     start: StartEstimate,
     blocker: Option<Blocker>,
@@ -80,8 +80,8 @@ pub(super) fn expected_start(
     }
 }
 
-/// Postpones the expected start of a job that waits for a limit until its workers and other limits are free too. Its
-/// reservation does not cover those yet.
+/// Corrects the expected start of a job that waits for a limit. The job's reservation predicts only when that limit is
+/// free, but the job also needs its workers and its other limits, which may become free later.
 pub(super) fn after_limit(start: StartEstimate, cx: Context<'_>, job: &Job, demand: &Demand) -> StartEstimate {
     match start {
         StartEstimate::Expected(at) => {
@@ -99,10 +99,11 @@ pub(super) fn backfill_timeout_ms(
     job: Option<&Job>,
     demand: &Demand,
 ) -> Option<u64> {
-    // Setup and grace period come on top of the timeout.
+    // A job holds capacity for its timeout, its setup and its grace period. A timeout of 0 yields the latter two.
     let instant = JobSpec { timeout_ms: Some(0), grace_period_ms: demand.spec.grace_period_ms, ..JobSpec::default() };
     let beyond_timeout_ms = allowed_ms(&instant, job.and_then(|job| state.job_options(job.id)))?;
 
+    // Each reservation ahead leaves a gap until its expected start. Find the longest gap that lets the job start now.
     let mut times_left: Vec<_> = reserved.times_left_ms(judge.precedence()).collect();
     times_left.sort_unstable_by_key(|ms| Reverse(*ms));
     let starts_now = |ms: &u64| {

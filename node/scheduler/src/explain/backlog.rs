@@ -34,11 +34,12 @@ use crate::{
     planner::reserved::Reservations,
 };
 
-/// Maximum number of judged classes.
+/// Maximum number of job classes whose blocker is determined by comparing them with all workers.
 const MAX_CLASSES: usize = 1_000;
-/// Maximum number of classes that are read. Classes that differ only in their owner are judged together.
+/// Maximum number of job classes that are read from the queue. It exceeds [`MAX_CLASSES`], because classes that differ
+/// only in their owner count as one there.
 const MAX_HEADS: usize = 10_000;
-/// Maximum number of judged workers, summed over all classes.
+/// Maximum number of comparisons between a job class and a worker.
 const MAX_PROBES: usize = 200_000;
 /// Maximum number of priorities listed, from the highest on.
 const MAX_PRIORITIES: usize = 100;
@@ -58,9 +59,10 @@ pub struct Backlog {
     /// Number of pending jobs by blocker. `None`: nothing blocks them, and they are being assigned. Each kind of
     /// blocker is listed once, with the earliest of its times.
     pub blocked: Vec<(Option<Blocker>, u64)>,
-    /// Judged classes, in the order of their first jobs.
+    /// The job classes whose blocker was determined, in the queue order of their first jobs.
     pub classes: Vec<ClassStatus>,
-    /// Number of classes that were not judged, and of their jobs. These jobs are not included in `blocked`.
+    /// How many classes were left out of `classes` to bound the cost, and how many jobs they have. `blocked` does not
+    /// count these jobs.
     pub omitted: (u64, u64),
     /// Total capacity of the workers that take jobs.
     pub capacity: Capacity,
@@ -125,12 +127,14 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
         backlog.count_worker(worker, memory);
     }
 
-    // A gang counts as one pending job instead of its members, and as none while they run.
+    // The state counts both a gang and its waiting members as pending. Report a waiting gang as one pending job, and a
+    // running gang as none.
     for gang in state.arrays().filter(|array| array.is_gang()) {
         let runs = gang.tasks.live > 0 && state.job(gang.job).is_some_and(|job| state.hold(job).is_none());
         backlog.counts.pending -= u64::from(gang.tasks.waiting) + u64::from(runs);
     }
 
+    // Count the jobs by blocker: first those outside the queue, then the queued ones, class by class.
     let mut blocked = BlockerCounts::new();
     let unqueued = count_unqueued(state, &mut blocked, backlog.counts.pending);
 
@@ -212,6 +216,7 @@ struct ClassHead {
     is_first: bool,
 }
 
+/// Finds what blocks the first job of a class, and what blocks its other jobs. Returns `None` if the first job is gone.
 fn class_status(
     state: &State,
     memory: Option<&LeaderMemory>,
@@ -237,6 +242,7 @@ fn class_status(
     let first_verdicts = judge.verdicts(workers.iter().copied());
     let blocker = job_blocker.or_else(|| apply_attempt_cap(judge.blocker(&first_verdicts), state, memory, 0));
 
+    // If nothing blocks the class, the jobs beyond the free capacity wait only for the earlier jobs of the class.
     let behind = if others.is_none() {
         let startable = fit_count(&verdicts, workers, &demand) / demand.machines as u64;
         jobs.saturating_sub(startable.max(1))
@@ -315,7 +321,7 @@ impl Backlog {
         } else if worker.takes_jobs() {
             self.workers.ready += 1;
             self.capacity = self.capacity.plus(&worker.capacity);
-            // `used` includes attempts that were assigned ahead and do not run yet, so cap it at the capacity.
+            // `used` includes attempts that are queued in the agent and do not run yet, so cap it at the capacity.
             self.used = self.used.plus(&worker.used.min_each(&worker.capacity));
         } else if worker.is_serving() {
             self.workers.set_aside += 1;

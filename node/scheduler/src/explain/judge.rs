@@ -26,11 +26,11 @@ use crate::{
 
 /// Maximum number of jobs listed as holding a worker's capacity.
 const MAX_HOLDERS: usize = 5;
-/// Maximum number of live attempts whose timeouts one judge reads. Unread workers could only make the start earlier, so
-/// the result is still an upper bound.
+/// Maximum number of live attempts whose timeouts a [`Judge`] reads to predict a job's latest start. A worker that is
+/// skipped could only offer an earlier start, so the prediction remains an upper bound.
 const MAX_TIMEOUTS: u32 = 10_000;
 
-/// Judges workers for one job.
+/// Decides for each worker whether one job could run on it, and if not, why.
 pub(crate) struct Judge<'a> {
     state: &'a State,
     memory: Option<&'a LeaderMemory>,
@@ -208,15 +208,16 @@ impl<'a> Judge<'a> {
             return Some(Blocker::Checking);
         }
 
-        // A gang needs a worker for each member. If no worker could run one, it is explained like any job.
+        // A gang needs a worker for each member, so count the workers: those that are free, then also those that only
+        // lack a recent heartbeat, then also the busy ones. If there are none at all, explain the gang like any job.
         if self.demand.machines > 1 {
             let count = |is: fn(&WorkerVerdict) -> bool| workers.iter().filter(|(_, verdict)| is(verdict)).count();
             let free = count(|verdict| matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_)));
-            let with_unheard = free + count(|verdict| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. }));
-            let eligible = with_unheard + count(|verdict| matches!(verdict, WorkerVerdict::NoCapacity { .. }));
+            let with_stale = free + count(|verdict| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. }));
+            let eligible = with_stale + count(|verdict| matches!(verdict, WorkerVerdict::NoCapacity { .. }));
             match eligible {
                 _ if free >= self.demand.machines => return None,
-                _ if with_unheard >= self.demand.machines => return Some(Blocker::Heartbeat),
+                _ if with_stale >= self.demand.machines => return Some(Blocker::Heartbeat),
                 _ if eligible >= self.demand.machines => return Some(Blocker::NoCapacity),
                 0 => {}
                 _ if any(|verdict| matches!(verdict, WorkerVerdict::Declines)) => return Some(Blocker::Declined),
@@ -224,6 +225,7 @@ impl<'a> Judge<'a> {
             }
         }
 
+        // A job that fits somewhere starts now, unless it waits for the heartbeat of a worker that it prefers.
         if any(|verdict| matches!(verdict, WorkerVerdict::Fits(_))) {
             return self.awaits_better(workers).then_some(Blocker::AwaitsBetter);
         }

@@ -35,7 +35,7 @@ pub enum Misfit {
     NoneSuits(Option<Constraint>),
 }
 
-/// Whether a job or a spec is known to fit nothing. The search stops at the first suitable worker.
+/// Whether it is certain that no worker or pool could run a job or spec. The search stops at the first suitable worker.
 #[must_use]
 pub fn fits_nothing(state: &State, subject: Subject<'_>) -> bool {
     subject.demand(state).is_some_and(|demand| !may_fit(state, &demand, MAX_WORKERS))
@@ -59,8 +59,8 @@ fn may_fit(state: &State, demand: &Demand, max_workers: usize) -> bool {
         || state.pools().any(|pool| may_provide(&pools::verdict(state, pool, demand, state.stamp())))
 }
 
-/// How many workers could run the job, up to the number that it needs. Each worker is judged with its full lifetime,
-/// because a similar worker will probably replace it.
+/// How many workers could run the job, counted up to the number that the job needs. A worker near the end of its
+/// lifetime counts as if it had just started, because a similar worker will probably replace it.
 fn eligible_workers(state: &State, demand: &Demand, max_workers: usize) -> usize {
     let workers = state.known_workers().take(max_workers);
     workers.filter(|worker| demand.accepts(state, worker, worker.opened_at)).take(demand.machines).count()
@@ -83,7 +83,7 @@ fn may_provide(verdict: &PoolVerdict) -> bool {
     }
 }
 
-/// Why the workers that come closest still cannot run the job.
+/// Explains why no worker or pool can run a job. The workers that come closest to running it supply the reason.
 fn cause(state: &State, demand: &Demand) -> Misfit {
     let available = eligible_workers(state, demand, usize::MAX);
     if available > 0 {

@@ -41,7 +41,7 @@ use crate::{
     start_checks::UnfitWorkers,
 };
 
-/// The number of jobs ahead in the queue is counted up to this.
+/// The count at which [`Explanation::ahead`] is capped, to bound the cost of an explanation.
 pub const MAX_AHEAD: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +50,7 @@ pub enum Subject<'a> {
     /// A spec that is not submitted.
     Spec {
         spec: &'a JobSpec,
-        /// `None` stands for an administrator.
+        /// The user who would submit the spec. `None` stands for an administrator.
         owner: Option<Caller>,
         team: Option<&'a str>,
         /// The team to charge if `team` is not set.
@@ -253,7 +253,7 @@ fn explain_pending(
         });
     let limit = limit.filter(|_| blocker == Some(Blocker::Limit));
 
-    // Predict the start. The end of a delay is the start only if a worker could take the job.
+    // Predict the start. A delayed job starts at the end of its delay, provided that a worker could take it.
     let start = match blocker {
         Some(Blocker::Backoff { until } | Blocker::Recovery { until }) if judge.blocker(&workers).is_none() => {
             StartEstimate::AfterBackoff(until)
@@ -266,6 +266,7 @@ fn explain_pending(
         None => start,
     };
 
+    // If reservations may be in the way, find the timeout with which the job could backfill.
     let may_backfill =
         !waits_as_pipeline && matches!(blocker, Some(Blocker::NoCapacity | Blocker::Share | Blocker::Limit));
     let backfill_timeout_ms =
@@ -334,7 +335,7 @@ pub(crate) fn apply_attempt_cap(
 
 /// What a job must wait for before it enters the queue: dependencies, missing entries, or its array's running tasks.
 pub(crate) fn unmet_prerequisite(state: &State, job: JobId) -> Option<Blocker> {
-    state.job_options(job).filter(|terms| terms.blockers > 0)?;
+    state.job_options(job).filter(|options| options.blockers > 0)?;
     let open = state.open_dependencies(job);
     let missing = state.array(job).map_or(0, Array::missing_entries);
     Some(match (open, missing) {

@@ -85,11 +85,11 @@ pub enum Blocker {
     Restricted,
     /// A worker could not start the job, and the others are asked whether they can.
     Checking,
-    /// The workers on which the job would fit lack its working directory, account or program.
+    /// The workers on which the job would fit lack the job's working directory, user account or program.
     Declined,
     /// Some workers could run a member of the gang, but fewer than it has members.
     TooFewWorkers,
-    /// The cluster was recovered or restored, and a lease from before may still be valid.
+    /// The cluster was recovered or restored, and the job may still be running under a lease from before that.
     Recovery {
         until: Millis,
     },
@@ -102,7 +102,7 @@ impl Blocker {
         if is_held_back { Self::Recovery { until } } else { Self::Backoff { until } }
     }
 
-    /// A number for the kind of blocker, without its time.
+    /// A number that identifies the variant, so that blockers can be grouped regardless of their fields.
     pub(crate) fn kind(self) -> u8 {
         match self {
             Self::Backoff { .. } => 0,
@@ -153,7 +153,7 @@ pub enum WorkerVerdict {
         age: Option<u64>,
         /// The worker's score, computed from its last known data.
         score: Score,
-        /// Whether a job that could go to a worker with a lower score waits for this one.
+        /// Whether a job waits for this worker's heartbeat instead of going to a worker with a lower score.
         awaited: bool,
     },
     /// The job would fit, but other jobs hold the capacity.
@@ -259,7 +259,7 @@ pub enum PoolVerdict {
         message: String,
         /// When to retry. `None` if the pool has given up: then the jobs that were queued before the first try fail.
         next_try: Option<Millis>,
-        /// When the first try began.
+        /// When the first of the failed workers was ordered.
         first_try: Millis,
     },
 }

@@ -45,6 +45,8 @@ pub struct Wait {
 pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[JobId]) -> BTreeMap<JobId, Wait> {
     let reserved = Reservations::new(state, memory, now);
     let max_classes = (MAX_VERDICTS / state.known_workers().count().max(1)).max(1);
+
+    // Two caches: why each class gets no worker, and whether each queue and user is behind others by fair share.
     let mut classes = BTreeMap::new();
     let mut shares = BTreeMap::new();
 
@@ -99,7 +101,8 @@ fn for_worker(
     let verdicts = judge.verdicts(state.known_workers());
     let blocker = apply_attempt_cap(judge.blocker(&verdicts), state, memory, 0)?;
 
-    // A job that workers have declined is no misfit: the missing directory, account or program may still be installed.
+    // If workers have declined the job, do not report that it can never run: the missing directory, account or program
+    // may still be installed.
     let misfit = (demand.unfit == UnfitWorkers::default()).then(|| misfit::of_demand(state, demand)).flatten();
     Some(Wait { blocker, limit: None, misfit })
 }

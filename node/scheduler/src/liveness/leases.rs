@@ -22,7 +22,7 @@ pub(super) struct Lease {
     pub(super) stop_seen: Option<Mono>,
     /// The lease expired in this term: it is never extended again.
     pub(super) closing: bool,
-    /// The last command about the attempt is not repeated before this time.
+    /// The earliest time at which the leader may propose again that the attempt is lost or overdue.
     pub(super) repeat_at: Mono,
 }
 
@@ -48,14 +48,15 @@ impl Lease {
     }
 }
 
-/// Converts stamps to the leader's monotonic clock. The leader can observe a stamp only after it was issued, so a
-/// converted time is never too early.
+/// Converts stamps (the times of log entries) to the leader's monotonic clock. The leader sees a stamp only after it
+/// was issued, so a converted time may be late, but is never early.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StampConverter {
     /// Converts the stamps of earlier terms. The stamp may jump to the wall clock at an election, and that jump must
     /// not make attempts overdue.
     at_election: Observation,
-    /// Converts the stamps of this term. It is the observation with the least delay so far.
+    /// Converts the stamps of this term. Of all observations so far, this one saw its stamp soonest after it was
+    /// issued.
     best: Observation,
     /// [`State::stepped_ms`] of the last observed state. It is subtracted from all stamps, so clock steps have no
     /// effect.

@@ -48,11 +48,11 @@ use crate::{
     start_checks::{RESTART_TIMEOUT_MS, StartQuestion},
 };
 
-/// A command is repeated after this time if the state does not show it yet.
+/// If a proposal that an attempt is lost or overdue is not applied within this time, it is proposed again.
 const REPROPOSE_INTERVAL_MS: u64 = 1_000;
 /// Maximum length of the message that says what a worker lacks.
 const MAX_SHORTAGE_BYTES: usize = 512;
-/// How soon the table must be synchronized with a state whose live attempts have changed.
+/// The longest time for which the lease table may lag behind the live attempts in the state.
 const SYNC_INTERVAL_MS: u64 = 1_000;
 /// Maximum number of commands per call.
 const MAX_COMMANDS: usize = 1_024;
@@ -97,7 +97,8 @@ impl Liveness {
             due: BTreeSet::new(),
         };
 
-        // A new leader does not know which extensions the last one granted.
+        // A new leader does not know when the previous leader last extended each lease, so it assumes the latest time:
+        // now.
         let extended = if hodei_state::armed!("bug::lease-table-not-reset") { Mono(0) } else { now };
         for worker in state.indexes().busy_workers() {
             liveness.leases.insert(worker, WorkerLeases::extended_at(extended));
@@ -132,7 +133,8 @@ impl Liveness {
         }
         self.memory.record_heartbeat(on, sequence, received);
 
-        // `update` visits the worker's attempts in order, so merge them with the sorted attempts of the heartbeat.
+        // Extend each live attempt that the heartbeat names. `update` visits the attempts in ascending order, so
+        // `named` is a cursor that advances through the heartbeat's sorted attempts in step.
         let mut sorted = attempts.to_vec();
         sorted.sort_unstable();
         let mut named = sorted.into_iter().peekable();
@@ -209,8 +211,8 @@ impl Liveness {
         self.memory.outages = Arc::new(outages);
     }
 
-    /// Caps the number of live attempts at its value during the first call, or at `at_least` if that is higher. `None`
-    /// lifts the cap.
+    /// Stops the number of live attempts from growing, while the nodes are short of memory. The cap is the number at
+    /// the time when it is first set, or `at_least` if that is higher. `None` lifts the cap.
     pub fn cap_attempts(&mut self, state: &State, at_least: Option<u64>) {
         let cap = self.memory.attempt_cap.unwrap_or(state.counts().live_attempts);
         self.memory.attempt_cap = at_least.map(|at_least| cap.max(at_least));
@@ -240,8 +242,9 @@ impl Liveness {
             plan.awaiting_better.iter().map(|job| (*job, before.get(job).copied().unwrap_or(now))).collect();
     }
 
-    /// Records only a plan's blocked classes and reservations. Use it for a plan from a state that is not applied yet.
-    /// Such a plan can backfill too, so its reservations must be remembered, or they would never become firm.
+    /// Like [`Self::record_plan`], for a plan that was computed from a state that is not applied yet. It records only
+    /// the blocked classes and the reservations. Such a plan can backfill too, so without these records, later jobs
+    /// could overtake a waiting job forever.
     pub fn record_reservations(&mut self, plan: &Plan) {
         self.memory.blocked = plan.blocked.clone();
         self.memory.reservations = Arc::clone(&plan.reservations);
@@ -315,6 +318,7 @@ impl Liveness {
                 }
                 DiffItem::Remove(&(worker, job, attempt), live) => {
                     changed.insert(worker);
+                    // The attempt has ended. Its run time feeds the count of short jobs and the backfill estimates.
                     if let Some(attempt) = state.attempt(job, attempt)
                         && let Some(end) = &attempt.end
                     {

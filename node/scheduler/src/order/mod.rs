@@ -120,7 +120,7 @@ impl<'a> QueueOrder<'a> {
         self.heads.peek().is_some()
     }
 
-    /// The usage for the next walk.
+    /// Ends the walk, and returns the fair-share usage from which the next walk starts.
     pub(crate) fn into_usage(self) -> RecentUsage {
         match self.policy {
             Policy::Priority(_) => RecentUsage::default(),

@@ -26,8 +26,8 @@ use super::{
 };
 use crate::memory::LeaderMemory;
 
-/// Running jobs count as if they had run this much longer. So a plan divides free workers between accounts with about
-/// the same usage, and does not give all to one.
+/// An account is charged in advance for this much run time of its running jobs. Each start thus raises its share at
+/// once, so a plan divides the free workers among accounts with similar usage instead of giving all to one.
 const USAGE_LOOKAHEAD_MS: u128 = 5_000;
 
 /// The queue and the user (or weighted team) that fair share charges for a job.
@@ -37,7 +37,8 @@ pub(crate) type ShareKey = (Group, Option<Group>);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AccountOrder {
     share: u128,
-    /// Only on the third level: the priority of the account's next job, and how long the account has waited.
+    /// Breaks ties between the queues of one user: the priority of the account's next job, then how long the account
+    /// has waited. `None` for other accounts.
     turn: Option<(Reverse<i32>, Reverse<u64>)>,
     /// The account's next job.
     pub(super) first: QueueItem,
@@ -73,7 +74,7 @@ impl<'a> Shares<'a> {
         Some(shares)
     }
 
-    /// The accounts that order the jobs of a queue and user, one for each level.
+    /// The three accounts that decide a job's turn: that of its queue, of its user, and of that user within that queue.
     fn accounts(&self, share_key: ShareKey) -> [Account; 3] {
         accounts(self.state, share_key)
     }

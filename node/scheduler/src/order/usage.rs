@@ -79,7 +79,8 @@ impl RecentUsage {
             }
         }
 
-        // Assume that each sum was spread evenly over its day, and take the fraction of the dominant resource.
+        // Convert each sum into a fraction of the cluster, assuming that it was spread evenly over its day. The
+        // resource with the largest fraction counts.
         for ((account, day), used) in sums {
             let from = start_of(day).max(clock.since);
             let to = start_of(day).plus(DAY_MS).min(wall);

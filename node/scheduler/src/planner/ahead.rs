@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{demand::Demand, memory::LeaderMemory};
 
-/// A worker must have finished this many short jobs recently to get jobs ahead.
+/// A worker must have finished this many short jobs recently before it gets jobs in advance of a free slot.
 const MIN_FINISHED_JOBS: u32 = 2;
 /// A call stops after this many classes for which it has assigned nothing.
 const MAX_MISSES: u32 = 64;
@@ -41,16 +41,17 @@ const MAX_MISSES: u32 = 64;
 /// From this feature level on, every member reads [`Command::AssignAhead`].
 const ASSIGN_AHEAD_LEVEL: u32 = 2;
 
-/// A worker that finishes many short jobs, and therefore gets more of them ahead.
+/// A worker that finishes many short jobs, and therefore gets more of them before it has a free slot.
 struct FastWorker<'a> {
     candidate: Candidate<'a>,
     /// The resources that each of its live and recently finished attempts requests.
     per_job: Capacity,
-    /// How many more jobs it may get ahead.
+    /// How many more jobs may be queued in its agent.
     remaining: u32,
 }
 
-/// Assigns jobs ahead, in queue order. Skips the jobs in `placed`, which the plan has already handled.
+/// Assigns jobs in queue order to full workers that finish jobs quickly, to be queued in their agents. Skips the jobs
+/// in `placed`, which the plan has already handled.
 pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
     let Context { state, memory, now } = cx;
     let mut commands = Vec::new();
@@ -63,11 +64,12 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
         .filter_map(|(worker, ended)| Some((*worker, fast_worker(state, memory, now, state.worker(*worker)?, *ended)?)))
         .collect();
 
+    // The walk yields the next job of a class only after `continue_class`. A plain `continue` skips the whole class.
     let mut misses = 0;
     let mut walk = state.indexes().queue.walk();
     while !workers.is_empty() && misses < MAX_MISSES {
-        let Some(item) = walk.next() else { break };
-        let Some(job) = state.queued_job(item.0) else { continue };
+        let Some(item @ (position, _)) = walk.next() else { break };
+        let Some(job) = state.queued_job(position) else { continue };
         let Some(demand) = memory.demand(state, job).filter(|demand| !demand.unfit.awaits_check) else { continue };
         if placed.contains(&job.id) || preempts_for(state, job.id) {
             walk.continue_class(item);
@@ -85,6 +87,7 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
             continue;
         }
 
+        // Assign the job, or as many tasks of an array as the workers take.
         let before = commands.len();
         let tasks = state.array(job.id).map_or(1, Array::startable) as usize;
         commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &demand, is_never_ahead)).take(tasks));
@@ -97,7 +100,8 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
     commands
 }
 
-/// Returns the worker if it qualifies for jobs ahead: it is full of equal short jobs, and its agent can queue more.
+/// Returns the worker if it may get jobs before it has a free slot: it is full of equal short jobs, and its agent can
+/// queue more.
 fn fast_worker<'a>(
     state: &'a State,
     memory: &LeaderMemory,
@@ -150,6 +154,7 @@ fn assign(
     let spec = &demand.spec;
     let needed = demand.requested();
 
+    // The closure returns whether the worker stays available for later jobs.
     let mut command = None;
     workers.retain(|_, fast| {
         let Candidate { worker, .. } = fast.candidate;
@@ -160,7 +165,8 @@ fn assign(
             return true;
         }
 
-        // The worker could run the job. If it cannot take the job ahead, it must not take later jobs either.
+        // The worker could run the job. If the job cannot be queued there now, drop the worker, so that later jobs do
+        // not overtake this one.
         let Some(heartbeat) =
             fast.candidate.fresh_heartbeat(spec).filter(|_| needed == fast.per_job && !is_never_ahead)
         else {

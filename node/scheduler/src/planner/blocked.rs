@@ -26,9 +26,10 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::order::QueueItem;
 
-/// How long a job must be blocked before its reservation also binds earlier arrays that are at their `--max-parallel`.
+/// How long a job must be blocked before it may reserve capacity even against earlier arrays at their `--max-parallel`.
+/// Such an array would otherwise reuse each slot that its tasks free.
 const CAPPED_ARRAY_PERIOD_MS: u64 = 60_000;
-/// The minimum time for which a firm reservation keeps its workers before it chooses again.
+/// The minimum time for which a firm reservation ([`super::backfill`]) stays on its workers before it may pick others.
 const MIN_HOLD_PERIOD_MS: u64 = 60_000;
 /// How long a job's [`Supply`] is cached.
 const SUPPLY_CHECK_INTERVAL_MS: u64 = 2_000;
@@ -36,7 +37,7 @@ const SUPPLY_CHECK_INTERVAL_MS: u64 = 2_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BlockedClasses {
     waiting: OrdMap<JobClass, BlockedJob>,
-    /// Classes that did not fit in plans that ended early.
+    /// The classes that did not fit in plans that ran out of work budget. Later plans skip them to get further.
     passed_over: OrdSet<JobClass>,
 }
 
@@ -65,14 +66,15 @@ pub(crate) enum Supply {
 pub(crate) struct BlockedJob {
     order: QueuePosition,
     blocked_at: Mono,
-    /// The limits that the job has collected. It still waits for the last one, unless `needs_capacity` is set.
+    /// The limits that have blocked the job so far, in order. The job reserves its part of each, and still waits for
+    /// the last one, unless `needs_capacity` is set.
     pub(crate) limits: Vec<LimitKey>,
     pub(crate) needs_capacity: bool,
     /// The cached supply, which is valid until `supply_expires_at`.
     supply: Option<Supply>,
     supply_expires_at: Mono,
-    /// Attempts that were assigned up to this time count as older than the job's reservation. It is not reset when
-    /// other jobs go first.
+    /// The cutoff between the attempts that predate the job's reservation and those that have overtaken it, as a time
+    /// of assignment. It is not reset when other jobs go first.
     pub(crate) since: Option<Millis>,
     /// The workers that the job's firm reservation keeps until `hold_until`.
     pub(crate) workers: Vec<WorkerId>,
@@ -97,7 +99,8 @@ impl BlockedJob {
     fn record(&mut self, obstacle: &Obstacle) {
         match obstacle {
             Obstacle::Capacity => {}
-            // If a collected limit is full, go back to waiting for it. Otherwise start collecting the next limit.
+            // If a limit that the job has passed is full again, wait for it again, and give up the limits after it.
+            // Otherwise keep them all, and wait for the first full limit.
             Obstacle::Limits(full) => match self.limits.iter().position(|limit| full.contains(limit)) {
                 Some(index) => self.limits.truncate(index + 1),
                 None => self.limits.extend(full.first()),

@@ -81,7 +81,8 @@ impl<'a> Candidate<'a> {
 /// Scores the criteria that do not depend on the job: load, reliability and team affinity.
 fn base_score(weights: &Weights, worker: &Worker, tenancy: &Tenancy, usage: Option<Usage>) -> Score {
     let load = usage.map_or(FULL_SCALE / 2, |usage| FULL_SCALE - utilization(usage, &worker.capacity));
-    // Only a team's jobs can use its workers, so they should prefer them regardless of packing, spread and load.
+    // A team's jobs should prefer the team's own workers, which no other job can use. So the bonus exceeds the highest
+    // possible score for packing, spread and load together.
     let team_bonus = weighted(weights.bin_packing + weights.spread + weights.load, FULL_SCALE) + 1;
     Score {
         affinity: if matches!(tenancy, Tenancy::Team { .. }) { team_bonus } else { 0 },

@@ -29,7 +29,7 @@ impl Planner<'_> {
         .collect()
     }
 
-    /// Commands for workers that have been set aside for long enough.
+    /// Commands that return flapping workers to service, once the time for which they were set aside is over.
     fn expired_set_asides(&self) -> Vec<Command> {
         let over = self.cx.state.indexes().set_aside.iter().take_while(|(until, _)| *until <= self.cx.now.stamp);
         over.take(MAX_COMMANDS).map(|&(_, worker)| Command::SetAsideOver { worker }).collect()
@@ -47,7 +47,8 @@ impl Planner<'_> {
         let placed = self.placed();
         // A job for which attempts are being preempted counts as starting, because it gets their capacity.
         let will_start = |job: &JobId| placed.contains(job) || preempts_for(self.cx.state, *job);
-        // A job that waits for a start check should fail with the real cause, such as a mistyped command.
+        // Spare a job while workers are asked whether they can start it. It should fail with the real cause, such as a
+        // mistyped command, instead of the deadline.
         let is_checked = |job: &JobId| {
             let demand = self.cx.state.declined(*job).and_then(|(job, ..)| self.cx.memory.demand(self.cx.state, job));
             demand.is_some_and(|demand| demand.unfit.awaits_check)
@@ -69,12 +70,13 @@ impl Planner<'_> {
         if may_assign && self.order.shares().is_none() { ahead::plan(self.cx, &self.placed()) } else { Vec::new() }
     }
 
+    /// Builds the plan from the walk's decisions, and adds the commands that are due regardless of the queue.
     pub(super) fn finish(mut self) -> Plan {
         let state = self.cx.state;
         let ended_early = self.is_over_budget() && !self.skipped.classes.is_empty();
 
-        // Settle the claims that the next plan must respect before it reaches their jobs: those of the classes that it
-        // will pass over, and those that bind earlier arrays.
+        // Reservations are computed lazily. Compute them now if the next plan needs them from its start: because it
+        // will skip the classes that did not fit here, or because a reservation must hold back an earlier array.
         if ended_early || self.waitlist.has_claims_on_arrays() {
             self.waitlist.settle(&self.decisions);
         }
@@ -92,6 +94,7 @@ impl Planner<'_> {
             .extend(stopping.map(|array| Command::CancelTasks { array: *array, extensions: Extensions::default() }));
         commands.extend(self.unfinished_replacement());
 
+        // One command both resolves the dependencies on finished jobs and admits pipelines to their limits.
         if !admitted.is_empty() {
             commands.push(Command::SettleDependencies {
                 extensions: Extensions::default().with(Command::ADMIT, &admitted),

@@ -33,9 +33,9 @@ pub(super) enum Placement {
     On(usize, Assignment),
     /// Assign the members of the gang to these candidates.
     Round(Vec<(usize, Assignment)>),
-    /// The job waits for the better candidate to send a heartbeat. If it does not, the job goes to the other.
+    /// The job waits for a heartbeat from the candidate `better`. If none comes in time, the job goes to `fallback`.
     AwaitBetter { better: usize, fallback: usize },
-    /// The job fits only on the worker that it avoids, and waits for another. Other jobs of its class may fit.
+    /// The job fits only on the worker on which it has just failed, and waits for another. Others of its class may fit.
     OnlyAvoided,
     /// Only workers that cannot start this job have free capacity. Other jobs of its class may fit.
     OnlyUnfit { fits_after_heartbeat: bool },
@@ -83,7 +83,7 @@ pub(super) struct Fleet<'a> {
     /// nowhere.
     largest: Capacity,
     rankings: BTreeMap<DemandKey, Ranking>,
-    /// The candidate of each assignment so far.
+    /// For each assignment of this plan, in order, the index of its worker in `candidates`.
     assigned: Vec<usize>,
     pub(super) heartbeats: Heartbeats,
     /// How many workers and attempts the plan has examined, for its work budget.
@@ -171,7 +171,7 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    /// Chooses the worker for a job that needs only one.
+    /// Chooses the worker for a job that is not a gang, or returns why the job must wait.
     fn best_of(&mut self, ranking: &Ranking, request: &Request<'_>, reserved: &Reservations) -> Placement {
         let Request { job, demand, .. } = request;
 
@@ -193,7 +193,7 @@ impl<'a> Fleet<'a> {
             on_avoided = Some(Placement::On(index, assignment));
         }
 
-        // No other candidate can take the job now. Ask those whose heartbeat is too old for a new one.
+        // At most the avoided worker can take the job now. Ask the workers whose heartbeat is too old for a new one.
         let stale = ranking.stale.iter().map(|index| self.candidates[*index].worker);
         self.heartbeats.asked.extend(stale.clone().map(|worker| worker.id));
         let fits_after_heartbeat = stale

@@ -14,6 +14,7 @@ use super::{
 };
 
 impl Fleet<'_> {
+    /// Chooses a distinct worker for each member of a gang, or returns why the gang must wait.
     pub(super) fn best_for_gang(
         &mut self,
         ranking: &Ranking,
@@ -29,7 +30,8 @@ impl Fleet<'_> {
         let is_avoided = |index: &usize| job.avoid_worker == Some(worker(*index).id);
         let can_take = |index: &usize| self.can_take(*index, request, reserved);
 
-        // Select one spare candidate, which replaces the worker on which the gang has just failed.
+        // Take the best workers plus one spare. Then drop the worker on which the gang has just failed, or else the
+        // spare.
         let mut best: Vec<_> = ranking.best().filter(can_take).take(machines + 1).collect();
         best.sort_by_key(is_avoided);
         best.truncate(machines);
@@ -41,7 +43,8 @@ impl Fleet<'_> {
         let stale = ranking.stale.iter().filter(|index| !is_avoided(index) && can_take(index));
         let awaited =
             stale.filter(|index| self.cx.memory.may_answer(worker(**index), &demand.spec, self.cx.now.mono)).count();
-        if best.len() == machines && !(uses_avoided && awaited > 0) {
+        let awaits_replacement = uses_avoided && awaited > 0;
+        if best.len() == machines && !awaits_replacement {
             let member = |index: &usize| Some((*index, self.assignment(ranking, *index, demand)?));
             if let Some(members) = best.iter().map(member).collect() {
                 return Placement::Round(members);

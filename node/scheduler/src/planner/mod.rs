@@ -92,8 +92,8 @@ use crate::{
     order::{QueueItem, QueueOrder, usage::RecentUsage},
 };
 
-/// Computes a plan. Pass it to [`Liveness::record_plan`]. Call this again when its commands are applied, or when jobs or
-/// workers have changed.
+/// Computes a plan. Pass it to [`Liveness::record_plan`]. Call this again when the plan's commands are applied, or when
+/// jobs or workers have changed.
 #[must_use]
 pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
     let mut planner = Planner::new(Context { state, memory: liveness.memory(), now });
@@ -164,7 +164,7 @@ enum WalkStep {
     NextInClass,
     /// Skip the rest of the class.
     SkipClass,
-    /// Place the collected overtakers first, then visit the same job again.
+    /// First place the jobs that were deferred for backfill ([`Overtakers`]), then visit the same job again.
     AfterOvertakers,
 }
 

@@ -31,7 +31,7 @@ fn eligible_pipelines(state: &State) -> impl Iterator<Item = (&LimitDemand, Queu
     pipelines.map(|(demand, (index, offset), id): (_, LogPosition, _)| (demand, (Reverse(0), index, offset), id))
 }
 
-/// The limits that pipelines claim, each with the queue position of its pipeline.
+/// The limits in which a slot is kept for a waiting pipeline, each with that pipeline's queue position.
 pub(super) fn claims(state: &State) -> BTreeMap<Group, QueuePosition> {
     let groups = &state.indexes().groups;
     let will_have_slot = |limit: &Group| {

@@ -39,7 +39,7 @@ use crate::{
 const MAX_VICTIMS: usize = 2_000;
 /// Maximum number of jobs per call for which attempts are preempted.
 const MAX_PREEMPTIONS: u32 = 64;
-/// Maximum number of rivals that a plan remembers.
+/// Maximum length of [`Preemption::rivals`].
 const MAX_RIVALS: usize = 64;
 
 /// The preemptions of one plan.
@@ -104,7 +104,8 @@ impl Preemption {
         let is_spared =
             |share_key, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((share_key, holds), own));
 
-        // Exclude the workers that the job cannot use, and those whose freed capacity a rival would take.
+        // Returns a worker's free and reserved capacity. Returns `None` if the job cannot use the worker, or if an
+        // earlier job of another queue or user (a rival) would take the freed capacity.
         let capacity_on = |worker: &Worker| {
             let free = fleet.free_on(worker);
             let freed = free.max_each(&demand.needed_on(worker));
@@ -192,8 +193,9 @@ impl Victims {
     ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
         // A job that must start immediately, or has missed its start deadline, would fail before the victims have
         // stopped.
-        let must_start_now = state.job_options(job.id).is_some_and(|terms| terms.start_within() == Some(0));
-        if (must_start_now && job.attempt == 0 && job.started_at.is_none()) || state.missed_start_deadline(job) {
+        let must_start_now = state.job_options(job.id).is_some_and(|options| options.start_within() == Some(0));
+        let has_never_started = job.attempt == 0 && job.started_at.is_none();
+        if (must_start_now && has_never_started) || state.missed_start_deadline(job) {
             return None;
         }
 
@@ -227,6 +229,7 @@ impl Victims {
 }
 
 /// Chooses victims in order until enough capacity is free, then drops those that turn out to be unnecessary.
+/// Returns their indexes in `victims`, or `None` if preemption is unnecessary or would not free enough.
 fn select_victims(
     victims: &[Victim],
     may_preempt: impl Fn(&Victim) -> bool,

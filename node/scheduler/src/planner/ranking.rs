@@ -81,7 +81,7 @@ impl Ranking {
         self.best.iter().map(|&(_, index)| index)
     }
 
-    /// The awaited candidates that score better than the candidate `than`, best first.
+    /// The candidates that score better than the candidate `than` but must send a heartbeat first, best first.
     pub(crate) fn better(&self, than: usize) -> impl Iterator<Item = usize> + '_ {
         let score = self.scores[than];
         self.awaited.iter().take_while(move |(Reverse(awaited), _)| Some(*awaited) > score).map(|&(_, index)| index)

@@ -55,7 +55,7 @@ use crate::{memory::LeaderMemory, order::shares::ShareKey};
 /// Maximum number of reservations on one limit, not counting those from preemption. It bounds the cost of a decision.
 const MAX_PER_LIMIT: usize = 32;
 
-/// The properties of a job that decide which reservations bind it.
+/// The properties of a job that decide which reservations of other jobs it must respect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Precedence {
     /// `None` for a spec that is not submitted.
@@ -67,7 +67,8 @@ pub(crate) struct Precedence {
 }
 
 impl Precedence {
-    /// A job's precedence with an unknown run time, so the job backfills only on capacity that it could keep forever.
+    /// A job's precedence, with its run time left unknown. Such a job is never assumed to end before a reservation
+    /// starts.
     pub(crate) fn of(state: &State, job: &Job, order: QueuePosition) -> Self {
         let share_key = state.indexes().groups.has_weights().then(|| state.queue_and_user(job));
         Self { job: Some(job.id), order, share_key, run_time: RunTime::default() }
@@ -87,9 +88,9 @@ impl Precedence {
 /// How a later job must show that it finishes before a reservation's expected start, in order to backfill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Overtaking {
-    /// Its estimated run time suffices: the reservation is tentative.
+    /// The later job's estimated run time suffices. Such a reservation is called tentative.
     ByEstimate,
-    /// Only its timeout counts: the reservation is firm.
+    /// Only the later job's timeout counts. Such a reservation is called firm.
     ByTimeout,
     Never,
 }
@@ -112,9 +113,9 @@ pub(crate) struct Reservation {
     pub(crate) expected_start: Option<Millis>,
     pub(crate) overtaking: Overtaking,
     pub(crate) is_guaranteed: bool,
-    /// Whether the reservation also binds jobs that go first by fair share.
+    /// Whether even the jobs that go first by fair share must respect the reservation.
     pub(crate) outranks_shares: bool,
-    /// The capped arrays that the reservation binds although they are ahead in the queue.
+    /// The arrays at their `--max-parallel` that must respect the reservation although they are ahead in the queue.
     pub(crate) bound_arrays: BTreeSet<JobId>,
 }
 
@@ -137,8 +138,8 @@ impl Reservation {
         }
     }
 
-    /// Creates a guaranteed reservation. `releasing` is the capacity that preempted attempts still hold. The job will
-    /// get that capacity, so only the rest is withheld from what is free now.
+    /// Creates a reservation on which no job may backfill. `releasing` is the capacity that preempted attempts still
+    /// hold. The job will get that capacity, so only the rest of its needs is withheld from what is free now.
     pub(crate) fn guaranteed(state: &State, job: &Job, workers: &[WorkerId], releasing: &Capacity) -> Option<Self> {
         let spec = state.spec(job.id)?;
         let footprint = Footprint::of(&spec, state.job_options(job.id));
@@ -177,7 +178,8 @@ impl Reservation {
         self.footprint.on(&state.worker(worker).map(|worker| worker.capacity).unwrap_or_default())
     }
 
-    /// Whether this reservation comes before a job. Queue positions are compared only within one queue and user.
+    /// Whether this reservation comes before a job. Under fair share, it comes before all jobs of other queues and
+    /// users. Otherwise the queue positions decide, unless the job is one of `bound_arrays`.
     fn goes_before(&self, precedence: Precedence) -> bool {
         self.precedence.share_key != precedence.share_key
             || self.precedence.order < precedence.order
@@ -216,7 +218,7 @@ impl Reservation {
 
     /// Updates a reservation of the last plan to the current state. Returns `None` if its job can no longer use it.
     fn renewed(&self, state: &State, now: Now) -> Option<Self> {
-        // A job whose backoff has just ended is not in the queue yet.
+        // The job must still be queued. A job whose backoff has just ended counts too, although it is not queued yet.
         let is_due = |job: &Job| {
             job.not_before.is_some_and(|at| at <= now.stamp && state.indexes().backoff.contains(&(at, position(job))))
         };
@@ -266,8 +268,8 @@ impl Reservations {
         Self::renew(state, memory, now, memory.into_iter().flat_map(|memory| memory.reservations.iter()))
     }
 
-    /// The reservations at the start of a plan: those that are carried over, and those of the classes that the plan
-    /// passes over. A job whose secret source is down loses its reservation.
+    /// The reservations that a plan inherits: those that even jobs ahead must respect, and those of the classes that
+    /// the plan will skip. A job whose secret source is down loses its reservation.
     pub(crate) fn for_plan(Context { state, memory, now }: Context<'_>) -> Self {
         let is_kept = |reservation: &&Reservation| {
             let is_carried_over = reservation.outranks_shares || !reservation.bound_arrays.is_empty();
@@ -323,9 +325,10 @@ impl Reservations {
         }
     }
 
-    /// The reservation of a gang that is in backoff between two rounds.
+    /// Reserves workers for a gang that is in backoff before its next round (its next attempt as a whole). Returns
+    /// `None` if the gang does not justify idle workers, or could not start anyway.
     fn in_backoff(&self, state: &State, memory: &LeaderMemory, now: Now, gang: JobId) -> Option<Reservation> {
-        // Workers idle for at most the default maximum backoff, so a longer backoff reserves only towards its end.
+        // Reserved workers are idle. To bound that waste, reserve only during the last `BACKOFF_MAX_MS` of the backoff.
         let job = state.job(gang)?;
         let until = job.not_before.filter(|at| now.stamp < *at && *at <= now.stamp.plus(BACKOFF_MAX_MS))?;
 
@@ -340,7 +343,8 @@ impl Reservations {
             return None;
         }
 
-        // A declined gang reserves nothing, because it may be declined forever.
+        // Reserve nothing if a worker could not start the gang, which may recur forever, or if the gang is also blocked
+        // by a hold, a limit or a secret source.
         let has_run =
             state.round(gang).all(|attempt| !attempt.is_live() && RoundCause::of(attempt) != RoundCause::Declined);
         if !has_run
@@ -378,7 +382,8 @@ impl Reservations {
 
     /// Adds a reservation ahead of the overlapping reservations of later jobs from the same queue and user.
     ///
-    /// An ordinary reservation stays behind guaranteed ones, and behind those that bind its job as a capped array.
+    /// Unless the new reservation is guaranteed, it stays behind guaranteed ones, and behind those that list its job in
+    /// `bound_arrays`.
     pub(crate) fn put_before_later_jobs(&mut self, reservation: Reservation) {
         let numbers =
             reservation.resources().flat_map(|resource| self.by_resource.range((resource, 0)..=(resource, usize::MAX)));
@@ -392,7 +397,7 @@ impl Reservations {
         let later: Vec<_> = later.filter(must_yield).cloned().collect();
 
         self.put(reservation);
-        // Reinserting gives the others higher numbers.
+        // Move the later jobs' reservations behind the new one, by removing and adding them again.
         for other in later {
             self.release(other.job);
             self.put(other);
@@ -441,16 +446,16 @@ impl Reservations {
         withheld.fold(free, |free, withheld| free.minus(withheld))
     }
 
-    /// The jobs whose reservations on a worker bind this job.
+    /// The jobs whose reservations on a worker this job must respect.
     pub(crate) fn binding_jobs(&self, worker: WorkerId, precedence: Precedence) -> impl Iterator<Item = JobId> {
         self.binding(Resource::Worker(worker), precedence).map(|reservation| reservation.job)
     }
 
-    /// The part of a limit's `free` amount that a job may use. If a reservation binds the job, the largest amount that
-    /// the job might use must fit, not only the amount that it needs.
+    /// The part of a limit's `free` amount that a job may use. If the job could delay a reservation, the result also
+    /// leaves a margin for what the job might use beyond its request (`max_used - needed`).
     pub(crate) fn usable_amount(
         &self,
-        LimitBound { key, needed, max_used: takes, .. }: LimitBound,
+        LimitBound { key, needed, max_used, .. }: LimitBound,
         free: u64,
         precedence: Precedence,
     ) -> u64 {
@@ -459,7 +464,7 @@ impl Reservations {
             .binding(Resource::Limit(key), precedence)
             .map(|reservation| reservation.withheld_of(key))
             .reduce(u64::saturating_add);
-        withheld.map_or(free, |withheld| free.saturating_sub(withheld).saturating_sub(takes - needed))
+        withheld.map_or(free, |withheld| free.saturating_sub(withheld).saturating_sub(max_used - needed))
     }
 
     /// For each reservation ahead of a job, how long the job may run to overtake it.
@@ -521,7 +526,8 @@ impl Reservations {
         self.all.into_values().collect()
     }
 
-    /// The number of the job's own reservation, or `usize::MAX` if it has none. Only lower numbers can bind the job.
+    /// The sequence number of the job's own reservation, or `usize::MAX` if it has none. The job has to respect only
+    /// reservations with lower numbers.
     fn own_number(&self, precedence: Precedence) -> usize {
         precedence.job.and_then(|job| self.by_job.get(&job)).copied().unwrap_or(usize::MAX)
     }
@@ -544,7 +550,7 @@ impl Reservations {
 
     /// The reservations on `resource` that the job could delay by starting now.
     fn binding(&self, resource: Resource, precedence: Precedence) -> impl Iterator<Item = &Reservation> {
-        // There is no backfill in a limit on the number of jobs.
+        // A limit on the number of jobs allows no backfill, so even a short job must respect its reservations.
         let keeps_order = matches!(resource, Resource::Limit((_, Measure::Jobs)));
         self.ahead(resource, precedence)
             .filter(move |reservation| keeps_order || !reservation.finishes_in_time(precedence.run_time, self.now))

@@ -10,7 +10,7 @@ use crate::{demand::key_of, order::QueueItem};
 enum Turn {
     /// The job is next in the queue.
     InOrder,
-    /// The job is the shortest of the collected overtakers.
+    /// The job was deferred for backfill, and has the shortest estimated run time of the deferred jobs.
     Overtaking,
 }
 
@@ -20,7 +20,8 @@ impl<'a> Planner<'a> {
     pub(super) fn walk(&mut self, last: Option<QueueItem>) {
         while self.can_continue() || (last.is_some() && self.can_decide()) {
             let Some(item) = self.order.next() else {
-                // The queue is exhausted. Placing the overtakers may put jobs back into it.
+                // The walk has reached the end. Place the jobs that were deferred for backfill, which may add jobs to
+                // it.
                 if self.overtakers.is_empty() || !self.can_continue() {
                     self.skipped.has_more_classes = self.order.is_truncated();
                     return;
@@ -61,8 +62,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Places the collected overtakers, shortest first. Under fair share it places only one and puts the others back,
-    /// because each start can change the order.
+    /// Places the jobs that were deferred because they overtake a reservation, shortest first. Under fair share it
+    /// places only one and returns the others to the walk, because each start can change the order.
     fn backfill(&mut self) {
         let has_weights = self.order.shares().is_some();
         let before = self.decisions.commands.len();
@@ -82,8 +83,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Adds the next job of an overtaker's class to the overtakers if it has the same priority, and otherwise to the
-    /// walk.
+    /// Continues the class of a job that has just backfilled. The next job becomes a backfill candidate too if it has
+    /// the same priority. Otherwise it takes its normal turn in the walk.
     fn overtake_with_next(&mut self, item: QueueItem) {
         let Some(next @ (order, _)) = self.order.behind(item) else { return };
         let ((priority, ..), _) = item;
@@ -94,14 +95,15 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Tries to place a job, or tasks of an array.
+    /// Tries to place a job, or tasks of an array. Returns how the walk continues.
     fn place(&mut self, item: QueueItem, turn: Turn) -> WalkStep {
         let request = match self.request(item, turn) {
             Ok(request) => request,
             Err(next) => return next,
         };
 
-        // Reservations are expensive, so settle the claims of the jobs ahead only if this job could start or preempt.
+        // Reservations are expensive, so those of the jobs ahead are computed only if this job could start or preempt.
+        // They may take the chosen worker, so choose again afterwards.
         let mut placement = self.choose(&request);
         let may_preempt = !placement.takes_capacity() && self.preemption.may_serve(self.cx, &request);
         if self.waitlist.has_claims() && (placement.has_capacity() || may_preempt) {
@@ -125,8 +127,8 @@ impl<'a> Planner<'a> {
         self.place_tasks(&request, placement)
     }
 
-    /// Runs all checks that do not involve workers. Returns the job's request if it passes, and otherwise how the walk
-    /// continues.
+    /// Runs all checks of a job that do not involve workers. Returns the job's request if it passes them. `Err` is not
+    /// a failure: it means that the job is not placed now, and says how the walk continues.
     fn request(&mut self, item @ (order, class): QueueItem, turn: Turn) -> Result<Request<'a>, WalkStep> {
         let Context { state, memory, .. } = self.cx;
         if self.skipped.classes.contains(&class) || self.waitlist.blocked.is_passed_over(class) {
@@ -137,6 +139,7 @@ impl<'a> Planner<'a> {
             return Err(self.skipped.class(class));
         }
 
+        // If this job may not be reordered with the jobs that were deferred for backfill, those go first.
         let mut precedence = Precedence::of(state, job, order);
         if turn == Turn::InOrder && !self.overtakers.admits(precedence) {
             return Err(WalkStep::AfterOvertakers);
@@ -206,7 +209,8 @@ impl<'a> Planner<'a> {
         self.place_otherwise(request, placement)
     }
 
-    /// Handles every placement except an assignment to a single worker.
+    /// Executes every placement except an assignment to a single worker: starts a gang, or records why the job waits.
+    /// Returns how the walk continues.
     fn place_otherwise(&mut self, request: &Request<'_>, placement: Placement) -> WalkStep {
         let Request { job, item: (_, class), .. } = *request;
         let workers = self.fleet.workers_of(&placement);
@@ -259,7 +263,7 @@ impl<'a> Planner<'a> {
 
     /// Handles a job that fits on no worker: preempts attempts for it, or else claims a reservation.
     fn await_capacity(&mut self, request: &Request<'_>, fits_after_heartbeat: bool) {
-        // Only the first waiting job of a class preempts or reserves.
+        // Only the first waiting job of a class preempts or reserves, so stop if an earlier one was skipped.
         let (_, class) = request.item;
         if self.skipped.has_unfit_job(class) {
             return;

@@ -30,7 +30,8 @@ pub(super) struct Offer<'a> {
 /// A worker that has, or will have, free capacity.
 pub(super) struct AvailableWorker<'a> {
     pub(super) worker: Cow<'a, Worker>,
-    /// `None` if the worker was not provisioned, or if this call orders it.
+    /// The worker's provisioning record. `None` if no pool has created the worker, or if it is only about to be
+    /// ordered.
     pub(super) provisioned: Option<&'a ProvisionedWorker>,
     /// `None` if the worker belongs to no pool.
     pool: Option<&'a Pool>,

@@ -16,7 +16,7 @@ use hodei_state::{
 use super::pools;
 use crate::memory::LeaderMemory;
 
-/// How long a new machine may lack something that every job needs.
+/// How long a new machine may lack something that every job needs, such as disk space, before its order fails.
 pub(super) const SHORTAGE_TIMEOUT_MS: u64 = 10_000;
 /// How long a machine may outlast the lifetime that its agent has reported.
 const LIFETIME_MARGIN_MS: u64 = 120_000;
@@ -55,7 +55,8 @@ pub(super) fn is_awaiting_connection(state: &State, provisioned: &ProvisionedWor
     provisioned.is_starting() || (provisioned.phase == Phase::Enrolled && is_connecting())
 }
 
-/// When the order for a worker fails, unless the worker makes progress.
+/// When the order for a worker fails unless the worker makes progress, and the command that fails it. Returns `None` if
+/// no deadline applies.
 pub(super) fn failure(
     state: &State,
     memory: &LeaderMemory,
@@ -74,14 +75,14 @@ pub(super) fn failure(
         return None;
     }
 
-    // Then it must connect.
+    // An enrolled worker must connect in time.
     if is_awaiting_connection(state, provisioned) {
         let since = state.worker(provisioned.id).map_or(provisioned.active_at, |worker| worker.opened_at);
         let due = since.plus(ProvisionedWorker::STEP_TIMEOUT_MS);
         return fails_at(due, "enrolled, but not connected for five minutes".to_string());
     }
 
-    // Finally it must have what jobs need.
+    // A connected worker must have what jobs need, such as disk space and the ordered GPUs.
     let worker = state.worker(provisioned.id)?;
     if let Some(shortage) = memory.shortage(worker.session_ref()) {
         // A worker that has rejected its only job is about to be released, so fail its order now.
@@ -92,8 +93,8 @@ pub(super) fn failure(
     fails_at(due, format!("the new machine has {} of {} GPUs", worker.capacity.gpu, provisioned.size.gpu))
 }
 
-/// The deadline for a machine that lacks GPUs which its pool orders for every worker. The GPU driver may load late, so
-/// the machine gets the pool's idle time, within bounds.
+/// The deadline for a machine that has fewer GPUs than its pool orders for every worker. The GPU driver may load late,
+/// so the machine gets as long as the pool's idle timeout, but at least ten seconds and at most five minutes.
 ///
 /// GPUs that only one job has requested have no deadline, because a failed order would delay the pool's other jobs.
 pub(super) fn gpu_deadline(state: &State, provisioned: &ProvisionedWorker) -> Option<Millis> {
@@ -103,7 +104,8 @@ pub(super) fn gpu_deadline(state: &State, provisioned: &ProvisionedWorker) -> Op
     state.lacks_gpus(provisioned).then(|| worker.opened_at.plus(timeout_ms))
 }
 
-/// When a worker counts as gone, if its provider cannot list machines to confirm that.
+/// When a worker counts as gone, and the commands that record this. Returns `None` if that time is unknown, or if the
+/// provider can list its machines and so reports this itself.
 pub(super) fn disappearance(state: &State, provisioned: &ProvisionedWorker) -> Option<Deadline> {
     if state.provider(&provisioned.provider)?.can_list() {
         return None;
@@ -114,7 +116,8 @@ pub(super) fn disappearance(state: &State, provisioned: &ProvisionedWorker) -> O
     // The lifetime that the provider has reported may have been lost with a node, so fall back to the agent's.
     let end = provisioned.gone_by().or_else(|| Some(worker?.ends_at()?.plus(LIFETIME_MARGIN_MS)));
 
-    // A released or failed worker cannot come back: its token is invalid, or its agent is rejected when it reconnects.
+    // An idle worker that was released or has failed can count as gone at once, unless it is still connected or has a
+    // known end. It cannot come back: its token is invalid, or its agent is rejected when it reconnects.
     let is_harmless = provisioned.is_retired()
         && state.live_attempts(provisioned.id).next().is_none()
         && worker.is_none_or(|worker| end.is_none() && worker.gateway.is_none());

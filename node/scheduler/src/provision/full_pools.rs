@@ -36,7 +36,7 @@ use super::{
 };
 use crate::{demand::Demand, order::shares::Shares, planner::preemption::preempts_for};
 
-/// Maximum number of places that are claimed per call.
+/// Maximum number of workers of full pools that one call plans to replace.
 const MAX_CLAIMS: usize = 256;
 /// Maximum number of workers whose jobs are preempted per call.
 const MAX_PREEMPTIONS: usize = 16;
@@ -44,24 +44,24 @@ const MAX_PREEMPTIONS: usize = 16;
 /// Under fair share, a worker is not drained before it has served this long. Otherwise two users with equal shares
 /// would replace it whenever their order changes.
 const MIN_SERVICE_MS: u64 = 60_000;
-/// A worker must also have served for this multiple of its startup time.
+/// Under fair share, a worker is also not drained before it has served for this multiple of its startup time.
 const MIN_SERVICE_PER_START: u64 = 5;
 
 /// The pools and busy workers that earlier jobs wait for, and that later jobs must leave alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Claims {
-    /// The pools whose next free place goes to an earlier job.
+    /// The full pools whose next new worker is meant for an earlier job.
     pools: BTreeSet<String>,
-    /// The busy workers that could run an earlier job which found no place.
+    /// The busy workers that an earlier job waits for, because no pool can order a worker for that job.
     workers: BTreeSet<WorkerId>,
 }
 
-/// The places in full pools that one call has allocated.
+/// Tracks which workers of full pools one call plans to replace for waiting jobs.
 pub(super) struct FullPools<'a> {
     pub(super) claims: Claims,
-    /// Keyed by pool and provider, because the provider decides which workers count towards the pool's maximum.
+    /// Each full pool's workers, by pool and provider. Which workers count towards the maximum depends on the provider.
     occupants: BTreeMap<(&'a str, String), Occupants<'a>>,
-    /// The workers that will be ordered for the claimed places.
+    /// The workers that will be ordered once the workers that they replace are gone.
     successors: Vec<AvailableWorker<'a>>,
     preemptions: usize,
 }
@@ -72,7 +72,7 @@ impl FullPools<'_> {
     }
 }
 
-/// The workers of a full pool whose places no job has claimed.
+/// The workers of a full pool that are not yet chosen to be replaced for a waiting job.
 #[derive(Default)]
 struct Occupants<'a> {
     /// The number of workers that are about to be deleted.
@@ -100,8 +100,8 @@ impl<'a> Occupants<'a> {
             }
         }
 
-        // Workers beyond the pool's maximum free no place. Deduct them from the leaving workers first, then from the
-        // draining ones.
+        // If the pool is above its maximum, that many workers will go without being replaced. Deduct them from the
+        // leaving workers first, then from the draining ones.
         let surplus = offer.workers.saturating_sub(offer.pool.max as usize);
         occupants.is_overfull = surplus > occupants.leaving;
         let draining_surplus = surplus.saturating_sub(occupants.leaving);
@@ -111,7 +111,7 @@ impl<'a> Occupants<'a> {
     }
 }
 
-/// A job that needs a place in one pool.
+/// A job that needs a new worker from a full pool.
 struct Claimant<'c, 'a> {
     job: &'c Job,
     demand: &'c Demand,
@@ -119,11 +119,12 @@ struct Claimant<'c, 'a> {
     shares: Option<&'c Shares<'c>>,
 }
 
-/// One way to free a place. Returns whether it has succeeded.
+/// One way to pick a worker that a full pool gives up for a job. Returns whether it has found one.
 type ClaimStep<'a> = fn(&mut Provisioner<'a>, &mut Occupants<'a>, &Claimant<'_, 'a>) -> bool;
 
 impl<'a> Provisioner<'a> {
-    /// Claims a place in one of the pools of `offers`, which are all full.
+    /// Picks a worker to replace for the job in one of the pools of `offers`, which are all full. Returns how many of
+    /// the job's `tasks` will get a worker.
     pub(super) fn await_full_pools(
         &mut self,
         job: &Job,
@@ -132,7 +133,7 @@ impl<'a> Provisioner<'a> {
         shares: Option<&Shares<'_>>,
         tasks: u64,
     ) -> Allocation {
-        // Use spare capacity on the successor that an earlier job has claimed.
+        // If a replacement worker is already planned for an earlier job, use its spare capacity.
         let has_capacity = |successor: &&mut AvailableWorker<'a>| {
             successor.jobs_left > 0
                 && successor.free.can_hold(&demand.needed_on(&successor.worker))
@@ -142,7 +143,7 @@ impl<'a> Provisioner<'a> {
             return Allocation { tasks: successor.take(demand, tasks), closes_class: false };
         }
 
-        // Try the steps that affect no running job.
+        // Prefer to replace a worker that is leaving or idle, which affects no running job.
         let claimants: Vec<_> = offers.iter().map(|offer| Claimant { job, demand, offer, shares }).collect();
         let mut found = self.claim(&claimants, &[Self::claim_leaving, Self::release_idle]);
         let has_worker = || self.planned.contains(&job.id) || preempts_for(self.state, job.id);
@@ -155,7 +156,7 @@ impl<'a> Provisioner<'a> {
             return Allocation { tasks: 1, closes_class: is_array };
         }
 
-        // Try the steps that preempt or wait for running jobs.
+        // Otherwise replace a busy worker, by preempting its jobs or by waiting for them.
         found = found.or_else(|| self.claim(&claimants, &[Self::preempt, Self::claim_draining, Self::drain]));
         let Some(offer) = found else {
             self.keep_for(&claimants);
@@ -168,7 +169,8 @@ impl<'a> Provisioner<'a> {
         Allocation { tasks: taken, closes_class: offer.is_trial }
     }
 
-    /// Tries each step in all pools before the next step.
+    /// Looks for a worker to replace, trying each step in all pools before the next step. Returns the offer of its
+    /// pool.
     fn claim<'c>(&mut self, claimants: &[Claimant<'c, 'a>], steps: &[ClaimStep<'a>]) -> Option<&'c Offer<'a>> {
         if self.full.successors.len() >= MAX_CLAIMS {
             return None;
@@ -195,7 +197,7 @@ impl<'a> Provisioner<'a> {
         result
     }
 
-    /// Records the pools and busy workers that a job without a place waits for, so that later jobs do not take them.
+    /// Records the pools and busy workers that a job waits for if it gets no new worker, so that later jobs leave them.
     fn keep_for(&mut self, claimants: &[Claimant<'_, 'a>]) {
         for claimant in claimants {
             self.full.claims.pools.insert(claimant.offer.pool.name.clone());
@@ -236,8 +238,8 @@ impl<'a> Provisioner<'a> {
 
     fn release_idle(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
         let is_spare = |worker: &&ProvisionedWorker| {
-            // Keep a starting worker if jobs from earlier calls of this walk may need it. Also keep it if a mere trial
-            // would cost its position in a custom provider's queue.
+            // Keep a starting worker if jobs that earlier calls have handled may need it. Also keep it if it waits in a
+            // custom provider's queue and its replacement is only a trial that may fail: it would lose its turn there.
             let keeps_starting = self.is_resumed || (claimant.offer.is_trial && is_custom(self.state, worker));
             // A worker to which the plan assigns jobs would have to drain, so prefer a worker that is already draining.
             let is_no_sooner = self.filled.contains(&worker.id) && !occupants.draining.is_empty();
@@ -282,7 +284,7 @@ impl<'a> Provisioner<'a> {
         let lowest_priority = state.indexes().preemptible.get_min().map(|(priority, _)| *priority);
         // A job that must start immediately would fail before the new worker is ready.
         let must_start_now =
-            state.job_options(job.id).is_some_and(|terms| terms.start_within() == Some(0)) && job.attempt == 0;
+            state.job_options(job.id).is_some_and(|options| options.start_within() == Some(0)) && job.attempt == 0;
 
         self.full.preemptions < MAX_PREEMPTIONS
             && lowest_priority
@@ -323,8 +325,8 @@ impl<'a> Provisioner<'a> {
     }
 }
 
-/// Whether fair share protects a worker from being drained: it is new, or the queue and user of one of its jobs would
-/// get its successor anyway.
+/// Whether fair share protects a worker from being drained. It does if the worker is new, or if its replacement would
+/// go to a queue and user that run a job on it now.
 fn is_protected_by_share(state: &State, worker: &ProvisionedWorker, claimant: &Claimant<'_, '_>, now: Millis) -> bool {
     let Some(shares) = claimant.shares else { return false };
     let registered_at = state.worker(worker.id).map_or(now, |worker| worker.registered_at);
@@ -356,7 +358,7 @@ fn preemption_cost(state: &State, worker: &ProvisionedWorker, claimant: &Claiman
         let spec = state.spec(job.id)?;
         freed = freed.plus(&state.footprint_on(job.id, &spec, worker.id));
 
-        // Spare a victim whose job would get the freed place by fair share.
+        // Spare a running job that would get the replacement worker itself, by fair share.
         let is_spared =
             claimant.shares.is_some_and(|shares| shares.goes_first((state.queue_and_user(job), &freed), own));
         if spec.priority >= priority || !state.may_be_preempted(job, &spec) || is_spared {

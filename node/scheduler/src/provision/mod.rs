@@ -22,8 +22,8 @@
 //! - After a transient failure of a registry or an engine, only jobs with the same image wait for the retry.
 //! - Any other failure puts the provider into backoff. Its jobs try other pools, or wait.
 //!
-//! An order also fails if its machine starts but can run no job ([`deadlines`]), or if machines repeatedly exit during their
-//! first jobs.
+//! An order also fails if its machine starts but can run no job ([`deadlines`]), or if machines repeatedly exit during
+//! their first jobs.
 
 mod available;
 mod deadlines;
@@ -91,7 +91,7 @@ pub struct PlannedWorker {
 /// Decides which workers to order and to release. `plan` is the plan that the leader has just computed. Pass the result
 /// to [`Liveness::record_provision`].
 ///
-/// [`Liveness::record_provision`]: crate::Liveness::provisioned
+/// [`Liveness::record_provision`]: crate::Liveness::record_provision
 #[must_use]
 pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) -> Provision {
     if state.pools().next().is_none() && state.provisioned_workers().next().is_none() {
@@ -122,15 +122,15 @@ fn existing_workers<'a>(state: &'a State, memory: &LeaderMemory) -> Vec<Availabl
         let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
         let provisioned = state.provisioned_worker(*id);
 
-        // A new machine with a shortage counts as usable until it recovers or its order fails. Otherwise its jobs would
-        // keep ordering more machines.
+        // A new machine that lacks something, such as disk space, counts as usable until it recovers or its order
+        // fails. Otherwise the waiting jobs would keep ordering more machines.
         let is_usable = memory.shortage(worker.session_ref()).is_none()
             || provisioned.is_some_and(|provisioned| is_unused(state, provisioned));
         if !is_usable || provisioned.is_some_and(|provisioned| !provisioned.takes_jobs()) {
             continue;
         }
 
-        // For the same reason, a machine that lacks GPUs counts with the GPUs that were ordered.
+        // A machine that lacks GPUs counts with the GPUs that were ordered, so that its jobs order no further machine.
         let mut worker = Cow::Borrowed(worker);
         if let Some(provisioned) = provisioned
             && state.lacks_gpus(provisioned)
@@ -189,8 +189,9 @@ impl<'a> Provisioner<'a> {
         let released = unwanted(state, now.stamp);
         available.retain(|available| !released.contains(&available.worker.id));
 
-        // Jobs take workers from the front, and unneeded workers are released. So put the machines that have not
-        // started at the end. The sort is stable, so the newest stay last.
+        // Jobs take workers from the front of the list, and the workers left over are released. Put the machines that
+        // have not started last, so that they are released first. The sort is stable, so the newest are at the very
+        // end.
         let is_unstarted =
             |provisioned: &ProvisionedWorker| provisioned.is_starting() && provisioned.phase != Phase::Started;
         available.sort_by_key(|available| available.provisioned.is_some_and(is_unstarted));
@@ -230,7 +231,7 @@ impl<'a> Provisioner<'a> {
         }
     }
 
-    /// Keeps each pool's number of warm workers, and orders those that are missing.
+    /// Keeps as many spare workers as each pool's `warm` setting asks for, and orders those that are missing.
     fn keep_warm(&mut self) {
         for pool in self.state.pools().filter(|pool| pool.warm > 0) {
             let spare = self.available.iter().filter(|available| self.can_stay_warm(available, pool));
@@ -275,11 +276,13 @@ impl<'a> Provisioner<'a> {
             if self.needed.contains(&provisioned.id) || is_busy {
                 continue;
             }
-            // A job that the walk has not reached may need a starting worker.
+            // If only part of the queue was examined, keep a starting worker: one of the other jobs may need it.
             if !self.saw_all && is_awaiting_connection(self.state, provisioned) && !is_unwanted {
                 continue;
             }
 
+            // No job needs the worker. A usable worker stays for its pool's idle timeout, and any other is released
+            // now.
             let pool = self.state.pool(&provisioned.pool);
             let is_due = pool.is_none() || !provisioned.takes_jobs() || provisioned.is_starting() || is_unwanted;
             let idle_until = provisioned.active_at.plus(pool.map_or(0, |pool| pool.idle_ms));
@@ -300,7 +303,7 @@ impl<'a> Provisioner<'a> {
 
     /// How many workers this call has ordered for the pool.
     fn ordered_count(&self, pool: &Pool) -> usize {
-        self.result.orders.iter().filter(|want| want.pool == pool.name).count()
+        self.result.orders.iter().filter(|order| order.pool == pool.name).count()
     }
 
     fn add_order(&mut self, pool: &Pool, provider: &str, image: Option<String>, size: Capacity) {

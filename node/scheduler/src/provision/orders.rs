@@ -24,7 +24,7 @@ use crate::{
     explain::{judge::shortages, verdict::PoolVerdict},
 };
 
-/// Maximum number of times that an order is enlarged. A provider remembers only a few deliveries.
+/// Maximum number of times that an order is enlarged. It is low, because only a provider's last few machines are known.
 const MAX_ENLARGEMENTS: usize = 4;
 /// An order grows by an eighth. That exceeds the overhead of a kernel or file system, but does not skip a machine type.
 const ENLARGEMENT_DIVISOR: u64 = 8;
@@ -39,18 +39,19 @@ pub(super) struct MachineOrder<'a> {
     provider: &'a Provider,
     demand: &'a Demand,
     pub(super) size: Capacity,
-    /// The deliveries for smaller orders, which were too small for the job. The smallest order is first.
+    /// The machines that smaller orders have produced, which were too small for the job. The smallest order is first.
     too_small: Vec<Delivery>,
 }
 
-/// A delivery that could not run the job.
+/// Why the machine from an earlier order could not run the job, and when to order another.
 struct Miss {
     reason: PoolVerdict,
     next_try: Millis,
 }
 
 impl<'a> MachineOrder<'a> {
-    /// Starts with the size that the job needs, and enlarges it while the last delivery for that size was too small.
+    /// Starts with the size that the job needs, and enlarges it while the last order of that size produced a machine
+    /// that was too small.
     pub(super) fn new(state: &'a State, pool: &'a Pool, provider: &'a Provider, demand: &'a Demand) -> Self {
         let needed = demand.requested();
         let mut size = pool.size_for(&needed);
@@ -80,7 +81,7 @@ impl<'a> MachineOrder<'a> {
         self.miss().is_some()
     }
 
-    /// When the backoff after a miss ends.
+    /// When to order again, if the last machine could not run the job.
     pub(super) fn next_try(&self) -> Option<Millis> {
         Some(self.miss()?.next_try)
     }
@@ -97,7 +98,8 @@ impl<'a> MachineOrder<'a> {
     fn miss(&self) -> Option<Miss> {
         let Self { state, pool, provider, demand, size, .. } = *self;
         let Some(last) = provider.delivery(pool, size) else {
-            // This size has never been delivered, so the last miss is the delivery for the next smaller size, if any.
+            // No machine of this size is known. Report the too small machine of the next smaller order, if there is
+            // one.
             let (last, earlier) = self.too_small.split_last()?;
             let reason = PoolVerdict::TooSmall(shortages(&last.capacity, &demand.requested()));
             return Some(self.miss_of(last, earlier, reason));
@@ -117,21 +119,22 @@ impl<'a> MachineOrder<'a> {
         Some(Miss { reason: PoolVerdict::Unsuitable, next_try })
     }
 
-    /// Computes the backoff after a miss. It is long if the provider seems to ignore sizes: the `earlier`, smaller
-    /// orders produced the same machine, and no delivery for the pool was large enough.
+    /// Decides when to order again after the machine `last` could not run the job. The backoff is long if the provider
+    /// seems to ignore sizes: the `earlier`, smaller orders produced the same machine, and none of the pool's machines
+    /// was large enough.
     fn miss_of(&self, last: &Delivery, earlier: &[Delivery], reason: PoolVerdict) -> Miss {
         let needed = self.demand.requested();
         let is_same = |delivery: &Delivery| delivery.capacity.min_each(&needed) == last.capacity.min_each(&needed);
         let is_large_enough =
             |delivery: &Delivery| delivery.pool == self.pool.name && delivery.capacity.can_hold(&needed);
-        let is_hopeless = !earlier.is_empty()
+        let ignores_sizes = !earlier.is_empty()
             && earlier.iter().all(is_same)
             && !self.provider.deliveries().iter().any(is_large_enough);
-        Miss { reason, next_try: if is_hopeless { last.next_slow_try() } else { last.next_try(self.pool) } }
+        Miss { reason, next_try: if ignores_sizes { last.next_slow_try() } else { last.next_try(self.pool) } }
     }
 
-    /// For a provider without deliveries: why none of its recent workers in the pool could run the job. A new worker is
-    /// assumed to be no different.
+    /// Why none of the provider's recent workers in the pool could run the job, in which case a new worker probably
+    /// could not either. This is the fallback for providers that keep no [`Delivery`] records of their machines.
     fn misfit_of_recent(&self) -> Option<PoolVerdict> {
         let Self { state, pool, provider, demand, size, .. } = *self;
         let records_deliveries = state.feature_level() >= POOL_SHAPES_LEVEL;
@@ -145,7 +148,8 @@ impl<'a> MachineOrder<'a> {
         };
         let needed = demand.requested();
 
-        // Only custom providers receive the disk size, so for all others every recent worker is comparable.
+        // Check the disk. A custom provider is told which disk size to create, so ignore its smaller orders. Other
+        // providers are not told, so all of their workers count.
         let comparable =
             recent().filter(|(provisioned, _)| !provider.is_custom() || provisioned.size.storage_mb >= size.storage_mb);
         let max_storage_mb = comparable.map(|(_, worker)| worker.capacity.storage_mb).max();
@@ -161,7 +165,7 @@ impl<'a> MachineOrder<'a> {
             return Some(PoolVerdict::TooSmall(shortages(&largest, &compute)));
         }
 
-        // Lifetimes are checked here only at feature levels that record no deliveries.
+        // Check the lifetime against the job's timeout, but only at feature levels without `Delivery` records.
         let timeout_ms = demand.spec.timeout_ms.filter(|_| !records_deliveries)?;
         let max_timeout_ms = recent().map(|(_, worker)| worker.lifetime_ms().map_or(u64::MAX, max_timeout_ms)).max()?;
         (timeout_ms > max_timeout_ms).then_some(PoolVerdict::EndsTooSoon { max_timeout_ms })
@@ -260,7 +264,7 @@ fn is_refuted_by(worker: &Worker, size: Capacity, demand: &Demand) -> bool {
     constraints.any(|constraint| fit::needs_report(constraint, size.gpu) && !fit::holds(constraint, worker))
 }
 
-/// The row of the worker that a delivery describes. Such rows are kept for days after the worker has gone.
+/// The worker that a [`Delivery`] describes. The state keeps a worker's row for days after the worker has gone.
 fn delivered_worker<'a>(state: &'a State, delivery: &Delivery) -> Option<&'a Worker> {
     let is_of_pool = |worker: &Worker| match state.provisioned_worker(worker.id) {
         Some(provisioned) => provisioned.pool == delivery.pool,

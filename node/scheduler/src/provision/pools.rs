@@ -36,9 +36,9 @@ use crate::{
 
 /// How many times a pool tries an image before the jobs with that image fail.
 const IMAGE_TRIES: usize = 3;
-/// The time before the next try, by the number of failures so far.
+/// How long a pool waits before it tries a failing image again, indexed by the number of failures so far.
 const IMAGE_RETRY_DELAYS_MS: [u64; 3] = [0, 2_000, 10_000];
-/// How soon to check again while the result of a trial worker is outstanding.
+/// After a failure, a pool orders a single worker as a trial. This is how often it checks whether that worker works.
 const TRIAL_POLL_INTERVAL_MS: u64 = 2_000;
 /// The maximum backoff after a transient failure.
 const MAX_RETRY_DELAY_MS: u64 = 60_000;
@@ -168,6 +168,7 @@ pub(crate) fn unwanted(state: &State, now: Millis) -> BTreeSet<WorkerId> {
         (worker.is_starting(), worker.is_starting() && worker.phase != Phase::Started, !worker.takes_jobs(), is_idle)
     });
 
+    // A worker is kept if its pool would still order it as it is. `kept` counts such workers for each pool.
     let mut kept = BTreeMap::<&str, u32>::new();
     let mut unwanted = BTreeSet::new();
     for worker in workers {
@@ -320,7 +321,8 @@ fn choose_provider<'a>(
         return Err(PoolVerdict::OtherImages);
     }
 
-    // Return the first usable provider, and remember why the others are unusable.
+    // Return the first usable provider. For the others, remember the first whose worker would not suit the job, the
+    // first for which the pool is full, and the one whose backoff ends soonest.
     let mut first_objection = None;
     let mut first_blocked = None;
     let mut earliest_retry: Option<(&Provider, ProviderError)> = None;
@@ -333,6 +335,7 @@ fn choose_provider<'a>(
             continue;
         }
 
+        // An error rules the provider out until its backoff ends. After that, these errors allow only one trial worker.
         let recent_errors = [
             unfit_error(state, provider, pool, now),
             capacity_error(state, provider, size(provider), now),
@@ -359,8 +362,8 @@ fn choose_provider<'a>(
     }
 }
 
-/// Whether the pool is full for this provider and contains its written-off workers. Those do not count for other
-/// providers, which may still be able to order.
+/// Whether the pool is full for this provider, partly with workers that were given up on ([`is_written_off`]). Those
+/// count only against their own provider, so another provider of the pool may still be able to order.
 fn is_blocked(state: &State, pool: &Pool, provider: &Provider) -> bool {
     counted_workers(state, pool, &provider.name).any(|worker| is_written_off(state, worker))
         && counted_pool_size(state, pool, &provider.name) >= pool.max as usize
@@ -385,7 +388,7 @@ fn unfit_error(state: &State, provider: &Provider, pool: &Pool, now: Millis) -> 
     Some(error)
 }
 
-/// Keeps a retry in the future, so that nothing is ordered until the result of the current trial is known.
+/// Postpones a retry while a worker that was ordered after a failure is still starting, so that no second is ordered.
 fn postpone_for_trial(next_try: Millis, now: Millis) -> Millis {
     next_try.max(now.plus(TRIAL_POLL_INTERVAL_MS))
 }
@@ -448,6 +451,7 @@ fn latest_error(
     failed.sort_by_key(|(worker, ..)| worker.active_at);
     let (newest, failure, message) = *failed.last()?;
 
+    // The backoff grows with the number of failed tries.
     let times = count_tries(failed.iter().map(|(worker, ..)| *worker));
     let at = newest.active_at;
     let longest = if failure.is_size_related() { PROVIDER_BACKOFF_RANGE_MS.1 } else { MAX_RETRY_DELAY_MS };
@@ -468,6 +472,7 @@ fn latest_error(
         }
     }
 
+    // Wait for the result of a worker that is still starting before ordering another.
     if alike.iter().any(|worker| worker.is_starting()) {
         next_try = postpone_for_trial(next_try, now);
     }
@@ -498,6 +503,7 @@ enum RetryAllowance {
     Fails(PoolVerdict),
 }
 
+/// Decides from an image's recent failures in a pool how many workers with that image may be ordered now.
 fn image_allowance(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryAllowance {
     let of_image =
         || state.provisioned_workers().filter(|worker| worker.pool == pool.name && worker.image.as_deref() == image);
@@ -508,12 +514,12 @@ fn image_allowance(state: &State, pool: &Pool, image: Option<&str>, now: Millis)
     let fails = |next_try| {
         let failure = *failure;
         let message = (*message).clone();
-        let first = oldest.ordered_at;
-        RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first_try: first })
+        let first_try = oldest.ordered_at;
+        RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first_try })
     };
 
-    // For a custom provider, count tries instead of workers: one outage of the nodes fails all machines that start
-    // during it.
+    // For a custom provider, workers that were starting at the same time count as one failure. Otherwise a single
+    // outage of the nodes, which fails all of them, would use up the tries.
     let count = if is_custom(state, newest) {
         count_tries(failed.iter().map(|(worker, ..)| *worker)) as usize
     } else {
@@ -526,6 +532,7 @@ fn image_allowance(state: &State, pool: &Pool, image: Option<&str>, now: Millis)
         return fails(others_may_work.then_some(next));
     };
 
+    // Try again with one worker, once the delay has passed and no other worker with this image is starting.
     let next = newest.active_at.plus(*delay_ms);
     if of_image().any(ProvisionedWorker::is_starting) {
         return fails(Some(postpone_for_trial(next, now)));

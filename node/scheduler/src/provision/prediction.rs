@@ -27,8 +27,8 @@ pub(crate) struct PredictedWorker {
     pub(crate) max_timeout_ms: Option<u64>,
 }
 
-/// Predicts the worker for an order. In a pool with a fixed size, it resembles the last delivery. Otherwise it matches
-/// the order.
+/// Predicts the worker that an order will produce. In a pool with a fixed size, it resembles the machine that the
+/// provider delivered last. Otherwise it has the ordered size.
 pub(crate) fn predict_worker(
     state: &State,
     pool: &Pool,
@@ -39,14 +39,15 @@ pub(crate) fn predict_worker(
 ) -> PredictedWorker {
     let mut delivery = provider.filter(|_| pool.has_fixed_size()).and_then(|provider| provider.delivery(pool, size));
     if let Some(last) = delivery.as_mut().filter(|last| last.next_try(pool) <= ordered_at) {
-        // The backoff has ended, so this order is a new trial: assume that it gets at least the ordered size.
+        // The last machine may have been too small or short-lived, but it is time to try again. So assume that this
+        // order gets at least the ordered size, and no lifetime limit.
         last.capacity = last.capacity.max_each(&with_assumed_disk(size));
         last.lifetime_ms = None;
     }
     predict_from_delivery(state, delivery.as_ref(), pool, provider, id, size)
 }
 
-/// Predicts a worker that resembles `delivery`, or that matches the order if there is no delivery.
+/// Predicts a worker like the earlier machine that `delivery` records, or of the ordered size if there is none.
 pub(crate) fn predict_from_delivery(
     state: &State,
     delivery: Option<&Delivery>,

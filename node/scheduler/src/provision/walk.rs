@@ -62,7 +62,8 @@ struct ClassSearch<'a> {
 }
 
 impl<'a> Provisioner<'a> {
-    /// Finds a trial machine for each kind of job that only one worker has declined ([`crate::start_checks`]).
+    /// Finds a second machine for each kind of job that only one worker has declined. That shows whether the job or the
+    /// first machine is at fault ([`crate::start_checks`]).
     pub(super) fn serve_trials(&mut self, memory: &LeaderMemory) {
         let state = self.state;
         for job in memory.start_checks.trials(state) {
@@ -81,8 +82,9 @@ impl<'a> Provisioner<'a> {
         let skipped = earlier.clone();
         let mut order = QueueOrder::new(state, Some(memory), now, move |class| skipped.contains(&class));
 
-        // A class maps to `None` once it can get no more workers.
+        // The search of each class seen so far. It becomes `None` once the class can get no more workers.
         let mut searches = BTreeMap::<JobClass, Option<ClassSearch<'a>>>::new();
+        // For each array that the walk will visit again, how many of its tasks are already handled.
         let mut served_tasks = BTreeMap::<JobId, u64>::new();
         let mut limits = PlannedUsage::default();
         let mut attempts_left = memory.attempts_left(state);
@@ -93,6 +95,7 @@ impl<'a> Provisioner<'a> {
                 return;
             }
 
+            // Find or start the search of the job's class. A plain `continue` skips the rest of the class.
             let Some(job) = state.queued_job(position).filter(|_| !earlier.contains(&class)) else { continue };
             if !searches.contains_key(&class) && (searches.len() >= MAX_CLASSES || self.probes >= MAX_PROBES) {
                 return self.pause(earlier, &searches);
@@ -153,7 +156,8 @@ impl<'a> Provisioner<'a> {
         }
 
         let mut demand = memory.demand(self.state, job)?;
-        // While the job itself may be at fault, its declines say nothing about the workers.
+        // Exclude the workers that have declined the job only if another can start it. Otherwise the job may be at
+        // fault.
         if demand.unfit.is_in_doubt {
             demand.unfit = UnfitWorkers::default();
         }
@@ -265,15 +269,15 @@ impl<'a> Provisioner<'a> {
                     let workers = counted_pool_size(self.state, pool, &provider);
                     offers.push(Offer { pool, provider, size, is_trial, workers });
                 }
-                PoolVerdict::ImageFails { next_try: None, failure, message, first_try: first } => {
-                    given_up = Some((first, format!("{}: {message}", failure.name())));
+                PoolVerdict::ImageFails { next_try: None, failure, message, first_try } => {
+                    given_up = Some((first_try, format!("{}: {message}", failure.name())));
                 }
                 PoolVerdict::ImageFails { next_try: Some(at), .. } => {
                     // Wait for this pool's retry instead of trying the image in worse pools.
                     self.wake(at);
                     return offers;
                 }
-                PoolVerdict::ProviderFails { error: trouble, .. } => self.wake(trouble.next_try),
+                PoolVerdict::ProviderFails { error, .. } => self.wake(error.next_try),
                 PoolVerdict::Unsuitable | PoolVerdict::TooSmall(_) | PoolVerdict::EndsTooSoon { .. } => {
                     if let Some(at) = next_try(self.state, pool, demand, self.now) {
                         self.wake(at);
@@ -294,7 +298,8 @@ impl<'a> Provisioner<'a> {
         offers
     }
 
-    /// Fails the jobs of a class that were already waiting at the first try.
+    /// Fails the jobs of a class whose image does not work, if they were queued by `first`, when the image was first
+    /// tried.
     fn give_up(&mut self, class: JobClass, first: Millis, message: String) {
         let mut jobs: Vec<JobId> = Vec::new();
         for order in self.state.indexes().queue.of_class(class).take(MAX_REMOVALS) {
@@ -306,7 +311,8 @@ impl<'a> Provisioner<'a> {
         }
     }
 
-    /// Whether this call has already ordered such a machine from a custom provider. One trial serves all classes.
+    /// Whether this call has already ordered such a machine from a custom provider. After a failure, one machine is
+    /// enough to test the provider, however many classes wait.
     fn is_trying(&self, pool: &Pool, provider: &str, size: Capacity) -> bool {
         let is_same =
             |order: &PlannedWorker| order.pool == pool.name && order.provider == provider && order.size == size;

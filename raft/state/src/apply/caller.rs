@@ -122,7 +122,7 @@ fn required_right(command: &Command) -> Right<'_> {
         // The leader cancels abandoned submissions.
         Command::CancelJob { job, .. } => Right::NodeOrOwner(OwnedObject::TeamJob(*job)),
         Command::CancelPipeline { pipeline, .. } => Right::NodeOrOwner(OwnedObject::TeamPipeline(*pipeline)),
-        // The handlers of `AddEntries` and `RevokeKey` find only the caller's own arrays and keys.
+        // `AddEntries` and `RevokeKey` need no ownership check here, because their handlers do it.
         Command::SubmitJob(_) | Command::AddEntries(_) | Command::CreateKey(_) | Command::RevokeKey { .. } => {
             Right::User
         }
@@ -131,7 +131,8 @@ fn required_right(command: &Command) -> Right<'_> {
         Command::StartJob(start) => Right::Owner(OwnedObject::Job(start.job)),
         Command::SetPriority(set) => Right::Owner(OwnedObject::Job(set.job)),
         Command::SubmitWithOptions(submission) => owner_or_any_user(submission.pipeline.map(OwnedObject::Pipeline)),
-        // A malformed field counts as "not a retry". The handler does not retry a pipeline in that case either.
+        // Retrying a pipeline needs access to the original. If the field that names the original is malformed, the
+        // handler retries nothing, so no access is needed.
         Command::CreatePipeline(create) => {
             let retry_of = create.extensions.get(CreatePipeline::PLANNED).ok().flatten().flatten();
             owner_or_any_user(retry_of.map(OwnedObject::PipelineRetry))
@@ -158,7 +159,7 @@ fn required_right(command: &Command) -> Right<'_> {
     }
 }
 
-/// Whether the caller of a command chooses what runs.
+/// Whether a command lets its caller choose the code that jobs run, or the workers on which they run.
 fn supplies_code(command: &Command) -> bool {
     match command {
         Command::StartJob(start) => start.spec.is_some() || !start.constraints.is_empty(),
@@ -201,8 +202,8 @@ impl<'a> Right<'a> {
 }
 
 impl State {
-    /// Whether a replaced member repeats its request to be replaced. Its old identity is revoked, but the answer may
-    /// have been lost, and only this member can ask again.
+    /// Whether a member that was already replaced repeats its `ReplaceNode` request. Its old identity is revoked, but
+    /// the request must pass: the answer with its new id may have been lost, and it has no other identity to ask with.
     fn is_repeated_replacement(&self, command: &Command) -> bool {
         let Command::ReplaceNode(replace) = command else { return false };
         self.member(replace.node).is_some_and(|member| member.replaced_by.is_some())
@@ -248,7 +249,7 @@ impl State {
             if supplies_code(command) {
                 self.check_spec_change(caller, job, start)?;
             } else if job.state.is_terminal() && job.state != JobState::Succeeded {
-                // This is a plain retry, which the job's team may request too.
+                // Starting an unsuccessful job unchanged is a retry, which members of the job's team may request too.
                 object = Some(OwnedObject::TeamJob(job.id));
             }
         }
@@ -278,7 +279,7 @@ impl State {
         Ok(())
     }
 
-    /// Only administrators release the jobs of a revoked user.
+    /// Refuses to start a held job whose owner is revoked. Only administrators may do that, and they skip this check.
     fn check_release(&self, command: &Command) -> Result<(), Refusal> {
         let Command::StartJob(start) = command else { return Ok(()) };
         let held = self.job(start.job).filter(|job| self.hold(job).is_some());
@@ -325,12 +326,16 @@ impl State {
         }
     }
 
-    /// The additional checks under private rights, for a caller who does not act as an administrator.
+    /// The additional checks if the cluster keeps each user's work private ([`Rights::Private`]). They apply to every
+    /// caller who does not act as an administrator.
     fn check_private(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
+        // An administrator gets here only with an API key of a lesser scope, which must not run code as that
+        // administrator.
         if matches!(user.caller, Caller::Admin(_)) && supplies_code(command) {
             return forbid(ADMIN_SCOPE_REQUIRED.to_owned());
         }
 
+        // If the command runs existing work, check that the user may run it.
         let started = match command {
             Command::RetryJob { of, .. } => self.job_ownership(*of),
             Command::StartJob(start) => self.job_ownership(start.job),
@@ -368,7 +373,7 @@ impl State {
         let shares = |ownership: Option<Ownership>| ownership.is_some_and(|ownership| self.shares(caller, &ownership));
 
         match object {
-            // These rules apply even under shared rights.
+            // The first four arms apply even if the cluster lets users change each other's work (`Rights::Shared`).
             OwnedObject::JobRemoval(job) => check("job", &job, job_owner(job)),
             OwnedObject::PipelineRemoval(id) => {
                 check("pipeline", &id, self.pipelines.get(&id).map(|pipeline| pipeline.owner))
@@ -380,8 +385,8 @@ impl State {
                     None => Ok(()),
                 }
             }
-            // An administrator's API key with user scope passes this arm, and is refused below unless rights are
-            // shared.
+            // Users never change the limits of queues, users or teams. An administrator's API key with user scope does
+            // not match here. The last arm refuses it, unless rights are shared.
             OwnedObject::Limit(name)
                 if matches!(
                     (caller, Group::of_limit(name)),

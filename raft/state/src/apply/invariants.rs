@@ -92,6 +92,7 @@ fn check_rows(state: &State, violations: &mut Violations) {
     }
 }
 
+/// Checks that a job's state agrees with its attempts, its cancel request and its retry budgets.
 fn check_job(state: &State, job: &Job, violations: &mut Violations) {
     let id = job.id;
     let terminal = job.state.is_terminal();
@@ -106,6 +107,7 @@ fn check_job(state: &State, job: &Job, violations: &mut Violations) {
     let fences = attempts.is_sorted_by(|a, b| a.id.fence <= b.id.fence);
     violations.check(fences, || format!("fences of job {id} do not grow"));
 
+    // A scheduled or running job has exactly one live attempt, its newest. Other jobs have none.
     let live: Vec<_> = attempts.iter().filter(|attempt| attempt.is_live()).collect();
     let placed = matches!(job.state, JobState::Scheduled | JobState::Running);
     let expected = usize::from(placed);
@@ -120,6 +122,7 @@ fn check_job(state: &State, job: &Job, violations: &mut Violations) {
         });
     }
 
+    // A cancelled job stays pending only if it is an array whose tasks are still ending.
     let has_tasks = state.array(id).is_some_and(|array| array.tasks.active() > 0);
     let cancelled = job.cancel.is_none() || job.state != JobState::Pending || has_tasks;
     violations.check(cancelled, || format!("job {id} is pending although it was cancelled"));
@@ -144,12 +147,12 @@ fn check_attempt(state: &State, attempt: &Attempt, violations: &mut Violations) 
     violations.check(known || gone, || format!("attempt {id:?} is on no worker"));
     if let Some(end) = &attempt.end {
         violations.check(end.at >= attempt.assigned_at, || format!("attempt {id:?} ended before it was assigned"));
-        // Only a later session can report an attempt dead, and past sessions are never opened again. An engine can also
-        // prove that the agent has ended.
+        // A session cannot report its own attempt as dead. So the worker must have a later session by now, unless it is
+        // a provisioned worker whose provider has confirmed the agent's exit.
         let session = state.worker(attempt.worker).map(|worker| worker.session);
         let proven = state.provisioned_worker(attempt.worker).is_some_and(ProvisionedWorker::is_retired);
-        let dependent = end.by != EndedBy::Dead || session != Some(attempt.session) || proven;
-        violations.check(dependent, || format!("attempt {id:?} was found dead by its own session"));
+        let is_plausible = end.by != EndedBy::Dead || session != Some(attempt.session) || proven;
+        violations.check(is_plausible, || format!("attempt {id:?} was found dead by its own session"));
     }
 }
 
@@ -197,6 +200,7 @@ fn check_arrays(state: &State, violations: &mut Violations) {
         violations.check(job.state.is_terminal() || !array.is_finished(), || {
             format!("array {id} is {:?}: {array:?}", job.state)
         });
+        // An array has one blocker for each unsettled dependency, and one more while none of its tasks may start.
         let options = state.job_options(*id).cloned().unwrap_or_default();
         let open = options.dependency_state().map_or(0, |dependent| dependent.unsettled);
         let fits = job.state.is_terminal() || options.blockers == open + u32::from(array.startable() == 0);
@@ -219,7 +223,8 @@ fn check_gangs(state: &State, violations: &mut Violations) {
     violations.check(ports.len() == state.indexes.ports.len(), || "two rounds have the same port".to_string());
 }
 
-/// Checks that each job waits for exactly its unsettled dependencies, and that ended upstream jobs are being settled.
+/// Checks that each job's count of unsettled dependencies matches its dependency rows, and that exactly the upstream
+/// jobs that have ended are queued to have their dependents updated.
 fn check_dependencies(state: &State, violations: &mut Violations) {
     let mut open: BTreeMap<_, u32> = BTreeMap::new();
     for (upstream, dependent) in &state.unsettled_dependencies().collect::<Vec<_>>() {
@@ -269,6 +274,7 @@ fn check_pipelines(state: &State, violations: &mut Violations) {
     }
 }
 
+/// Checks that each worker's state agrees with its attempts, its stream, its drain and its history of failures.
 fn check_workers(state: &State, violations: &mut Violations) {
     for worker in state.workers() {
         let id = worker.id;
@@ -356,6 +362,7 @@ fn check_events(state: &State, violations: &mut Violations) {
     violations.check(in_order, || "events are not at their places".to_string());
 }
 
+/// Checks the members, that an administrator is left, and the use counts of tokens.
 fn check_parties(state: &State, violations: &mut Violations) {
     let Some(cluster) = state.cluster() else {
         return;
@@ -384,7 +391,7 @@ fn check_parties(state: &State, violations: &mut Violations) {
 
     for token in state.tokens() {
         let used = state.token_uses(token.id).count();
-        // A token that is being deleted has already lost some of its uses.
+        // An expired token is deleted in steps, so some of the rows of its uses may already be gone.
         let all =
             used == token.used as usize || (token.retained_until() <= state.stamp() && used < token.used as usize);
         violations.check(all && token.used <= token.uses, || format!("token {} is overused", token.id));

@@ -38,7 +38,7 @@ type Result<T = Outcome> = std::result::Result<T, Refusal>;
 /// The position of a command in the log, and its caller.
 #[derive(Clone, Copy, Debug)]
 struct Context {
-    /// Log index of the command's entry. It becomes the fence of an attempt and the age of a job.
+    /// Log index of the command's entry. It becomes the fencing token of a new attempt, and orders new jobs by age.
     index: u64,
     /// Position of the command within the entry.
     offset: u32,
@@ -56,7 +56,8 @@ impl State {
         match self.dispatch(context, &envelope.command) {
             Ok(outcome) => {
                 self.admit_pipelines();
-                // `SettleDependencies` has already settled a batch. A second batch would reuse the same queue positions.
+                // Every accepted command resolves a few dependencies on jobs that have ended. `SettleDependencies` has
+                // just done so, and a second batch would give its jobs the same queue positions as the first.
                 if !matches!(envelope.command, Command::SettleDependencies { .. }) {
                     self.settle_dependencies(context, workflows::dependencies::SETTLED_AFTER_EACH_COMMAND);
                 }
@@ -67,8 +68,8 @@ impl State {
         }
     }
 
-    /// Reads a field that nodes of level 3 ignore if it is malformed. All replicas must agree, so a malformed value is
-    /// rejected only from [`STRICT_FIELDS_LEVEL`] on.
+    /// Reads an extension field that was introduced at feature level 3. Nodes of that level treat a malformed value as
+    /// absent, and all replicas must agree, so it is an error only from [`STRICT_FIELDS_LEVEL`] on.
     fn level_3_field<F: Fields, T: DeserializeOwned>(
         &self,
         extensions: &Extensions<F>,
@@ -80,6 +81,7 @@ impl State {
         }
     }
 
+    /// Authorizes a command and calls its handler. Only `Init` is not authorized here, because no identity exists yet.
     fn dispatch(&mut self, context: Context, command: &Command) -> Result {
         if let Command::Init(init) = command {
             return self.initialise(context, init);
@@ -98,7 +100,7 @@ impl State {
             Command::CreateToken(create) => self.create_token(context, create),
             Command::RevokeToken { token } => self.revoke_token(context, *token),
             Command::UseToken(used) => self.use_token(context, used),
-            Command::RevokeUser { user: person, extensions: _ } => self.revoke_user(context, *person),
+            Command::RevokeUser { user, extensions: _ } => self.revoke_user(context, *user),
             Command::Access(change) => self.change_access(context, change),
             Command::ChangeCa(change) => self.change_ca(change),
 
@@ -168,7 +170,7 @@ impl State {
             Command::RemoveProvider { provider, extensions: _ } => self.remove_provider(context, provider),
             Command::PutPool(put) => self.put_pool(context, put),
             Command::RemovePool { pool, extensions: _ } => self.remove_pool(context, pool),
-            Command::OrderWorker(want) => self.order_worker(context, want),
+            Command::OrderWorker(order) => self.order_worker(context, order),
             Command::WorkerProgress { worker, phase, engine_id, extensions } => {
                 self.record_worker_phase(*worker, phase, engine_id.as_ref(), extensions)
             }

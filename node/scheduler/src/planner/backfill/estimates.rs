@@ -29,7 +29,7 @@ impl RunTime {
     }
 }
 
-/// Run times in milliseconds.
+/// The run times of the last two finished attempts, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LastTwo {
     older: u64,
@@ -61,7 +61,7 @@ impl Estimates {
         let job = attempt.id.job;
         let ran_ms = end.at.0.saturating_sub(attempt.assigned_at.0);
         match (state.gang_of(job), state.job_options(job).and_then(JobOptions::task)) {
-            // A gang counts once, through its first member.
+            // Record only the first member of a gang, so that the gang counts as one job.
             (Some(gang), _) if job != task_id(gang, 0) => {}
             (None, Some((array, _))) => {
                 push(&mut self.by_array, array, ran_ms);

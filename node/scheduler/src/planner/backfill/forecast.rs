@@ -80,6 +80,7 @@ impl Forecast {
                 break;
             }
 
+            // Each attempt contributes the period for which it runs, and the capacity that it holds.
             let live = cx.state.indexes().live_on(worker.id);
             let live =
                 live.map(|(id, live)| (with_estimate(cx, id.job, Span::of(live, cx.now.stamp), since), live.needed));
@@ -109,8 +110,9 @@ impl Forecast {
         self.workers.values().filter(|timeline| timeline.fits_beside_older(until)).count() >= self.machines
     }
 
-    /// The job's earliest start, and the workers for it. `ends` selects the attempt ends that predict the start, and
-    /// `rely_on` those that reduce the withheld capacity.
+    /// The job's earliest start, and the workers on which it would start. `ends` says which ends of running attempts
+    /// are trusted to predict that start. `rely_on` says the same for computing how much each worker must keep free
+    /// until then.
     pub(crate) fn earliest(&self, ends: Ends, rely_on: Ends) -> Option<(Millis, Vec<WorkerId>)> {
         // A job that needs n workers can start when the n-th worker becomes free.
         let fit_times = self.workers.iter().filter_map(|(id, timeline)| Some((timeline.fits_at(ends, self.now)?, *id)));

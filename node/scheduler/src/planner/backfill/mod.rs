@@ -46,7 +46,7 @@ use super::{
 };
 use crate::{demand::Demand, order::QueueItem};
 
-/// Maximum number of arrays that a plan searches for a capped one.
+/// Maximum number of arrays that a plan examines to find one that has reached its `--max-parallel`.
 const MAX_ARRAYS: usize = 1_000;
 
 /// The jobs that cannot start, and what is reserved for them.
@@ -68,7 +68,8 @@ struct Claims {
     known: BTreeSet<QueueItem>,
     /// An upper bound on the amount of each limit that these jobs could reserve.
     limits: BTreeMap<LimitKey, u64>,
-    /// Whether any of these jobs has waited long enough to bind capped arrays.
+    /// Whether any of these jobs has waited long enough to reserve even against earlier arrays at their
+    /// `--max-parallel`.
     may_bind_arrays: bool,
 }
 
@@ -86,7 +87,7 @@ impl Claims {
 
 impl<'a> Waitlist<'a> {
     /// Starts with the reservations that are carried over from the last plan. Their forecasts are outdated, so all but
-    /// the guaranteed ones also get a new claim.
+    /// the guaranteed ones are queued to be computed again.
     pub(super) fn new(cx: Context<'a>) -> Self {
         let reserved = Reservations::for_plan(cx);
         let mut claims = Claims::default();
@@ -113,8 +114,8 @@ impl<'a> Waitlist<'a> {
         let mut full: Vec<_> = decisions.limits.free_for(state, job).collect();
         full.retain(|(bound, free)| self.reserved.usable_amount(*bound, *free, precedence) < bound.needed);
 
-        // If an earlier job of this plan or a pipeline has taken a limit, the job starts over with collecting its
-        // limits.
+        // If an earlier job of this plan or a pipeline has taken a limit, the job gives up the other limits that it has
+        // reserved, and waits for that one.
         let is_taken = |key: LimitKey| decisions.limits.counts(key) || state.indexes().admission.is_held(key.0);
         let is_lost = |(bound, free): &&(LimitBound, u64)| {
             (*free < bound.needed && is_taken(bound.key)) || self.reserved.is_claimed(bound.key, precedence)
@@ -157,7 +158,7 @@ impl<'a> Waitlist<'a> {
         !self.claims.jobs.is_empty()
     }
 
-    /// Whether unsettled claims could reserve so much of a job's limits that the job cannot start.
+    /// Whether the reservations that are not computed yet could take so much of a job's limits that it cannot start.
     pub(super) fn has_claims_on_limits(&self, job: &Job, decisions: &Decisions) -> bool {
         let is_claimed = |(bound, free): (LimitBound, u64)| {
             self.claims.limits.get(&bound.key).is_some_and(|claimed| free.saturating_sub(*claimed) < bound.max_used)
@@ -165,12 +166,13 @@ impl<'a> Waitlist<'a> {
         !self.claims.limits.is_empty() && decisions.limits.free_for(self.cx.state, job).any(is_claimed)
     }
 
-    /// Whether a claim could bind an earlier capped array in the next plan.
+    /// Whether a reservation that is not computed yet could hold back an array at its `--max-parallel` in the next
+    /// plan.
     pub(super) fn has_claims_on_arrays(&self) -> bool {
         self.claims.may_bind_arrays && self.cx.state.arrays().take(MAX_ARRAYS).any(reserve::is_capped)
     }
 
-    /// Decides the reservation of each job that has a claim.
+    /// Computes the reservations that were postponed: one for each job in `claims`.
     pub(super) fn settle(&mut self, decisions: &Decisions) {
         for item in std::mem::take(&mut self.claims).jobs {
             let Some(job) = self.cx.state.queued_job(item.0) else { continue };

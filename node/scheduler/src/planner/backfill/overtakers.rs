@@ -16,7 +16,7 @@ pub(crate) struct Overtakers {
     /// Ordered by estimate, then by age. There is at most one job of each class, so a user's equal jobs keep their
     /// order.
     jobs: BTreeSet<(u64, QueueItem)>,
-    /// The precedence of the last job added. All collected jobs are its peers.
+    /// The precedence of the last job added. All jobs in `jobs` have its priority and its fair-share key.
     precedence: Option<Precedence>,
 }
 
@@ -25,7 +25,7 @@ impl Overtakers {
         self.jobs.is_empty()
     }
 
-    /// Whether a job may be added: it must be a peer of the collected jobs.
+    /// Whether a job may be added: it must have the same priority and fair-share key as the jobs that are already here.
     pub(crate) fn admits(&self, precedence: Precedence) -> bool {
         let is_peer =
             |other: Precedence| other.order.0 == precedence.order.0 && other.share_key == precedence.share_key;

@@ -66,7 +66,7 @@ impl Forecaster {
             return earlier.cloned();
         }
 
-        // The job reserves the limits that it has collected, or all of them once it waits for a worker.
+        // The job reserves the limits that have blocked it so far, or all of its limits once it waits for a worker.
         let precedence = Precedence::of(state, job, order);
         let mut bounds: Vec<_> = state.limits_on(job).collect();
         if !bounds.iter().all(|bound| reserved.can_reserve(*bound, precedence)) {
@@ -81,13 +81,16 @@ impl Forecaster {
 
         // Only the first of the jobs that compete for workers or for a quota gets a full reservation.
         let is_first = match (waiting.needs_capacity, supply) {
+            // A pool will provision a new worker, so there is no existing worker to compete for.
             (true, Supply::Pool) => true,
+            // The job waits for existing workers. It is first if enough of them are not wanted by earlier jobs.
             (true, Supply::Workers) => {
                 let workers = self.uncontested(cx, &demand, precedence, reserved);
                 reservation.eligible = workers.iter().map(|worker| worker.id).collect();
                 forecast.workers = self.forecast(cx, job, &demand, workers, waiting, decisions);
                 forecast.workers.is_some()
             }
+            // The job waits for a limit. It is first unless an earlier job waits for the same quota.
             (false, _) => !waiting.limits.last().is_some_and(|limit| reserved.is_awaited(*limit, precedence)),
         };
         if !is_first {
@@ -106,13 +109,15 @@ impl Forecaster {
             forecast.limits.push((bound, self.limit_timeline(cx, bound, waiting, decisions)));
         }
 
-        // After a preemption or between a gang's rounds, the reservation is firm at once: no attempt counts as older.
+        // After a preemption or between a gang's rounds, backfill must not rely on estimates. It does so only while
+        // attempts from before `since` block the job, so a `since` of 0 rules that out.
         if earlier.is_some_and(|earlier| earlier.is_guaranteed) || state.indexes().paused_gangs.contains(&job.id) {
             waiting.since = Some(Millis(0));
         }
         forecast.fill(cx, &mut reservation, &bounds, waiting)?;
 
-        // Capped arrays stay bound, and more are added once the job has waited long enough.
+        // Keep holding back the same earlier arrays at their `--max-parallel`. Add more once the job has waited long
+        // enough.
         if !reservation.workers.is_empty() {
             reservation.bound_arrays = earlier.map(|earlier| earlier.bound_arrays.clone()).unwrap_or_default();
             if waiting.may_bind_arrays(cx.now.mono) {
@@ -210,6 +215,7 @@ impl JobForecast {
         bounds: &[LimitBound],
         waiting: &mut BlockedJob,
     ) -> Option<()> {
+        // The reservation is tentative, and trusts estimates, while attempts that predate it block the job anyway.
         let overtaking = match state.backfill() {
             Backfill::Estimates if self.is_blocked_by_older(waiting) => Overtaking::ByEstimate,
             Backfill::Estimates | Backfill::Timeouts => Overtaking::ByTimeout,
@@ -231,8 +237,8 @@ impl JobForecast {
             None => (self.start_by_limits(waiting, now.stamp), Vec::new()),
         };
 
-        // Withhold what the attempts that end by the start will not free. Without backfill or without an expected
-        // start, withhold everything that the job needs.
+        // Keep free the part of the job's needs that running attempts will not release by the expected start. If
+        // backfill is off or the start is unknown, keep everything that the job needs.
         let may_overtake_until = start.filter(|_| overtaking != Overtaking::Never);
         for worker in workers {
             let withheld = match (&self.workers, may_overtake_until) {
@@ -274,7 +280,7 @@ impl JobForecast {
     }
 }
 
-/// Updates the workers of a firm reservation, and returns its expected start.
+/// Decides whether a firm reservation stays on its workers or moves to others, and returns its expected start.
 fn keep_workers(forecast: &Forecast, waiting: &mut BlockedJob, now: Mono) -> Option<Millis> {
     // Choose again if the hold period has ended, or if a kept worker is no longer eligible.
     let Some(start) = forecast.start_on(&waiting.workers).filter(|_| waiting.holds_workers(now)) else {
@@ -296,8 +302,8 @@ pub(super) fn is_capped(array: &Array) -> bool {
     array.startable() == 0 && !array.is_exhausted()
 }
 
-/// The earlier capped arrays that occupy a reservation's workers and have the job's priority, queue and user. Empty
-/// unless the job would fit without their tasks.
+/// The arrays that keep a job off its reserved workers by refilling each slot that their tasks free: earlier arrays at
+/// their `--max-parallel` with the job's priority, queue and user. Empty unless the job would fit without their tasks.
 fn capped_arrays(state: &State, Reservation { workers, footprint, precedence, .. }: &Reservation) -> BTreeSet<JobId> {
     // If a task belongs to such an array, returns the array and the capacity that the task holds.
     let capped = |task: JobId, worker| {
@@ -305,7 +311,8 @@ fn capped_arrays(state: &State, Reservation { workers, footprint, precedence, ..
         let job = state.job(array.job)?;
         let spec = state.spec(array.job)?;
         let Precedence { share_key, order, .. } = Precedence::of(state, job, state.queue_position(job, &spec));
-        let is_peer = share_key == precedence.share_key && order.0 == precedence.order.0 && order < precedence.order;
+        let has_same_priority = order.0 == precedence.order.0;
+        let is_peer = share_key == precedence.share_key && has_same_priority && order < precedence.order;
         is_peer.then(|| (job.id, state.footprint_on(job.id, &spec, worker)))
     };
 

@@ -8,10 +8,10 @@
 
 use hodei_state::{ids::Millis, index::LiveAttempt, registry::Capacity};
 
-/// Upper bound on the time between a plan and the stamp of its commands.
+/// Upper bound on the time from computing a plan until its commands get their timestamp in the log.
 const PROPOSAL_DELAY_MS: u64 = 1_000;
 
-/// The capacity of a worker, or one measure of a limit.
+/// A quantity that attempts occupy: the capacity of a worker, or one resource of a quota.
 pub(crate) trait Amount: Copy + Default {
     fn plus(&self, other: &Self) -> Self;
     /// Saturates at 0.
@@ -121,7 +121,7 @@ impl<A: Amount> Timeline<A> {
         Self { total, needed, held }
     }
 
-    /// Lets attempts end at their estimates, for a tentative reservation.
+    /// Moves the end of each attempt to its estimated end, if it has one and that is earlier.
     pub(crate) fn trust_estimates(&mut self) {
         for (span, _) in &mut self.held {
             span.end = span.estimated_end.map_or(span.end, |end| end.min(span.end));
@@ -144,7 +144,7 @@ impl<A: Amount> Timeline<A> {
         counted.fold(A::default(), |used, (_, amount)| used.plus(amount))
     }
 
-    /// When the job will fit.
+    /// When enough attempts will have ended for the job to fit. `None` if the ends that `ends` trusts free too little.
     pub(crate) fn fits_at(&self, ends: Ends, now: Millis) -> Option<Millis> {
         let mut used = self.used(|_| true);
         let mut at = now;

@@ -30,13 +30,14 @@ const FREE_DECLINES_LEVEL: u32 = 3;
 const KEEP_FAILURE_LEVEL: u32 = 4;
 /// How many provisioned machines may end soon after starting a job before the job fails. `max_attempts` overrides this.
 const MAX_ENDED_MACHINES: usize = 10;
-/// How many cloud functions may reach their time limit after running a job for most of it, before the job fails.
+/// A job fails once it has hit the time limit of this many cloud functions, after using at least half of it each time.
 const MAX_OUTLASTED_MACHINES: usize = 3;
 
 /// Details that an agent may report with the result of an attempt.
 #[derive(Clone, Copy, Default)]
 pub(in crate::apply) struct RunDetails {
-    /// The attempt failed in a warm process, so its job is requeued once without using a retry.
+    /// The attempt failed in a process that was reused from an earlier job. The reuse may be the cause, so the job is
+    /// requeued once without using a retry.
     pub(in crate::apply) retry_cold: bool,
     /// How long the attempt ran, as measured by the agent.
     pub(in crate::apply) ran_ms: Option<u64>,
@@ -87,7 +88,7 @@ impl State {
         debug_assert_eq!(job.attempt, id.attempt, "only the newest attempt is live");
         let mut job = job.clone();
 
-        // Work out what the end says about the worker and its pool.
+        // Decide whether the end counts for or against the worker. Cancels, evictions and missing secrets do not.
         let is_cancelled = job.cancel.is_some();
         let eviction = self.eviction_at_end(&attempt, &reason);
         let gang = self.gang_of(job.id).filter(|_| !is_cancelled);
@@ -100,6 +101,8 @@ impl State {
             succeeded: reflects_on_worker.then_some(has_succeeded),
             lost_since: (reflects_on_worker && went_silent).then_some(attempt.assigned_at),
         };
+
+        // If a provisioned machine has ended under the job, both its pool and the job may have to back off.
         let mut penalty = RequeuePenalty::default();
         if by != EndedBy::Declined && !is_cancelled {
             let is_drained = eviction == Some(Eviction::Drained);
@@ -113,7 +116,8 @@ impl State {
         let must_fail = penalty.failure.is_some();
         let reason = penalty.failure.map_or(reason, |message| Reason::WorkerLost { message });
         let next = if gang.is_some() {
-            // `conclude_round` decides later. It reads only the attempts' rows, so record the eviction there.
+            // A gang member waits until all members have ended, and `conclude_round` decides for all. That function
+            // reads only the attempts' rows, so record the eviction there.
             attempt.eviction = attempt.own_eviction().or(eviction).or(attempt.eviction);
             job.state = JobState::Pending;
             RetryDecision::Requeue
@@ -163,6 +167,7 @@ impl State {
         let Ending { by, reason, worker, eviction, can_retry, retry_cold } = *ending;
         let now = self.stamp();
 
+        // Declines, evictions and failures in a reused process are not the job's fault, and have their own rules.
         if job.cancel.is_none() {
             if by == EndedBy::Declined && self.feature_level() >= FREE_DECLINES_LEVEL {
                 return self.requeue_declined(job, eviction, worker, reason);
@@ -184,7 +189,8 @@ impl State {
         retry_or_finish(job, retry, reason.clone(), worker, can_retry, now)
     }
 
-    /// Turns the declines of unfit workers into the jobs' results, because no other worker can start these jobs either.
+    /// Fails the last attempt of jobs that a worker has declined and that no other worker can start either. The
+    /// worker's error becomes the attempt's result, and the job's retry policy applies to it.
     pub(in crate::apply) fn fail_declined(&mut self, jobs: &[JobId]) -> Result {
         check(jobs.len() <= MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
         let mut outcome = Outcome::Unchanged;
@@ -199,7 +205,7 @@ impl State {
             let mut job = job.clone();
             let attempt = attempt.clone();
             let end = AttemptEnd { by: EndedBy::Result, ..end.clone() };
-            // From here on, the attempt counts towards the job's maximum.
+            // Store the attempt as failed first, so that `may_start_again` counts it towards `max_attempts`.
             self.put_attempt(Attempt { end: Some(end.clone()), ..attempt.clone() });
 
             let can_retry = self.may_start_again(&job, &spec.retry);
@@ -239,13 +245,13 @@ impl State {
         (self.may_have_ended_by_itself(id) && !self.is_revoked(Caller::Agent(id))).then_some(provisioned)
     }
 
-    /// Limits the free requeues of a job whose provisioned machines end while it runs, because each requeue orders
-    /// another machine. There is no penalty if the attempt's worker is not such a machine.
+    /// Computes the backoff or failure of a job whose provisioned machine has shut down while the job ran. Such a
+    /// requeue costs no retry but orders another machine, so it must be limited. Other workers cause no penalty.
     fn requeue_penalty(&self, attempt: &Attempt, retry: &Retry) -> RequeuePenalty {
         let Some(provisioned) = self.self_terminated_worker(attempt.worker) else { return RequeuePenalty::default() };
         let now = self.stamp();
 
-        // Collect the attempts that have lost their machine, with their end times.
+        // Collect the attempts that have lost their machine, with their end times. `times` counts the short ones.
         let earlier = self.attempts(attempt.id.job).filter(|attempt| !attempt.was_declined()).filter_map(|attempt| {
             let end = attempt.end.as_ref().filter(|end| end.next == RetryDecision::Requeue)?;
             self.may_have_ended_by_itself(attempt.worker).then_some((attempt, end.at))
@@ -253,6 +259,7 @@ impl State {
         let ended: Vec<_> = earlier.chain([(attempt, now)]).collect();
         let times = ended.iter().filter(|(attempt, end)| *end < attempt.assigned_at.plus(SHORT_ATTEMPT_MS)).count();
 
+        // Fail the job if it seems to kill its machines or to outlast them, unless `max_attempts` sets its own bound.
         let too_often = (times >= MAX_ENDED_MACHINES).then(|| {
             format!("{times} machines have ended under it; check whether the job ends them, or set --max-attempts")
         });
@@ -285,7 +292,8 @@ impl State {
         Some(start.plus((backoff_ms + place * turn_ms).min(ENDED_MACHINE_BACKOFF_RANGE_MS.1)))
     }
 
-    /// Whether a worker is provisioned and was not drained, except by its own agent. True if its rows are gone.
+    /// Whether a worker is a provisioned machine that no administrator has drained, so that any shutdown was its own
+    /// doing. This is assumed for a worker whose row is already deleted.
     fn may_have_ended_by_itself(&self, id: WorkerId) -> bool {
         self.worker(id).is_none_or(|worker| {
             (self.provisioned_worker(id).is_some() || worker.provider.is_some())
@@ -341,7 +349,7 @@ impl State {
         let wait = match eviction {
             Some(Eviction::WorkerShortage) => REJECTION_BACKOFF_MS,
             Some(_) => 0,
-            // No backoff is needed: a job never returns to a worker that it has declined itself.
+            // The job's own process has refused the worker. The job never returns there, so it needs no backoff.
             None if reason.is_declined_by_process() => 0,
             None => {
                 job.avoid_worker = Some(worker);
@@ -395,12 +403,14 @@ impl State {
         });
     }
 
-    /// Releases the capacity that an attempt held on its worker. If the end says anything about the worker, this also
-    /// updates its success rate and its flaps.
+    /// Releases the capacity that an attempt held on its worker, and applies `effect` to the worker's success rate and
+    /// its record of lost attempts. Returns the period for which the worker is set aside, if this loss was one too
+    /// many.
     fn release_capacity(&mut self, worker: WorkerId, attempt: AttemptRef, effect: WorkerEffect) -> Option<SetAside> {
         let worker = self.worker(worker)?;
         let spec = self.spec(attempt.job)?;
 
+        // A change of capacity that had to wait for an exclusive job takes effect now.
         let used = worker.used.minus(&self.footprint_on(attempt.job, &spec, worker.id));
         let capacity = worker.next_capacity().unwrap_or(worker.capacity);
         let mut worker = Worker { capacity, used, ..worker.clone() };
@@ -429,7 +439,7 @@ impl State {
     }
 }
 
-/// What the end of an attempt says about its worker.
+/// How the end of an attempt changes its worker's record of reliability.
 #[derive(Clone, Copy, Debug)]
 struct WorkerEffect {
     /// Whether the attempt succeeded; `None` if the end says nothing about the worker.
@@ -438,7 +448,8 @@ struct WorkerEffect {
     lost_since: Option<Millis>,
 }
 
-/// How long a job waits after a worker has rejected it. By then the leader knows what the worker lacks.
+/// How long a job waits after a worker has rejected it, for example for lack of disk space. By then a heartbeat has
+/// reported the shortage, so the leader chooses another worker.
 const REJECTION_BACKOFF_MS: u64 = 2_000;
 
 /// Requeues a job whose attempt was evicted, or ends the job if it may not start again. A job that its worker rejected

@@ -25,7 +25,7 @@ use crate::{
     state::State,
 };
 
-/// Maximum size of a pattern in the reason of a member, in bytes.
+/// Maximum length of the output pattern that is quoted when a gang fails for a missing output, in bytes.
 const MAX_PATTERN_SHOWN: usize = 256;
 
 impl State {
@@ -57,6 +57,7 @@ impl State {
         }
         let port = self.free_port(context.index, array.port()).ok_or_else(|| out_of_date("no port is free"))?;
 
+        // The members' ids are derived from the gang's. If an unrelated job has one of them, the gang fails.
         let job = job.clone();
         let array = array.clone();
         if let Some(other) = (0..array.tasks.all).map(|rank| task_id(id, rank)).find(|id| self.collides_with_task(*id))
@@ -93,7 +94,8 @@ impl State {
         }
     }
 
-    /// Turns the declines of unfit workers into the members' results, because no other worker can start them either.
+    /// Fails a gang's round that workers have declined and that no other workers can start either. Each worker's error
+    /// becomes the result of its member's attempt.
     pub(in crate::apply) fn fail_declined_round(&mut self, gang: JobId) {
         for mut attempt in self.round(gang).filter(|attempt| attempt.was_unfit()).cloned().collect::<Vec<_>>() {
             if let Some(end) = &mut attempt.end {
@@ -104,24 +106,27 @@ impl State {
         self.conclude_round(gang);
     }
 
-    /// Once no member is live, ends them all or lets the gang wait for another round.
+    /// Decides what happens to a gang once the attempts of all its members have ended: either all members finish, or
+    /// all wait for another round. Does nothing while an attempt is live.
     pub(in crate::apply) fn conclude_round(&mut self, id: JobId) {
         let Some(gang) = self.job(id).filter(|_| !self.is_round_live(id)).cloned() else { return };
         let mut round: Vec<Attempt> = self.round(id).cloned().collect();
         self.merge_round_outputs(id, &mut round);
 
-        // The member that ends first gives the gang its reason.
+        // Sort the member that caused the round to end first, and apply the retry rules to that member. The gang takes
+        // over its retry counts and its backoff.
         round.sort_by_key(RoundCause::of);
         let Some((judged, next)) = self.round_verdict(&round) else { return };
-        let Job { retries, not_before, avoid_worker: avoid, .. } = judged;
-        self.update_job(Job { retries, not_before, avoid_worker: avoid, ..gang });
+        let Job { retries, not_before, avoid_worker, .. } = judged;
+        self.update_job(Job { retries, not_before, avoid_worker, ..gang });
 
+        // Apply the same decision to every member.
         for attempt in round {
             let (Some(job), Some(end)) = (self.job(attempt.id.job), attempt.end.clone()) else { continue };
             let is_cause = job.id == judged.id;
             let event_end = EndReason::from(&end.reason);
             let base = if is_cause { &judged } else { job };
-            let mut job = Job { retries, avoid_worker: avoid, not_before: None, ..base.clone() };
+            let mut job = Job { retries, avoid_worker, not_before: None, ..base.clone() };
             if judged.state.is_terminal() && !is_cause {
                 // A member succeeds only if its round does, so that no dependent starts on part of a failed gang.
                 let reason = if end.reason.is_success() && judged.state != JobState::Succeeded {
@@ -152,7 +157,8 @@ impl State {
         let cause = round.first()?;
         let mut job = self.job(cause.id.job)?.clone();
         let mut retry = self.spec(cause.id.job)?.retry;
-        // The member that hits a retryable error is not always the first to exit, so any member's exit code counts.
+        // The member that hits a retryable error is not always the first to exit. So if any member's exit code is
+        // retryable, clear the list of codes, which makes every code retryable.
         if round.iter().flat_map(|attempt| &attempt.end).any(|end| is_retryable_exit(&end.reason, &retry)) {
             retry.exit_codes.clear();
         }
@@ -180,6 +186,7 @@ impl State {
     fn merge_round_outputs(&self, gang: JobId, round: &mut [Attempt]) {
         let reasons = || round.iter().flat_map(|attempt| &attempt.end).map(|end| &end.reason);
         let outputs = self.job_files(gang).map(|files| files.outputs).unwrap_or_default();
+        // Each member reports one digit per required output, which is `1` if it has found that output.
         let is_found =
             |index: usize| reasons().filter_map(Reason::found_outputs).any(|digits| digits.get(index) == Some(&b'1'));
         let lacking = outputs.iter().filter(|output| !output.optional).enumerate().find(|(index, _)| !is_found(*index));

@@ -10,7 +10,7 @@ use crate::command::{Command, OpenSession};
 use crate::model::ids::AttemptRef;
 use crate::state::State;
 
-/// Maximum number of attempts that one new session frees. Usually only a few are in flight.
+/// Maximum number of undelivered attempts that are declined when an agent restarts. Usually only a few are in flight.
 const MAX_FREED: usize = 1_000;
 
 impl State {

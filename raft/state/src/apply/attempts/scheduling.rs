@@ -70,7 +70,7 @@ impl State {
         Ok(Outcome::Assigned { attempt })
     }
 
-    /// Creates the next attempt of a job, after all checks.
+    /// Creates the next attempt of a job and reserves its capacity on the worker. The caller must have done all checks.
     pub(in crate::apply) fn begin_attempt(
         &mut self,
         context: Context,
@@ -137,8 +137,9 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that no limit of the job is reached. `needed` is the job's largest footprint on any of its workers. A job
-    /// with limits is not assigned ahead, because it would count against them before it runs.
+    /// Checks that none of the job's limits is reached. `needed` is the most that the job uses on any of its workers. A
+    /// job with limits may not be queued on a full worker ([`CapacityCheck::Total`]): it would use up its limits while
+    /// it waits.
     pub(in crate::apply) fn check_limits(&self, job: &Job, needed: Capacity, check: CapacityCheck) -> Result<()> {
         let options = self.job_options(job.id);
         let bounds = || self.bounds_on(job.owner, options, move || needed);
@@ -158,6 +159,8 @@ impl State {
         }
     }
 
+    /// Checks that a worker's session is current, and that it may take a job of this owner and size. Returns the
+    /// worker.
     pub(in crate::apply) fn check_worker(
         &self,
         on: SessionRef,
@@ -174,7 +177,7 @@ impl State {
         if spent || !worker.takes_jobs() || self.is_revoked(Caller::Agent(on.worker)) {
             return Err(out_of_date("the worker takes no jobs"));
         }
-        // No feature level check is needed: below `TEAMS_LEVEL`, the state has nothing that could bar a job.
+        // This check needs no feature level: below `TEAMS_LEVEL`, no worker is restricted to an owner or team.
         if self.tenancy(worker).restriction(tenant).is_some() {
             return Err(out_of_date("the worker may not run the jobs of this owner or team"));
         }

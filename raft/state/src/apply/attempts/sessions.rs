@@ -45,6 +45,7 @@ impl State {
         check(open.adopted.len() <= MAX_REPORTED_ATTEMPTS, "adopted", "at most 10,000")?;
         check(open.dead.len() <= MAX_REPORTED_ATTEMPTS, "dead", "at most 10,000")?;
 
+        // Refuse a session that has ended. A repeated request for the current session changes nothing.
         let known = self.worker(id);
         if let Some(worker) = known {
             let closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
@@ -57,7 +58,7 @@ impl State {
             }
         }
 
-        // Replace the session. Losing the old one counts as a flap of the worker.
+        // Replace the session. If the old one was lost, that counts towards setting the worker aside as unreliable.
         let lost_since = known.filter(|worker| self.is_session_lost(worker, open)).map(|worker| worker.opened_at);
         let mut worker = self.worker_for_new_session(known, open);
         let now = self.stamp();
@@ -240,7 +241,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records that the attempt's process runs. A late or repeated report can only add the location of the log.
+    /// Records that the attempt's process runs. If the report is late or repeated, only the log location `part` is
+    /// recorded.
     pub(in crate::apply) fn job_started(
         &mut self,
         id: AttemptRef,
@@ -276,14 +278,14 @@ impl State {
         attempt
     }
 
-    /// The session has not started the attempt and never will. Another worker should run the job. Clusters below
-    /// feature level 3 count this as a fault of the infrastructure.
+    /// Ends an attempt that its agent has not started and never will, so that another worker runs the job. Below
+    /// feature level 3, this uses up one of the job's infrastructure retries.
     pub(in crate::apply) fn job_declined(&mut self, id: AttemptRef, by: SessionRef, reason: &str) -> Result {
         let message = format!("declined: {}", truncate(reason, MAX_MESSAGE));
         self.end_unstarted_attempt(id, by, Reason::WorkerLost { message })
     }
 
-    /// The session has not started the attempt, because its worker lacks something that every job needs.
+    /// Ends an attempt that its agent has not started because the worker lacks something, such as disk space.
     pub(in crate::apply) fn job_rejected(&mut self, id: AttemptRef, by: SessionRef) -> Result {
         self.end_unstarted_attempt(
             id,
@@ -292,7 +294,7 @@ impl State {
         )
     }
 
-    /// The session has not started the attempt, because no capacity became free in time or a secret source failed.
+    /// Ends an attempt that its agent has not started because no slot became free in time, or a secret source failed.
     pub(in crate::apply) fn job_returned(
         &mut self,
         id: AttemptRef,
@@ -322,8 +324,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records the end of an attempt. The first result counts. A repeated report can only add where the rest of the log
-    /// is, because the agent sends the rest of the log to the gateway to which it repeats the report.
+    /// Records the end of an attempt. Only the first report sets the result. From a repeated report, only `part` is
+    /// recorded: the agent may have reconnected to another gateway, which then stores the rest of the attempt's log.
     ///
     /// If the process ended before the agent reported its start, the start is recorded now.
     pub(in crate::apply) fn job_result(
@@ -372,7 +374,8 @@ impl State {
         let JobFinished { attempt, by, reason, log, part, values, extensions } = finished;
         check_values(values)?;
 
-        // If only this worker is unfit for the job, treat the failure as a decline, so that another worker is tried.
+        // If the job could not start for a reason specific to this worker, such as a missing program, record a decline
+        // instead of a failure, so that another worker is tried.
         if extensions.has(JobFinished::UNFIT)
             && let Some(live) = self.owned_attempt(*attempt, *by, EndedBy::Result)?
             && matches!(reason, Reason::CouldNotStart { .. } | Reason::WorkerLost { .. })
@@ -397,7 +400,8 @@ impl State {
         };
         let outcome = self.job_result(*attempt, *by, &reason, *log, *part, details)?;
 
-        // A command without usage and outputs was sent for its values, so they are stored even if they are empty.
+        // Store what the attempt has reported, unless the report is a repetition. Empty values are stored only if there
+        // is neither usage nor outputs, because then the values are the only reason why this command was sent.
         let has_values = (usage.is_none() && reported.is_none()) || !values.is_empty();
         if let Some(usage) = usage.filter(|_| was_live) {
             self.put_usage(attempt.job, attempt.attempt, usage);
@@ -417,7 +421,8 @@ impl State {
         Ok(outcome)
     }
 
-    /// Whether another worker may have what this attempt lacked. Not so for an image, whose containers are all alike.
+    /// Whether it is worth trying another worker after an attempt could not start. It is not if the job is cancelled,
+    /// if no other worker or pool exists, or if the job runs in its own image, which is the same on every worker.
     fn may_start_elsewhere(&self, attempt: &Attempt) -> bool {
         self.job(attempt.id.job).is_some_and(|job| job.cancel.is_none())
             && self.provisioned_worker(attempt.worker).is_none_or(|provisioned| provisioned.image.is_none())
@@ -442,9 +447,9 @@ impl State {
         attempt.eviction.or_else(|| drained().then_some(Eviction::Drained))
     }
 
-    /// The live attempt that a session owns. Returns `None` if the attempt has already ended in the way that the
-    /// message reports: then the message is a repetition, and any session of the worker may repeat it. Everything else
-    /// is refused, because no session owns an attempt that has ended.
+    /// Looks up the attempt that an agent reports on. Returns the attempt if it is live and belongs to the session
+    /// `by`. Returns `Ok(None)` if the report is a repetition: the attempt has already ended as `ends` says, on the
+    /// same worker. Every other report is refused as stale.
     fn owned_attempt(&self, id: AttemptRef, by: SessionRef, ends: EndedBy) -> Result<Option<&Attempt>> {
         let attempt = self.known_attempt(id)?;
         match &attempt.end {
@@ -471,7 +476,7 @@ impl State {
         }
     }
 
-    /// Records the location of the log from a report that contains nothing else new.
+    /// Records which node stores a part of an attempt's log, if the report names one. Used for repeated reports.
     fn place_log_if_any(&mut self, id: AttemptRef, part: Option<LogPartLocation>) -> Result {
         part.map_or(Ok(Outcome::Unchanged), |part| self.place_log(id, part))
     }
@@ -486,11 +491,12 @@ impl State {
         place.map_or(Ok(None), |place| self.updated_part(id, place))
     }
 
-    /// The changed or new [`LogPart`] that records a placement; `None` if it is already recorded.
+    /// Returns the [`LogPart`] row to write, given that the node `place.holder` stores a part of an attempt's log.
+    /// Returns `None` if that is already recorded.
     ///
-    /// The new holder goes last in the list, because the last holder is assumed to have the most of the log. But if the
-    /// worker has moved to another gateway, the holder goes first: its report is late, and the current gateway receives
-    /// everything that the holder has.
+    /// The last node in `holders` is assumed to have the most complete copy, so the node normally goes last. It goes
+    /// first if the worker has since moved to another gateway, because that gateway receives everything that this node
+    /// has.
     fn updated_part(&self, id: AttemptRef, place: LogPartLocation) -> Result<Option<LogPart>> {
         if self.member(place.holder).is_none() {
             return Err(Refusal::UnknownNode { node: place.holder });
@@ -514,8 +520,9 @@ impl State {
             return Ok(Some(known));
         }
 
+        // The part is new, and gets the next number.
         let newest = self.log_parts.range((id.job, id.attempt, 0)..=(id.job, id.attempt, u32::MAX)).next_back();
-        let number = newest.map_or(1, |(key, _)| key.2.saturating_add(1));
+        let number = newest.map_or(1, |((_, _, number), _)| number.saturating_add(1));
         check(number <= MAX_PARTS, "part", "at most 10,000 of an attempt")?;
         Ok(Some(LogPart {
             job: id.job,

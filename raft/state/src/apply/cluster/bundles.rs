@@ -11,13 +11,14 @@ use crate::{
     state::State,
 };
 
-/// Maximum number of holders recorded per bundle.
+/// Maximum number of nodes that are recorded as storing a copy of one bundle.
 const MAX_HOLDERS: usize = 16;
 /// Maximum number of uploaders recorded per bundle. Earlier uploaders keep access to it through their jobs.
 const MAX_UPLOADERS: usize = 64;
 
 impl State {
-    /// Records an upload. Without `holders`, this only renews the bundle, and is refused if no member still holds it.
+    /// Records an uploaded bundle and the nodes that store it. If `holders` is empty, this only renews the upload time
+    /// of a known bundle, and is refused if no member still stores that bundle.
     pub(in crate::apply) fn add_bundle(
         &mut self,
         info: &BundleInfo,
@@ -42,7 +43,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Applies a command that carries a bundle. If no job claims the bundle, its row is rolled back afterwards.
+    /// Records the bundle that is attached to a command, then runs the command's handler `apply`. If the handler gives
+    /// the bundle to no job, for example because it refuses the command, the bundle's row is restored to what it was.
     pub(in crate::apply) fn with_bundle(
         &mut self,
         attached: Option<StoredBundle>,
@@ -109,7 +111,8 @@ impl State {
         outcome
     }
 
-    /// Records the progress of the archive. The mark never moves back unless the archive's location changes.
+    /// Records the finish time and id of the last job that is archived. `place` identifies the archive's location, and
+    /// 0 means that there is no archive. The progress never moves back unless the location changes.
     pub(in crate::apply) fn mark_archived(&mut self, place: u64, through: (Millis, JobId)) -> Outcome {
         let mark = match self.archive_mark() {
             _ if place == 0 => None,

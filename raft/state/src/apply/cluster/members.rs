@@ -105,6 +105,7 @@ impl State {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.id;
         let old = self.member(node).ok_or(Refusal::UnknownNode { node })?.clone();
 
+        // The member was already replaced. If this is the same request, its answer was lost, so answer again.
         if let Some(new) = old.replaced_by.and_then(|id| self.member(id)) {
             let same = new.key == replace.key && new.replaces == Some((node, nonce));
             let issued = Caller::Node(new.id);
@@ -115,7 +116,7 @@ impl State {
             };
         }
 
-        // Two parties must not share a key.
+        // The new identity needs a key that no node, agent or user has had.
         check(!self.is_key_known(replace.key), "key", "a key that is not already in use")?;
         let id = self.admit_node(&NewNode {
             key: replace.key,
@@ -141,7 +142,7 @@ impl State {
             return Ok(Outcome::Unchanged);
         };
 
-        // Do not set `replaced_by`: the new member has none of the job output that the old one held.
+        // Leave `replaced_by` unset. It would redirect requests for job logs to the new member, which has none of them.
         self.retire(old.clone());
         self.emit(&Event::NodeReplaced { node, replacement: newcomer });
         self.detach_workers_of(node);

@@ -21,7 +21,8 @@ use crate::{
     state::{State, providers::counted_pool_size},
 };
 
-/// How long a worker's token stays valid beyond the time that the worker may be queued. Covers the image pull.
+/// How long a provisioned worker's enrollment token stays valid, on top of the time that the worker may wait in its
+/// provider's queue. It must be long enough to pull the image.
 const TOKEN_TTL_MS: u64 = 3_600_000;
 const MAX_PROVIDERS: usize = 100;
 const MAX_POOLS: usize = 100;
@@ -116,8 +117,9 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records that an engine has failed or works again. Each failure lengthens the backoff. A failed order that was
-    /// placed before the last failure is not counted again.
+    /// Records that a provider has failed, or works again if `failed` is `None`. Each failure lengthens its backoff. If
+    /// the failed worker was ordered (`ordered_at`) before the last recorded failure, it belongs to that outage and is
+    /// ignored.
     pub(in crate::apply) fn provider_health(
         &mut self,
         name: &str,
@@ -192,6 +194,7 @@ impl State {
             extensions: put.extensions.for_row()?,
         };
 
+        // Putting a pool, even unchanged, clears what is known about its earlier machines, so that it tries afresh.
         let is_same = known == Some(&pool);
         let forgot_deliveries = self.clear_deliveries(&put.name);
         if is_same && !forgot_deliveries {
@@ -280,11 +283,11 @@ impl State {
         }
     }
 
-    fn token_expiry(&self, pool: &Pool, provider: &Provider, wanted_at: Millis) -> Millis {
+    fn token_expiry(&self, pool: &Pool, provider: &Provider, ordered_at: Millis) -> Millis {
         let may_queue = provider.is_custom() && self.feature_level() >= POOL_SHAPES_LEVEL;
         let queued_ms =
             pool.start_within_ms().unwrap_or(if may_queue { ProvisionedWorker::QUEUE_TIMEOUT_MS } else { 0 });
-        wanted_at.plus(queued_ms + TOKEN_TTL_MS)
+        ordered_at.plus(queued_ms + TOKEN_TTL_MS)
     }
 
     /// Removes a pool. Its workers drain.
@@ -314,6 +317,7 @@ impl State {
             return Err(out_of_date("the pool has reached its maximum size"));
         }
 
+        // The worker enrolls with a single-use token that has the same id as the worker.
         let token = TokenId(order.worker.0);
         let taken = self.identity(Caller::Agent(order.worker)).is_some() || self.token(token).is_some();
         check(order.worker.0 != 0 && !taken, "worker", "an id that is not already in use")?;
@@ -364,8 +368,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records the provisioning phase of a worker and the provider's status message. A late phase is ignored. A new
-    /// message alone does not count as progress.
+    /// Records how far the provisioning of a worker has come, and the provider's status message. The phase never moves
+    /// back. Only a new phase counts as progress and restarts the worker's timeout; a new message does not.
     pub(in crate::apply) fn record_worker_phase(
         &mut self,
         id: WorkerId,
@@ -388,7 +392,8 @@ impl State {
         };
 
         if !advances {
-            // A late report can still carry details, because the agent may enroll before the provider has answered.
+            // Keep the phase, but store a new message or lifetime: the agent may enroll before the provider has
+            // answered.
             let has_new_details = (message.is_some() && provisioned.is_starting())
                 || (gone_by.is_some() && provisioned.gone_at.is_none());
             if !has_new_details || provisioned.extensions == extensions {
@@ -399,6 +404,7 @@ impl State {
             return Ok(Outcome::Done);
         }
 
+        // Enter the new phase. A worker that has failed must not enroll later, so it loses its token.
         let phase = match phase {
             Phase::Failed { failure, message } => {
                 Phase::Failed { failure: *failure, message: truncate(message, MAX_MESSAGE) }
@@ -428,6 +434,7 @@ impl State {
 
         let live = self.live_attempts(id).count();
         if live > 0 && if_busy == IfBusy::Drain {
+            // Lowering the worker's job limit to the number that it already got keeps new jobs away.
             self.put_provisioned_worker(ProvisionedWorker { max_jobs: provisioned.assigned, ..provisioned.clone() });
             return Ok(Outcome::Done);
         }
@@ -514,6 +521,7 @@ impl State {
                 Reason::NotProvisioned { message: truncate(message, MAX_MESSAGE) }
             };
             let end = EndReason::from(&reason);
+            // An array with started tasks only gives up its other tasks, and ends when the started ones have ended.
             if self.abandon_open_tasks(*id, &reason) {
                 failed += 1;
                 continue;

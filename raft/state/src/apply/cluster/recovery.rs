@@ -19,7 +19,7 @@ impl State {
     /// Removes all other members, so that their requests are refused if one of them comes back.
     ///
     /// The lost members may have assigned jobs of which the survivor does not know. Those attempts may still run until
-    /// their leases expire. No job is therefore assigned before a full lease has passed ([`State::with_recovery_delay`]), so that
+    /// their leases expire. So no job is assigned until a full lease has passed ([`State::with_recovery_delay`]), and
     /// two attempts of a job never overlap.
     pub(in crate::apply) fn recover(&mut self, context: Context, survivor: NodeId) -> Result {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.clone();
@@ -40,7 +40,7 @@ impl State {
         }
 
         self.skip_missed_runs();
-        // Rewriting a pending job applies the delay of `held_back` to it.
+        // Write each pending job back unchanged, because `update_job` applies the recovery delay to it.
         let pending: Vec<Job> = self.pending().cloned().collect();
         for job in pending {
             self.update_job(job);
@@ -53,12 +53,12 @@ impl State {
     #[must_use]
     pub fn is_from_before_recovery(&self, attempt: &Attempt) -> bool {
         let recovered = self.recovery_timer();
-        // Nothing is assigned for the length of a lease after a recovery.
+        // Equal times are unambiguous, because nothing is assigned for the length of a lease after a recovery.
         recovered.is_some_and(|at| attempt.assigned_at <= at)
     }
 
-    /// Whether this session may have been known only to the lost members: its worker has opened no session since the
-    /// newest recovery, and the state does not record this one as ended.
+    /// Whether the record of this session may have been lost in a recovery, together with the other members. That is
+    /// possible if its worker has opened no session since the recovery, and the session is not known to have ended.
     #[must_use]
     pub fn may_have_lost_session(&self, on: SessionRef) -> bool {
         let Some(recovered_at) = self.recovery_timer() else { return false };

@@ -43,6 +43,7 @@ impl State {
             ..cluster
         });
 
+        // Remove all other members as in a recovery, then replace the remaining member by this machine.
         let caller = Caller::Node(replace.node);
         let recover = Command::Recover { survivor: replace.node };
         let recovered = self.apply(index, 0, at, &Envelope { caller, command: recover });
@@ -95,8 +96,8 @@ impl State {
         }
     }
 
-    /// Unlinks the lost member from its replacement. The new node has neither its logs nor its engines, so requests for
-    /// them must not be redirected there.
+    /// Removes the link from the lost member to the new node that replaces it. The new node has neither the lost
+    /// member's job logs nor its local engines, such as Docker, so requests for those must not be redirected to it.
     fn unlink_replacement(&mut self, lost: NodeId) {
         let Some(lost) = self.member(lost).cloned() else { return };
         if let Some(new) = lost.replaced_by.and_then(|id| self.member(id)).cloned() {

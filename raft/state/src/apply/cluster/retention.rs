@@ -70,7 +70,8 @@ impl State {
         !self.awaits_archive(job) || !self.indexes.files.has_consumers(OutputOwner::Job(job))
     }
 
-    /// Runs a removal that a user has requested. The archive mark is restored, so the jobs do not count as lost.
+    /// Runs a removal that a user has requested. Removing unarchived jobs normally counts them as lost in the archive's
+    /// progress record. This removal is intended, so that record is restored afterwards.
     fn remove_on_request(&mut self, remove: impl FnOnce(&mut Self) -> Result) -> Result {
         let mark = self.archive_mark().cloned();
         let outcome = remove(self)?;

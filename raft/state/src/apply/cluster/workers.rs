@@ -80,8 +80,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Gives the worker jobs again. If it was set aside, its flaps are forgotten. Refused if the worker's own agent
-    /// asked for the drain, because that agent is ending.
+    /// Lets a worker that was drained or set aside get jobs again. If it was set aside, its record of lost sessions and
+    /// attempts is cleared. Refused if the worker's own agent asked for the drain, because that agent is shutting down.
     pub(in crate::apply) fn undrain_worker(&mut self, context: Context, id: WorkerId) -> Result {
         let worker = self.serving_worker(id)?;
         let drained = worker.drain.is_some();
@@ -109,7 +109,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Ends the time for which a worker is set aside, if it is over by the stamp of this command.
+    /// Lets a worker that was set aside as unreliable get jobs again. Refused if its period is not over yet.
     pub(in crate::apply) fn set_aside_over(&mut self, id: WorkerId) -> Result {
         let worker = self.serving_worker(id)?;
         let stamp = self.stamp();
@@ -127,7 +127,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Emits an event if a flap caused the worker to be set aside.
+    /// Emits an event if a lost session or attempt has caused the worker to be set aside.
     pub(in crate::apply) fn emit_set_aside(&mut self, worker: WorkerId, set_aside: Option<SetAside>) {
         if let Some(SetAside { until, sessions, attempts, .. }) = set_aside {
             self.emit(&Event::WorkerSetAside { worker, until, sessions, attempts });
@@ -166,7 +166,8 @@ impl State {
         }
         self.evict_all(id);
 
-        // The provider deletes a released worker even if it runs jobs. The confirmed exit then ends their attempts.
+        // Release a provisioned worker, so that its provider deletes it even if it runs jobs. Their attempts end when
+        // the provider confirms the exit.
         if let Some(provisioned) = self.provisioned_worker(id).filter(|provisioned| !provisioned.is_retired()) {
             let provisioned = ProvisionedWorker { phase: Phase::Released, active_at: now, ..provisioned.clone() };
             self.put_provisioned_worker(provisioned);

@@ -9,12 +9,13 @@ use crate::state::State;
 const JOB_BYTES: u64 = 2_000;
 /// Approximate memory of any other row with its indexes, such as an attempt, a dependency or a file.
 const ROW_BYTES: u64 = 150;
-/// A quarter of a tombstone's memory, so that the tombstones of one full queue do not keep the cluster full.
+/// The memory counted for the tombstone of a removed job. It is only a quarter of the real size, so that a full cluster
+/// accepts jobs again once its old jobs are removed.
 const TOMBSTONE_BYTES: u64 = 80;
 
 impl State {
-    /// Estimates the memory of all tables. Tombstones do not count while some have expired: they are deleted only when
-    /// commands are applied, so they must not cause commands to be refused.
+    /// Estimates the memory of all tables. If any tombstone has expired, tombstones are not counted. They are deleted
+    /// only when commands are applied, so a cluster that refused commands because of them would stay full.
     #[must_use]
     pub fn estimated_memory_bytes(&self, now: Millis) -> u64 {
         let tombstones = &self.indexes.tombstones;

@@ -28,16 +28,17 @@ pub const MAX_ALL_ENTRIES: u64 = 8 << 30;
 const MAX_SCANNED_TASKS: u32 = 50_000;
 
 impl State {
-    /// Inserts an array. It comes after its own tasks in the queue.
+    /// Inserts an array. Its queue position is behind those of its tasks, so retried tasks start before new ones.
     pub(in crate::apply) fn insert_array(&mut self, job: Job, spec: &JobSpec, options: JobOptions, array: Array) {
         let last = u32::MAX >> OFFSET_BITS;
         let released = Some(self.release_position((job.submitted_index, job.submitted_offset), last));
-        let open_needs = options.blockers + u32::from(array.startable() == 0);
-        self.insert_job(job, spec, Some(JobOptions { released, blockers: open_needs, ..options }));
+        let blockers = options.blockers + u32::from(array.startable() == 0);
+        self.insert_job(job, spec, Some(JobOptions { released, blockers, ..options }));
         self.update_array(array);
     }
 
-    /// Appends entries to an array. The array starts when all its entries have arrived.
+    /// Appends a batch of entries (one input per task) to an array, and ignores a repeated batch. The array starts when
+    /// all of its entries have arrived.
     pub(in crate::apply) fn add_entries(&mut self, context: Context, add: &AddEntries) -> Result {
         let id = add.array;
         let entries = &add.entries;
@@ -98,6 +99,7 @@ impl State {
         self.check_limits(job, needed, check)?;
         self.check_worker(assignment.session, &needed, &self.tenant(job), check)?;
 
+        // The task's id is derived from the array's. If an unrelated job has that id, the task fails.
         let id = task_id(array_id, number);
         let position = array.next_position;
         if self.collides_with_task(id) {
@@ -130,7 +132,7 @@ impl State {
         Ok((job, array, spec))
     }
 
-    /// Creates the pending job of an open task.
+    /// Creates the pending job for an unstarted task of an array. The job inherits the array's spec, owner and options.
     pub(in crate::apply) fn create_task(&mut self, context: Context, array_id: JobId, position: u32) {
         let (Some(job), Some(array), Some(spec)) = (self.job(array_id), self.array(array_id), self.spec(array_id))
         else {
@@ -143,13 +145,13 @@ impl State {
         let (queue, limits) =
             array_options.map(|options| (options.queue.clone(), options.limits.clone())).unwrap_or_default();
         let machines = array_options.and_then(JobOptions::machines);
-        // A gang member starts only with its gang. An open dependency keeps it out of the queue.
-        let open_needs = u32::from(machines.is_some());
+        // A gang member starts only with its gang, so it gets a blocker that keeps it out of the queue.
+        let blockers = u32::from(machines.is_some());
         let options = JobOptions {
             released: Some(released),
             queue,
             limits,
-            blockers: open_needs,
+            blockers,
             ..JobOptions::of_task(id, array_id, position)
         }
         .with(JobOptions::TEAM, &self.team_of(array_id))
@@ -176,7 +178,7 @@ impl State {
         self.update_array(array);
     }
 
-    /// The position of the first open task at or after `from`, or the number of tasks if there is none.
+    /// The position of the first unstarted task at or after `from`, or the number of tasks if there is none.
     pub(in crate::apply) fn next_open_task(&self, array: &Array, mut from: u32) -> u32 {
         let all = array.tasks.all;
         while from < all {
@@ -201,8 +203,8 @@ impl State {
         }
     }
 
-    /// Abandons the open tasks of an array, for example because no worker can be provisioned. Started tasks continue.
-    /// Returns false if the job is not an array with such tasks.
+    /// Gives up the unstarted tasks of an array, for example because no worker can be provisioned. Started tasks
+    /// continue. Returns false, and does nothing, unless the job is an array with started tasks that have not ended.
     pub(in crate::apply) fn abandon_open_tasks(&mut self, id: JobId, reason: &Reason) -> bool {
         let Some(mut array) = self.array(id).filter(|array| array.tasks.active() > 0).cloned() else { return false };
         array.next_position = array.tasks.all;
@@ -218,7 +220,7 @@ impl State {
             return Ok(Outcome::Unchanged);
         };
 
-        // An array without a cancel request was stopped by its failures.
+        // If no user has cancelled the array, it was stopped because too many of its tasks failed.
         let request = job.cancel.as_deref().cloned().unwrap_or_else(|| CancelRequest {
             by: job.owner,
             reason: "too many tasks of the array have failed".to_string(),
@@ -250,7 +252,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Cancels one task. If it has not started, it gets a job that ends at once.
+    /// Cancels one task, or the whole gang if the task is a gang member. An unstarted task has no job yet, so its job
+    /// is created and cancelled at once.
     pub(in crate::apply) fn cancel_task(
         &mut self,
         context: Context,

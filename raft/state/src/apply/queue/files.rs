@@ -16,7 +16,8 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// Checks that a new job can get its files. In a planned pipeline, its upstream jobs may be submitted later.
+    /// Checks that a new job's uploads exist, and that each job from which it takes inputs will have outputs in time.
+    /// The jobs of a pipeline file are submitted in any order, so there such a job need not exist yet.
     pub(in crate::apply) fn check_files(
         &self,
         files: &JobFiles,
@@ -70,7 +71,8 @@ impl State {
         if self.has_files(job) { self.spec_with_files(spec, self.uploads(job), self.inputs(job)) } else { spec }
     }
 
-    /// The spec of a job once its upstream jobs have ended and the size of its inputs is known. `None`: no inputs.
+    /// A job's spec with enough storage for its inputs, whose size is known once its upstream jobs have ended. Returns
+    /// `None` if the job has no inputs.
     pub(in crate::apply) fn spec_with_known_inputs(&self, job: JobId) -> Option<JobSpec> {
         self.inputs(job).next()?;
         Some(self.spec_with_files_of(job, self.specs.get(&job)?))
@@ -144,8 +146,9 @@ impl State {
         }
     }
 
-    /// Verifies the outputs that an attempt reports. Returns the reason to record, and the outputs if a node holds
-    /// them. A success without the required outputs becomes a failure: an older agent may have adopted the attempt.
+    /// Verifies the outputs that an attempt reports. Returns the reason to record, and the outputs if a node stores
+    /// them. A success becomes a failure if its outputs are lost, or if required outputs were not reported. The latter
+    /// happens if an agent that is too old to upload outputs has taken over the attempt.
     pub(in crate::apply) fn verify_outputs(
         &self,
         job: JobId,
@@ -160,14 +163,15 @@ impl State {
             outputs => return (reason.clone(), outputs),
         };
 
-        // A gang member's partial outputs count towards its gang only if they are not lost.
+        // A gang member may supply just some of its gang's outputs. Losing those is a failure too.
         let has_lost_part = outputs.is_some() && reason.is_unmatched_output() && self.gang_of(job).is_some();
         let code = reason.exit_code().filter(|_| reason.is_success() || has_lost_part);
         (code.map_or_else(|| reason.clone(), |code| Reason::OutputsMissing { code, message }), None)
     }
 
     /// Records the outputs of the attempt that has just ended a job. A task's outputs belong to its array. `succeeded`
-    /// is for gang members, which succeed before their job ends.
+    /// marks them as successful regardless of the job's state, because a gang member stays pending until all members
+    /// have ended.
     pub(in crate::apply) fn record_outputs(&mut self, job: JobId, digest: Digest, succeeded: bool) {
         let has_succeeded = succeeded || self.job(job).is_some_and(|job| job.state == JobState::Succeeded);
         self.put_output(

@@ -30,6 +30,8 @@ impl State {
             return known;
         }
 
+        // The jobs of a pipeline file have ids that are derived from the pipeline's, so they skip most checks of the
+        // id.
         if self.pipeline_progress(*pipeline).is_none() {
             self.check_id(id)?;
         } else {
@@ -129,14 +131,15 @@ impl State {
             };
         }
 
+        // Release the job if it is held. Its spec may change only if it has been held since its submission.
         let hold = self.hold(job);
         let replaceable = hold.is_some_and(|hold| hold.never_queued);
         check(spec.is_none() || replaceable, "spec", "no new spec, because the job has already been queued")?;
         let mut options = JobOptions { start_request: Some(request), ..self.options_or_default(id) };
-        // A new spec has its own priority.
+        // The priority of a new spec replaces any priority that was set for the job since its submission.
         options.priority = options.priority.filter(|_| spec.is_none());
         if hold.is_some() {
-            // A job that always runs survives the cancellation of its pipeline, so it can still be released.
+            // A cancelled pipeline starts no more jobs, except those that are marked to run always.
             if self.feature_level() < ANCESTRY_LEVEL || !options.runs_always() {
                 self.check_not_cancelled(options.pipeline)?;
             }

@@ -20,7 +20,7 @@ use crate::{
 
 /// Maximum size of the bodies of all jobs that have not ended, in bytes.
 const MAX_QUEUED_BYTES: u64 = 4 << 30;
-/// How long a removed job is still recognised by its id: one hour.
+/// How long the id of a removed job is remembered, so that a repeated submission does not run it again: one hour.
 const TOMBSTONE_TTL_MS: u64 = 3_600_000;
 /// How long a removed job or pipeline is still recognised by its idempotency key: seven days. Clusters below
 /// [`KEYS_LEVEL`] forget the key of a job after an hour, and that of a pipeline at once.
@@ -106,8 +106,9 @@ impl State {
         self.match_submission(job, caller, submission)
     }
 
-    /// Compares a submission with the job of this id, or with its tombstone. `None`: there is no such job, and no
-    /// tombstone that is still valid.
+    /// The answer to a submission that repeats the id or idempotency key of `job`: success if the job exists with the
+    /// same owner and content, and otherwise a refusal. Returns `None` if the job neither exists nor was removed
+    /// recently.
     fn match_submission(&self, job: JobId, caller: Caller, submission: &SubmitJob) -> Option<Result> {
         let same = |owner: Caller, digest: [u8; 32]| {
             owner == caller && (digest == submission.digest || crate::armed!("bug::digest-not-compared"))
@@ -149,7 +150,8 @@ impl State {
         if state.is_terminal() {
             self.emit(&Event::JobEnded { job: id, attempt, worker: None, state, end: EndReason::Cancelled });
         } else if self.machines(id) > 1 {
-            // Cancel the members in the same command, so that `conclude_round` cannot decide the round first.
+            // Cancel a gang's members now. Otherwise they could end first, and `conclude_round` would ignore the
+            // cancel.
             self.cancel_tasks(id)?;
             state = self.known_job(id)?.state;
         }

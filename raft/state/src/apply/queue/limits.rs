@@ -41,10 +41,10 @@ impl State {
         let mut resources = known.and_then(Limit::resources).unwrap_or_default();
         resources.retain(|measure, _| !changes.contains_key(measure));
         resources.extend(changes.iter().filter_map(|(measure, bound)| Some((*measure, (*bound)?))));
-        // A pipeline that holds a named limit takes no resources, so such a bound would not count its jobs.
+        // A named limit cannot bound resources: a whole pipeline may hold it, and its jobs' resources would not count.
         check(!is_named || resources.is_empty(), "name", "queue:NAME, user:NAME or team:NAME to limit resources")?;
 
-        // A named limit without a row allows one job at a time.
+        // Keep the number of jobs unless the command sets it. A named limit that was never configured allows one job.
         let before = known.map_or(is_named.then_some(1), |known| known.max_running);
         let limit = Limit {
             name: name.clone(),
@@ -53,7 +53,9 @@ impl State {
             extensions: Extensions::default(),
         }
         .with(Limit::RESOURCES, Some(&resources).filter(|resources| !resources.is_empty()));
-        // A user whose bounds were all lifted needs a mark, or the default for all users would apply again.
+
+        // A user's limit that has only a weight falls back to the bounds of `user:*`. If the user's bounds were removed
+        // explicitly, mark the limit as `LIFTED`, so that the user is unlimited instead.
         let lifts_bound = put.running == Some(None) || changes.values().any(Option::is_none);
         let is_lifted = lifts_bound || known.is_some_and(Limit::replaces_default);
         let needs_mark = has_default && matches!(group, Group::User(_)) && is_lifted && !limit.replaces_default();

@@ -35,8 +35,9 @@ impl State {
         self.rerun_job(context, id, original, None)
     }
 
-    /// A retry belongs to the caller, with two exceptions that keep the old owner: under private rights, no user's code
-    /// may run under another user's account; and a new owner could read a captured environment.
+    /// The owner of a retry, which is normally the caller. The original owner is kept under private rights, where no
+    /// user's code may run under another user's account. It is also kept if the job has captured its submitter's
+    /// environment variables, which a new owner could read.
     fn owner_of_retry(&self, context: Context, original: JobId) -> Caller {
         self.job(original)
             .filter(|_| self.is_private() || self.has_captured_env(original))
@@ -73,6 +74,7 @@ impl State {
             check(false, "job", &format!("a whole job, not a task: retry {array} to rerun its unsuccessful tasks"))?;
         }
 
+        // Rebuild the original's submission, and check it as if it were new.
         let mut retry = self.submission(old).ok_or(Refusal::UnknownJob { job: original })?;
         retry.job.spec = new_spec.cloned().unwrap_or(retry.job.spec);
         let owner = self.owner_of_retry(context, original);
@@ -115,6 +117,7 @@ impl State {
             }
             None => self.insert_job(job, &retry.job.spec, self.default_options(id, owner)),
         }
+        // If the original was a scheduled run, the retry's result will replace the one in the schedule's history.
         if self.feature_level() >= TRACKING_LEVEL {
             self.reopen_run(id.0);
         }

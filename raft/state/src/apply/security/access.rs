@@ -81,7 +81,7 @@ impl State {
         }
 
         let token = old.and_then(|old| old.token);
-        // Take the name from a user who has not enrolled and no longer can.
+        // If another user has the name, take it over, provided that this user never enrolled and has no valid token.
         if let Some(other) = self.user_named(name).filter(|other| *other != id) {
             check(self.enrolled_user(other).is_none(), "name", UNUSED_NAME)?;
             check(
@@ -121,7 +121,7 @@ impl State {
         let version = |state: &Self| state.secret_named(&put.name).map(|secret| secret.id);
         let before = version(self);
         let outcome = self.put_secret(context, put)?;
-        // A repeated command must not undo a later change of the users.
+        // Set the users only if a new version was stored. A repeated command must not undo a later change of the users.
         if version(self) != before {
             self.restrict_secret(context, &put.name, users);
         }
@@ -148,7 +148,8 @@ impl State {
             (UsersChange::Deny(denied), Some(users)) => {
                 users.iter().copied().filter(|user| !denied.contains(user)).collect()
             }
-            // Allowing one user must not lock out all others.
+            // The secret is open to all users, so it has no list to change. Starting one would lock out all other
+            // users.
             (UsersChange::Allow(_) | UsersChange::Deny(_), None) => {
                 let expected =
                     format!("a restricted secret, and {name} is for everybody; `secret allow --only` restricts it");
@@ -165,7 +166,7 @@ impl State {
         users.iter().filter(|id| self.team_with_id(**id).is_none()).try_for_each(|user| self.check_user_exists(*user))
     }
 
-    /// Gives a secret to these users alone.
+    /// Restricts a secret, so that only these users and teams may use it.
     pub(in crate::apply) fn restrict_secret(&mut self, context: Context, name: &str, users: &[UserId]) -> Outcome {
         self.replace_secret_users(context, name, Some(distinct(users)))
     }
@@ -191,10 +192,10 @@ impl State {
     }
 
     /// Permanently revokes a user or an administrator. The tokens that the user created are revoked too, or the user
-    /// could enroll again with one. Parties that have already enrolled with those tokens stay. The user's running
-    /// attempts continue, but from [`HANDOVER_LEVEL`] on no new attempt starts.
+    /// could enroll again with one. Nodes, agents and users that have already enrolled with those tokens stay valid.
+    /// The user's running attempts continue, but from [`HANDOVER_LEVEL`] on no new attempt starts.
     pub(in crate::apply) fn revoke_user(&mut self, context: Context, user: UserId) -> Result {
-        // The id stands for the same user in both roles.
+        // The id may be enrolled as a user, as an administrator or as both, so revoke both identities.
         let roles = [Caller::User(user), Caller::Admin(user)];
         if roles.iter().all(|role| self.identity(*role).is_none()) {
             return Err(Refusal::UnknownUser { user });

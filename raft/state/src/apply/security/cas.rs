@@ -31,6 +31,8 @@ impl State {
         }
     }
 
+    /// Adds a CA that is trusted but not in use yet. `add.csr` is set if an external CA has signed it. Otherwise the
+    /// cluster has generated it, and it is not added if a suitable unused CA already exists.
     fn add_ca(&mut self, add: &AddCa) -> Result {
         if let Some(known) = self.cas().find(|ca| ca.certificate == add.certificate) {
             check(known.state != CaState::Removed, "certificate", "a certificate that was not removed")?;
@@ -110,7 +112,8 @@ impl State {
         }
         self.put_ca(ClusterCa { state: CaState::InUse, changed_at, ..ca });
 
-        // A token works only if cross certificates lead from its CA to the one in use.
+        // An enrollment token names a CA, and works only if a chain of cross certificates leads from that CA to the one
+        // in use. Replace the starting workers whose tokens may name a retired CA outside of this chain.
         let signers: Vec<_> =
             iter::successors(Some(number), |ca| Some(self.ca(*ca)?.cross.as_ref()?.signed_by)).collect();
         let left_behind = self.cas().filter(|ca| ca.state == CaState::Retired && !signers.contains(&ca.number));
@@ -142,7 +145,7 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
 
-        // Only a retired CA matters here: no token names a CA that was never in use.
+        // Old agents cannot restart once the CA in their token is removed. Only a CA that was in use can be in a token.
         if ca.state == CaState::Retired
             && !force
             && let Some(workers) = self.list_workers_bound_to_ca()
@@ -160,7 +163,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Looks up a CA. `None`: it is the first CA, which has no row while it is the only one and therefore in use.
+    /// Looks up a CA. Returns `Ok(None)` for the first CA while it is the only one: it is in use then, but has no row.
     fn stored_ca(&self, number: CaNumber) -> Result<Option<ClusterCa>> {
         match self.ca(number) {
             None if number != FIRST_CA => Err(Refusal::Unknown { object: format!("CA {number}") }),
@@ -180,7 +183,7 @@ impl State {
     }
 }
 
-/// Checks that the parts fit into one row.
+/// Checks that these certificates and keys are small enough to be stored together in one row.
 fn check_size(parts: &[&[u8]]) -> std::result::Result<(), InvalidField> {
     let fits = parts.iter().map(|part| part.len()).sum::<usize>() <= MAX_BYTES;
     check(fits, "certificate", "at most 2,900 bytes, together with its cross certificate and its key")

@@ -43,7 +43,8 @@ impl State {
 
         check(!self.indexes.key_secrets.contains_key(&create.secret), "secret", "a secret that is not already in use")?;
         let parent = create.extensions.get(CreateKey::PARENT)?;
-        // The node may have authenticated the request before the parent key and its descendants were revoked.
+        // If the request was made with another API key, check that key again: it may have been revoked since the node
+        // authenticated the request.
         let is_valid = |id| self.api_key(id).is_some_and(|parent| parent.owner == owner && parent.revoked_at.is_none());
         if !parent.is_none_or(is_valid) {
             return Err(Refusal::Forbidden { reason: "this API key was revoked".to_owned() });
@@ -72,7 +73,7 @@ impl State {
 
     /// Revokes an API key. Users may revoke their own keys, administrators all.
     pub(in crate::apply) fn revoke_key(&mut self, context: Context, id: KeyId, with_descendants: bool) -> Result {
-        // To a user, the keys of others do not exist.
+        // Report another user's key as unknown, so that the refusal does not reveal that it exists.
         let may_revoke = |key: &&ApiKey| key.owner == context.caller || matches!(context.caller, Caller::Admin(_));
         let key = self.api_key(id).filter(may_revoke).ok_or(Refusal::UnknownKey { key: id })?;
 

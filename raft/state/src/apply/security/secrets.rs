@@ -31,7 +31,7 @@ impl State {
 
         let was_stored = self.secret(put.secret).is_some();
         let outcome = self.put_secret_version(context, put)?;
-        // A node stores a secret only as the credentials of its first provider, so no job may use that secret.
+        // If the caller is a node, the secret holds the credentials of its first provider. Let no user's job use it.
         let is_for_provider = matches!(context.caller, Caller::Node(_)) && self.feature_level() >= WITHHOLDING_LEVEL;
         if is_for_provider && !was_stored && self.secret(put.secret).is_some() {
             self.restrict_secret(context, &put.name, &[]);
@@ -39,7 +39,9 @@ impl State {
         Ok(outcome)
     }
 
-    /// Stores a version of a secret whose name, id and size are already validated. A linked secret has no sealed value.
+    /// Stores a new version of a secret in place of the old one, and ignores a repeated command. The caller has
+    /// validated the name, id and size. `put.sealed` is the encrypted value, or empty if the value lives in an external
+    /// source.
     pub(in crate::apply) fn put_secret_version(&mut self, context: Context, put: &PutSecret) -> Result {
         let len = put.sealed.len();
         let old = self.secret_named(&put.name).cloned();
@@ -105,7 +107,7 @@ impl State {
     }
 
     /// Checks that a user may use the secrets that a spec names, and the credentials for the registry of its image.
-    /// Administrators are no exception: they would lend their secrets to every job that they retry.
+    /// This applies to administrators too. Otherwise any job that an administrator retries could read every secret.
     ///
     /// # Errors
     /// A secret is for other users. The error names the first one.
@@ -116,7 +118,7 @@ impl State {
 
         let includes_user =
             |id: &UserId| user.user() == Some(*id) || self.team_with_id(*id).is_some_and(|team| team.has_member(user));
-        // The jobs of a revoked user continue, and must not get the value that replaces a stolen one.
+        // Deny a revoked user even if still listed: that user's jobs may still run, and must not see a rotated value.
         let is_denied = |users: &[UserId]| self.is_revoked(user) || !users.iter().any(includes_user);
 
         match names.find(|name| self.secret_users(name).is_some_and(is_denied)) {
@@ -183,7 +185,7 @@ impl State {
         let was_stored = self.secret(*secret).is_some();
         let version = PutSecret { secret: *secret, name: name.clone(), key: [0; 8], sealed: Vec::new() };
         let outcome = self.put_secret_version(context, &version)?;
-        // A repeated command writes no version.
+        // Store the link only if a new version was written, which is not the case for a repeated command.
         if !was_stored && self.secret(*secret).is_some() {
             let link =
                 SecretLink { source: source.clone(), reference: reference.clone(), extensions: Extensions::default() };

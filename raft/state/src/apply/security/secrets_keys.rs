@@ -12,10 +12,11 @@ use crate::{
     state::State,
 };
 
-/// Maximum size of a sealed key of 256 bits.
+/// Maximum size of a 256-bit key after encryption, in bytes.
 const MAX_SEALED_KEY: usize = 32 + MAX_SEAL_OVERHEAD;
 
 impl State {
+    /// Adds a new key for encrypting secrets, as the successor of the newest one. A repeated request changes nothing.
     pub(in crate::apply) fn add_secrets_key(&mut self, context: Context, add: &AddSecretsKey) -> Result {
         let AddSecretsKey { request, link, extensions: _ } = add;
         if self.secrets_keys().any(|key| key.request == *request) {
@@ -46,8 +47,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Replaces a sealed value by the same value under the newest key. Does nothing if the value was replaced or
-    /// removed, or the key was rotated again, since the command was proposed.
+    /// Replaces an encrypted secret or CA key by the same value encrypted with the newest secrets key. Does nothing if
+    /// the value was replaced or removed, or the key was rotated again, since the command was proposed.
     pub(in crate::apply) fn reseal(&mut self, Reseal { item, sealed, extensions: _ }: &Reseal) -> Result {
         if self.newest_secrets_key().is_none_or(|key| key.link.new_id() != sealed.key) {
             return Ok(Outcome::Unchanged);
@@ -59,7 +60,7 @@ impl State {
                 let stale = self.secret(id).filter(|secret| !secret.is_linked() && secret.key != sealed.key);
                 let Some(secret) = stale.cloned() else { return Ok(Outcome::Unchanged) };
                 check_length(secret.len as usize)?;
-                // The new parts overwrite all old ones, because the length is the same.
+                // The value is stored in several rows. Its length is unchanged, so this overwrites all of the old rows.
                 self.insert_secret(Secret { key: sealed.key, ..secret }, &sealed.bytes);
             }
             SealedItem::CaKey(number) => {
@@ -72,7 +73,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Deletes all secrets keys. A copy of the cluster starts with its own first key.
+    /// Deletes all secrets keys, when a backup is restored as a separate cluster that gets a key of its own.
     pub(in crate::apply) fn forget_secrets_keys(&mut self) {
         for number in self.secrets_keys().map(|key| key.number).collect::<Vec<_>>() {
             self.secrets_keys.remove(&number, &mut self.dirty);

@@ -103,8 +103,9 @@ impl State {
         self.change_profile(user, |profile| profile.access_losses = profile.access_losses.saturating_add(1));
     }
 
-    /// Resolves the team that a command has `named`. If the team cannot change, `fixed` has the kind of object that
-    /// determines it, for the error message, and that object's team.
+    /// Returns the team of new or changed work. `named` is the team that the command asks for. `fixed` is set if an
+    /// existing object already determines the team: it holds the object's kind, such as "pipeline", and its team.
+    /// Naming a different team is then refused.
     pub(in crate::apply) fn checked_team(
         &self,
         named: Option<String>,
@@ -159,7 +160,7 @@ impl State {
             self.templates.put(name_key(&template.name), template.with(Template::OWNER, &new), &mut self.dirty);
         }
 
-        // The successor also takes over the work that `from` had inherited from other users.
+        // Record `to` as the successor of `from`, and of every user whose successor was `from`.
         let inherited = self.profiles.iter().filter_map(|(user, profile)| Some((*user, profile.successor?)));
         let inherited = inherited.filter(|(_, (successor, _))| *successor == from).map(|(user, (_, at))| (user, at));
         for (user, at) in inherited.chain([(from, self.stamp())]).collect::<Vec<_>>() {

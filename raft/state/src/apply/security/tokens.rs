@@ -120,9 +120,9 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Registers a party by a token and records the nonce, the key and the issued id. If the same request is repeated,
-    /// it gets the same answer, because the first answer may have been lost. This works even after the token is used up
-    /// or has expired, until the token is forgotten ([`Token::RETENTION_MS`]).
+    /// Enrolls a node, agent or user with a token, and records the request's nonce, its key and the issued id. A
+    /// repeated request gets the same answer, because the first answer may have been lost. This works even after the
+    /// token is used up or has expired, until the token is deleted ([`Token::RETENTION_MS`]).
     pub(in crate::apply) fn use_token(&mut self, context: Context, used: &UseToken) -> Result {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.id;
         let token = self.indexes.token_secrets.get(&used.secret).and_then(|id| self.token(*id));
@@ -173,7 +173,7 @@ impl State {
         Ok(Outcome::Enrolled { issued: before.issued, cluster })
     }
 
-    /// A party that was removed or revoked must not return under another id with the same key.
+    /// Refuses the key of a removed or revoked node, agent or user, which must not enroll again under another id.
     fn check_key(&self, key: [u8; 32]) -> Result<()> {
         if let Some(row) = self.user_keys.get(&key).filter(|row| row.revoked_at.is_some() || self.is_revoked(row.owner))
         {
@@ -188,6 +188,8 @@ impl State {
         }
     }
 
+    /// Creates the identity that a token grants, and returns it. A token for an existing user only adds a key to that
+    /// user.
     fn issue_identity(&mut self, context: Context, token: &Token, used: &UseToken) -> Result<Caller> {
         let team = match token.binding() {
             Some(TokenBinding::User { user, replace }) => {
@@ -206,7 +208,7 @@ impl State {
         let user = || self.user_of_token(token.id).map_or(UserId(used.id), |named| named.id);
         let party = match token.role {
             Role::Node => return self.issue_node(used).map(Caller::Node),
-            // The token of a provisioned worker is valid only for that worker.
+            // A provisioned worker has the same id as its token, and cannot choose another.
             Role::Agent if self.provisioned_worker(WorkerId(token.id.0)).is_some() => {
                 Caller::Agent(WorkerId(token.id.0))
             }
@@ -230,7 +232,7 @@ impl State {
         })
     }
 
-    /// Whether any party has this key, or had it before it was revoked.
+    /// Whether any node, agent or user has this key, or had it before it was revoked.
     pub(in crate::apply) fn is_key_known(&self, key: [u8; 32]) -> bool {
         let first = (key, Caller::Node(0));
         self.user_keys.contains(&key)

@@ -1,4 +1,5 @@
-//! Settles a job's dependencies when its upstream jobs have ended, and starts pipelines that have a file.
+//! Resolves ("settles") a job's dependencies when its upstream jobs have ended, and starts the pipelines that are
+//! defined by a pipeline file.
 
 use crate::{
     apply::{Context, Result, attempts::scheduling::out_of_date},
@@ -23,25 +24,25 @@ use crate::{
     state::State,
 };
 
-/// How many dependencies each command settles in addition to its own work.
+/// How many dependencies on finished jobs each command resolves in addition to its own work.
 pub(in crate::apply) const SETTLED_AFTER_EACH_COMMAND: usize = 10;
-/// How many dependencies [`State::admit_and_settle`] settles.
+/// How many dependencies on finished jobs one `SettleDependencies` command resolves.
 const SETTLE_BATCH_SIZE: usize = 1_000;
-/// The first `place` in [`State::release_position`] for jobs whose dependencies are settled. Lower places are for
-/// tasks.
+/// The jobs that one command adds to the queue are ordered by a number ([`State::release_position`]). This is the first
+/// number for jobs whose last dependency has ended. Lower numbers are reserved for the tasks of an array.
 const FIRST_PLACE: u32 = MAX_TASKS + 1;
 
 impl State {
-    /// Checks that a job may have these dependencies. The jobs of a planned pipeline are submitted before it starts and
-    /// in any order, so their upstream jobs need not exist yet.
+    /// Checks that a job may have these dependencies. The jobs of a pipeline file are submitted in any order before the
+    /// pipeline starts, so their upstream jobs need not exist yet.
     pub(in crate::apply) fn check_dependencies(
         &self,
         pipeline: Option<PipelineId>,
         dependencies: Option<&Dependencies>,
     ) -> Result<()> {
         match (self.pipeline_progress(pipeline), dependencies) {
-            (Some(planned), dependencies) => {
-                let is_part = dependencies.is_some() && !planned.started;
+            (Some(progress), dependencies) => {
+                let is_part = dependencies.is_some() && !progress.started;
                 check(
                     is_part,
                     "pipeline",
@@ -59,10 +60,10 @@ impl State {
         Ok(())
     }
 
-    /// Inserts a new job or array with its dependencies. The job is skipped at once if its upstream jobs have all ended
-    /// and rule it out.
+    /// Inserts a new job or array with its dependencies. If its upstream jobs have all ended and its run condition is
+    /// not met, the job is skipped at once.
     ///
-    /// `priority` is a changed priority, which a retry inherits.
+    /// `priority` overrides the spec's priority. It is set for the retry of a job whose priority was changed.
     pub(in crate::apply) fn insert_submission(
         &mut self,
         job: Job,
@@ -100,7 +101,8 @@ impl State {
         };
         let mut options = self.with_queue_options(options, queuing);
 
-        // Record the dependencies, and find the upstream jobs that have not ended.
+        // Record the dependencies, and find the upstream jobs that have not ended. `planned` is the job's pipeline if a
+        // file defines it. `has_ancestry` means that dependencies are transitive and are kept for retries.
         let planned =
             options.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.progress().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
@@ -132,7 +134,7 @@ impl State {
             self.record_pipeline_job_start(id);
         }
 
-        // Wait for the open upstream jobs. If there are none, decide now whether the job runs.
+        // Wait for the upstream jobs that have not ended. If there are none, decide now whether the job runs.
         let Some((dependent, open)) = waiting else { return };
         for upstream in open {
             self.put_dependency(upstream, id);
@@ -163,6 +165,7 @@ impl State {
         let Dependencies { jobs, after_rest, when, comparisons, allow_failure, uses_values } = dependencies;
         let planned = pipeline.filter(|_| self.pipeline_progress(pipeline).is_some());
 
+        // `open` collects the upstream jobs that have not ended, and `failed` is the first failure among the others.
         let mut open = Vec::new();
         let mut failed = None;
         let rest_of_pipeline = planned.filter(|_| after_rest).map(rest_barrier);
@@ -172,7 +175,8 @@ impl State {
                 Some(end) => failed = failed.or(end),
             }
         }
-        // No job of a planned pipeline may run before the pipeline has started.
+        // No job of a pipeline file may run before the pipeline has started. So a job with nothing else to wait for
+        // depends on a pseudo job that ends at that start.
         if let Some(pipeline) = planned.filter(|_| open.is_empty()) {
             open.push(start_barrier(pipeline));
         }
@@ -189,12 +193,14 @@ impl State {
         (dependent, open)
     }
 
-    /// Whether settling work is left that any next command would continue. The leader then proposes `SettleDependencies`.
+    /// Whether dependencies on finished jobs remain to be resolved, or pipelines to be admitted to their limits. Every
+    /// command does some of this work, but none may come, so the leader then proposes `SettleDependencies`.
     pub fn is_unsettled(&self) -> bool {
         !self.indexes.settling.is_empty() || self.next_admission().is_some()
     }
 
-    /// Grants the `admitted` pipelines their limits, and settles dependencies on jobs that have ended.
+    /// Gives each `admitted` pipeline a slot in its concurrency limits, and resolves dependencies on jobs that have
+    /// ended.
     pub(in crate::apply) fn admit_and_settle(&mut self, context: Context, admitted: Option<&[PipelineId]>) -> Outcome {
         if let Some(chosen) = admitted {
             self.admit_chosen(chosen);
@@ -204,8 +210,8 @@ impl State {
         if is_idle { Outcome::Unchanged } else { Outcome::Done }
     }
 
-    /// Settles up to `limit` dependencies. Each job that enters the queue gets its own position. A skipped job has
-    /// ended too, so its dependents are settled in turn.
+    /// Resolves up to `limit` dependencies on jobs that have ended. Each job that enters the queue as a result gets its
+    /// own position. A job that is skipped instead has ended too, so the dependencies on that job are resolved in turn.
     pub(in crate::apply) fn settle_dependencies(&mut self, context: Context, limit: usize) {
         for place in (FIRST_PLACE..).take(limit) {
             let Some(upstream) = self.indexes.settling.get_min().copied() else { return };
@@ -218,7 +224,9 @@ impl State {
         }
     }
 
-    /// Counts down the open dependencies of a job. After the last one, the job is queued or skipped.
+    /// Records that one upstream job of the job `id` has ended. After the last one, the job is queued or skipped.
+    /// `failed` is the failed job that the upstream job passes on, if any. `place` orders the jobs that one command
+    /// queues.
     fn settle_dependency(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {
         let waits = self.job(id).is_some_and(|job| job.state == JobState::Pending);
         let Some(options) = self.job_options(id).filter(|options| waits || options.has_ancestry()).cloned() else {
@@ -229,12 +237,13 @@ impl State {
         let before = dependent.unsettled;
         dependent.unsettled = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
         dependent.failed = dependent.failed.or(failed);
-        let open_needs = options.blockers.saturating_sub(before - dependent.unsettled);
-        let options = JobOptions { blockers: open_needs, ..options }.with(JobOptions::DEPENDENCY_STATE, &dependent);
+        let blockers = options.blockers.saturating_sub(before - dependent.unsettled);
+        let options = JobOptions { blockers, ..options }.with(JobOptions::DEPENDENCY_STATE, &dependent);
 
         if !waits || dependent.unsettled > 0 {
             self.update_job_options(options, None);
-            // If the job was cancelled early, its dependents learn of that only after its last ancestor has ended.
+            // A job that was cancelled while it waited releases its own dependents only once all of its upstream jobs
+            // have ended. That may be the case now.
             return self.mark_for_settling(id);
         }
 
@@ -252,8 +261,9 @@ impl State {
         self.record_pipeline_job_start(id);
     }
 
-    /// Like [`State::skip_reason_by_condition`], with two more rules: a skipped job always passes on the failure of an
-    /// ancestor, and a rollback is skipped if it has nothing to undo.
+    /// Why a job is skipped, or `None` if it runs. It adds two rules to [`State::skip_reason_by_condition`]: a skipped
+    /// job passes an upstream failure on to its own dependents, and a rollback job is skipped if it has nothing to
+    /// undo.
     fn skip_reason(&self, id: JobId, dependent: &DependencyState, has_ancestry: bool) -> Option<Reason> {
         match self.skip_reason_by_condition(id, dependent) {
             Some(Reason::Skipped { .. }) if has_ancestry => Some(Reason::Skipped { failed: dependent.failed }),
@@ -287,7 +297,8 @@ impl State {
         self.emit(&Event::JobEnded { job: id, attempt: 0, worker: None, state, end });
     }
 
-    /// Starts a pipeline with a file, if all its jobs have been submitted.
+    /// Starts a pipeline that is defined by a pipeline file, and stores the file. Refused until all of its jobs are
+    /// submitted.
     pub(in crate::apply) fn start_pipeline(&mut self, context: Context, start: &StartPipeline) -> Result {
         let id = start.pipeline;
         self.check_not_cancelled(Some(id))?;

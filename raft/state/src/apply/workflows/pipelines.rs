@@ -41,15 +41,18 @@ impl State {
         }
 
         self.check_id(JobId(create.pipeline.0))?;
+        // `planned` is `Some` if a file defines the pipeline, and then contains the pipeline that this one retries, if
+        // any. `has_ancestry` means that the dependencies between its jobs are transitive.
         let planned = self.level_3_field(&create.extensions, CreatePipeline::PLANNED)?;
         let retry_of = planned.flatten();
         let has_ancestry = create.extensions.has(CreatePipeline::ANCESTRY);
         if has_ancestry {
-            // An existing retry is returned, so that two requests do not retry a pipeline twice.
+            // If the original already has a retry, return that one, so that two requests do not retry a pipeline twice.
             let retry = retry_of.and_then(|of| self.retry_of_pipeline(self.pipeline(of)?));
             if let Some(retry) = retry {
                 return Ok(Outcome::PipelineCreated { pipeline: retry.id, existing: true });
             }
+            // No job may have one of the pseudo job ids that are derived from the pipeline's id.
             let is_free = [start_barrier, rest_barrier].iter().all(|part| self.job(part(create.pipeline)).is_none());
             check(is_free, "id", "a new UUIDv7")?;
         }
@@ -127,9 +130,9 @@ impl State {
         self.pipelines.get(&create.pipeline).or_else(|| self.pipelines.get(by_key()?))
     }
 
-    /// Cancels a pipeline, so that it gets no more jobs, and the next batch of its unfinished jobs. Unless `all` is
-    /// set, this spares jobs that always run and a rollback that is due. The caller repeats the command until it
-    /// changes nothing.
+    /// Marks a pipeline as cancelled, so that it accepts no more jobs, and cancels the next batch of its unfinished
+    /// jobs. The caller repeats the command until it changes nothing. Unless `all` is set, two kinds of jobs still run:
+    /// those that are marked to run always, and rollback jobs that an earlier failure has triggered.
     pub(in crate::apply) fn cancel_pipeline(
         &mut self,
         context: Context,
@@ -155,7 +158,8 @@ impl State {
             let is_abandoned = pipeline.is_abandoned();
             self.put_pipeline(pipeline);
             if is_abandoned {
-                // Jobs that have ended do not wait for their ancestors any more.
+                // The pipeline was never submitted completely, so some upstream jobs may never exist. Let the jobs that
+                // have ended release their dependents without waiting for those.
                 let jobs: Vec<JobId> = self.pipeline_jobs(id, None).map(|job| job.id).collect();
                 for job in jobs {
                     self.mark_for_settling(job);
@@ -171,12 +175,13 @@ impl State {
         Ok(if state_changes || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
     }
 
-    /// Cancels a pipeline that a newer one replaces, unless it is rolling back. Failure handlers that are due still
-    /// run.
+    /// Cancels a pipeline that a newer one replaces, unless it is rolling back. Failure handlers that an earlier
+    /// failure has triggered still run.
     pub(in crate::apply) fn cancel_replaced(&mut self, context: Context, id: PipelineId, reason: &str) -> Result {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let pipeline = self.known_pipeline(id)?;
-        // Only the first command may spare handlers: afterwards, the cancelled jobs would make every handler due.
+        // Choose the failure handlers to spare only before the first job is cancelled. Afterwards, the cancelled jobs
+        // would count as failures and trigger every handler.
         if pipeline.state != PipelineState::Cancelled {
             if self.is_handling_failure(pipeline) {
                 return Ok(Outcome::Unchanged);
@@ -186,7 +191,7 @@ impl State {
         self.cancel_pipeline(context, id, reason, false)
     }
 
-    /// Exempts the failure handlers that are due now from the pipeline's cancellation.
+    /// Marks the failure handlers that a failure has already triggered, so that cancelling the pipeline lets them run.
     fn spare_due_handlers(&mut self, id: PipelineId) {
         let Some(pipeline) = self.pipeline(id).filter(|pipeline| pipeline.has_rollback_rules()) else { return };
         let handlers: Vec<_> =
@@ -200,7 +205,7 @@ impl State {
     /// there are too many jobs for one command, the scheduler cancels the rest later.
     pub(in crate::apply) fn replace_pipelines(&mut self, context: Context, group: Group) {
         let active: Vec<_> = self.indexes.admission.replaceable(group).filter_map(|id| self.pipeline(id)).collect();
-        let replaces = |pipeline: &&&Pipeline| pipeline.progress().is_some_and(|planned| planned.retry_of.is_none());
+        let replaces = |pipeline: &&&Pipeline| pipeline.progress().is_some_and(|progress| progress.retry_of.is_none());
         let Some(newest) = active.iter().filter(replaces).max_by_key(|pipeline| pipeline.position()) else { return };
 
         let reason = format!("replaced by pipeline {}", newest.id);
@@ -211,14 +216,15 @@ impl State {
         }
     }
 
-    /// Below [`SCHEDULED_PIPELINES_LEVEL`], grants waiting pipelines their limits. Runs after each command.
+    /// Gives waiting pipelines the free slots of their concurrency limits, after each command. From
+    /// [`SCHEDULED_PIPELINES_LEVEL`] on, this does nothing, because the scheduler chooses the pipelines.
     pub(in crate::apply) fn admit_pipelines(&mut self) {
         while let Some(pipeline) = self.next_admission().cloned() {
             self.put_pipeline(pipeline.with(Pipeline::ADMITTED, &()));
         }
     }
 
-    /// Grants the pipelines that the scheduler has chosen their limits, if they are still next in line.
+    /// Gives each pipeline that the scheduler has chosen a slot in its concurrency limits, if it is still next in line.
     pub(in crate::apply) fn admit_chosen(&mut self, chosen: &[PipelineId]) {
         let in_turn = self.indexes.admission.eligible().into_iter().filter(|(.., id)| chosen.contains(id));
         for pipeline in in_turn.filter_map(|(.., id)| self.pipeline(id)).cloned().collect::<Vec<_>>() {
@@ -254,6 +260,7 @@ impl State {
             if removed >= MAX_REMOVALS {
                 break;
             }
+            // An already removed pipeline keeps its row as a tombstone until its idempotency key expires.
             if pipeline.is_tombstone() && self.keeps_key(&pipeline) {
                 continue;
             }
@@ -270,6 +277,7 @@ impl State {
                 }
             }
 
+            // Delete the row, or only mark it as removed if jobs are left or its idempotency key must be remembered.
             let Some(rest) = self.pipelines.get(id).cloned() else { continue };
             if rest.jobs.all == 0 && !keeps_key {
                 self.delete_pipeline(*id);
@@ -308,7 +316,7 @@ impl State {
         let now = self.stamp();
         let state_changes = pipeline.state == PipelineState::Created;
         self.put_pipeline(Pipeline {
-            // Some jobs run although their pipeline was cancelled.
+            // A cancelled pipeline stays cancelled, even though some of its jobs may still start.
             state: if state_changes { PipelineState::Active } else { pipeline.state },
             started_at: pipeline.started_at.or(Some(now)),
             updated_at: now,

@@ -23,8 +23,8 @@ use crate::{
 };
 
 impl State {
-    /// Adds a schedule, or replaces it. A replaced schedule keeps its runs and, from [`TRACKING_LEVEL`] on, also its
-    /// pause and an overdue run time.
+    /// Adds a schedule, or replaces it. A replaced schedule keeps its history of runs. From [`TRACKING_LEVEL`] on, it
+    /// also stays paused if it was, and still starts a run that is already overdue.
     pub(in crate::apply) fn put_schedule(&mut self, context: Context, put: &PutSchedule) -> Result {
         check_name(&put.name)?;
         put.timing.check()?;
@@ -58,13 +58,14 @@ impl State {
             if let Some(known) = known {
                 self.carry_over(known, &mut schedule, now);
             }
+            // Replacing a schedule does not restart the period within which a successful run is expected.
             let since = schedule.expectation().map_or(now, |expected| expected.since);
             schedule
                 .extensions
                 .set(Schedule::EXPECTATION, &within_ms.map(|within_ms| Expectation { within_ms, since }));
         }
 
-        // Putting a transferred schedule accepts the transfer.
+        // If the schedule was transferred from another user, replacing it counts as the new owner's review.
         let transferred = schedule.is_transferred().then_some(false);
         self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &transferred));
         let dialect = put.extensions.has(PutSchedule::CURRENT_DIALECT).then_some(());
@@ -89,7 +90,8 @@ impl State {
         new.extensions = old.extensions;
     }
 
-    /// The wall-clock time in a command. Commands of level 3 have none, and use the stamp.
+    /// Reads the wall-clock time from a command. Commands of feature level 3 have none, so the log entry's time is
+    /// used.
     fn wall_clock<F: Fields>(
         &self,
         extensions: &Extensions<F>,
@@ -113,6 +115,7 @@ impl State {
     pub(in crate::apply) fn pause_schedule(&mut self, context: Context, pause: &PauseSchedule) -> Result {
         let mut schedule = self.known_schedule(&pause.name)?.clone();
         let is_tracked = self.feature_level() >= TRACKING_LEVEL;
+        // A schedule that is paused only because its owner was revoked or changed can still be paused explicitly.
         let is_paused =
             if is_tracked && pause.paused { self.keeps_pause(&schedule) } else { schedule.paused.is_some() };
         if is_paused == pause.paused {
@@ -140,7 +143,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records that a schedule is due. Each due time is accepted only once, even if several leaders propose it.
+    /// Advances a schedule to its next time, and records the current one as due or missed. Each time is accepted only
+    /// once, even if several leaders propose it.
     pub(in crate::apply) fn fire(&mut self, fire: &FireSchedule) -> Result {
         let mut schedule = self.known_schedule(&fire.name)?.clone();
         if schedule.paused.is_some() {
@@ -177,7 +181,7 @@ impl State {
         let mut schedule = self.known_schedule(name)?.clone();
 
         if self.feature_level() >= TRACKING_LEVEL && (Run { at: *at, result: *result }).is_started() {
-            // A submission in flight may succeed after its run was given up. The success replaces that record.
+            // A slow submission may succeed after its run was recorded as not started. Drop that record.
             schedule.runs.retain(|run| run.at != *at || run.is_started());
         }
         if schedule.due != Some(*at) && schedule.run(*at).is_some() {
@@ -192,7 +196,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records the results of the open runs that have ended.
+    /// Records the results of a schedule's runs that have ended since the last such command.
     pub(in crate::apply) fn settle_runs(&mut self, SettleRuns { name, now, extensions: _ }: &SettleRuns) -> Result {
         let mut schedule = self.known_schedule(name)?.clone();
         let ended = self.unsettled_runs(&schedule);
@@ -219,7 +223,8 @@ impl State {
     }
 }
 
-/// Records which missed times a run catches up, and resets times in the schedule that a fast clock left in the future.
+/// Updates a schedule's bookkeeping when it fires. If the run makes up for missed times, this records the first of
+/// them. It also resets any of the schedule's times that lie in the future because a clock was ahead.
 fn track_fire(schedule: &mut Schedule, fire: &FireSchedule) {
     if let DueDecision::Run(at) = fire.due {
         schedule.runs.retain(|run| *run != Run { at, result: RunResult::Missed });

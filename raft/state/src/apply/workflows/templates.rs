@@ -17,7 +17,7 @@ use crate::{
     state::State,
 };
 
-/// The size limit of a template, and of a schedule's work.
+/// Maximum size of a template, and of the job or pipeline that a schedule submits: 1.5 MiB.
 const MAX_FILE_BYTES: u64 = 3 << 19;
 
 impl State {
@@ -31,8 +31,8 @@ impl State {
         let known = self.template(&put.name).map(|template| ("template", template.team()));
         let team = self.checked_team(put.extensions.get(PutTemplate::TEAM)?, known)?;
 
-        // The same file adds no version, unless the caller does not follow the newest version. So an administrator can
-        // adopt a user's file by putting it again.
+        // An unchanged file adds no version, unless the caller's runs would ignore the newest version because of its
+        // author. An administrator can thus approve a user's file by putting it again.
         let last = self.template_versions(&put.name).next_back();
         let is_followed =
             || self.version_for(context.caller, &put.name, None).is_some_and(|file| file.version == newest);
@@ -40,6 +40,7 @@ impl State {
         if let Some(last) = last.filter(|last| last.digest == put.digest).cloned()
             && (self.feature_level() < TRACKING_LEVEL || is_followed())
         {
+            // Record it if the same file has now been validated with the current syntax.
             if let Some(template) = self.template(&put.name).filter(|_| dialect > last.current_dialect()).cloned() {
                 self.write_template(template, last.with(TemplateVersion::CURRENT_DIALECT, &dialect));
             }
@@ -58,7 +59,8 @@ impl State {
 
         let mut extensions = Extensions::default();
         if self.feature_level() >= ACCESS_LEVEL {
-            // An owner who has left the team loses the template, so as not to read its later versions.
+            // If the owner has left the template's team, the caller becomes the owner, so that the old owner cannot
+            // read later versions.
             let stays = |owner: &Caller| team.as_ref().is_none_or(|team| self.is_in_team((*owner).into(), team));
             extensions = extensions
                 .with(Template::OWNER, &self.template_owner(&put.name).filter(stays).unwrap_or(context.caller));
