@@ -43,7 +43,7 @@ pub fn handle_message(shared: &Arc<Shared>, kind: Kind) {
         Kind::LogWanted(wanted) => log_wanted(shared, &wanted),
         Kind::UploadOutputs(order) => upload_outputs(shared, &order),
         Kind::Release(Release { attempt: None, .. }) => {
-            end_slots(shared, shared.executor.warm.remove_idle(Duration::ZERO))
+            end_slots(shared, shared.executor.warm.remove_idle(Duration::ZERO));
         }
         Kind::Release(release) => released(shared, &release),
         Kind::CheckStart(check) => start_checks::check(shared, check),

@@ -629,7 +629,7 @@ impl SupervisedJob {
         match stop {
             StopRequest::No => {}
             StopRequest::Cancel { reason, grace } => {
-                self.orders.send(&Order::Terminate { reason, grace_ms: millis(grace) })
+                self.orders.send(&Order::Terminate { reason, grace_ms: millis(grace) });
             }
             StopRequest::HandBack { within } => self.orders.send(&Order::HandBack { within_ms: millis(within) }),
         }

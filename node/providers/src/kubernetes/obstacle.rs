@@ -245,7 +245,7 @@ mod tests {
             ] {
                 let failure = Failure::new(FailureKind::ImageMissing, expected);
                 assert_eq!(
-                    find_obstacle(&late, &events("Warning", reason, message)),
+                    super::find_obstacle(&late, &events("Warning", reason, message)),
                     Some(Obstacle::Permanent(failure))
                 );
             }
@@ -257,7 +257,7 @@ mod tests {
         let failure = Failure::new(FailureKind::StartTimeout, format!("FailedCreatePodSandBox: {sandbox}"));
         let found = super::find_obstacle(&creating, &events("Warning", "FailedCreatePodSandBox", sandbox));
         assert_eq!(found, Some(Obstacle::Transient(failure)));
-        assert_eq!(find_obstacle(&creating, &events("Normal", "Scheduled", "to a machine")), None);
+        assert_eq!(super::find_obstacle(&creating, &events("Normal", "Scheduled", "to a machine")), None);
     }
 
     #[test]
