@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the tests that promise a speed, one at a time and with their limits enforced (cluster-tests/src/timing.rs). Needs an idle machine.
+# Runs the tests that promise a speed, one at a time and with their limits enforced (cluster-tests/support/src/timing.rs).
+# Needs an idle machine.
 . "$(dirname "$0")/../harness.sh"
 
 need_root "to create networks, disks and containers"
