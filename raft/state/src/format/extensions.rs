@@ -73,7 +73,7 @@ pub trait Fields {
 
 /// Marks a set of extension fields that is listed in `command/fields.rs`, and so is included in its command's feature
 /// level. A command cannot be deserialized without this trait, so an unlisted set fails to compile.
-#[diagnostic::on_unimplemented(note = "list the command in command/fields.rs, or use `RowMore` in a row")]
+#[diagnostic::on_unimplemented(note = "list the command in command/fields.rs, or use `RowExtensions` in a row")]
 pub trait CommandFields: Fields {}
 
 impl Fields for () {
