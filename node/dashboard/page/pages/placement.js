@@ -15,7 +15,8 @@ export function placement(told, job) {
   const hasNoTimeouts = told.blocker === "no_room" && told.workers.every((worker) => !worker.free_by);
   const caveat = told.start?.kind === "expected" && hasNoTimeouts ? "; only a guess: jobs in its way have no timeout" : "";
   return [
-    el("p.lead", told.blocker ? "Pending: " : "It starts now: ", el("strong", told.blocker_text, told.open && ` (${count(told.open)})`), "."),
+    el("p.lead", told.blocker ? "Pending: " : "It starts now: ",
+      el("strong", told.blocker_text, told.open && ` (${count(told.open)})`), "."),
     told.note && el("p", told.note),
     told.making && el("p", `${told.making.provider} is creating a worker for it${told.making.message ? `: ${told.making.message}` : ""}.`),
     facts([["Limit", told.limit && (told.limit.reason ?? `${told.limit.name}: ${count(told.limit.now)} of ${plural(told.limit.running ?? 0, "job")}`)],
