@@ -84,7 +84,7 @@ fn chained(jobs: u128) {
     for job in 0..jobs {
         let job = log.submission(job, 0, 0);
         let needs = Dependencies { jobs: std::mem::replace(&mut earlier, vec![job.job]), ..Dependencies::default() };
-        let extensions = Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &needs);
+        let extensions = Extensions::default().with(SubmitWithOptions::NEEDS, &needs);
         let (pipeline, description, hold) = (Some(pipeline), None, false);
         let submit = SubmitWithOptions { job, pipeline, description, hold, extensions };
         log.apply(ADMIN, Command::SubmitWithOptions(Box::new(submit)));

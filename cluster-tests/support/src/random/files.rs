@@ -108,7 +108,7 @@ impl Dice {
             ..Dependencies::default()
         };
         let mut extensions =
-            Extensions::default().with(SubmitWithOptions::FILES, &files).with(SubmitWithOptions::DEPENDENCIES, &needs);
+            Extensions::default().with(SubmitWithOptions::FILES, &files).with(SubmitWithOptions::NEEDS, &needs);
         if self.b % 16 == 12 {
             let tasks = TaskSet { numbers: vec![TaskNumbers { first: 0, step: 1, count: 2 }], ..TaskSet::default() };
             extensions = extensions

@@ -147,7 +147,7 @@ impl Dice {
                     allow_failure: self.a.is_multiple_of(5),
                     uses_values: false,
                 };
-                let extensions = Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &needs);
+                let extensions = Extensions::default().with(SubmitWithOptions::NEEDS, &needs);
                 (ADMIN, on_terms(*submitted, self.x.is_multiple_of(2).then_some(pipeline), extensions))
             }
         }

@@ -51,12 +51,12 @@ command_fields! {
     SubmitWithOptions in SubmitWithOptions(command) => command.extensions, SubmitWithOptions {
         /// The job is an array of these tasks.
         1, level 3, pub TASKS: TaskSet, named("array");
-        /// The job's dependencies.
-        2, level 3, pub DEPENDENCIES: Dependencies, named("depends_on");
+        /// The job's dependencies. Refusals of malformed commands contain the names of these constants, so they stay.
+        2, level 3, pub NEEDS: Dependencies, named("depends_on");
         /// When the job may start.
         3, level 3, pub QUEUING: QueueOptions, named("queue");
         /// The job is interactive.
-        4, level 3, pub INTERACTIVE: Interactive, named("attended");
+        4, level 3, pub ATTENDED: Interactive;
         /// A condition on the values of upstream jobs.
         5, level 4, pub CONDITION: Condition, named("if");
         /// The job is a retry of this ended array, and skips the tasks that succeeded there.
@@ -75,7 +75,7 @@ command_fields! {
         12, level 5, pub MACHINES: u32;
         /// See [`crate::pipeline::JobOptions::CAPTURED`].
         13, level 6, pub CAPTURED: (), named("captured_env");
-        /// The team to charge, if the job has no team and its owner is a member.
+        /// The team to charge for a job that belongs to no team. Ignored unless the job's owner is in the named team.
         14, level 6, pub CHARGED_TEAM: String;
         /// See [`crate::pipeline::JobOptions::EXCLUSIVE`].
         15, level 6, pub EXCLUSIVE: ();

@@ -63,9 +63,9 @@ impl Submission {
 
         let mut extensions = Extensions::default();
         set_if_some(&mut extensions, SubmitWithOptions::TASKS, self.tasks);
-        set_if_some(&mut extensions, SubmitWithOptions::DEPENDENCIES, self.dependencies);
+        set_if_some(&mut extensions, SubmitWithOptions::NEEDS, self.dependencies);
         set_if_some(&mut extensions, SubmitWithOptions::QUEUING, queuing);
-        set_if_some(&mut extensions, SubmitWithOptions::INTERACTIVE, self.interactive);
+        set_if_some(&mut extensions, SubmitWithOptions::ATTENDED, self.interactive);
         set_if_some(&mut extensions, SubmitWithOptions::CONDITION, self.condition);
         set_if_some(&mut extensions, SubmitWithOptions::UNDOES, self.undoes);
         set_if_some(&mut extensions, SubmitWithOptions::RESUMES, self.resumes);
@@ -115,10 +115,10 @@ impl Submission {
         validate::description(description.as_deref())?;
 
         let tasks = extensions.get(SubmitWithOptions::TASKS)?;
-        let dependencies = extensions.get(SubmitWithOptions::DEPENDENCIES)?;
+        let dependencies = extensions.get(SubmitWithOptions::NEEDS)?;
         let queuing = extensions.get(SubmitWithOptions::QUEUING)?.unwrap_or_default();
         queuing.check()?;
-        let interactive = extensions.get(SubmitWithOptions::INTERACTIVE)?;
+        let interactive = extensions.get(SubmitWithOptions::ATTENDED)?;
         if let Some(mode) = &interactive {
             mode.check()?;
         }

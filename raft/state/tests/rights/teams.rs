@@ -55,8 +55,7 @@ fn job(id: u128, name: &str) -> Command {
 fn with_files(id: u128, files: &JobFiles) -> Command {
     let needs = Dependencies { jobs: files.inputs.iter().map(|input| input.job).collect(), ..Dependencies::default() };
     let extensions = Extensions::default().with(SubmitWithOptions::FILES, files);
-    let extensions =
-        if needs.jobs.is_empty() { extensions } else { extensions.with(SubmitWithOptions::DEPENDENCIES, &needs) };
+    let extensions = if needs.jobs.is_empty() { extensions } else { extensions.with(SubmitWithOptions::NEEDS, &needs) };
     submit(SubmitWithOptions { extensions, ..submission(id, plain()) })
 }
 

@@ -81,7 +81,7 @@ fn pipeline(history: &mut History) {
     };
     history.push(super::ADMIN, Command::CreatePipeline(Box::new(create)));
     let first = Dependencies { allow_failure: true, ..Dependencies::default() };
-    submit(history, 51, Some(id), Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &first));
+    submit(history, 51, Some(id), Extensions::default().with(SubmitWithOptions::NEEDS, &first));
     let comparison = Comparison {
         job: JobId(51),
         key: "version".to_string(),
@@ -95,9 +95,9 @@ fn pipeline(history: &mut History) {
         uses_values: true,
         ..Dependencies::default()
     };
-    submit(history, 52, Some(id), Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &second));
+    submit(history, 52, Some(id), Extensions::default().with(SubmitWithOptions::NEEDS, &second));
     let last = Dependencies { after_rest: true, when: RunWhen::Failure, ..Dependencies::default() };
-    submit(history, 53, Some(id), Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &last));
+    submit(history, 53, Some(id), Extensions::default().with(SubmitWithOptions::NEEDS, &last));
     let start = StartPipeline {
         pipeline: id,
         jobs: 3,
@@ -124,7 +124,7 @@ fn pipeline(history: &mut History) {
     // One need stays open.
     submit(history, 60, None, Extensions::default());
     let needs = Dependencies { jobs: vec![JobId(60)], ..Dependencies::default() };
-    submit(history, 61, None, Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &needs));
+    submit(history, 61, None, Extensions::default().with(SubmitWithOptions::NEEDS, &needs));
 }
 
 /// Jobs in which a person takes part.
@@ -136,7 +136,7 @@ fn attended(history: &mut History) {
         keep_on_failure_ms: 60_000,
         extensions: Extensions::default(),
     };
-    submit(history, 80, None, Extensions::default().with(SubmitWithOptions::INTERACTIVE, &attended));
+    submit(history, 80, None, Extensions::default().with(SubmitWithOptions::ATTENDED, &attended));
 }
 
 /// Limits, schedules and templates.

@@ -169,7 +169,7 @@ fn files(history: &mut History) {
             CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], extensions };
         history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
         let extensions = Extensions::default()
-            .with(SubmitWithOptions::DEPENDENCIES, &Dependencies::default())
+            .with(SubmitWithOptions::NEEDS, &Dependencies::default())
             .with(SubmitWithOptions::FILES, &files);
         submit(history, id + 1, Some(pipeline), extensions);
     }
@@ -197,16 +197,15 @@ fn pipeline(history: &mut History) {
     let create =
         CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], extensions };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-    let first = array()
-        .with(SubmitWithOptions::DEPENDENCIES, &Dependencies::default())
-        .with(SubmitWithOptions::RESUMES, &JobId(40));
+    let first =
+        array().with(SubmitWithOptions::NEEDS, &Dependencies::default()).with(SubmitWithOptions::RESUMES, &JobId(40));
     submit(history, 51, Some(pipeline), first);
     let value = |test| Condition::Value { job: Some(JobId(51)), key: "n".to_string(), default: None, test };
     let order = [Predicate::Less(1), Predicate::AtMost(2), Predicate::Greater(3), Predicate::AtLeast(4)].map(value);
     let equality = [Predicate::Equal("a".to_string()), Predicate::NotEqual("b".to_string())].map(value);
     let condition = Condition::Any(vec![Condition::All(order.into()), Condition::All(equality.into())]);
     let needs = Extensions::default()
-        .with(SubmitWithOptions::DEPENDENCIES, &Dependencies { jobs: vec![JobId(51)], ..Dependencies::default() });
+        .with(SubmitWithOptions::NEEDS, &Dependencies { jobs: vec![JobId(51)], ..Dependencies::default() });
     submit(history, 52, Some(pipeline), needs.with(SubmitWithOptions::CONDITION, &condition));
     let start =
         StartPipeline { pipeline, jobs: 2, file: Body::Inline(b"file".to_vec()), extensions: Extensions::default() };

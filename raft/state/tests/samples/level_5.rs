@@ -81,8 +81,8 @@ fn shared_needs(history: &mut History) {
     for (job, jobs) in
         [(0x511, Vec::new()), (0x512, vec![JobId(0x511)]), (0x513, vec![ancestors_barrier(JobId(0x512))])]
     {
-        let needs = Extensions::default()
-            .with(SubmitWithOptions::DEPENDENCIES, &Dependencies { jobs, ..Dependencies::default() });
+        let needs =
+            Extensions::default().with(SubmitWithOptions::NEEDS, &Dependencies { jobs, ..Dependencies::default() });
         submit(history, job, Some(pipeline), needs);
     }
 }
@@ -101,7 +101,7 @@ fn replaced_pipeline(history: &mut History) {
             history,
             id + 1,
             Some(pipeline),
-            Extensions::default().with(SubmitWithOptions::DEPENDENCIES, &Dependencies::default()),
+            Extensions::default().with(SubmitWithOptions::NEEDS, &Dependencies::default()),
         );
         let start = StartPipeline {
             pipeline,

@@ -126,7 +126,7 @@ fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
         extensions = extensions.with(SubmitWithOptions::TASKS, &tasks);
     }
     if let Some(needs) = needs(arguments)? {
-        extensions = extensions.with(SubmitWithOptions::DEPENDENCIES, &needs);
+        extensions = extensions.with(SubmitWithOptions::NEEDS, &needs);
     }
     if let Some(condition) = condition(arguments)? {
         extensions = extensions.with(SubmitWithOptions::CONDITION, &condition);
@@ -141,7 +141,7 @@ fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
         extensions = extensions.with(SubmitWithOptions::EXCLUSIVE, &());
     }
     if let Some(attended) = attended(arguments)? {
-        extensions = extensions.with(SubmitWithOptions::INTERACTIVE, &attended);
+        extensions = extensions.with(SubmitWithOptions::ATTENDED, &attended);
     }
     Ok(Command::SubmitWithOptions(Box::new(SubmitWithOptions {
         job: arguments.submission()?,

@@ -72,7 +72,7 @@ fn mistakes_name_their_field() {
 #[test]
 fn an_input_is_a_dependency() {
     let command = command("inputs = [{job = 'EARLIER', to = './debs//'}, 'EARLIER']\nif = 'failure'");
-    let needs = command.extensions.get(SubmitWithOptions::DEPENDENCIES).unwrap().unwrap();
+    let needs = command.extensions.get(SubmitWithOptions::NEEDS).unwrap().unwrap();
     assert_eq!((needs.jobs, needs.when), (vec![EARLIER.parse().unwrap()], hodei_state::dependencies::RunWhen::Failure));
     assert_eq!(command.extensions.get(SubmitWithOptions::FILES).unwrap().unwrap().inputs[0].to, "debs");
 }
