@@ -145,11 +145,15 @@ fn update(root: &Path, names: &[&str], entries: &Entries) -> io::Result<()> {
         }
 
         // Fill `.machine` with links to the other top-level directories, so that relative links such as `../usr`
-        // resolve. Then fill the mirror with a link to each entry of the real directory.
-        let mut siblings = links_to(Path::new("/"), Path::new("/"))?;
+        // resolve. The sandbox shows those directories at their usual paths.
+        let host_root = Path::new("/");
+        let mut siblings = links_to(host_root, host_root)?;
         siblings.retain(|other, _| other != name);
         set_links(&mirror.join(MACHINE_DIR), &siblings, &staged)?;
-        set_links(&mirror, &links_to(&Path::new("/").join(name), &mounted)?, &staged)?;
+
+        // Fill the mirror with a link to each entry of the host's directory, which the sandbox shows at `mounted`.
+        let links = links_to(&host_root.join(name), &mounted)?;
+        set_links(&mirror, &links, &staged)?;
     }
 
     for (file, entry) in COPIED_FILES.iter().zip(entries) {

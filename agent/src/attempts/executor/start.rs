@@ -108,6 +108,7 @@ impl Executor {
             }
         };
 
+        // Download the inputs, if there are any.
         let process_spec = match ready {
             Ok(Readiness::Ready(spec)) => Ok(spec),
             Ok(Readiness::AwaitsInputs(user)) => {
@@ -126,7 +127,9 @@ impl Executor {
             attempt.set_mask(mask);
         }
 
-        let (orders, mut reports) = match process_spec.and_then(|spec| plan.order(&allocation, spec, &self.leases)) {
+        // Order the watchdog to start the process.
+        let launched = process_spec.and_then(|spec| plan.order(&allocation, spec, &self.leases));
+        let (orders, mut reports) = match launched {
             Ok(launched) => launched,
             Err(error) => return self.handle_failed_start(attempt, plan, allocation, error, is_queued).await,
         };

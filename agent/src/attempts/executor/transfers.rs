@@ -179,23 +179,26 @@ impl Executor {
         let key = attempt.key;
         let dir = Arc::clone(&self.dir);
         let mask = attempt.mask().cloned();
-        let write = move || {
-            let are_kept = Outputs::are_kept_after(exit.result.reason.as_ref());
+
+        let record_exit = move || {
+            let keeps_outputs = Outputs::are_kept_after(exit.result.reason.as_ref());
             outcome::add_values(job.values(mask.as_ref()), &mut exit.result);
-            if !are_kept {
+            if !keeps_outputs {
                 job.intent.outputs = None;
-            } else if let Err(error) = dir
-                .reserve()
-                .retry_when_full(|| dir.journal().write_preliminary_result(key, &exit.result, exit.short.clone()))
-            {
+                return (exit, job);
+            }
+
+            // With this record, the next agent process can resume the upload.
+            let write = || dir.journal().write_preliminary_result(key, &exit.result, exit.short.clone());
+            if let Err(error) = dir.reserve().retry_when_full(write) {
                 tracing::warn!(%error, "cannot write the exit to disk; only the watchdog keeps it");
             }
             (exit, job)
         };
-        let (mut exit, job) = self.disk_queue.run(write).await;
+        let (mut exit, job) = self.disk_queue.run(record_exit).await;
 
-        let remark = self.save_outputs(attempt, &job.intent, &job.dirs.private, packed, &mut exit.result).await;
-        self.conclude_with_remark(attempt, exit, remark, Some(job)).await;
+        let log_lines = self.save_outputs(attempt, &job.intent, &job.dirs.private, packed, &mut exit.result).await;
+        self.conclude_with_remark(attempt, exit, log_lines, Some(job)).await;
     }
 
     /// Continues an attempt whose outputs an earlier process has not uploaded.

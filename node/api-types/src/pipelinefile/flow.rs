@@ -146,20 +146,23 @@ impl<'a> Flow<'a> {
     /// from those of its dependencies.
     fn new(jobs: &'a [PlannedJob], declared: &'a [DeclaredJob]) -> Result<Self, JobFileError> {
         let mut flow = Self { jobs, declared, contexts: vec![HandlerContext::default(); jobs.len()] };
+
+        // Counts set entries, to bound the analysis. Entries that are only visited count a sixteenth of stored ones.
         let mut work = 0;
         for at in graph::order(jobs) {
             let job = &jobs[at];
 
             // A handler can succeed after a failure, and so hides the results of its ancestors. Collect those.
             let mut hidden = BTreeSet::new();
-            for handler in job.dependencies.iter().map(|at| *at as usize).filter(|at| flow.hides_failures(*at)) {
+            let upstream = job.dependencies.iter().map(|index| *index as usize);
+            for handler in upstream.filter(|index| flow.hides_failures(*index)) {
                 let parents = &jobs[handler].dependencies;
                 let context = &flow.contexts[handler];
                 work += (parents.len() + context.hidden.len() + context.handlers.len()) / 16;
                 hidden.extend(parents.iter().chain(&context.hidden).copied());
             }
 
-            // Drop the ancestors that the job already depends on, directly or through `*`.
+            // Drop the ancestors that the job already depends on, directly or through the wildcard `*` (`after_rest`).
             hidden.retain(|ancestor| {
                 let is_direct = job.dependencies.binary_search(ancestor).is_ok();
                 let is_in_wildcard = job.after_rest && !jobs[*ancestor as usize].after_rest;

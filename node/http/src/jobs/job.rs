@@ -82,7 +82,7 @@ pub struct Job {
     pub outputs: Option<json::OutputTotals>,
     /// The start deadline: the job ends if it has not started by then.
     pub start_by: Option<String>,
-    /// Whether it can run again by itself. Tasks, jobs of pipeline files and jobs that read input cannot.
+    /// Whether the job can be rerun separately. Tasks, jobs of pipeline files and jobs that read stdin cannot.
     pub runs_alone: bool,
     /// The submitted spec. It can be submitted again as `spec`.
     #[schema(value_type = Option<json::Spec>)]

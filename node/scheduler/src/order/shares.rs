@@ -83,10 +83,10 @@ impl<'a> Shares<'a> {
         Some(self.accounts(self.state.queue_and_user(self.state.queued_job(order)?)))
     }
 
-    /// The fraction of the cluster that an account would use after releasing `without`, by its dominant resource. It
-    /// can exceed [`WHOLE`], because draining and ordered workers are not part of the total.
-    fn fraction(&self, account: Account, without: &Capacity) -> u128 {
-        let Some(used) = self.used.get(&account).map(|used| used.minus(without)) else { return 0 };
+    /// The account's dominant share: the largest fraction of any cluster resource that it uses, minus `released`. The
+    /// share can exceed [`WHOLE`], because the cluster's total omits workers that are draining or being provisioned.
+    fn fraction(&self, account: Account, released: &Capacity) -> u128 {
+        let Some(used) = self.used.get(&account).map(|used| used.minus(released)) else { return 0 };
         let fractions = [
             // Assume at least one slot, so that shares also order the jobs while there is no worker yet.
             (u64::from(used.slots), u64::from(self.all.slots.max(1))),

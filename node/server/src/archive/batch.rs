@@ -50,7 +50,8 @@ pub enum Interruption {
     Failed(Status),
     /// A log or a bundle cannot be read now.
     Unreadable(String),
-    /// The archive has a record with this id that must not be overwritten: from before a restore, or of another user.
+    /// The archive already has a record with this id, which must not be overwritten. That record was written before a
+    /// restore, or belongs to another user.
     AlreadyArchived,
 }
 

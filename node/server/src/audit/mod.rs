@@ -215,7 +215,8 @@ pub fn omit() {
     let _ = CURRENT_ENTRY.try_with(|entry| entry.line.lock().take());
 }
 
-/// Records that the current request uploads a bundle. The line is foldable, as each submission may have an upload.
+/// Records that the current request uploads a bundle. Each submission may have an upload, so repeated lines are
+/// folded into one to keep them from flooding the audit log.
 pub fn record_upload(digest: impl std::fmt::Display) {
     let _ = CURRENT_ENTRY.try_with(|entry| {
         entry.is_upload.store(true, Ordering::Relaxed);

@@ -216,8 +216,8 @@ impl State {
             if array.max_fails > 0 {
                 array.stopped |= array.tasks.failed >= array.max_fails;
             } else {
-                // This task's process found no suitable worker, so the other tasks would fail in the same way. A user
-                // who sets `max_fails` expects the tasks to differ, so the branch above does not assume this.
+                // If the task has failed because its program declined the workers that it ran on, the other tasks would
+                // fail too. That does not hold with `max_fails`: a user who sets it expects the tasks to differ.
                 array.stopped |= after == JobState::Failed && reason().is_some_and(Reason::is_declined_by_process);
             }
         }

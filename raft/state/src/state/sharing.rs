@@ -297,11 +297,13 @@ impl State {
                 OutputOwner::Run(_) => {}
             }
 
-            // A readable job that uses the outputs as inputs grants access, if its owner may still read them. A retry
-            // inherits the outputs, so it is searched too.
+            // A readable job that uses the outputs as inputs grants access, if the user who owns that job may still read
+            // them. A retry inherits the outputs, so it is searched too.
             for consumer in self.indexes.files.consumers_of(owner) {
                 match consumer {
-                    OutputConsumer::Input(job) if self.may_read_job(viewer, job) && self.check_inputs(job).is_ok() => {
+                    OutputConsumer::Input(dependent)
+                        if self.may_read_job(viewer, dependent) && self.check_inputs(dependent).is_ok() =>
+                    {
                         return true;
                     }
                     OutputConsumer::Input(_) => {}

@@ -166,8 +166,8 @@ fn an_explanation_says_why_the_job_was_declined() {
     let note = |cluster: &Cluster| {
         let state = &cluster.state;
         let now = Now { stamp: cluster.state.stamp(), mono: Mono(0) };
-        let parse_with_diagnosis = explain(state, None, now, Subject::Job(build)).unwrap();
-        explanation::response(state, v1::Position::default(), Some(build), &parse_with_diagnosis).note
+        let explained = explain(state, None, now, Subject::Job(build)).unwrap();
+        explanation::response(state, v1::Position::default(), Some(build), &explained).note
     };
     cluster.settle();
     cluster.start(build);

@@ -45,18 +45,19 @@ impl Args {
 
         let mut session = Session::begin(Role::Guest, InputMode { input, tty: true }, Some(Signals::listen()?))?;
 
-        // Replay the last screen of output, which may hold a prompt.
+        // Replay the last screen of output, which may hold a prompt. Our terminal must not answer old queries in it.
         let tail = terminal::size().rows.max(1).into();
         let mut follower =
             Follower::new(&client, OutputSelection { job: id.clone(), tail, ..OutputSelection::default() });
-        terminal::mute(true);
+        terminal::strip_queries(true);
         tokio::select! {
             // Ignore errors here: following the job below reports them.
             _ = follower.run() => {}
             code = session.wait_until_left() => return Ok(code),
         }
 
-        terminal::mute(!input);
+        // Follow the live output. Answers to queries reach the job only if it reads our stdin.
+        terminal::strip_queries(!input);
         follower.follow();
         run_session(&client, &id, follow_output(&client, &mut follower, &id), session).await.map(|end| end.exit)
     }

@@ -114,8 +114,8 @@ impl Args {
             tail: self.tail.unwrap_or_default(),
             since_ms: self.since.unwrap_or_default(),
         };
-        let is_muted = true;
-        let window = Window::begin(is_muted);
+        let strips_queries = true;
+        let window = Window::begin(strips_queries);
         let followed = Follower::new(&client, wanted).run().await?;
         drop(window);
 

@@ -23,14 +23,14 @@ struct ScreenState {
     modes: Modes,
     /// How many bytes have been displayed, but not yet acknowledged to the job.
     unacknowledged_bytes: u64,
-    is_muted: bool,
+    strips_queries: bool,
 }
 
 /// Sets whether terminal queries are stripped from the job's output. A terminal answers them on stdin, which produces
 /// stray input if the output is a replay or stdin is not forwarded to the job.
-pub fn mute(is_muted: bool) {
+pub fn strip_queries(strips_queries: bool) {
     if let Some(state) = &mut *screen() {
-        state.is_muted = is_muted;
+        state.strips_queries = strips_queries;
     }
 }
 
@@ -67,7 +67,7 @@ pub async fn show(stderr: bool, mut bytes: Vec<u8>) -> io::Result<()> {
     let len = bytes.len() as u64;
     if let Some(state) = &mut *screen() {
         state.modes.observe(&bytes);
-        if state.is_muted {
+        if state.strips_queries {
             bytes = strip_queries(&bytes);
         }
     }
@@ -96,10 +96,10 @@ pub async fn shown() -> u64 {
 pub struct Window;
 
 impl Window {
-    /// Returns `None` if stdout is not a terminal. See [`mute`] for `is_muted`.
-    pub fn begin(is_muted: bool) -> Option<Self> {
+    /// Returns `None` if stdout is not a terminal. See [`strip_queries`] for `strips_queries`.
+    pub fn begin(strips_queries: bool) -> Option<Self> {
         io::stdout().is_terminal().then(|| {
-            *screen() = Some(ScreenState { is_muted, ..ScreenState::default() });
+            *screen() = Some(ScreenState { strips_queries, ..ScreenState::default() });
             Self
         })
     }
