@@ -7,11 +7,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    fake::WAIT_TIMEOUT,
-    nodes::{Ca, Node, good_node},
-    timing,
-};
 use hodei_agent::{
     link::{
         identity::Identity,
@@ -20,9 +15,14 @@ use hodei_agent::{
     },
     store::data_dir::DataDir,
 };
-use hodei_common::request;
-use rcgen::KeyPair;
+use hodei_common::{pem::generate_key, request};
 use tokio::{sync::watch, time::timeout};
+
+use crate::{
+    fake::WAIT_TIMEOUT,
+    nodes::{Ca, Node, good_node},
+    timing,
+};
 
 const WORKER: &str = "w-7";
 /// How long a test watches a renewal that cannot succeed.
@@ -37,7 +37,7 @@ struct Agent {
 impl Agent {
     /// An agent with a certificate that is `age` days old.
     fn new(age: i64) -> Self {
-        let (ca, root, key) = (Ca::new(), tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+        let (ca, root, key) = (Ca::new(), tempfile::tempdir().unwrap(), generate_key().unwrap());
         let dir = Arc::new(DataDir::open(&root.path().join("agent")).unwrap());
         fs::create_dir(dir.pki()).unwrap();
         let certificate = ca.issue(&request::create(&key).unwrap(), WORKER, age);

@@ -6,7 +6,7 @@
 
 use std::{error::Error as _, fs, path::Path, time::Duration};
 
-use hodei_common::{request, retry::Backoff, role::Role, token::Token, verify::CaMismatch};
+use hodei_common::{pem::generate_key, request, retry::Backoff, role::Role, token::Token, verify::CaMismatch};
 use hodei_proto::v1::{EnrollRequest, EnrollResponse};
 use prost::Message as _;
 use rand::RngCore as _;
@@ -99,7 +99,7 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
     let (key, nonce) = match stored_key.zip(stored_nonce) {
         Some(stored) => stored,
         None => {
-            let key = KeyPair::generate().map_err(std::io::Error::other)?;
+            let key = generate_key().map_err(std::io::Error::other)?;
             let mut nonce = vec![0; 16];
             rand::rng().fill_bytes(&mut nonce);
             disk::write_durably(&key_path, key.serialize_pem().as_bytes())?;

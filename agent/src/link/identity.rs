@@ -117,15 +117,16 @@ impl Identity {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DnType, Issuer, KeyPair, SanType};
+    use hodei_common::pem::generate_key;
+    use rcgen::{CertificateParams, DnType, Issuer, SanType};
     use rustls_pki_types::PrivateSec1KeyDer;
 
     use super::*;
 
     /// The certificate of an authority, and the certificate and key of an agent that the authority has signed.
     fn agent_of(authority: &str) -> [String; 3] {
-        let key = KeyPair::generate().unwrap();
-        let its_key = KeyPair::generate().unwrap();
+        let key = generate_key().unwrap();
+        let its_key = generate_key().unwrap();
         let mut its = CertificateParams::default();
         its.distinguished_name.push(DnType::CommonName, authority);
         let ca = its.self_signed(&its_key).unwrap().pem();

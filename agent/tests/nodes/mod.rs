@@ -11,6 +11,7 @@ use std::{
 };
 
 use hodei_common::{
+    pem::generate_key,
     role::Role,
     sha256,
     token::{Secret, Token},
@@ -47,7 +48,7 @@ impl Ca {
         params.distinguished_name.push(DnType::CommonName, "Hodei test CA");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        Arc::new(Self { issuer: CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap() })
+        Arc::new(Self { issuer: CertifiedIssuer::self_signed(params, generate_key().unwrap()).unwrap() })
     }
 
     pub fn token(&self) -> String {
@@ -55,7 +56,7 @@ impl Ca {
     }
 
     pub fn server(&self, uri: &str, usage: ExtendedKeyUsagePurpose) -> ServerConfig {
-        let key = KeyPair::generate().unwrap();
+        let key = generate_key().unwrap();
         let mut params = CertificateParams::new(vec!["node.hodei.internal".to_owned()]).unwrap();
         params.subject_alt_names.push(SanType::URI(uri.try_into().unwrap()));
         params.extended_key_usages = vec![usage];

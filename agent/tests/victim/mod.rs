@@ -36,9 +36,10 @@ use hodei_agent::{
         wire::{Cause, JobEnd},
     },
 };
+use hodei_common::pem::generate_key;
 use hodei_proto::v1::{JobResult, LogEnd};
 use prost::Message as _;
-use rcgen::{CertificateParams, DnType, KeyPair, SanType};
+use rcgen::{CertificateParams, DnType, SanType};
 
 pub const TERMS: AttemptOptions = AttemptOptions {
     lost_after: Duration::from_secs(60),
@@ -241,7 +242,7 @@ pub fn start_time(pid: u32) -> u64 {
 
 pub fn identity(pki: &Path) {
     disk::create_dir(pki, 0o700).unwrap();
-    let (key, authority) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let (key, authority) = (generate_key().unwrap(), generate_key().unwrap());
     let mut its = CertificateParams::default();
     its.distinguished_name.push(DnType::CommonName, format!("authority of {}", pki.display()));
     let ca = its.self_signed(&authority).unwrap();

@@ -4,9 +4,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 use futures::future::join_all;
+use hodei_common::pem::generate_key;
 use hodei_proto::v1::{CreateTokenRequest, EnrollRequest, EnrollResponse, RevokeTokenRequest, Role};
 use rand::{Rng as _, RngCore as _, rngs::SmallRng, seq::IndexedRandom as _};
-use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
+use rcgen::{CertificateParams, PublicKeyData as _};
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
@@ -41,7 +42,7 @@ pub(super) struct Party {
 
 impl Party {
     pub(super) fn new(rng: &mut SmallRng) -> Self {
-        let key = KeyPair::generate().expect("a key can be made");
+        let key = generate_key().expect("a key can be made");
         let request = CertificateParams::default().serialize_request(&key).expect("a key can sign");
         let mut nonce = [0; 16];
         rng.fill_bytes(&mut nonce);

@@ -3,8 +3,9 @@
 use std::{fs, time::Duration};
 
 use cluster_tests::{Cluster, Node, client::Client, cluster::SETTLE_TIMEOUT, wait};
+use hodei_common::pem::generate_key;
 use hodei_proto::v1::EnrollRequest;
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::CertificateParams;
 use tonic::{Code, Request};
 
 use crate::output::archive::lines;
@@ -33,7 +34,7 @@ async fn a_node_that_lags_refuses_no_newer_token_and_shows_no_newer_job() {
     let stale = cluster.cli_at(2).run(&["job", "get", "--stale", &job]).await;
     assert!(stale.code != 0 && stale.stderr.contains("does not know"), "{} {}", stale.text(), stale.stderr);
 
-    let csr = CertificateParams::default().serialize_request(&KeyPair::generate().unwrap()).unwrap();
+    let csr = CertificateParams::default().serialize_request(&generate_key().unwrap()).unwrap();
     let message = EnrollRequest { token, nonce: vec![7; 16], csr_der: csr.der().to_vec(), ..EnrollRequest::default() };
     let client = Client::without_identity(cluster.nodes[2].address, &cluster.admin()).unwrap();
     let enroll = async || {

@@ -9,7 +9,10 @@ use std::{
 };
 
 use cluster_tests::{Cluster, Node, binaries, cli::Cli, clock::Clock, wait};
-use hodei_common::{certificate::Certificate, pem};
+use hodei_common::{
+    certificate::Certificate,
+    pem::{self, generate_key},
+};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -126,7 +129,7 @@ fn forge(stolen: &Path, victim: &Path, into: PathBuf) -> PathBuf {
     let read = |name: &str| fs::read_to_string(stolen.join("pki").join(name)).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&read("ca.pem"), KeyPair::from_pem(&read("ca.key")).unwrap()).unwrap();
     let uri = Certificate::parse(&certificates(&victim.join("cert.pem"))[0]).unwrap().uri;
-    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    let (mut params, key) = (CertificateParams::default(), generate_key().unwrap());
     params.subject_alt_names = vec![SanType::URI(uri.try_into().unwrap())];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     fs::create_dir(&into).unwrap();

@@ -3,7 +3,11 @@
 use std::{fs, path::Path, time::Duration};
 
 use cluster_tests::{Cluster, clock::Clock, wait};
-use hodei_common::{certificate::Certificate, pem, request};
+use hodei_common::{
+    certificate::Certificate,
+    pem::{self, generate_key},
+    request,
+};
 use hodei_proto::v1::RenewRequest;
 use rcgen::KeyPair;
 use tonic::Code;
@@ -165,6 +169,6 @@ async fn renewal_wants_the_same_key(cluster: &Cluster) {
         let leaf = pem::certificates("", answer.certificate_pem.as_bytes()).unwrap().remove(0);
         assert_eq!(Certificate::parse(&leaf).unwrap().key, request::key_hash(&own));
     }
-    let refused = renew(&KeyPair::generate().unwrap()).await.unwrap_err();
+    let refused = renew(&generate_key().unwrap()).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{}", refused.message());
 }

@@ -8,7 +8,10 @@ use cluster_tests::{
     cluster::SETTLE_TIMEOUT,
     wait,
 };
-use hodei_common::{certificate::Certificate, pem};
+use hodei_common::{
+    certificate::Certificate,
+    pem::{self, generate_key},
+};
 use hodei_proto::v1::{JobSelector, RenewRequest, ReplaceRequest, SubscribeLogsRequest};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
 use tokio::time::timeout;
@@ -68,7 +71,7 @@ async fn a_node_and_an_agent_sleep_through_rotations_and_a_removal() {
 fn forge(cluster: &Cluster, who: &str) -> Client {
     let read = |name: &str| fs::read_to_string(cluster.nodes[0].data.join("pki").join(name)).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&read("ca.pem"), KeyPair::from_pem(&read("ca.key")).unwrap()).unwrap();
-    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    let (mut params, key) = (CertificateParams::default(), generate_key().unwrap());
     params.subject_alt_names = vec![SanType::URI(who.try_into().unwrap())];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let certificate = params.signed_by(&key, &issuer).unwrap().pem();

@@ -9,7 +9,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use hodei_api_types::error;
-use hodei_common::{base32, durable, request, token::Token, verify::NodeVerifier};
+use hodei_common::{base32, durable, pem::generate_key, request, token::Token, verify::NodeVerifier};
 use hodei_proto::v1::{EnrollRequest, EnrollResponse};
 use hodei_state::{FEATURE_LEVEL, level::FIRST_LEVEL};
 use rand::RngCore as _;
@@ -202,7 +202,7 @@ impl Attempt {
 
         let mut nonce = [0; 16];
         rand::rng().fill_bytes(&mut nonce);
-        Ok(Self { key: KeyPair::generate().map_err(certificate_error)?, nonce, resumed: false })
+        Ok(Self { key: generate_key().map_err(certificate_error)?, nonce, resumed: false })
     }
 
     /// Writes the key before the nonce, so that a nonce on disk always has its key.

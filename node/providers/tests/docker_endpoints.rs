@@ -11,6 +11,7 @@ use std::{
     sync::Arc,
 };
 
+use hodei_common::pem::generate_key;
 use hodei_providers::{
     Failure, FailureKind, Owner, WorkerHealth as _, WorkerLifecycle as _,
     docker::{Agent, Docker, Endpoint, Remote, Settings, Tls},
@@ -78,7 +79,7 @@ async fn a_forbidden_socket_names_the_group() {
 
 /// A certificate for `host` with its key, in PEM.
 fn issue(authority: &CertifiedIssuer<'_, KeyPair>, host: &str) -> (String, String) {
-    let key = KeyPair::generate().expect("a key can be made");
+    let key = generate_key().expect("a key can be made");
     let params = CertificateParams::new([host.to_owned()]).expect("it is a name");
     let certificate = params.signed_by(&key, authority).expect("it can be signed");
     (certificate.pem(), key.serialize_pem())
@@ -87,7 +88,7 @@ fn issue(authority: &CertifiedIssuer<'_, KeyPair>, host: &str) -> (String, Strin
 fn authority() -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key can be made")).expect("it can be signed")
+    CertifiedIssuer::self_signed(params, generate_key().expect("a key can be made")).expect("it can be signed")
 }
 
 /// Answers as an engine without containers, to whoever has a certificate of the authority.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hodei_common::pem::generate_key;
 use hodei_kube::{Server, TOKEN};
 use hodei_providers::{Failure, FailureKind, Health, WorkerHealth as _};
 use k8s_openapi::ByteString;
@@ -22,12 +23,12 @@ type Authority = CertifiedIssuer<'static, KeyPair>;
 fn authority() -> Authority {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key can be made")).expect("it can be signed")
+    CertifiedIssuer::self_signed(params, generate_key().expect("a key can be made")).expect("it can be signed")
 }
 
 /// A certificate for `host` with its key, in PEM.
 fn issue(authority: &Authority, host: &str) -> (String, String) {
-    let key = KeyPair::generate().expect("a key can be made");
+    let key = generate_key().expect("a key can be made");
     let params = CertificateParams::new([host.to_owned()]).expect("it is a name");
     (params.signed_by(&key, authority).expect("it can be signed").pem(), key.serialize_pem())
 }

@@ -39,6 +39,14 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|source| PemError::Text { what: "key.pem", source })
 }
 
+/// Generates a key on the curve P-256. rcgen's default curve is P-384, with which handshakes are slower.
+///
+/// # Errors
+/// If the system has no source of randomness.
+pub fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Parses a private key for signing. Also accepts SEC 1, the format in which openssl may write elliptic-curve keys.
 ///
 /// # Errors
@@ -188,7 +196,7 @@ mod tests {
         for pem in SEC1 {
             crate::request::create(&key_pair(pem.as_bytes()).unwrap()).unwrap();
         }
-        let own = KeyPair::generate().unwrap();
+        let own = generate_key().unwrap();
         let read = key_pair(own.serialize_pem().as_bytes()).unwrap();
         assert_eq!(crate::request::key_hash(&read), crate::request::key_hash(&own));
         assert!(key_pair(b"").is_err());

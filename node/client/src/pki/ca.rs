@@ -4,12 +4,13 @@ mod successor;
 
 use std::sync::Arc;
 
-use ::pem::{EncodeConfig, LineEnding, Pem};
 use hodei_common::{
     certificate::{Certificate, InvalidCertificate},
+    pem::generate_key,
     sha256,
 };
 use hodei_state::ids::{Caller, ClusterId};
+use pem::{EncodeConfig, LineEnding, Pem};
 use rand::RngCore as _;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -52,7 +53,7 @@ pub struct SigningCa {
 
 impl SigningCa {
     pub fn create(cluster: ClusterId) -> Result<Self, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = ca_params(cluster, base_params(OffsetDateTime::now_utc(), CA_LIFETIME)).self_signed(&key)?;
         Self::load(&certificate.pem(), &key.serialize_pem())
     }

@@ -4,8 +4,8 @@
 
 use std::{path::Path, sync::Arc};
 
+use hodei_common::pem::generate_key;
 use hodei_state::ids::ClusterId;
-use rcgen::KeyPair;
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
@@ -68,7 +68,7 @@ impl NodeFiles {
     /// The TLS configuration to connect as `subject`, with a certificate that expires after ten minutes.
     pub fn as_subject(&self, subject: Subject) -> Result<Arc<ClientConfig>, Failure> {
         let failed = |reason: &dyn std::fmt::Display| Failure::other(format!("cannot create a certificate: {reason}"));
-        let key = KeyPair::generate().map_err(|error| failed(&error))?;
+        let key = generate_key().map_err(|error| failed(&error))?;
         let now = OffsetDateTime::now_utc();
         let chain = self.ca.issue_dated(subject, &key, now, Duration::minutes(10));
         self.connect_with(&chain.map_err(|error| failed(&error))?, &key.serialize_pem())

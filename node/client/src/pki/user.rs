@@ -7,8 +7,10 @@ use hodei_common::{certificate::Certificate, durable, pem, request, seal};
 use hodei_state::ids::ClusterId;
 use rcgen::KeyPair;
 
-use super::ca::SigningCa;
-use super::user_files::{self, IdentityPem};
+use super::{
+    ca::SigningCa,
+    user_files::{self, IdentityPem},
+};
 use crate::{failure::Failure, net::tls, pki::subject::Subject};
 
 /// A user's or an administrator's certificate, with its key.
@@ -115,6 +117,7 @@ impl UserIdentity {
 mod tests {
     use std::{fs, os::unix::fs::PermissionsExt as _};
 
+    use hodei_common::pem::generate_key;
     use hodei_state::ids::{Caller, UserId};
     use time::{Duration, OffsetDateTime};
 
@@ -134,7 +137,7 @@ mod tests {
     fn an_expired_certificate_is_replaced_and_keeps_its_mode() {
         let dir = tempfile::tempdir().unwrap();
         let ca = SigningCa::create(CLUSTER).unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = generate_key().unwrap();
         let then = OffsetDateTime::now_utc() - Duration::days(400);
         write(dir.path(), &ca, Caller::Admin(UserId(1)), &key, then);
         fs::set_permissions(dir.path().join("cert.pem"), fs::Permissions::from_mode(0o640)).unwrap();
@@ -152,8 +155,8 @@ mod tests {
     fn what_is_not_one_persons_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let ca = SigningCa::create(CLUSTER).unwrap();
-        let key = KeyPair::generate().unwrap();
-        let other = KeyPair::generate().unwrap();
+        let key = generate_key().unwrap();
+        let other = generate_key().unwrap();
         let now = OffsetDateTime::now_utc();
         write(dir.path(), &ca, Caller::Node(1), &key, now);
         assert!(UserIdentity::read(dir.path()).err().unwrap().message.contains("certificate of a node"));

@@ -9,6 +9,8 @@ use std::{path::Path, sync::Arc, time::Duration};
 use hodei_api_types::clock;
 use hodei_client::{
     bounded,
+    failure::Failure,
+    net::tls::{self, TlsError},
     pki::{
         ca::{self, SigningCa},
         host::Host,
@@ -16,12 +18,7 @@ use hodei_client::{
         subject::{CertifiedIdentity, Subject},
     },
 };
-use hodei_client::{
-    failure::Failure,
-    net::tls::{self, TlsError},
-};
-use hodei_common::{blocking::spawn_blocking, durable};
-use rcgen::KeyPair;
+use hodei_common::{blocking::spawn_blocking, durable, pem::generate_key};
 use rustls::ServerConfig;
 use tokio::{
     sync::watch,
@@ -168,7 +165,7 @@ impl HttpPort {
             );
         }
 
-        let key = KeyPair::generate().map_err(|error| failed(error.into()))?;
+        let key = generate_key().map_err(|error| failed(error.into()))?;
         let chain = self.ca.issue_http(self.subject, &self.names, &key).map_err(failed)?;
         let text = format!("{}{chain}", key.serialize_pem());
         self.dir.write(FILE, text.as_bytes(), durable::SECRET)?;
@@ -238,9 +235,9 @@ mod tests {
         let port = HttpPort::new(dir.clone(), ca.clone(), NODE, "a:1", &web);
         let failure = port.load().unwrap_err();
         assert!(failure.exit == 2 && failure.message.contains("--http-cert"), "{failure}");
-        let announcer = KeyPair::generate().unwrap();
+        let announcer = generate_key().unwrap();
         fs::write(&cert, ca.issue_http(NODE, &[], &announcer).unwrap()).unwrap();
-        fs::write(&key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
+        fs::write(&key, generate_key().unwrap().serialize_pem()).unwrap();
         assert_eq!(port.load().unwrap_err().exit, 2, "the key of another certificate");
         fs::write(&key, announcer.serialize_pem()).unwrap();
         port.load().unwrap();

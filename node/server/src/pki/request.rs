@@ -44,14 +44,14 @@ impl Request {
 
 #[cfg(test)]
 mod tests {
+    use hodei_common::pem::generate_key;
     use hodei_common::request::{create, key_hash};
-    use rcgen::KeyPair;
 
     use super::*;
 
     #[test]
     fn a_request_proves_its_key() {
-        let key = KeyPair::generate().unwrap();
+        let key = generate_key().unwrap();
         let mut der = create(&key).unwrap();
         assert_eq!(Request::verify(&der).unwrap().key_hash, key_hash(&key));
         let last = der.len() - 1;

@@ -15,12 +15,11 @@ use hodei_client::{
     net::tls,
     pki::{ca::SigningCa, subject::Subject},
 };
-use hodei_common::{base32, durable, request, token::Token};
+use hodei_common::{base32, durable, pem::generate_key, request, token::Token};
 use hodei_state::{
     FEATURE_LEVEL,
     ids::{Caller, ClusterId, Role, UserId},
 };
-use rcgen::KeyPair;
 use uuid::Uuid;
 
 use crate::{
@@ -52,7 +51,7 @@ pub fn found_cluster_with(
     founder: Founder,
 ) -> Result<Identity, Failure> {
     recovery::discard(dir)?;
-    let node_key = KeyPair::generate().map_err(certificate_error)?;
+    let node_key = generate_key().map_err(certificate_error)?;
     let node = ca.issue(credentials::node_subject(cluster, 1), &node_key).map_err(certificate_error)?;
 
     credentials::write_ca(dir, ca)?;
@@ -85,7 +84,7 @@ pub fn write_admin(dir: &Files, ca: &SigningCa, cluster: ClusterId) -> Result<Fo
 /// Writes a new identity to `admin/`, and returns its id and the hash of its key.
 pub(crate) fn new_admin(dir: &Files, ca: &SigningCa, cluster: ClusterId) -> Result<(UserId, [u8; 32]), Failure> {
     let admin = UserId(Uuid::now_v7().as_u128());
-    let key = KeyPair::generate().map_err(certificate_error)?;
+    let key = generate_key().map_err(certificate_error)?;
     let certificate = ca.issue(Subject { cluster, caller: Caller::Admin(admin) }, &key).map_err(certificate_error)?;
     dir.write("admin/key.pem", key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("admin/cert.pem", certificate.as_bytes(), durable::PUBLIC)?;

@@ -21,7 +21,7 @@ use hodei_client::{
     net::tls,
     pki::{address_book::AddressBook, ca::SigningCa, subject::CertifiedIdentity},
 };
-use hodei_common::{base32, durable, request};
+use hodei_common::{base32, durable, pem::generate_key, request};
 use hodei_proto::v1::{EnrollResponse, ReplaceRequest};
 use hodei_state::{
     FEATURE_LEVEL,
@@ -163,7 +163,7 @@ fn begin_or_resume(dir: &DataDir, why: &str) -> Result<(KeyPair, Progress), Fail
         return Ok((KeyPair::from_pem(&pem).map_err(certificate_error)?, progress));
     }
 
-    let key = KeyPair::generate().map_err(certificate_error)?;
+    let key = generate_key().map_err(certificate_error)?;
     let mut nonce = [0; 16];
     rand::rng().fill_bytes(&mut nonce);
     let progress = Progress { nonce: base32::encode(&nonce), why: why.to_owned(), answer: None };

@@ -11,7 +11,7 @@ use hodei_client::{
     net::tls,
     pki::{address_book::AddressBook, ca::SigningCa},
 };
-use hodei_common::{blocking::spawn_blocking, durable, request};
+use hodei_common::{blocking::spawn_blocking, durable, pem::generate_key, request};
 use hodei_object_store::{Setting, Store, StoreConfig, sealed};
 use hodei_raft::{RestoreOptions, SalvagedReplica};
 use hodei_state::{
@@ -20,7 +20,6 @@ use hodei_state::{
     ids::{ClusterId, Millis, NodeId},
 };
 use rand::RngCore as _;
-use rcgen::KeyPair;
 use rustls::ClientConfig;
 use uuid::Uuid;
 
@@ -313,7 +312,7 @@ impl OpenedBackup {
 
     /// A TLS configuration for probing the lost nodes, with a fresh key and a certificate for `node`.
     fn probe_tls_config(&self, node: NodeId) -> Result<Arc<ClientConfig>, Failure> {
-        let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
+        let key = generate_key().map_err(|error| Failure::other(error.to_string()))?;
         let chain = self.ca.issue(credentials::node_subject(self.cluster(), node), &key);
         let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
 
@@ -343,7 +342,7 @@ impl OpenedBackup {
     pub async fn write(mut self, dir: &DataDir, address: &str, as_copy: bool) -> Result<Identity, Failure> {
         // The new node replaces one of the lost members.
         let lost = self.predecessor(address).ok_or_else(|| Failure::other("the backup has no node"))?;
-        let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
+        let key = generate_key().map_err(|error| Failure::other(error.to_string()))?;
         let mut nonce = [0; 16];
         rand::rng().fill_bytes(&mut nonce);
         let level = self.manifest.feature_level.max(HOLD_LEVEL);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use hodei_client::{failure::Failure, net::tls, pki::address_book::AddressBook};
-use hodei_common::{durable, seal};
+use hodei_common::{durable, pem::generate_key, seal};
 use hodei_damage::{
     Case, FOREIGN, MISSING, Matrix, Of, Row, STALE, Verdict, WHOLE, cases, copy_dir, directory, harm_dir, row, whole,
 };
@@ -64,7 +64,7 @@ impl Victim {
         let now = |name: &str| fs::read(dir.join(name)).unwrap();
         let mut older = |name: &'static str, content: Vec<u8>| victim.older.entry(name).or_default().push(content);
         let (key, cert) = (now("pki/node.key"), now("pki/node.pem"));
-        let others = KeyPair::generate().unwrap();
+        let others = generate_key().unwrap();
         let certificate = authority.issue(credentials::node_subject(founded.cluster_id, 9), &others).unwrap();
         dir.write("pki/node.key", others.serialize_pem().as_bytes(), durable::SECRET).unwrap();
         dir.write("pki/node.pem", certificate.as_bytes(), durable::PUBLIC).unwrap();

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use hodei_client::net::tls;
-use hodei_client::pki::{
-    ca::SigningCa,
-    subject::{CertifiedIdentity, Subject},
+use hodei_client::{
+    net::tls,
+    pki::{
+        ca::SigningCa,
+        subject::{CertifiedIdentity, Subject},
+    },
 };
-use hodei_common::verify::NodeVerifier;
+use hodei_common::{pem::generate_key, verify::NodeVerifier};
 use hodei_state::ids::{Caller, ClusterId, UserId, WorkerId};
-use rcgen::KeyPair;
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -23,7 +24,7 @@ use crate::{
 const CLUSTER: ClusterId = ClusterId(0x0199_a1b2_c3d4_7e5f_8a9b_0c1d_2e3f_4a5b);
 
 fn party(authority: &SigningCa, caller: Caller) -> (String, String) {
-    let key = KeyPair::generate().unwrap();
+    let key = generate_key().unwrap();
     (authority.issue(Subject { cluster: CLUSTER, caller }, &key).unwrap(), key.serialize_pem())
 }
 
@@ -144,7 +145,7 @@ async fn the_pin_accepts_exactly_the_authority_it_names() {
 const YEARS: [i64; 4] = [-9, -2, 2, 9];
 
 fn dated(authority: &SigningCa, caller: Caller, years: i64) -> (String, String) {
-    let key = KeyPair::generate().unwrap();
+    let key = generate_key().unwrap();
     let from = time::OffsetDateTime::now_utc() + time::Duration::days(365 * years);
     let subject = Subject { cluster: CLUSTER, caller };
     (authority.issue_dated(subject, &key, from, time::Duration::days(90)).unwrap(), key.serialize_pem())

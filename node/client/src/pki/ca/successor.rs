@@ -3,6 +3,7 @@
 
 use hodei_common::{
     certificate::{Certificate, InvalidCertificate},
+    pem::generate_key,
     verify::NodeVerifier,
 };
 use hodei_state::ids::{Caller, ClusterId};
@@ -48,7 +49,7 @@ impl SigningCa {
 
     /// Creates a key and a signing request for an intermediate CA. Returns the request and the key, both as PEM.
     pub fn request(cluster: ClusterId) -> Result<(String, Zeroizing<String>), PkiError> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let request = ca_params(cluster, params).serialize_request(&key)?;
@@ -80,7 +81,7 @@ impl SigningCa {
     /// # Errors
     /// [`PkiError::Trial`] if the CA's name constraints do not permit it.
     pub fn verify_trial_certificate(&self, cluster: ClusterId, host: Option<&Host>) -> Result<(), PkiError> {
-        let chain = self.issue_node(Subject { cluster, caller: Caller::Node(1) }, &KeyPair::generate()?, host)?;
+        let chain = self.issue_node(Subject { cluster, caller: Caller::Node(1) }, &generate_key()?, host)?;
         let chain = tls::certificates("trial certificate", chain.as_bytes()).map_err(tls::TlsError::from)?;
 
         let verifier = NodeVerifier::trusting(vec![self.der().clone()]).map_err(tls::TlsError::from)?;
@@ -153,7 +154,7 @@ mod tests {
 
     /// The intermediate that a company makes of a request, with these changes.
     fn signed(change: impl FnOnce(&mut CertificateParams)) -> Result<SigningCa, PkiError> {
-        let root_key = KeyPair::generate().unwrap();
+        let root_key = generate_key().unwrap();
         let mut root = CertificateParams::default();
         root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root_pem = root.self_signed(&root_key).unwrap().pem();
@@ -175,8 +176,7 @@ mod tests {
         assert_eq!(intermediate.lineage().accepted(), [intermediate.der().clone()]);
         assert!(intermediate.http_chain().eq([intermediate.der(), root]) && has_signed(root, intermediate.der()));
 
-        let chain =
-            intermediate.issue(Subject { cluster: CLUSTER, caller: Caller::Node(1) }, &KeyPair::generate().unwrap());
+        let chain = intermediate.issue(Subject { cluster: CLUSTER, caller: Caller::Node(1) }, &generate_key().unwrap());
         let leaf = tls::certificates("test", chain.unwrap().as_bytes()).unwrap().remove(0);
         assert!(!first.vouches_for(&leaf, &[]));
         assert!(first.vouches_for(&leaf, &[first.cross_sign(&intermediate).unwrap().into()]));
@@ -188,7 +188,7 @@ mod tests {
         let cross = [first.cross_sign(&second).unwrap().into()];
         for year in [2001, 2200] {
             let subject = Subject { cluster: CLUSTER, caller: Caller::Node(1) };
-            let key = KeyPair::generate().unwrap();
+            let key = generate_key().unwrap();
             let chain = second.issue_dated(subject, &key, date_time_ymd(year, 1, 1), CA_LIFETIME).unwrap();
             let leaf = tls::certificates("test", chain.as_bytes()).unwrap().remove(0);
             assert!(first.vouches_for(&leaf, &cross), "{year}");

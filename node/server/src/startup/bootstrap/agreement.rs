@@ -25,12 +25,13 @@ use hodei_client::{
     pki::{ca::SigningCa, host::Host, subject::Subject},
 };
 use hodei_common::{
-    base32, connection, sha256,
+    base32, connection,
+    pem::generate_key,
+    sha256,
     token::Token,
     verify::{NodeVerifier, crypto_provider},
 };
 use hodei_state::ids::{Caller, ClusterId};
-use rcgen::KeyPair;
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::ServerName;
 use tokio::{
@@ -155,7 +156,7 @@ impl WaitResponder {
     pub fn for_first(first: &str, listener: &TcpListener, cluster: ClusterId, ca: &SigningCa) -> Result<Self, Failure> {
         // No node has the id 0, so this certificate is good for nothing else.
         let placeholder = Subject { cluster, caller: Caller::Node(0) };
-        let key = KeyPair::generate().map_err(certificate_error)?;
+        let key = generate_key().map_err(certificate_error)?;
         let names: Vec<_> = Host::named(&name(first)).into_iter().collect();
         let chain = ca.issue_http(placeholder, &names, &key).map_err(certificate_error)?;
         let chain = tls::certificates("certificate", chain.as_bytes()).map_err(certificate_error)?;

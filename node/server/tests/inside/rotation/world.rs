@@ -11,7 +11,7 @@ use hodei_client::{
         subject::{CertifiedIdentity, Subject},
     },
 };
-use hodei_common::{durable, request};
+use hodei_common::{durable, pem::generate_key, request};
 use hodei_state::{
     FEATURE_LEVEL, State,
     ca::{CaNumber, CaRequest, CrossCertificate, FIRST_CA},
@@ -131,7 +131,7 @@ impl World {
     }
 
     pub fn enrol(&mut self, role: Role) -> Party {
-        let (key, number) = (KeyPair::generate().unwrap(), self.log.len() as u128);
+        let (key, number) = (generate_key().unwrap(), self.log.len() as u128);
         let secret = request::key_hash(&key);
         let token = CreateToken { token: TokenId(number), role, secret, ttl_ms: 3_600_000, uses: 1 };
         self.apply(Caller::Admin(ADMIN), Command::CreateToken(token));
@@ -186,7 +186,7 @@ impl Party {
     }
 
     pub fn forged(caller: Caller, stolen: &SigningCa) -> Self {
-        Self::new(caller, KeyPair::generate().unwrap(), stolen)
+        Self::new(caller, generate_key().unwrap(), stolen)
     }
 
     pub fn config(&self) -> ClientConfig {
