@@ -182,7 +182,8 @@ async fn a_dry_run_gets_the_answer_of_the_leader_through_every_node() {
     for node in 0..3 {
         let ana = cluster.cli_at(node).with_identity(cluster.dir().join("ana"));
         let answer = wait::until("the leader answers", SETTLE_TIMEOUT, || async {
-            let answer = ana.json(&["job", "submit", "--dry-run", "--", "true"]).await;
+            let output = ana.ok(&["-o", "json", "job", "submit", "--dry-run", "--", "true"]).await;
+            let answer: serde_json::Value = serde_json::from_str(&output).unwrap();
             (answer["heard"] == true).then_some(answer)
         })
         .await;
