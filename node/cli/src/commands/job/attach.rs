@@ -49,7 +49,7 @@ impl Args {
         let tail = terminal::size().rows.max(1).into();
         let mut follower =
             Follower::new(&client, OutputSelection { job: id.clone(), tail, ..OutputSelection::default() });
-        terminal::strip_queries(true);
+        terminal::ignore_queries(true);
         tokio::select! {
             // Ignore errors here: following the job below reports them.
             _ = follower.run() => {}
@@ -57,7 +57,7 @@ impl Args {
         }
 
         // Follow the live output. Answers to queries reach the job only if it reads our stdin.
-        terminal::strip_queries(!input);
+        terminal::ignore_queries(!input);
         follower.follow();
         run_session(&client, &id, follow_output(&client, &mut follower, &id), session).await.map(|end| end.exit)
     }

@@ -128,7 +128,7 @@ impl Session {
             self.mode.input = false;
             self.stdin = None;
             self.raw = None;
-            terminal::strip_queries(true);
+            terminal::ignore_queries(true);
         }
         if matches!(reaction, Reaction::Leave(_)) {
             self.window = None;

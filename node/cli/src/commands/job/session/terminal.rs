@@ -28,7 +28,7 @@ struct ScreenState {
 
 /// Sets whether terminal queries are stripped from the job's output. A terminal answers them on stdin, which produces
 /// stray input if the output is a replay or stdin is not forwarded to the job.
-pub fn strip_queries(strips_queries: bool) {
+pub fn ignore_queries(strips_queries: bool) {
     if let Some(state) = &mut *screen() {
         state.strips_queries = strips_queries;
     }
@@ -96,7 +96,7 @@ pub async fn shown() -> u64 {
 pub struct Window;
 
 impl Window {
-    /// Returns `None` if stdout is not a terminal. See [`strip_queries`] for `strips_queries`.
+    /// Returns `None` if stdout is not a terminal. See [`ignore_queries`] for `strips_queries`.
     pub fn begin(strips_queries: bool) -> Option<Self> {
         io::stdout().is_terminal().then(|| {
             *screen() = Some(ScreenState { strips_queries, ..ScreenState::default() });
