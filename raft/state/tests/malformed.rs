@@ -73,7 +73,7 @@ fn field_of(kind: &str, number: u16) -> impl Fn(&mut Command) -> Option<()> {
     move |command| {
         match (kind, command) {
             ("CreatePipeline", Command::CreatePipeline(create)) => damage(&mut create.extensions, number),
-            ("SubmitOnTerms", Command::SubmitWithOptions(submission)) => damage(&mut submission.extensions, number),
+            ("SubmitWithOptions", Command::SubmitWithOptions(submission)) => damage(&mut submission.extensions, number),
             ("JobFinished", Command::JobFinished(finished)) => damage(&mut finished.extensions, number),
             ("PutSchedule", Command::PutSchedule(put)) => damage(&mut put.extensions, number),
             ("PauseSchedule", Command::PauseSchedule(pause)) => damage(&mut pause.extensions, number),
@@ -91,8 +91,8 @@ fn a_command_with_a_malformed_field_is_rejected_and_changes_nothing() {
         ("CreatePipeline", 1, "retry_of"),
         ("CreatePipeline", 3, "limits"),
         ("CreatePipeline", 4, "limits"),
-        ("SubmitOnTerms", 1, "array"),
-        ("SubmitOnTerms", 7, "files"),
+        ("SubmitWithOptions", 1, "array"),
+        ("SubmitWithOptions", 7, "files"),
         ("JobFinished", 1, "usage"),
         ("PutSchedule", 3, "bundles"),
         ("PutSchedule", 1, "now"),
@@ -118,5 +118,5 @@ fn a_value_that_is_too_large_to_decode_is_rejected() {
 fn level_3_applies_malformed_fields_as_its_release_does() {
     let rejected = |kind| rejected_field(level_3::history(), field_of(kind, 1));
     assert_eq!((rejected("CreatePipeline"), rejected("CancelPipeline")), (None, None));
-    assert_eq!(rejected("SubmitOnTerms").as_deref(), Some("array"));
+    assert_eq!(rejected("SubmitWithOptions").as_deref(), Some("array"));
 }

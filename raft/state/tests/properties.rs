@@ -328,9 +328,9 @@ fn histories_reach_every_outcome() {
     }
     for expected in [
         "Done Unchanged Submitted CancelAccepted Assigned TokenCreated Enrolled SessionOpened Removed",
-        "CallerRevoked NotAllowed Invalid UnknownJob UnknownNode UnknownPerson LastAdministrator PayloadMismatch JobRemoved AlreadyTerminal OutOfDate",
-        "NoCapacity WorkerBusy WorkerRemoved WorkerEnding StaleFence StaleSession StaleStream TokenUnknown TokenExpired TokenRevoked TokenRole FeatureLevel",
-        "PipelineCreated PipelineMismatch PipelineCancelled NotWaiting KeyCreated",
+        "CallerRevoked NotAllowed Invalid UnknownJob UnknownNode UnknownUser LastAdministrator PayloadMismatch JobRemoved AlreadyTerminal OutOfDate",
+        "NoCapacity WorkerBusy WorkerRemoved WorkerShuttingDown StaleFence StaleSession StaleStream TokenUnknown TokenExpired TokenRevoked TokenRole FeatureLevel",
+        "PipelineCreated PipelineMismatch PipelineCancelled NotPending KeyCreated",
     ] {
         for name in expected.split(' ') {
             assert!(seen.contains_key(name), "{name} never happens: {seen:?}");

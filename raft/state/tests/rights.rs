@@ -38,7 +38,7 @@ const BOB: Caller = Caller::User(BOB_ID);
 const FOR_USERS: &str = "AddEntries CreateKey RevokeKey SubmitJob";
 /// The commands that administrators may give, and users may not.
 const FOR_ADMINS: &str = "Access AddSecretsKey ChangeCa ConfigureScheduler CreateToken DrainWorker LinkSecret PutPool PutProvider
-    PutSecret RemoveFiles RemoveJobs RemoveNode RemovePipelines RemovePool RemoveProvider RemoveSecret RemoveWorker RevokePerson
+    PutSecret RemoveFiles RemoveJobs RemoveNode RemovePipelines RemovePool RemoveProvider RemoveSecret RemoveWorker RevokeUser
     RevokeToken SetFeatureLevel SetProviderState UndrainWorker";
 
 /// A cluster with a worker, and with the users `ana` and `bob`.
