@@ -21,28 +21,23 @@
 #![forbid(unsafe_code)]
 
 mod clock_watch;
-mod demand;
 mod disk_space;
-pub mod explain;
-mod liveness;
-mod memory;
-mod order;
-mod planner;
-mod provision;
+mod placement;
 mod retention;
 pub mod schedule_step;
 pub mod silence;
-mod start_checks;
 pub mod upgrade;
 
 pub use self::{
     clock_watch::ClockWatch,
     disk_space::{SpaceRequest, free_disk_space},
-    explain::{backlog, misfit, verdict, waits},
-    liveness::{Grants, Liveness},
-    memory::LeaderMemory,
-    planner::{Plan, plan},
-    provision::{PlannedWorker, Provision, pools, provision},
+    placement::{
+        explain::{self, backlog, misfit, verdict, waits},
+        liveness::{Grants, Liveness},
+        memory::LeaderMemory,
+        planner::{Plan, plan},
+        provision::{PlannedWorker, Provision, pools, provision},
+        start_checks::StartQuestion,
+    },
     retention::{Retention, retention},
-    start_checks::StartQuestion,
 };

@@ -12,7 +12,7 @@ use hodei_state::{
     ids::{Mono, SessionId, WorkerId},
 };
 
-use crate::memory::LeaderMemory;
+use crate::placement::memory::LeaderMemory;
 
 /// Agents send a heartbeat every three seconds. A worker is disconnected after ten of them are missing.
 pub const HEARTBEAT_TIMEOUT_MS: u64 = 30_000;

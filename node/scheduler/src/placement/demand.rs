@@ -1,0 +1,130 @@
+//! What a job requires of a worker, apart from free capacity. Placement, preemption, reservations, provisioning and
+//! explanations all match jobs to workers through [`Demand`], so they agree.
+
+use hodei_state::{
+    State,
+    access::Rights,
+    fit,
+    footprint::{Footprint, MaxWorkerSize},
+    ids::{Caller, Millis, WorkerId},
+    index::queue::{FitHash, JobClass, fit_of},
+    job::Job,
+    provider::{Pool, with_default_size},
+    registry::{Capacity, Worker},
+    spec::JobSpec,
+    tenancy::{Restriction, Tenancy, Tenant},
+};
+
+use crate::placement::start_checks::UnfitWorkers;
+
+pub(crate) struct Demand {
+    pub(crate) spec: JobSpec,
+    pub(crate) footprint: Footprint,
+    pub(crate) max_worker_size: MaxWorkerSize,
+    pub(crate) tenant: Tenant,
+    /// How many workers the job needs at once: 1, unless it is a gang.
+    pub(crate) machines: usize,
+    /// The workers and pools that cannot start this job. All other fields are equal for the jobs of a class.
+    pub(crate) unfit: UnfitWorkers,
+}
+
+/// The kind of job for which a pool has ordered a worker. Empty if the worker was not provisioned.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Purpose<'a> {
+    /// The image that a job must request to run on the worker.
+    pub(crate) image: Option<&'a str>,
+    /// The worker's pool, if only jobs that name this pool may use it.
+    on_request: Option<&'a str>,
+    /// The worker's pool and ordered size, if the pool sizes each worker for a job.
+    sized: Option<(&'a Pool, Capacity)>,
+}
+
+impl<'a> Purpose<'a> {
+    pub(crate) fn of(state: &'a State, worker: WorkerId) -> Self {
+        let Some(provisioned) = state.provisioned_worker(worker) else { return Self::default() };
+        let image = provisioned.image.as_deref();
+
+        // A worker outlives its removed pool until it is released. That pool may have been restricted to the jobs that
+        // name it, so keep other jobs off the worker.
+        let orphaned = Self { image, on_request: Some(&provisioned.pool), sized: None };
+        state.pool(&provisioned.pool).map_or(orphaned, |pool| Self::of_order(pool, image, provisioned.size))
+    }
+
+    pub(crate) fn of_order(pool: &'a Pool, image: Option<&'a str>, size: Capacity) -> Self {
+        let sized = (!pool.has_fixed_size()).then_some((pool, with_default_size(size)));
+        Self { image, on_request: pool.is_on_request().then_some(&pool.name), sized }
+    }
+
+    /// Returns `(offered, needed)` if the worker was ordered for a smaller job. Without this check, a job that requests
+    /// no memory could run in the tiny container of another job.
+    ///
+    /// A worker whose order was large enough passes, even if the provider has delivered less.
+    pub(crate) fn shortfall(&self, worker: &Worker, requested: &Capacity) -> Option<(Capacity, Capacity)> {
+        let (pool, ordered) = self.sized?;
+        let Capacity { cpu_millis, memory_mb, .. } = pool.size_for(requested);
+        let needed = Capacity { cpu_millis, memory_mb, ..Capacity::default() };
+
+        let offered = ordered.max_each(&worker.capacity);
+        (!offered.can_hold(&needed)).then_some((offered, needed))
+    }
+}
+
+/// A hash of a job's requirements, and its owner if that restricts the workers. Jobs with the same key can run on the
+/// same workers.
+pub(crate) type DemandKey = (FitHash, Option<Caller>);
+
+pub(crate) fn key_of(state: &State, job: &Job, class: JobClass) -> DemandKey {
+    let owner_matters = state.rights() == Rights::Private || state.charged_team_of(job.id).is_some();
+    (fit_of(class), owner_matters.then_some(job.owner))
+}
+
+impl Demand {
+    /// Builds a job's demand from the state alone. [`crate::LeaderMemory::demand`] also fills in the unfit workers.
+    pub(crate) fn of(state: &State, job: &Job) -> Option<Self> {
+        let spec = state.spec(job.id)?;
+        Some(Self {
+            footprint: Footprint::of(&spec, state.job_options(job.id)),
+            spec,
+            max_worker_size: state.max_worker_size(job),
+            tenant: state.tenant(job),
+            machines: state.machines(job.id) as usize,
+            unfit: UnfitWorkers::default(),
+        })
+    }
+
+    /// The minimum capacity that a worker must offer.
+    pub(crate) fn requested(&self) -> Capacity {
+        self.footprint.requested
+    }
+
+    pub(crate) fn needed_on(&self, worker: &Worker) -> Capacity {
+        self.footprint.on(&worker.capacity)
+    }
+
+    /// The restriction that keeps the jobs of this class off a worker, if any.
+    pub(crate) fn restriction(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy) -> Option<Restriction> {
+        if let Some(restriction) = tenancy.restriction(&self.tenant) {
+            return Some(restriction);
+        }
+        if purpose.on_request.is_some_and(|pool| !fit::names_pool(&self.spec, pool)) {
+            return Some(Restriction::OnRequest);
+        }
+        (!self.max_worker_size.admits(&worker.capacity)).then_some(Restriction::OverLimit)
+    }
+
+    /// Whether the jobs of this class may run on a worker.
+    pub(crate) fn suits(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy, now: Millis) -> bool {
+        purpose.image == fit::image(&self.spec)
+            && self.restriction(worker, purpose, tenancy).is_none()
+            && purpose.shortfall(worker, &self.requested()).is_none()
+            && fit::suits(&self.spec, worker)
+            && fit::fits_lifetime(&self.spec, worker, now)
+    }
+
+    /// Whether this job could run on a worker if the worker were idle.
+    pub(crate) fn accepts(&self, state: &State, worker: &Worker, now: Millis) -> bool {
+        worker.capacity.can_hold(&self.requested())
+            && !self.unfit.has(worker.id)
+            && self.suits(worker, &Purpose::of(state, worker.id), &state.tenancy(worker), now)
+    }
+}

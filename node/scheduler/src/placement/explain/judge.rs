@@ -1,0 +1,362 @@
+//! Judges each worker for one job, and finds what keeps the job waiting. [`crate::placement::explain::explain`] and
+//! [`crate::backlog::backlog`] use these rules.
+
+use std::cell::Cell;
+
+use hodei_state::{
+    State, fit,
+    ids::{Caller, JobId, Millis, Now, WorkerId},
+    job::{Attempt, Job},
+    provider::ProvisionedWorker,
+    registry::{Capacity, Worker, WorkerState},
+    spec::{Constraint, JobSpec},
+};
+
+use super::verdict::{Blocker, Shortage, WorkerVerdict};
+use crate::placement::{
+    demand::{Demand, Purpose},
+    memory::LeaderMemory,
+    planner::{
+        candidate::Candidate,
+        preemption::preempts_for,
+        reserved::{Precedence, Reservations},
+    },
+    provision::pools,
+};
+
+/// Maximum number of jobs listed as holding a worker's capacity.
+const MAX_HOLDERS: usize = 5;
+/// Maximum number of live attempts whose timeouts a [`Judge`] reads to predict a job's latest start. A worker that is
+/// skipped could only offer an earlier start, so the prediction remains an upper bound.
+const MAX_TIMEOUTS: u32 = 10_000;
+
+/// Decides for each worker whether one job could run on it, and if not, why.
+pub(crate) struct Judge<'a> {
+    state: &'a State,
+    memory: Option<&'a LeaderMemory>,
+    now: Now,
+    job: Option<&'a Job>,
+    demand: &'a Demand,
+    spec: &'a JobSpec,
+    reserved: &'a Reservations,
+    precedence: Precedence,
+    /// Whether verdicts say which jobs hold the missing capacity, and until when.
+    holders: bool,
+    /// What is left of [`MAX_TIMEOUTS`].
+    timeouts_left: Cell<u32>,
+}
+
+impl<'a> Judge<'a> {
+    pub(crate) fn new(
+        state: &'a State,
+        memory: Option<&'a LeaderMemory>,
+        reserved: &'a Reservations,
+        now: Now,
+        job: Option<&'a Job>,
+        demand: &'a Demand,
+    ) -> Self {
+        let spec = &demand.spec;
+        let precedence = match job {
+            Some(job) => reserved.precedence(state, job, state.queue_position(job, spec)),
+            None => Precedence::last_with_priority(spec.priority),
+        };
+        Self {
+            state,
+            memory,
+            now,
+            job,
+            demand,
+            spec,
+            reserved,
+            precedence,
+            holders: false,
+            timeouts_left: Cell::new(MAX_TIMEOUTS),
+        }
+    }
+
+    /// Lets verdicts say which jobs hold the missing capacity, and until when. This reads every live attempt of a
+    /// worker.
+    pub(crate) fn with_holders(self) -> Self {
+        Self { holders: true, ..self }
+    }
+
+    pub(crate) fn precedence(&self) -> Precedence {
+        self.precedence
+    }
+
+    pub(crate) fn with_precedence(self, precedence: Precedence) -> Self {
+        Self { precedence, ..self }
+    }
+
+    /// Whether the job would fit on enough workers if it had this precedence.
+    pub(crate) fn fits_with(&self, precedence: Precedence) -> bool {
+        let judge = Self { precedence, holders: false, timeouts_left: Cell::new(0), ..*self };
+        let has_capacity = |verdict: &WorkerVerdict| {
+            matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::StaleHeartbeat { .. })
+        };
+        let verdicts = self.state.known_workers().map(|worker| judge.verdict(worker));
+        verdicts.filter(has_capacity).nth(self.demand.machines - 1).is_some()
+    }
+
+    pub(crate) fn verdicts<'w>(&self, workers: impl Iterator<Item = &'w Worker>) -> Vec<(WorkerId, WorkerVerdict)> {
+        workers.map(|worker| (worker.id, self.verdict(worker))).collect()
+    }
+
+    /// Judges one worker. Reasons that can never change are checked first.
+    pub(crate) fn verdict(&self, worker: &Worker) -> WorkerVerdict {
+        let provisioned = self.state.provisioned_worker(worker.id);
+        self.mismatch(worker, provisioned)
+            .or_else(|| self.unavailability(worker, provisioned))
+            .or_else(|| self.capacity_shortage(worker))
+            .unwrap_or_else(|| self.scored_verdict(worker))
+    }
+
+    /// Why the job can never run on the worker.
+    fn mismatch(&self, worker: &Worker, provisioned: Option<&ProvisionedWorker>) -> Option<WorkerVerdict> {
+        if let Some(constraint) = fit::constraints(self.spec).iter().find(|constraint| !fit::holds(constraint, worker))
+        {
+            let actual = fit::attribute_value(&constraint.attribute, worker).map(Into::into);
+            return Some(WorkerVerdict::Constraint { constraint: constraint.clone(), actual });
+        }
+
+        let image = provisioned.and_then(|provisioned| provisioned.image.as_deref());
+        if image != fit::image(self.spec) {
+            let value = fit::image(self.spec).unwrap_or_default().to_string();
+            let constraint = Constraint { attribute: "image".to_string(), operator: "=".to_string(), value };
+            return Some(WorkerVerdict::Constraint { constraint, actual: image.map(str::to_string) });
+        }
+
+        if let Some(wanted) = &self.spec.resources.architecture
+            && !fit::suits_architecture(self.spec, worker)
+        {
+            return Some(WorkerVerdict::Architecture { wanted: wanted.clone(), actual: worker.architecture.clone() });
+        }
+
+        let purpose = Purpose::of(self.state, worker.id);
+        if let Some(restriction) = self.demand.restriction(worker, &purpose, &self.state.tenancy(worker)) {
+            return Some(WorkerVerdict::Restricted(restriction));
+        }
+
+        let needed = self.demand.needed_on(worker);
+        if !worker.capacity.can_hold(&needed) {
+            return Some(WorkerVerdict::TooSmall(shortages(&worker.capacity, &needed)));
+        }
+        let (offered, needed) = purpose.shortfall(worker, &self.demand.requested())?;
+        Some(WorkerVerdict::TooSmall(shortages(&offered, &needed)))
+    }
+
+    /// Why the worker would not take the job now, even if it were idle.
+    fn unavailability(&self, worker: &Worker, provisioned: Option<&ProvisionedWorker>) -> Option<WorkerVerdict> {
+        if provisioned.is_some_and(|provisioned| !provisioned.takes_jobs()) {
+            return Some(WorkerVerdict::Unavailable(WorkerState::Draining));
+        }
+        if !worker.is_serving() || self.state.is_revoked(Caller::Agent(worker.id)) {
+            return Some(WorkerVerdict::Unavailable(worker.state));
+        }
+        if let Some(at) = worker.ends_at().filter(|_| !fit::fits_lifetime(self.spec, worker, self.now.stamp)) {
+            return Some(WorkerVerdict::EndsSoon { at });
+        }
+        if let Some(set_aside) = worker.set_aside {
+            return Some(WorkerVerdict::SetAside(set_aside));
+        }
+
+        if let Some(shortage) = self.memory.and_then(|memory| memory.shortage(worker.session_ref())) {
+            return Some(WorkerVerdict::Lacking { shortage: shortage.to_string() });
+        }
+        self.demand.unfit.has(worker.id).then_some(WorkerVerdict::Declines)
+    }
+
+    /// The verdict if other jobs use or reserve the capacity that the job needs.
+    fn capacity_shortage(&self, worker: &Worker) -> Option<WorkerVerdict> {
+        let needed = self.demand.needed_on(worker);
+        if !worker.free().can_hold(&needed) {
+            return Some(WorkerVerdict::NoCapacity {
+                lacks: shortages(&worker.free(), &needed),
+                held_by: if self.holders { self.held_by(worker) } else { Vec::new() },
+                is_reserved: false,
+                free_by: if self.holders && self.demand.machines == 1 { self.free_by(worker) } else { None },
+            });
+        }
+
+        let unreserved = self.reserved.usable_capacity(worker.id, worker.free(), self.precedence);
+        (!unreserved.can_hold(&needed)).then(|| WorkerVerdict::NoCapacity {
+            lacks: shortages(&unreserved, &needed),
+            held_by: self.reserved.binding_jobs(worker.id, self.precedence).take(MAX_HOLDERS).collect(),
+            is_reserved: true,
+            free_by: None,
+        })
+    }
+
+    /// The verdict on a worker on which the job fits.
+    fn scored_verdict(&self, worker: &Worker) -> WorkerVerdict {
+        let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now);
+        let score = candidate.score(&self.state.weights(), self.demand);
+        if self.memory.is_some() && candidate.fresh_heartbeat(self.spec).is_none() {
+            let age = candidate.heartbeat.map(|(_, age)| age);
+            let awaited = candidate.awaited_until.is_some();
+            return WorkerVerdict::StaleHeartbeat { age, score, awaited };
+        }
+
+        let avoided = self.job.is_some_and(|job| job.avoid_worker == Some(worker.id));
+        if avoided { WorkerVerdict::Avoided(score) } else { WorkerVerdict::Fits(score) }
+    }
+
+    /// Derives the job's blocker from the verdicts on all workers. Returns `None` if the job can start now.
+    pub(crate) fn blocker(&self, workers: &[(WorkerId, WorkerVerdict)]) -> Option<Blocker> {
+        let any = |is: fn(&WorkerVerdict) -> bool| workers.iter().any(|(_, verdict)| is(verdict));
+        if self.job.is_some() && self.demand.unfit.awaits_check {
+            return Some(Blocker::Checking);
+        }
+
+        // A gang needs a worker for each member, so count the workers: those that are free, then also those that only
+        // lack a recent heartbeat, then also the busy ones. If there are none at all, explain the gang like any job.
+        if self.demand.machines > 1 {
+            let count = |is: fn(&WorkerVerdict) -> bool| workers.iter().filter(|(_, verdict)| is(verdict)).count();
+            let free = count(|verdict| matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_)));
+            let with_stale = free + count(|verdict| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. }));
+            let eligible = with_stale + count(|verdict| matches!(verdict, WorkerVerdict::NoCapacity { .. }));
+            match eligible {
+                _ if free >= self.demand.machines => return None,
+                _ if with_stale >= self.demand.machines => return Some(Blocker::Heartbeat),
+                _ if eligible >= self.demand.machines => return Some(Blocker::NoCapacity),
+                0 => {}
+                _ if any(|verdict| matches!(verdict, WorkerVerdict::Declines)) => return Some(Blocker::Declined),
+                _ => return Some(Blocker::TooFewWorkers),
+            }
+        }
+
+        // A job that fits somewhere starts now, unless it waits for the heartbeat of a worker that it prefers.
+        if any(|verdict| matches!(verdict, WorkerVerdict::Fits(_))) {
+            return self.awaits_better(workers).then_some(Blocker::AwaitsBetter);
+        }
+        if any(|verdict| matches!(verdict, WorkerVerdict::Avoided(_))) {
+            return self.may_yet_answer(workers).then_some(Blocker::Avoids);
+        }
+
+        match self.closest_blocker(workers) {
+            blocker @ (Blocker::Heartbeat | Blocker::Preempting) => Some(blocker),
+            // A new worker would help, so report what the pools do for the job, if anything.
+            blocker => Some(pools::blocker(self.state, self.demand, self.now.stamp).unwrap_or(blocker)),
+        }
+    }
+
+    /// The blocker of a job that fits nowhere, taken from the workers that come closest to running it.
+    fn closest_blocker(&self, workers: &[(WorkerId, WorkerVerdict)]) -> Blocker {
+        let any = |is: fn(&WorkerVerdict) -> bool| workers.iter().any(|(_, verdict)| is(verdict));
+
+        if workers.is_empty() {
+            Blocker::NoWorker
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. })) {
+            Blocker::Heartbeat
+        } else if self.job.is_some_and(|job| preempts_for(self.state, job.id)) {
+            Blocker::Preempting
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::NoCapacity { .. })) {
+            Blocker::NoCapacity
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Lacking { .. })) {
+            Blocker::Lacking
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Declines)) {
+            Blocker::Declined
+        } else if let Some(until) = set_aside_until(workers) {
+            Blocker::SetAside { until }
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::EndsSoon { .. })) {
+            Blocker::EndsSoon
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Unavailable(state) if *state != WorkerState::Draining))
+        {
+            Blocker::NoneTakesJobs
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Unavailable(_))) {
+            Blocker::Draining
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::TooSmall(_))) {
+            Blocker::TooSmall
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Restricted(_))) {
+            Blocker::Restricted
+        } else {
+            Blocker::NoneSuits
+        }
+    }
+
+    /// Whether the job fits on a worker, but waits for the heartbeat of a worker with a better score.
+    fn awaits_better(&self, workers: &[(WorkerId, WorkerVerdict)]) -> bool {
+        let may_wait = self
+            .job
+            .zip(self.memory)
+            .is_none_or(|(job, memory)| memory.may_await_better_until(job.id, self.now.mono).is_some());
+        let fits = workers.iter().filter_map(|(_, verdict)| match verdict {
+            WorkerVerdict::Fits(score) => Some(score.total()),
+            _ => None,
+        });
+        let best = fits.max();
+
+        may_wait
+            && workers.iter().any(|(worker, verdict)| match verdict {
+                WorkerVerdict::StaleHeartbeat { score, awaited: true, .. } => {
+                    Some(score.total()) > best && self.job.is_none_or(|job| job.avoid_worker != Some(*worker))
+                }
+                _ => false,
+            })
+    }
+
+    /// Whether the job should wait for a worker without a recent heartbeat, rather than return to the worker on which
+    /// it has just failed.
+    fn may_yet_answer(&self, workers: &[(WorkerId, WorkerVerdict)]) -> bool {
+        let unheard = workers.iter().filter(|(_, verdict)| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. }));
+        let unheard = unheard.filter(|(worker, _)| self.job.is_none_or(|job| job.avoid_worker != Some(*worker)));
+        let mut unheard = unheard.filter_map(|(worker, _)| self.state.worker(*worker));
+        unheard.any(|worker| self.memory.is_some_and(|memory| memory.may_answer(worker, self.spec, self.now.mono)))
+    }
+
+    /// Some jobs that hold capacity of the worker.
+    fn held_by(&self, worker: &Worker) -> Vec<JobId> {
+        let live = self.state.indexes().live.range((worker.id, JobId(0), 0)..=(worker.id, JobId(u128::MAX), u32::MAX));
+        live.take(MAX_HOLDERS).map(|(&(_, job, _), _)| job).collect()
+    }
+
+    /// When enough capacity will be free, at the latest, because the worker's attempts reach their timeouts.
+    fn free_by(&self, worker: &Worker) -> Option<Millis> {
+        self.timeouts_left.set(self.timeouts_left.get().checked_sub(worker.used.slots)?);
+
+        let attempts = self.state.live_attempts(worker.id);
+        let mut ends: Vec<_> = attempts.filter_map(|attempt| self.ends_by(attempt)).collect();
+        ends.sort_by_key(|(at, _)| *at);
+
+        let mut free = worker.free();
+        ends.into_iter().find_map(|(at, freed)| {
+            free = free.plus(&freed);
+            free.can_hold(&self.demand.needed_on(worker)).then_some(at)
+        })
+    }
+
+    /// When an attempt ends at the latest, and the capacity that it then frees. `None` if the attempt is not being
+    /// stopped and its job has no timeout.
+    fn ends_by(&self, attempt: &Attempt) -> Option<(Millis, Capacity)> {
+        let spec = self.state.spec(attempt.id.job)?;
+        let cancelled = self.state.job(attempt.id.job).is_some_and(|job| job.cancel.is_some());
+        let by = if cancelled || attempt.eviction.is_some() {
+            self.now.stamp.plus(spec.grace_period_ms)
+        } else {
+            let started = attempt.started_at.unwrap_or(self.now.stamp);
+            started.plus(spec.timeout_ms?).plus(spec.grace_period_ms).max(self.now.stamp)
+        };
+        Some((by, self.state.footprint_on(attempt.id.job, &spec, attempt.worker)))
+    }
+}
+
+/// The resources of which less is available than needed.
+pub(crate) fn shortages(available: &Capacity, needed: &Capacity) -> Vec<Shortage> {
+    let kinds = [
+        ("slots", u64::from(needed.slots), u64::from(available.slots)),
+        ("cpu_millis", needed.cpu_millis, available.cpu_millis),
+        ("memory_mb", needed.memory_mb, available.memory_mb),
+        ("storage_mb", needed.storage_mb, available.storage_mb),
+        ("gpu", u64::from(needed.gpu), u64::from(available.gpu)),
+    ];
+    let short = kinds.into_iter().filter(|(_, needed, available)| needed > available);
+    short.map(|(resource, needed, available)| Shortage { resource, needed, available }).collect()
+}
+
+fn set_aside_until(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {
+    let set_aside = workers.iter().filter_map(|(_, verdict)| match verdict {
+        WorkerVerdict::SetAside(set_aside) => Some(set_aside.until),
+        _ => None,
+    });
+    set_aside.min()
+}

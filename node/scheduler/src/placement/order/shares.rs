@@ -1,0 +1,186 @@
+//! Fair share, which applies as soon as any queue, user or team has a weight. The **share** of an account is its recent
+//! usage ([`super::usage`]) divided by its weight. The smallest share goes first, on three levels:
+//!
+//! 1. Between queues. All queues without a weight count together as `default`, so inventing a queue name gains nothing.
+//! 2. Within a queue, between users. A team with a weight counts as one user.
+//! 3. Between one user's queues that count as `default`. The queue that uses least right now goes first, then the
+//!    higher priority, then the longest wait. Past usage is ignored here, because it would always favour a new queue
+//!    name.
+//!
+//! Usage is measured by an account's dominant resource. So a job that needs half of all memory counts as half of the
+//! cluster, however few cores it needs.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use hodei_state::{
+    State,
+    ids::Now,
+    index::groups::Payer,
+    limit::{Group, queue_of},
+    registry::Capacity,
+};
+
+use super::{
+    QueueItem,
+    usage::{Account, RecentUsage, WHOLE},
+};
+use crate::placement::memory::LeaderMemory;
+
+/// An account is charged in advance for this much run time of its running jobs. Each start thus raises its share at
+/// once, so a plan divides the free workers among accounts with similar usage instead of giving all to one.
+const USAGE_LOOKAHEAD_MS: u128 = 5_000;
+
+/// The queue and the user (or weighted team) that fair share charges for a job.
+pub(crate) type ShareKey = (Group, Option<Group>);
+
+/// An account's sort key among the accounts of its level. The smallest goes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AccountOrder {
+    share: u128,
+    /// Breaks ties between the queues of one user: the priority of the account's next job, then how long the account
+    /// has waited. `None` for other accounts.
+    turn: Option<(Reverse<i32>, Reverse<u64>)>,
+    /// The account's next job.
+    pub(super) first: QueueItem,
+}
+
+/// The share of each account.
+pub(crate) struct Shares<'a> {
+    state: &'a State,
+    usage: RecentUsage,
+    now: Now,
+    /// The total capacity of the workers that take jobs.
+    all: Capacity,
+    /// The capacity that each account uses now, including what this walk has allocated.
+    used: BTreeMap<Account, Capacity>,
+}
+
+impl<'a> Shares<'a> {
+    /// Returns `None` if no weights are set. Only the leader has `memory`.
+    pub(crate) fn new(state: &'a State, memory: Option<&LeaderMemory>, now: Now) -> Option<Self> {
+        if !state.indexes().groups.has_weights() {
+            return None;
+        }
+
+        let workers = state.known_workers().filter(|worker| worker.takes_jobs());
+        let all = workers.fold(Capacity::default(), |all, worker| all.plus(&worker.capacity));
+        let mut usage = memory.map(|memory| memory.recent_usage.clone()).unwrap_or_default();
+        usage.start(state, now, |payer| charged_accounts(state, payer));
+
+        let mut shares = Self { state, usage, now, all, used: BTreeMap::new() };
+        for (payer, used) in state.indexes().groups.payers() {
+            shares.add_to(charged_accounts(state, payer), &used);
+        }
+        Some(shares)
+    }
+
+    /// The three accounts that decide a job's turn: that of its queue, of its user, and of that user within that queue.
+    fn accounts(&self, share_key: ShareKey) -> [Account; 3] {
+        accounts(self.state, share_key)
+    }
+
+    pub(super) fn accounts_of(&self, (order, _): QueueItem) -> Option<[Account; 3]> {
+        Some(self.accounts(self.state.queue_and_user(self.state.queued_job(order)?)))
+    }
+
+    /// The account's dominant share: the largest fraction of any cluster resource that it uses, minus `released`. The
+    /// share can exceed [`WHOLE`], because the cluster's total omits workers that are draining or being provisioned.
+    fn fraction(&self, account: Account, released: &Capacity) -> u128 {
+        let Some(used) = self.used.get(&account).map(|used| used.minus(released)) else { return 0 };
+        let fractions = [
+            // Assume at least one slot, so that shares also order the jobs while there is no worker yet.
+            (u64::from(used.slots), u64::from(self.all.slots.max(1))),
+            (used.cpu_millis, self.all.cpu_millis),
+            (used.memory_mb, self.all.memory_mb),
+            (used.storage_mb, self.all.storage_mb),
+            (u64::from(used.gpu), u64::from(self.all.gpu)),
+        ];
+        let fraction = |(used, all): (u64, u64)| (u128::from(used) * WHOLE).checked_div(all.into()).unwrap_or_default();
+        fractions.into_iter().map(fraction).max().unwrap_or_default()
+    }
+
+    pub(super) fn sort_key(&self, account: Account, first: QueueItem) -> AccountOrder {
+        let (order @ (priority, ..), _) = first;
+        let turn = matches!(account, Account::QueueUser(..)).then(|| {
+            let queued_at = self.state.queued_job(order).map_or(self.now.stamp, |job| self.state.queued_at(job));
+            let queued_ms = self.now.stamp.0.saturating_sub(queued_at.0);
+            (priority, Reverse(self.usage.idle_ms(account, self.now.mono).min(queued_ms)))
+        });
+        AccountOrder { share: self.share(account), turn, first }
+    }
+
+    fn share(&self, account: Account) -> u128 {
+        self.share_without(account, &Capacity::default())
+    }
+
+    /// The share that an account would have after releasing `without`.
+    fn share_without(&self, account: Account, without: &Capacity) -> u128 {
+        let weight = match account {
+            Account::Group(group) => self.state.indexes().groups.weight(group),
+            Account::DefaultQueue => self.state.indexes().groups.weight(queue_of(None)),
+            Account::QueueUser(..) => return self.fraction(account, without),
+            Account::NoUser => return 0,
+        };
+        let usage = self.usage.of(account, self.now.mono) + self.fraction(account, without) * USAGE_LOOKAHEAD_MS;
+        usage / u128::from(weight)
+    }
+
+    /// Whether the jobs of `share_key`, after releasing `without`, would go before those of `other` regardless of
+    /// priority. The first level on which their accounts differ decides.
+    pub(crate) fn goes_first(&self, (share_key, without): (ShareKey, &Capacity), other: ShareKey) -> bool {
+        let mut levels = self.accounts(share_key).into_iter().zip(self.accounts(other));
+        levels
+            .find(|(own, other)| own != other)
+            .is_some_and(|(own, other)| self.share_without(own, without) < self.share(other))
+    }
+
+    /// Like [`Self::goes_first`], assuming that `share_key` releases everything that it uses.
+    pub(crate) fn goes_first_when_idle(&self, share_key: ShareKey, other: ShareKey) -> bool {
+        let used = self.accounts(share_key).map(|account| self.used.get(&account).copied().unwrap_or_default());
+        let everything = used.iter().fold(Capacity::default(), |max, used| max.max_each(used));
+        self.goes_first((share_key, &everything), other)
+    }
+
+    /// Charges newly allocated capacity to the accounts of a queue and user.
+    pub(super) fn add(&mut self, share_key: ShareKey, used: &Capacity) {
+        self.add_to(self.accounts(share_key), used);
+    }
+
+    fn add_to(&mut self, accounts: impl IntoIterator<Item = Account>, used: &Capacity) {
+        for account in accounts {
+            let sum = self.used.entry(account).or_default();
+            *sum = sum.plus(used);
+        }
+    }
+
+    /// The usage for the next plan. Until then, each account accrues usage for the capacity that it holds after this
+    /// plan.
+    pub(super) fn into_usage(mut self) -> RecentUsage {
+        let fractions =
+            self.used.keys().map(|account| (*account, self.fraction(*account, &Capacity::default()).min(WHOLE)));
+        let fractions = fractions.filter(|(_, fraction)| *fraction > 0).collect();
+        self.usage.record(&fractions, self.now.mono);
+        self.usage
+    }
+}
+
+fn accounts(state: &State, (queue, user): ShareKey) -> [Account; 3] {
+    let has_own_share = state.indexes().groups.has_weight(queue) && queue != queue_of(None);
+    [
+        if has_own_share { Account::Group(queue) } else { Account::DefaultQueue },
+        user.map_or(Account::NoUser, Account::Group),
+        Account::QueueUser(queue, user),
+    ]
+}
+
+/// All accounts that are charged for a payer's jobs. This includes queues, users and teams that do not affect the order
+/// now, because they may get a weight later.
+fn charged_accounts(state: &State, payer: Payer) -> Vec<Account> {
+    let mut all = accounts(state, state.indexes().groups.share_key(payer)).to_vec();
+    for group in [Some(payer.queue), payer.user, payer.team].into_iter().flatten().map(Account::Group) {
+        if !all.contains(&group) {
+            all.push(group);
+        }
+    }
+    all
+}

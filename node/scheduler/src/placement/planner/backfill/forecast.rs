@@ -1,0 +1,185 @@
+//! Forecasts when and where a waiting job can start, from the [`Timeline`]s of workers and limits.
+
+use std::collections::BTreeMap;
+
+use hodei_state::{
+    ids::{JobId, Millis, WorkerId},
+    job::Job,
+    limit::{Group, LimitBound, Measure, groups_of},
+    registry::{Capacity, Worker},
+};
+
+use super::timeline::{Ends, Span, Timeline};
+use crate::placement::{
+    demand::Demand,
+    planner::{Context, blocked::BlockedJob, decisions::Decisions},
+};
+
+/// Maximum number of attempts that one forecast reads. It prefers workers with few attempts, and exceeds this bound
+/// only to include as many workers as the job needs.
+const MAX_ATTEMPTS: usize = 10_000;
+
+/// The workers that could run a job if they were empty.
+pub(crate) fn eligible_workers<'a>(cx: Context<'a>, demand: &'a Demand) -> impl Iterator<Item = &'a Worker> {
+    cx.state.known_workers().filter(move |worker| is_eligible(cx, demand, worker))
+}
+
+pub(super) fn is_eligible(cx: Context<'_>, demand: &Demand, worker: &Worker) -> bool {
+    demand.accepts(cx.state, worker, cx.now.stamp)
+        && cx.memory.may_take_jobs(cx.state, worker)
+        && cx.memory.may_answer(worker, &demand.spec, cx.now.mono)
+}
+
+/// Whether enough workers could run the job if they were idle.
+pub(crate) fn has_workers(cx: Context<'_>, demand: &Demand) -> bool {
+    eligible_workers(cx, demand).nth(demand.machines - 1).is_some()
+}
+
+/// When a job is expected to fit both its workers and its resource quotas, if no other job starts meanwhile.
+pub(crate) fn fits_at(cx: Context<'_>, job: &Job, demand: &Demand) -> Option<Millis> {
+    let decisions = Decisions::default();
+    let workers = Forecast::new(cx, demand, eligible_workers(cx, demand).collect(), None, &decisions);
+
+    let charged = ChargedAttempts::read(cx);
+    let bounds = cx.state.limits_on(job).filter(|bound| bound.key.1 != Measure::Jobs);
+    let by_limits =
+        bounds.filter_map(|bound| charged.timeline(cx, bound, None, &decisions).fits_at(Ends::Expected, cx.now.stamp));
+    by_limits.chain(workers.earliest(Ends::Expected, Ends::Expected).map(|(start, _)| start)).max()
+}
+
+fn with_estimate(cx: Context<'_>, job: JobId, span: Span, since: Option<Millis>) -> Span {
+    span.with_estimate(since, cx.now.stamp, || cx.memory.estimates.mean_ms(cx.state, cx.state.job(job)?))
+}
+
+/// The timelines of the workers among which a reservation chooses.
+pub(crate) struct Forecast {
+    workers: BTreeMap<WorkerId, Timeline<Capacity>>,
+    machines: usize,
+    now: Millis,
+}
+
+impl Forecast {
+    /// Builds the workers' timelines from their live attempts and the plan's `decisions` so far.
+    pub(crate) fn new(
+        cx: Context<'_>,
+        demand: &Demand,
+        mut workers: Vec<&Worker>,
+        waiting: Option<&BlockedJob>,
+        decisions: &Decisions,
+    ) -> Self {
+        let mut forecast = Self { workers: BTreeMap::new(), machines: demand.machines, now: cx.now.stamp };
+        let kept = waiting.map(|waiting| &waiting.workers[..]).unwrap_or_default();
+        let since = waiting.and_then(|waiting| waiting.since);
+
+        // The workers that the reservation already keeps come first, so that `MAX_ATTEMPTS` never excludes them.
+        let mut attempts = 0;
+        workers.sort_by_key(|worker| (!kept.contains(&worker.id), worker.used.slots));
+        for worker in workers {
+            attempts += worker.used.slots as usize;
+            if attempts > MAX_ATTEMPTS && forecast.workers.len() >= demand.machines {
+                break;
+            }
+
+            // Each attempt contributes the period for which it runs, and the capacity that it holds.
+            let live = cx.state.indexes().live_on(worker.id);
+            let live =
+                live.map(|(id, live)| (with_estimate(cx, id.job, Span::of(live, cx.now.stamp), since), live.needed));
+            let planned = decisions.started_on(worker.id).map(|started| (started.span, started.needed));
+            let timeline = Timeline::new(worker.capacity, demand.needed_on(worker), live.chain(planned).collect());
+            forecast.workers.insert(worker.id, timeline);
+        }
+        forecast
+    }
+
+    /// See [`Timeline::trust_estimates`].
+    pub(super) fn trust_estimates(&mut self) {
+        self.workers.values_mut().for_each(Timeline::trust_estimates);
+    }
+
+    /// The number of attempts that were read.
+    pub(super) fn attempts(&self) -> usize {
+        self.workers.values().map(Timeline::attempts).sum()
+    }
+
+    pub(super) fn newest_attempt(&self) -> Option<Millis> {
+        self.workers.values().filter_map(Timeline::newest).max()
+    }
+
+    /// Whether the job could start beside the attempts that were assigned up to `until`, ignoring newer ones.
+    pub(super) fn fits_beside_older(&self, until: Millis) -> bool {
+        self.workers.values().filter(|timeline| timeline.fits_beside_older(until)).count() >= self.machines
+    }
+
+    /// The job's earliest start, and the workers on which it would start. `ends` says which ends of running attempts
+    /// are trusted to predict that start. `rely_on` says the same for computing how much each worker must keep free
+    /// until then.
+    pub(crate) fn earliest(&self, ends: Ends, rely_on: Ends) -> Option<(Millis, Vec<WorkerId>)> {
+        // A job that needs n workers can start when the n-th worker becomes free.
+        let fit_times = self.workers.iter().filter_map(|(id, timeline)| Some((timeline.fits_at(ends, self.now)?, *id)));
+        let mut fit_times: Vec<_> = fit_times.collect();
+        fit_times.sort_unstable();
+        let (start, _) = *fit_times.get(self.machines - 1)?;
+
+        // Among the workers that are free by then, prefer those that withhold the least from later jobs.
+        fit_times.retain(|(at, _)| *at <= start);
+        fit_times.sort_by_cached_key(|(_, id)| {
+            let withheld = self.withheld(*id, start, rely_on);
+            (withheld.gpu, withheld.cpu_millis, withheld.memory_mb, withheld.storage_mb, withheld.slots)
+        });
+        Some((start, fit_times.iter().take(self.machines).map(|(_, id)| *id).collect()))
+    }
+
+    /// When the job is expected to fit on all of these workers. Returns `None` if the list is empty, or contains a
+    /// worker that is not in the forecast.
+    pub(super) fn start_on(&self, workers: &[WorkerId]) -> Option<Millis> {
+        let fit_times = workers.iter().map(|id| self.workers.get(id)?.fits_at(Ends::Expected, self.now));
+        fit_times.collect::<Option<Vec<_>>>()?.into_iter().max()
+    }
+
+    /// See [`Timeline::withheld`].
+    pub(super) fn withheld(&self, worker: WorkerId, start: Millis, ends: Ends) -> Capacity {
+        self.workers.get(&worker).map(|timeline| timeline.withheld(start, ends)).unwrap_or_default()
+    }
+}
+
+/// The live attempts of each queue, user and team, for the timelines of limits. A plan reads them once.
+pub(super) struct ChargedAttempts(BTreeMap<Group, Vec<(JobId, Span, Capacity)>>);
+
+impl ChargedAttempts {
+    pub(super) fn read(Context { state, now, .. }: Context<'_>) -> Self {
+        let mut by_group = BTreeMap::<_, Vec<_>>::new();
+        for (&(worker, job, _), live) in state.indexes().live.iter().take(MAX_ATTEMPTS) {
+            let Some(owner) = state.job(job).map(|job| job.owner) else { continue };
+            // A job that requests no memory is charged the memory of its slot.
+            let mut counted = live.needed;
+            if counted.memory_mb == 0 {
+                counted.memory_mb = state.slot_memory_mb(job, worker).unwrap_or_default();
+            }
+            for group in groups_of(owner, state.job_options(job)) {
+                by_group.entry(group).or_default().push((job, Span::of(live, now.stamp), counted));
+            }
+        }
+        Self(by_group)
+    }
+
+    /// The timeline of a resource quota.
+    pub(super) fn timeline(
+        &self,
+        cx: Context<'_>,
+        bound: LimitBound,
+        since: Option<Millis>,
+        decisions: &Decisions,
+    ) -> Timeline<u64> {
+        let (group, measure) = bound.key;
+        let live = self.0.get(&group).into_iter().flatten();
+        let live = live.map(|(job, span, counted)| (with_estimate(cx, *job, *span, since), *counted));
+        let planned = decisions.started().filter(|started| started.payer.is_in(group));
+        let all = live.chain(planned.map(|started| (started.span, started.needed)));
+        let held: Vec<_> = all.map(|(span, needed)| (span, measure.of(&needed))).collect();
+
+        // Attempts beyond `MAX_ATTEMPTS` were not read. Assume that they never end.
+        let read: u64 = held.iter().map(|(_, amount)| amount).sum();
+        let unread = decisions.limits.counted(cx.state, bound.key).saturating_sub(read);
+        Timeline::new(bound.max.saturating_sub(unread), bound.needed, held)
+    }
+}

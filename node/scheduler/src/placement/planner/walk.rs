@@ -1,0 +1,298 @@
+//! The walk through the queue: what the plan does with each job.
+
+use hodei_state::{gang::PORTS, ids::WorkerId};
+
+use super::{Context, Planner, Request, WalkStep, fleet::Placement, preemption::preempts_for, reserved::Precedence};
+use crate::placement::{demand::key_of, order::QueueItem};
+
+/// Why the walk visits a job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    /// The job is next in the queue.
+    InOrder,
+    /// The job was deferred for backfill, and has the shortest estimated run time of the deferred jobs.
+    Overtaking,
+}
+
+impl<'a> Planner<'a> {
+    /// Walks the queue as long as any job could be placed. If `last` is given, the walk continues even without free
+    /// capacity, and stops after the first job of that class.
+    pub(super) fn walk(&mut self, last: Option<QueueItem>) {
+        while self.can_continue() || (last.is_some() && self.can_decide()) {
+            let Some(item) = self.order.next() else {
+                // The walk has reached the end. Place the jobs that were deferred for backfill, which may add jobs to
+                // it.
+                if self.overtakers.is_empty() || !self.can_continue() {
+                    self.skipped.has_more_classes = self.order.is_truncated();
+                    return;
+                }
+                self.backfill();
+                continue;
+            };
+
+            match self.place(item, Turn::InOrder) {
+                WalkStep::AfterOvertakers => {
+                    self.order.put(item);
+                    self.backfill();
+                }
+                _ if last.is_some_and(|(_, class)| class == item.1) => return,
+                next => self.take_step(item, next),
+            }
+        }
+    }
+
+    fn can_continue(&self) -> bool {
+        (self.fleet.has_free_slot() || self.preemption.is_possible(self.cx.state)) && self.can_decide()
+    }
+
+    fn can_decide(&self) -> bool {
+        !self.decisions.is_full(self.cx) && !self.is_over_budget()
+    }
+
+    /// Whether the plan has used up its work budget, and should leave the rest of the queue to the next plan.
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.fleet.is_over_budget() || self.skipped.is_over_budget()
+    }
+
+    fn take_step(&mut self, item: QueueItem, next: WalkStep) {
+        match next {
+            WalkStep::SameJob | WalkStep::AfterOvertakers => self.order.put(item),
+            WalkStep::NextInClass => self.order.continue_class(item),
+            WalkStep::SkipClass => {}
+        }
+    }
+
+    /// Places the jobs that were deferred because they overtake a reservation, shortest first. Under fair share it
+    /// places only one and returns the others to the walk, because each start can change the order.
+    fn backfill(&mut self) {
+        let has_weights = self.order.shares().is_some();
+        let before = self.decisions.commands.len();
+        while let Some(item) = self.overtakers.pop_shortest() {
+            if !self.can_continue() {
+                continue;
+            }
+            if has_weights && self.decisions.commands.len() > before {
+                self.skipped.job();
+                self.order.put(item);
+                continue;
+            }
+            match self.place(item, Turn::Overtaking) {
+                WalkStep::NextInClass if !has_weights => self.overtake_with_next(item),
+                next => self.take_step(item, next),
+            }
+        }
+    }
+
+    /// Continues the class of a job that has just backfilled. The next job becomes a backfill candidate too if it has
+    /// the same priority. Otherwise it takes its normal turn in the walk.
+    fn overtake_with_next(&mut self, item: QueueItem) {
+        let Some(next @ (order, _)) = self.order.behind(item) else { return };
+        let ((priority, ..), _) = item;
+        let job = self.cx.state.queued_job(order).filter(|_| order.0 == priority);
+        match job {
+            Some(job) => self.overtakers.push(next, self.waitlist.reserved.precedence(self.cx.state, job, order)),
+            None => self.order.put(next),
+        }
+    }
+
+    /// Tries to place a job, or tasks of an array. Returns how the walk continues.
+    fn place(&mut self, item: QueueItem, turn: Turn) -> WalkStep {
+        let request = match self.request(item, turn) {
+            Ok(request) => request,
+            Err(next) => return next,
+        };
+
+        // Reservations are expensive, so those of the jobs ahead are computed only if this job could start or preempt.
+        // They may take the chosen worker, so choose again afterwards.
+        let mut placement = self.choose(&request);
+        let may_preempt = !placement.takes_capacity() && self.preemption.may_serve(self.cx, &request);
+        if self.waitlist.has_claims() && (placement.has_capacity() || may_preempt) {
+            self.waitlist.settle(&self.decisions);
+            placement = self.choose(&request);
+        }
+
+        if turn == Turn::InOrder {
+            // A job that would overtake a reservation is deferred, so that the shortest such job can go first.
+            if placement.takes_capacity() && self.waitlist.is_overtaking(&request, || self.fleet.workers_of(&placement))
+            {
+                self.overtakers.push(item, request.precedence);
+                return WalkStep::SkipClass;
+            }
+            // The deferred jobs are ahead in the queue, so they must be placed before this job takes anything.
+            if (placement.takes_capacity() || may_preempt) && !self.overtakers.is_empty() {
+                return WalkStep::AfterOvertakers;
+            }
+        }
+
+        self.place_tasks(&request, placement)
+    }
+
+    /// Runs all checks of a job that do not involve workers. Returns the job's request if it passes them. `Err` is not
+    /// a failure: it means that the job is not placed now, and says how the walk continues.
+    fn request(&mut self, item @ (order, class): QueueItem, turn: Turn) -> Result<Request<'a>, WalkStep> {
+        let Context { state, memory, .. } = self.cx;
+        if self.skipped.classes.contains(&class) || self.waitlist.blocked.is_passed_over(class) {
+            return Err(WalkStep::SkipClass);
+        }
+        let job = state.queued_job(order).ok_or(WalkStep::SkipClass)?;
+        if memory.awaits_source(state, job.id) {
+            return Err(self.skipped.class(class));
+        }
+
+        // If this job may not be reordered with the jobs that were deferred for backfill, those go first.
+        let mut precedence = Precedence::of(state, job, order);
+        if turn == Turn::InOrder && !self.overtakers.admits(precedence) {
+            return Err(WalkStep::AfterOvertakers);
+        }
+
+        // Run the cheap checks before decoding the spec: is a limit full, or has an equal demand already failed to fit?
+        if self.decisions.limits.allowed_starts(state, job) == 0 {
+            self.waitlist.await_limits(job, item, precedence, &self.decisions);
+            return Err(self.skipped.class(class));
+        }
+
+        let key = key_of(state, job, class);
+        if self.skipped.demands.contains(&key) && self.waitlist.reserved.of(job.id).is_none() {
+            return Err(self.skipped.class(class));
+        }
+
+        let demand = memory.demand(state, job).ok_or(WalkStep::SkipClass)?;
+        precedence.run_time = memory.estimates.of(state, job, &demand.spec);
+
+        // Check the limits again, now also against the reservations of the jobs ahead.
+        if self.waitlist.has_claims_on_limits(job, &self.decisions) {
+            self.waitlist.settle(&self.decisions);
+        }
+        if self.waitlist.allowed_starts(job, precedence, &self.decisions) == 0 {
+            self.waitlist.await_limits(job, item, precedence, &self.decisions);
+            return Err(self.skipped.class(class));
+        }
+
+        if demand.unfit.awaits_check {
+            return Err(self.skipped.unfit_job(class));
+        }
+        if self.decisions.startable(state, job) == 0 {
+            return Err(WalkStep::NextInClass);
+        }
+        Ok(Request { job, item, demand, key, precedence })
+    }
+
+    fn choose(&mut self, request: &Request<'_>) -> Placement {
+        let machines = request.demand.machines;
+        let lacks_port = machines > 1 && self.cx.state.indexes().ports.len() >= PORTS.len();
+        if lacks_port || self.decisions.attempts_left(self.cx) < machines as u64 {
+            return Placement::NO_CAPACITY;
+        }
+        self.fleet.choose(request, &self.waitlist.reserved)
+    }
+
+    /// Executes a placement. An array keeps starting tasks as long as they fit, but only one per turn under fair share.
+    fn place_tasks(&mut self, request: &Request<'_>, mut placement: Placement) -> WalkStep {
+        let Request { job, precedence, .. } = *request;
+        let mut tasks = self.decisions.startable(self.cx.state, job);
+        tasks = tasks.min(self.waitlist.allowed_starts(job, precedence, &self.decisions));
+
+        while let Placement::On(index, assignment) = placement {
+            self.record_start(request, [assignment.session.worker].into_iter());
+            self.fleet.take(index, &request.demand);
+            self.decisions.assign(self.cx.state, job, assignment);
+
+            tasks = tasks.saturating_sub(1);
+            if tasks == 0 {
+                return WalkStep::NextInClass;
+            }
+            if self.order.shares().is_some() || !self.can_continue() {
+                return WalkStep::SameJob;
+            }
+            placement = self.choose(request);
+        }
+        self.place_otherwise(request, placement)
+    }
+
+    /// Executes every placement except an assignment to a single worker: starts a gang, or records why the job waits.
+    /// Returns how the walk continues.
+    fn place_otherwise(&mut self, request: &Request<'_>, placement: Placement) -> WalkStep {
+        let Request { job, item: (_, class), .. } = *request;
+        let workers = self.fleet.workers_of(&placement);
+
+        match placement {
+            Placement::Round(members) => {
+                self.record_start(request, workers.into_iter());
+                for (index, _) in &members {
+                    self.fleet.take(*index, &request.demand);
+                }
+                let assignments = members.into_iter().map(|(_, assignment)| assignment).collect();
+                self.decisions.start_round(self.cx.state, job.id, assignments);
+                WalkStep::NextInClass
+            }
+            Placement::AwaitBetter { better, fallback } => {
+                self.record_start(request, workers.into_iter());
+                self.fleet.await_better(request, better, fallback);
+                self.skipped.job()
+            }
+            Placement::On(..) | Placement::OnlyAvoided => self.skipped.job(),
+            // Capacity is already being freed and reserved for this job.
+            _ if preempts_for(self.cx.state, job.id) => self.skipped.job(),
+            Placement::OnlyUnfit { fits_after_heartbeat } => {
+                self.await_capacity(request, fits_after_heartbeat);
+                self.skipped.unfit_job(class)
+            }
+            Placement::Nowhere { fits_after_heartbeat, reserved } => {
+                self.await_capacity(request, fits_after_heartbeat);
+                // Skip equal demands too, unless only a reservation is in the way: a shorter job might still backfill.
+                if !reserved {
+                    self.skipped.demands.insert(request.key);
+                }
+                self.skipped.class(class)
+            }
+        }
+    }
+
+    /// Charges a job that is about to start to its limits and its share, and releases its reservation.
+    fn record_start(&mut self, request: &Request<'_>, workers: impl Iterator<Item = WorkerId>) {
+        let workers = workers.filter_map(|id| self.cx.state.worker(id));
+        let held: Vec<_> = workers.map(|worker| (worker.id, request.demand.needed_on(worker))).collect();
+        self.decisions.count(self.cx, request, &held);
+
+        // A job that waits for a better worker holds capacity on two workers, but is charged for only one.
+        for (_, needed) in held.iter().take(request.demand.machines) {
+            self.order.charge(request.job, needed, 1);
+        }
+        self.waitlist.started(request.job.id, request.item);
+    }
+
+    /// Handles a job that fits on no worker: preempts attempts for it, or else claims a reservation.
+    fn await_capacity(&mut self, request: &Request<'_>, fits_after_heartbeat: bool) {
+        // Only the first waiting job of a class preempts or reserves, so stop if an earlier one was skipped.
+        let (_, class) = request.item;
+        if self.skipped.has_unfit_job(class) {
+            return;
+        }
+
+        // Do not preempt if capacity may appear soon: after a heartbeat, or because a job that waits for a better
+        // worker releases one of its two workers.
+        let may_fit_soon = fits_after_heartbeat || !self.fleet.heartbeats.awaiting_better.is_empty();
+        let has_guarantee = if may_fit_soon {
+            self.waitlist.reserved.of(request.job.id).is_some_and(|reservation| reservation.is_guaranteed)
+        } else {
+            self.preempt(request)
+        };
+        if !has_guarantee {
+            self.waitlist.await_capacity(request);
+        }
+
+        if !fits_after_heartbeat {
+            self.preemption.add_rival(self.cx, request);
+        }
+    }
+
+    /// Preempts attempts of lower priority if that lets the job start. Returns whether it has preempted any.
+    fn preempt(&mut self, request: &Request<'_>) -> bool {
+        let found =
+            self.preemption.preempt_for(self.cx, request, &mut self.fleet, &self.waitlist.reserved, &self.order);
+        let Some((commands, reservation)) = found else { return false };
+        self.decisions.commands.extend(commands);
+        self.waitlist.reserved.put_before_later_jobs(reservation);
+        true
+    }
+}
