@@ -39,7 +39,8 @@ impl<B> Policy<Request<Body>, Response<B>, BoxError> for BusyRetries {
         let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         let delay = retry_after.map_or(self.backoff.next_delay(), Duration::from_secs).max(RETRY_BACKOFF.peek());
 
-        let retry_at = Instant::now() + delay;
+        // A delay that overflows the clock is beyond the deadline too, so the call is not retried.
+        let retry_at = Instant::now().checked_add(delay)?;
         let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
         (retry_at <= deadline).then(|| sleep_until(retry_at))
     }
@@ -88,5 +89,12 @@ mod tests {
         assert_eq!(pauses(429, Some("3")).await, [3_000, 3_000]);
         assert_eq!(pauses(429, Some("60")).await, [0; 0]);
         assert_eq!(pauses(403, Some("1")).await, [0; 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_huge_retry_after_ends_the_retries() {
+        for seconds in [u64::MAX, u64::MAX / 2] {
+            assert_eq!(pauses(429, Some(&seconds.to_string())).await, [0; 0]);
+        }
     }
 }
