@@ -3,10 +3,12 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, path::Path, time::Duration};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{Exit, FailureKind, ObservedWorker, Phase, PolledWorker, PullPolicy, Secret, WorkerSpec, worker_name};
 
+/// How many characters of an invalid response a failure quotes.
+const MAX_EXCERPT_CHARS: usize = 100;
 /// The minimum length for masking a line of a secret. Shorter lines would match unrelated output.
 const MIN_MASKED_LEN: usize = 4;
 /// The prefix of every worker's token.
@@ -59,24 +61,39 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
+    /// Parses the response to this request. The error is a message for users, in which secrets are masked.
+    pub(super) fn parse_response<T: DeserializeOwned>(&self, output: &[u8]) -> Result<T, String> {
+        serde_json::from_slice(output).map_err(|error| {
+            // The parser's error quotes an unexpected value, which may be a secret.
+            let problem = self.without_secrets(error.to_string().as_bytes());
+            let excerpt: String = self.without_secrets(output).chars().take(MAX_EXCERPT_CHARS).collect();
+            format!("invalid response: {problem}: {excerpt}")
+        })
+    }
+
     /// The executable's output with the request's secrets masked. Failure messages are stored in the replicated state
     /// and shown to users.
     pub(super) fn without_secrets(&self, output: &[u8]) -> String {
         let new = if let Subject::New(new) = &self.subject { Some(new) } else { None };
         let password = new.and_then(|new| new.registry.as_ref()).map(|registry| registry.password);
 
-        // An executable may print a single line of a key or echo the request, so mask each line both raw and
-        // JSON-escaped.
+        // Mask each line separately, because an executable may print a single line of a key.
         let lines = [self.secret, password].into_iter().flatten().flat_map(str::lines);
-        let mut secrets: Vec<String> = lines
-            .flat_map(|line| [line.to_owned(), serde_json::Value::from(line).to_string().trim_matches('"').to_owned()])
-            .filter(|text| text.len() >= MIN_MASKED_LEN)
-            .collect();
+        let mut secrets: Vec<String> =
+            lines.flat_map(printed_forms).filter(|text| text.len() >= MIN_MASKED_LEN).collect();
         secrets.sort_by_key(|text| Reverse(text.len()));
 
         let output = without_tokens(&String::from_utf8_lossy(output));
         secrets.iter().fold(output, |output, text| output.replace(text, "***"))
     }
+}
+
+/// The forms in which a line of a secret may be printed: raw, JSON-escaped as in the request, and `Debug`-escaped as in
+/// the parser's errors.
+fn printed_forms(line: &str) -> [String; 3] {
+    let json = serde_json::Value::from(line).to_string();
+    let debug = format!("{line:?}");
+    [line, json.trim_matches('"'), debug.trim_matches('"')].map(str::to_owned)
 }
 
 /// Masks the token of any worker, because the response to `status` may quote a script that `create` was given.
@@ -306,6 +323,22 @@ mod tests {
         };
         assert!(has_state(r#", "phase": "created""#));
         assert!(!has_state("") && !has_state(r#", "phase": "pending""#));
+    }
+
+    #[test]
+    fn an_invalid_response_quotes_no_secret() {
+        for secret in ["hunter2", "hunter\"2", "hunter\u{1b}2", "hunter1\nhunter2"] {
+            let request =
+                Request { cluster: "c", provider: "p", config: "", secret: Some(secret), subject: Subject::All {} };
+            for response in [
+                serde_json::json!(secret),
+                serde_json::json!({"id": "i", "phase": secret}),
+                serde_json::json!("hodei1.agent.hunter2"),
+            ] {
+                let message = request.parse_response::<State>(response.to_string().as_bytes()).unwrap_err();
+                assert!(message.contains("***") && !message.contains("hunter"), "{message}");
+            }
+        }
     }
 
     #[test]

@@ -39,8 +39,6 @@ use crate::{
 
 /// The longest id that an executable may give a worker.
 const MAX_ID_BYTES: usize = 256;
-/// How many characters of an invalid response a failure quotes.
-const MAX_EXCERPT_CHARS: usize = 100;
 const THROTTLING_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// How long a throttled `create` is retried. Then it fails, and other providers are tried.
 const THROTTLING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -84,10 +82,7 @@ impl Custom {
         if output.trim_ascii().is_empty() {
             return Err(self.protocol_error(verb, "no response on stdout"));
         }
-        serde_json::from_slice(&output).map_err(|error| {
-            let excerpt: String = request.without_secrets(&output).chars().take(MAX_EXCERPT_CHARS).collect();
-            self.protocol_error(verb, &format!("invalid response: {error}: {excerpt}"))
-        })
+        request.parse_response(&output).map_err(|message| self.protocol_error(verb, &message))
     }
 
     fn protocol_error(&self, verb: Verb, message: &str) -> Failure {
