@@ -121,13 +121,13 @@ async fn communicate(
     // child of the executable may keep the pipes open.
     let mut pipes = std::pin::pin!(async { tokio::join!(write, read_stdout, read_stderr) });
     tokio::select! {
-        ((), read_stdout, read_stderr) = &mut pipes => {
-            read_stdout.and(read_stderr)?;
+        ((), stdout_result, stderr_result) = &mut pipes => {
+            stdout_result.and(stderr_result)?;
             child.wait().await
         }
         status = child.wait() => {
-            if let Ok(((), read_stdout, read_stderr)) = timeout(OUTPUT_DRAIN_TIMEOUT, &mut pipes).await {
-                read_stdout.and(read_stderr)?;
+            if let Ok(((), stdout_result, stderr_result)) = timeout(OUTPUT_DRAIN_TIMEOUT, &mut pipes).await {
+                stdout_result.and(stderr_result)?;
             }
             status
         }

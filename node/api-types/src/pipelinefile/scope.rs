@@ -43,16 +43,16 @@ impl<'a> Scope<'a> {
 
         let unknown = |what: &str, hint: String| format!("expected {what} in ${{{inner}}}{hint}");
         let value = if let Some(name) = inner.strip_prefix("params.") {
-            let hint = || hint(name, self.params.values.keys().map(String::as_str));
-            self.params.values.get(name).ok_or_else(|| unknown("a parameter of this file", hint()))?
+            let suggestion = || hint(name, self.params.values.keys().map(String::as_str));
+            self.params.values.get(name).ok_or_else(|| unknown("a parameter of this file", suggestion()))?
         } else if let Some(name) = inner.strip_prefix("matrix.") {
             // A matrix reference may have a default, because `include` can add a key to only some combinations.
             let (name, default) = name.split_once(":-").map_or((name, None), |(name, default)| (name, Some(default)));
             self.params.budget.spend(Cost::values(self.matrix.len() / 64))?;
             let value =
                 self.matrix.iter().rfind(|variable| *variable.key == *name).map(|variable| variable.value.as_str());
-            let hint = || hint(name, self.matrix.iter().map(|variable| &*variable.key));
-            value.or(default).ok_or_else(|| unknown("a list of this job's matrix", hint()))?
+            let suggestion = || hint(name, self.matrix.iter().map(|variable| &*variable.key));
+            value.or(default).ok_or_else(|| unknown("a list of this job's matrix", suggestion()))?
         } else {
             return Ok(Replacement::Deferred(inner.into_owned()));
         };

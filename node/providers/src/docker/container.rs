@@ -59,8 +59,8 @@ pub(super) fn body(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus
 
 fn host(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]) -> HostConfig {
     let memory = i64::try_from(spec.size.memory.saturating_add(AGENT_MEMORY)).unwrap_or(i64::MAX);
-    let cpus = i64::try_from(spec.size.cpu_millis.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
-    let gpus = (!gpus.is_empty()).then(|| {
+    let nano_cpus = i64::try_from(spec.size.cpu_millis.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
+    let device_requests = (!gpus.is_empty()).then(|| {
         vec![DeviceRequest {
             device_ids: Some(gpus.to_vec()),
             capabilities: Some(vec![vec!["gpu".to_owned()]]),
@@ -78,9 +78,9 @@ fn host(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]
         memory: limits.memory.then_some(memory),
         // This limit covers memory plus swap, so the same value disables swap.
         memory_swap: (limits.memory && limits.swap).then_some(memory),
-        nano_cpus: limits.cpu.then_some(cpus),
+        nano_cpus: limits.cpu.then_some(nano_cpus),
         pids_limit: limits.processes.then_some(PIDS_LIMIT),
-        device_requests: gpus,
+        device_requests,
         cap_drop: is_restricted.then(|| vec!["ALL".to_owned()]),
         cap_add: is_restricted.then(|| CAPABILITIES.map(str::to_owned).to_vec()),
         security_opt: is_restricted.then(|| vec!["no-new-privileges".to_owned()]),
