@@ -42,7 +42,10 @@ pub fn report(
         .ok_or_else(|| error::invalid("until", EXPECTED_TIME))?;
     let first = match request.since.as_str() {
         "" => last.min(day_of(now)).saturating_sub(DEFAULT_DAYS),
-        since => parse_day_bounds(since, now).ok_or_else(|| error::invalid("since", EXPECTED_TIME))?.0,
+        since => {
+            let (first, _) = parse_day_bounds(since, now).ok_or_else(|| error::invalid("since", EXPECTED_TIME))?;
+            first
+        }
     };
     if first > last {
         return Err(error::invalid("since", format!("a time before the end of {}", day_text(last))));
@@ -50,7 +53,7 @@ pub fn report(
 
     // Choose the name by which rows are grouped.
     let by = or_default(&request.by, "user");
-    let name: &dyn Fn(&DailyUsage, Day) -> String = match by.as_str() {
+    let group_name: &dyn Fn(&DailyUsage, Day) -> String = match by.as_str() {
         "user" => &|row, _| state.display_name(row.account.owner),
         "team" => &|row, _| row.account.team.clone().unwrap_or_default(),
         "queue" => &|row, day| state.visible_queue(viewer, row, day).to_owned(),
@@ -68,9 +71,10 @@ pub fn report(
 
     // Sum the rows by group, and also by day if the request is for daily rows.
     let mut sums = BTreeMap::<_, Amounts>::new();
-    for (day, row) in ledger.rows(first..=last) {
-        let sum = sums.entry((request.daily.then_some(day), name(row, day))).or_default();
-        *sum = sum.plus(row.used);
+    for (day, usage) in ledger.rows(first..=last) {
+        let group = (request.daily.then_some(day), group_name(usage, day));
+        let sum = sums.entry(group).or_default();
+        *sum = sum.plus(usage.used);
         if sums.len() > MAX_ROWS {
             return Err(error::invalid("since", "fewer days, because an answer has at most 25,000 rows"));
         }

@@ -201,7 +201,7 @@ pub fn check_immutable_fields(new: &mut v1::JobSpec, mut old: Submission) -> Res
     let may_capture = old.has_captured_env;
     let old = to_wire(old, None);
 
-    let same = [
+    let is_unchanged_by_field = [
         ("spec.queue", new.queue.is_empty() || new.queue == old.queue),
         (
             "spec.limits",
@@ -219,7 +219,7 @@ pub fn check_immutable_fields(new: &mut v1::JobSpec, mut old: Submission) -> Res
         ("spec.captured_env", new.captured_env.is_empty() || may_capture),
     ];
 
-    match same.into_iter().find(|(_, same)| !same) {
+    match is_unchanged_by_field.into_iter().find(|(_, is_unchanged)| !is_unchanged) {
         Some((field, _)) => {
             Err(FieldError::new(field, "the value that the job was submitted with, which cannot be changed"))
         }
@@ -278,28 +278,27 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), FieldError> {
 
     // The tasks must be specified in only one way. But entries may come with a matching `count`, or with `ids` that
     // number them.
-    let given = [
-        *count > 0 && *count as usize != entries.len(),
-        !ids.is_empty() && !has_entries,
-        !entries.is_empty(),
-        entries_to_come.is_some(),
-    ];
-    if given.into_iter().filter(|given| *given).count() > 1 {
+    let is_by_count = *count > 0 && *count as usize != entries.len();
+    let is_by_ids = !ids.is_empty() && !has_entries;
+    let ways = [is_by_count, is_by_ids, !entries.is_empty(), entries_to_come.is_some()];
+    if ways.into_iter().filter(|is_used| *is_used).count() > 1 {
         return Err(FieldError::new("array", "one of count, ids and entries"));
     }
     check_entries(entries, 0)?;
 
     // Number the tasks by `ids`, or else from 1. `entries_to_come` announces entries that later requests will upload.
-    let inline_count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-    let count =
-        if has_entries { entries_to_come.as_ref().map_or(inline_count, |to_come| to_come.count) } else { *count };
+    let task_count = match entries_to_come {
+        Some(to_come) => to_come.count,
+        None if has_entries => u32::try_from(entries.len()).unwrap_or(u32::MAX),
+        None => *count,
+    };
     let numbers = match &ids[..] {
-        [] if count == 0 => return Err(FieldError::new("array.count", "at least 1")),
-        [] => vec![TaskNumbers { first: 1, step: 1, count }],
+        [] if task_count == 0 => return Err(FieldError::new("array.count", "at least 1")),
+        [] => vec![TaskNumbers { first: 1, step: 1, count: task_count }],
         ids => ids.iter().map(|ids| TaskNumbers { first: ids.first, step: ids.step, count: ids.count }).collect(),
     };
     array::check_numbers(&numbers)?;
-    if has_entries && numbers.iter().map(|range| range.count).sum::<u32>() != count {
+    if has_entries && numbers.iter().map(|range| range.count).sum::<u32>() != task_count {
         return Err(FieldError::new("array.ids", "one number for each entry"));
     }
 

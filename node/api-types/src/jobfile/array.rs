@@ -65,10 +65,12 @@ impl Array {
             Err(JobFileError::Field { field: field.to_owned(), problem: problem.to_owned() })
         };
 
-        // Ignore a redundant `count`, which the specs that Hodei prints contain. It is redundant if it is 0 and `ids`
-        // is set, or if it equals the number of `entries`.
-        let count = self.count.filter(|count| *count > 0 || self.ids.is_none());
-        let count = count.filter(|count| self.entries.as_ref().is_none_or(|entries| entries.len() != *count as usize));
+        // Ignore a redundant `count`, because the specs that Hodei prints contain one.
+        let is_redundant = |count: u32| {
+            let equals_entries = self.entries.as_ref().is_some_and(|entries| entries.len() == count as usize);
+            (count == 0 && self.ids.is_some()) || equals_entries
+        };
+        let count = self.count.filter(|count| !is_redundant(*count));
 
         match (count, &self.ids, &self.entries) {
             (Some(0), None, None) => bad("array.count", "expected more than zero"),

@@ -31,19 +31,21 @@ impl FromStr for Constraint {
         let rest = rest.trim();
 
         // The operator is a symbol, with `==` as an alias of `=`, or else a word such as `in`.
-        let symbol = SYMBOL_OPERATORS.iter().find_map(|symbol| Some((*symbol, rest.strip_prefix(symbol)?)));
-        let symbol = rest.strip_prefix("==").map(|value| ("=", value)).or(symbol);
+        let symbol_and_value = match rest.strip_prefix("==") {
+            Some(value) => Some(("=", value)),
+            None => SYMBOL_OPERATORS.iter().find_map(|symbol| Some((*symbol, rest.strip_prefix(symbol)?))),
+        };
         // Reject other tools' operators, such as `=~` and `<>`. A value that really begins with an operator character
         // needs a space before it.
-        if symbol.is_some_and(|(_, value)| value.starts_with(OPERATOR_CHARACTERS)) {
+        if symbol_and_value.is_some_and(|(_, value)| value.starts_with(OPERATOR_CHARACTERS)) {
             return Err(bad);
         }
 
-        let word = || {
+        let word_and_value = || {
             let (word, value) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
             WORD_OPERATORS.contains(&word).then_some((word, value))
         };
-        let (operator, value) = symbol.or_else(word).ok_or_else(|| bad.clone())?;
+        let (operator, value) = symbol_and_value.or_else(word_and_value).ok_or_else(|| bad.clone())?;
         if attribute.is_empty() {
             return Err(bad);
         }

@@ -119,7 +119,12 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
         ));
     }
 
-    // Test the handlers before the step's own conditions, because a handler that has not run has written no values.
+    require_any_handler(&mut jobs[step], handlers);
+}
+
+/// Adds to `step` the condition that at least one of `handlers` has run. This condition comes before the step's own
+/// conditions, because those may read values that a skipped handler has not written.
+fn require_any_handler(step: &mut PlannedJob, handlers: Vec<u32>) {
     let has_run = |job| Condition::Value {
         job: Some(job),
         key: HAS_RUN.to_owned(),
@@ -127,12 +132,12 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
         test: Predicate::Equal("true".to_owned()),
     };
     let mut all = vec![Condition::Any(handlers.into_iter().map(has_run).collect())];
-    for Comparison { job, key, default, is_equal, operand } in std::mem::take(&mut jobs[step].comparisons) {
+    for Comparison { job, key, default, is_equal, operand } in std::mem::take(&mut step.comparisons) {
         let test = if is_equal { Predicate::Equal(operand) } else { Predicate::NotEqual(operand) };
         all.push(Condition::Value { job: Some(job), key, default, test });
     }
-    all.extend(jobs[step].condition.take());
-    jobs[step].condition = Some(Condition::All(all));
+    all.extend(step.condition.take());
+    step.condition = Some(Condition::All(all));
 }
 
 struct Flow<'a> {
@@ -147,7 +152,7 @@ impl<'a> Flow<'a> {
     fn new(jobs: &'a [PlannedJob], declared: &'a [DeclaredJob]) -> Result<Self, JobFileError> {
         let mut flow = Self { jobs, declared, contexts: vec![HandlerContext::default(); jobs.len()] };
 
-        // Counts set entries, to bound the analysis. Entries that are only visited count a sixteenth of stored ones.
+        // `work` is the cost of the analysis so far. Storing a job position costs 1, and reading one costs 1/16.
         let mut work = 0;
         for at in graph::order(jobs) {
             let job = &jobs[at];

@@ -162,8 +162,8 @@ impl<'a> Job<'a> {
         let mut spec = file.into_spec();
 
         // Inputs imply dependencies.
-        dependencies
-            .extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|error| self.locate(error))?);
+        let input_jobs = inputs::resolve(&mut spec, names, &self.params.budget).map_err(|error| self.locate(error))?;
+        dependencies.extend(input_jobs);
         if dependencies.len() > MAX_JOB_DEPENDENCIES {
             return Err(error_at("inputs", "expected at most 1,000 jobs, together with depends_on".to_owned()));
         }
@@ -215,8 +215,8 @@ impl<'a> Job<'a> {
         let unresolved = is_disabled.then(|| table.clone());
         resolver.fill(&mut table, &String::new, FieldKind::Job).map_err(|error| self.locate(error))?;
 
-        // If the job's `if` is false, drop the fields that substitution has changed. The parameter value that disables
-        // the job may be invalid in them, such as 0 in `array.count`.
+        // If the job's `if` is false, drop the fields that substitution has changed, because they may be invalid. For
+        // example, a parameter with the value 0 may both disable the job and set its `array.count`.
         if let Some(unresolved) = unresolved
             && let Some(table) = table.as_object_mut()
         {

@@ -92,7 +92,7 @@ impl Matrix<'_> {
         field_error(format!("jobs.{}.matrix{subpath}", self.job), problem)
     }
 
-    /// Deducts the cost of `values` values from the file's expansion budget. Callers count cheap operations as 1/8.
+    /// Charges the file's expansion budget for this number of values. Eight cheap operations count as one value.
     fn spend(&self, values: usize) -> Result<(), JobFileError> {
         self.params.budget.spend(Cost::values(values)).map_err(|problem| field_error("jobs", problem))
     }
@@ -158,29 +158,41 @@ impl Matrix<'_> {
             let entry = self.entry(&field, written)?;
 
             // Reject an entry that can never match, because it probably has a typo.
-            for (key, value) in entry.iter().map(|variable| (&*variable.key, &variable.value)) {
-                let to_error = |problem: String| self.error(&format!("{field}.{key}"), problem);
-                if !lists.contains(&key) {
-                    return Err(to_error(format!(
-                        "expected a list of this matrix{}",
-                        hint(key, lists.iter().copied())
-                    )));
-                }
-
-                let list = &self.keys.matrix[key];
-                self.spend(list.len() / 8)?;
-                // A value with a parameter may match in other runs, so it is always accepted.
-                let varies = |value: &Value| value.as_str().is_some_and(|text| text.contains("${"));
-                let matches = |Tree(item): &Tree| varies(item) || scalar(item).as_ref() == Ok(value);
-                if !varies(&written[key]) && !list.iter().any(matches) {
-                    return Err(to_error(format!("expected a value of the list {key}")));
-                }
+            for variable in &entry {
+                self.check_excluded_value(&field, variable, written, lists)?;
             }
 
             self.spend(all.len() * entry.len() / 8)?;
             all.retain(|combination| !entry.iter().all(|variable| combination.values.contains(variable)));
         }
         Ok(())
+    }
+
+    /// Checks that one variable of the `exclude` entry at `field` names one of `lists`, and a value of that list.
+    /// `raw_entry` is the entry before its parameters were substituted.
+    fn check_excluded_value(
+        &self,
+        field: &str,
+        variable: &Variable,
+        raw_entry: &Value,
+        lists: &[&str],
+    ) -> Result<(), JobFileError> {
+        let key = &*variable.key;
+        let to_error = |problem: String| self.error(&format!("{field}.{key}"), problem);
+        if !lists.contains(&key) {
+            return Err(to_error(format!("expected a list of this matrix{}", hint(key, lists.iter().copied()))));
+        }
+
+        let list = &self.keys.matrix[key];
+        self.spend(list.len() / 8)?;
+
+        // A value with a parameter may match in other runs, so it is always accepted.
+        let has_parameter = |value: &Value| value.as_str().is_some_and(|text| text.contains("${"));
+        let may_match = |Tree(item): &Tree| has_parameter(item) || scalar(item).as_ref() == Ok(&variable.value);
+        if has_parameter(&raw_entry[key]) || list.iter().any(may_match) {
+            return Ok(());
+        }
+        Err(to_error(format!("expected a value of the list {key}")))
     }
 
     /// Applies `include`. If `os` is one of the matrix's `lists`, the entry `{os: linux, cc: gcc}` adds `cc` to every
@@ -190,6 +202,8 @@ impl Matrix<'_> {
         for (at, Tree(written)) in self.entries("include").unwrap_or_default().iter().enumerate() {
             let entry = self.entry(&format!(".include[{at}]"), written)?;
             self.spend(product_len * entry.len() / 8)?;
+
+            // The variables that name a list select combinations. The other variables are added to those combinations.
             let is_listed = |variable: &Variable| lists.is_empty() || lists.contains(&&*variable.key);
             let (selectors, extras): (Vec<_>, Vec<_>) = entry.into_iter().partition(is_listed);
 

@@ -336,8 +336,7 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
     let combinations: Vec<_> =
         jobs.iter().flat_map(|job| job.combinations.iter().map(move |combination| (job, combination))).collect();
 
-    // Expand the jobs. `declarations` is for `flow::translate`, and `value_uses` is for `graph::check`. The first
-    // `kept_specs` jobs keep their specs.
+    // Expand the jobs. Meanwhile, collect `declarations` for `flow::translate` and `value_uses` for `graph::check`.
     let mut planned_jobs = Vec::with_capacity(combinations.len());
     let mut declarations = Vec::with_capacity(combinations.len());
     let mut value_uses = Vec::new();
@@ -357,7 +356,8 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
             return Err(field_error("jobs", TOO_MANY_DEPENDENCIES));
         }
 
-        // The file may still turn out to be invalid, so drop the large fields once they exceed the memory limit.
+        // Limit the memory that an invalid file can take. Once the specs exceed the limit, drop the large fields of
+        // each further job. Those fields are rebuilt after the graph is validated.
         spec_bytes += prost::Message::encoded_len(&planned_job.spec) + job.cost.bytes + job.cost.values * VALUE_BYTES;
         if spec_bytes <= MAX_UNVALIDATED_BYTES {
             kept_specs += 1;
@@ -369,8 +369,8 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
         planned_jobs.push(planned_job);
     }
 
-    // Validate the graph. An error must name the field that uses a value. To save memory, that path was not kept, so
-    // the callback expands the job again. Renew the budget, because jobs are now expanded a second time.
+    // Validate the graph. If a job uses a value that it cannot get, the error must name the job's field. Field names
+    // were dropped to save memory, so the callback expands the job again. A second expansion needs a new budget.
     params.budget.renew();
     graph::check(&planned_jobs, &value_uses, |invalid_use| {
         let (job, combination) = combinations[invalid_use.consumer as usize];

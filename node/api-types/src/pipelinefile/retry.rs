@@ -133,8 +133,8 @@ pub(super) fn verdicts(jobs: &[PlannedJob], history: &[JobHistory]) -> Vec<Verdi
 /// the other slices are indexed by job position.
 fn initial_verdicts(jobs: &[PlannedJob], order: &[usize], history: &[JobHistory], is_undone: &[bool]) -> Vec<Verdict> {
     // A job is rolled back if a failure handler has undone its effects.
-    let by_rollback = undo::undone_by(jobs, |at| history[at].has_run && jobs[at].handles_failure());
-    let is_rolled_back = |at: usize| by_rollback[at] && is_undone[at];
+    let is_undone_by_handler = undo::undone_by(jobs, |at| history[at].has_run && jobs[at].handles_failure());
+    let is_rolled_back = |at: usize| is_undone_by_handler[at] && is_undone[at];
     let follows_rollback = with_ancestor(jobs, order, |at, _| is_rolled_back(at));
 
     // A failed job with `allow_failure` is not rerun if a descendant has run and succeeded despite the failure. A
@@ -142,15 +142,18 @@ fn initial_verdicts(jobs: &[PlannedJob], order: &[usize], history: &[JobHistory]
     let has_result = |job: JobHistory| {
         job.has_succeeded && (job.has_run || (job.was_inherited && job.has_effect) || job.was_torn_down)
     };
-    let is_built_on = with_descendant(jobs, order, |at| has_result(history[at]) || history[at].has_succeeded_tasks);
-    let is_done = |at: usize| history[at].has_succeeded || (history[at].is_allowed_failure && is_built_on[at]);
+    let has_descendant_result =
+        with_descendant(jobs, order, |at| has_result(history[at]) || history[at].has_succeeded_tasks);
+    let is_done =
+        |at: usize| history[at].has_succeeded || (history[at].is_allowed_failure && has_descendant_result[at]);
     let follows_failure = with_ancestor(jobs, order, |at, _| !is_done(at));
 
     let verdict = |at: usize| {
         // A result is invalid if the job or an ancestor was rolled back, or if the previous run produced it after an
-        // ancestor's failure. A result from a still earlier run predates that failure.
+        // ancestor's failure. An inherited result stays valid, because it was produced before that failure.
         let is_from_previous_run = !history[at].was_inherited && (history[at].has_run || history[at].has_succeeded);
-        if is_rolled_back(at) || follows_rollback[at] || (follows_failure[at] && is_from_previous_run) {
+        let ran_after_failure = follows_failure[at] && is_from_previous_run;
+        if is_rolled_back(at) || follows_rollback[at] || ran_after_failure {
             Verdict::Repeat
         } else if is_done(at) && !history[at].has_lost_outputs {
             Verdict::Keep

@@ -64,11 +64,14 @@ impl Run {
         // In a retry, remove the jobs that are done, and substitute the values that they wrote into the other jobs.
         if source.done.iter().any(|bits| *bits != 0) {
             bypass_done_jobs(&mut plan.jobs, &source)?;
-            let done =
-                plan.jobs.iter().enumerate().filter(|(at, _)| has_bit(&source.done, *at)).map(|(_, job)| &job.name);
-            let values = |job: &String| source.values.get(job).map(|values| values.values.clone()).unwrap_or_default();
-            let done = done.map(|job| (job.clone(), values(job))).collect();
-            plan = plan.without_done(&done);
+            let mut done_values = BTreeMap::new();
+            for (at, job) in plan.jobs.iter().enumerate() {
+                if has_bit(&source.done, at) {
+                    let values = source.values.get(&job.name).map(|stored| stored.values.clone());
+                    done_values.insert(job.name.clone(), values.unwrap_or_default());
+                }
+            }
+            plan = plan.without_done(&done_values);
         }
 
         // Apply the labels, environment and uploads of this run.
@@ -78,8 +81,8 @@ impl Run {
             if job.when != RunWhen::Never {
                 files::add_bundles(&mut job.spec, &source.bundles);
             }
-            // Drop a job's concurrency limit if the pipeline itself occupies it, or the job would wait for its
-            // pipeline.
+            // Drop the concurrency limits that the pipeline itself occupies. Otherwise the job could wait for its own
+            // pipeline to end.
             job.spec.limits.retain(|limit| !plan.limits.contains(&stored_name(limit)));
         }
 
@@ -326,12 +329,14 @@ fn job_history(
     });
     let array = previous.and_then(|previous| state.array(previous.id)).filter(|array| !array.is_gang());
 
-    // With `has_rollback_rules`, a retry can keep a failed job that has `allow_failure`. So check all outputs then, and
-    // not only those of successful jobs.
+    // `outputs_to_recreate` covers only successful jobs. With rollback rules, a retry can also keep a failed job that
+    // has `allow_failure`, so the outputs of every job must be checked.
     let has_lost_outputs = |job| {
-        let lacks_any = || state.outputs(job, None).any(|output| state.is_bundle_lost(&output.bundle.digest));
-        state.outputs_to_recreate(job).next().is_some()
-            || (has_rollback_rules && state.has_lost_bundles() && lacks_any())
+        if state.outputs_to_recreate(job).next().is_some() {
+            return true;
+        }
+        let must_check_all = has_rollback_rules && state.has_lost_bundles();
+        must_check_all && state.outputs(job, None).any(|output| state.is_bundle_lost(&output.bundle.digest))
     };
 
     JobHistory {

@@ -28,8 +28,8 @@ const MAX_CALLS: usize = 16;
 const MAX_CREATES: usize = 12;
 /// How long a response to `describe` is cached. The executable may be replaced at any time.
 const DESCRIPTION_TTL: Duration = Duration::from_secs(60);
-/// How soon `describe` is retried if it has never succeeded. This is short because the provider is meanwhile assumed to
-/// support images. If it does not, jobs with an image fail.
+/// How soon `describe` is retried if it has never succeeded. Until it succeeds, the node assumes that the provider
+/// supports images. A wrong assumption fails the jobs that have an image, so this time is short.
 const NO_DESCRIPTION_TTL: Duration = Duration::from_secs(5);
 /// The id passed to `describe`. It matches no worker, because an executable may treat an unknown verb as `destroy`.
 const NO_WORKER: &str = "hodei-describe";

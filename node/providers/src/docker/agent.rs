@@ -69,8 +69,8 @@ impl Agent {
 
     /// Reads an agent from a file. Blocking.
     ///
-    /// A dynamically linked agent is unusable, but only [`Agent::check`] rejects it. An error here would leave the node
-    /// without a provider to remove failed workers, and those would fill the pool.
+    /// A dynamically linked agent is unusable, but only [`Agent::check`] rejects it. If this function failed, the node
+    /// could not build the provider. Nothing would then remove failed workers, and they would fill the pool.
     pub fn read(path: &Path) -> io::Result<Self> {
         let binary = std::fs::read(path)?;
         if !is_dynamically_linked(&binary) {
@@ -180,25 +180,25 @@ pub(super) async fn install(
     while !is_installed(client, agent, container).await? {
         match create_loader(client, agent, loader_owner, image).await {
             Ok(loader) => {
-                let filled = fill(client, agent, &loader).await;
+                let upload_result = fill(client, agent, &loader).await;
                 remove(client, &loader).await?;
                 // The loader may be gone, because any call that finds the volume complete removes it.
-                filled.or_else(ApiError::ignore_not_found)?;
+                upload_result.or_else(ApiError::ignore_not_found)?;
                 remove_unused(client, agent).await;
             }
             // Another call has a loader. Wait for its upload, unless the loader was abandoned.
             Err(error) if error.is_conflict() => {
                 let loader = client.inspect(&agent.volume).await?;
                 let is_abandoned = loader.as_ref().is_some_and(|loader| loader_owner.has_abandoned(loader));
-                let loader = loader.and_then(|loader| loader.id);
-                if is_abandoned && let Some(loader) = &loader {
-                    remove(client, loader).await?;
+                let loader_id = loader.and_then(|loader| loader.id);
+                if is_abandoned && let Some(abandoned_id) = &loader_id {
+                    remove(client, abandoned_id).await?;
                     continue;
                 }
 
                 // Measure how long the same loader has existed, and remove it once no upload can still be running.
-                if loader != awaited_loader {
-                    awaited_loader = loader;
+                if loader_id != awaited_loader {
+                    awaited_loader = loader_id;
                     waiting_since = Instant::now();
                 } else if waiting_since.elapsed() > STALE_LOADER_AGE
                     && let Some(stale) = awaited_loader.take()

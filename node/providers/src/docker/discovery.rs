@@ -113,7 +113,7 @@ fn context(config: &Path, name: &str) -> Result<Option<DiscoveredEngine>, Failur
 /// configured, for messages.
 fn parse_host(host: &str, tls_dir: Option<&Path>, source: String) -> Result<DiscoveredEngine, Failure> {
     let invalid = |reason: &str| refused(format!("{source} names {host}: {reason}"));
-    let host = match host.split_once("://") {
+    let tcp_address = match host.split_once("://") {
         Some(("unix", path)) if path.starts_with('/') => {
             return Ok(DiscoveredEngine { host: host.to_owned(), tls: None, source });
         }
@@ -128,22 +128,25 @@ fn parse_host(host: &str, tls_dir: Option<&Path>, source: String) -> Result<Disc
     };
 
     // Add Docker's default port if the address has none.
-    let address = host.trim_end_matches('/');
+    let mut address = tcp_address.trim_end_matches('/').to_owned();
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let port = if tls_dir.is_some() { 2376 } else { 2375 };
-    let address = if has_port { address.to_owned() } else { format!("{address}:{port}") };
+    if !has_port {
+        address.push_str(if tls_dir.is_some() { ":2376" } else { ":2375" });
+    }
 
-    let text = |tls_dir: &Path, name: &str| {
-        let path = tls_dir.join(name);
-        fs::read_to_string(&path).map_err(|error| invalid(&format!("{}: {error}", path.display())))
-    };
-    let read = |tls_dir| -> Result<Tls, Failure> {
-        let key = text(tls_dir, "key.pem")?.into();
-        Ok(Tls { ca: text(tls_dir, "ca.pem")?, certificate: text(tls_dir, "cert.pem")?, key })
-    };
-    let tls = tls_dir.map(read).transpose()?;
+    let tls = tls_dir.map(read_tls).transpose().map_err(|reason| invalid(&reason))?;
 
     Ok(DiscoveredEngine { host: format!("tcp://{address}"), tls, source })
+}
+
+/// Reads the client's credentials from a directory. The error names the file that cannot be read.
+fn read_tls(directory: &Path) -> Result<Tls, String> {
+    let read_file = |name: &str| {
+        let path = directory.join(name);
+        fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))
+    };
+    let key = read_file("key.pem")?.into();
+    Ok(Tls { ca: read_file("ca.pem")?, certificate: read_file("cert.pem")?, key })
 }
 
 /// The user's rootless engine, if the system's engine does not answer.

@@ -28,7 +28,7 @@ use crate::{
 pub(super) const MAX_CORES: u64 = 32;
 /// Memory for the guest's kernel and init.
 const KERNEL_MEMORY: u64 = 64 << 20;
-/// A guest gets an extra 1/32 of its memory for kernel overhead. Page descriptors alone take 1/64.
+/// A guest gets an extra 1/32 of its memory for kernel overhead. The kernel's table of memory pages alone takes 1/64.
 const KERNEL_SHARE_DIVISOR: u64 = 32;
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The directory that Firecracker sees as its root, or as its working directory if there is no jailer.

@@ -45,23 +45,27 @@ impl Kubernetes {
             return Ok(existing);
         }
 
-        // Make the Pod the owner of its Secret, and wait for the Pod to start.
+        // Make the Pod the owner of its Secret. Two errors are harmless. A missing Secret shows up in the Pod's status.
+        // A transient error leaves the Secret without an owner, but `remove_pod` still deletes the Secret.
         let id = Id::parse(&existing.id);
-        let started = match cluster.adopt(&id).await {
-            // Two errors are harmless. A missing Secret shows up in the Pod's status. A transient error leaves the
-            // Secret without an owner, but `remove_pod` still deletes it.
-            Err(error) if !error.is_not_found() && !error.is_transient() => Err(error.into()),
-            _ => self.wait_until_started(&cluster, spec, &id, started_at, &mut reporter).await,
+        let adopt_error = cluster.adopt(&id).await.err();
+        let fatal_error = adopt_error.filter(|error| !error.is_not_found() && !error.is_transient());
+
+        let start_result = match fatal_error {
+            Some(error) => Err(error.into()),
+            None => self.wait_until_started(&cluster, spec, &id, started_at, &mut reporter).await,
         };
 
         // Delete a Pod that cannot start, unless the API server is unreachable.
-        if let Err(failure) = &started
+        if let Err(failure) = &start_result
             && failure.kind != FailureKind::Unreachable
-            && let Err(error) = self.remove_pod(&cluster, &id).await
         {
-            tracing::debug!(pod = id.name, %error, "a Pod that cannot start stays until the next sweep");
+            let removal = self.remove_pod(&cluster, &id).await;
+            if let Err(error) = removal {
+                tracing::debug!(pod = id.name, %error, "a Pod that cannot start stays until the next sweep");
+            }
         }
-        started
+        start_result
     }
 
     /// Creates the Secret and then the Pod. A node that dies in between leaves a Secret, which `list` finds.
@@ -72,49 +76,58 @@ impl Kubernetes {
         deadline: Instant,
         reporter: &mut WaitReporter<'_>,
     ) -> Result<ObservedWorker, Failure> {
+        let new_secret_uid = self.create_secret(cluster, spec, deadline, reporter).await?;
+        let mut pod_result = self.create_pod(cluster, spec, deadline, reporter).await;
+
+        // A Pod of the default size has requests (`min_size`) below its limits (`size`), and the namespace's LimitRange
+        // may reject either value. Retry with equal values: raise the requests if they were below the LimitRange's
+        // minimum, and otherwise lower the limits.
+        if let Err(failure) = &pod_result
+            && failure.kind == FailureKind::Unschedulable
+            && spec.min_size != spec.size
+        {
+            let size = if failure.message.contains("minimum") { spec.size } else { spec.min_size };
+            let resized_spec = WorkerSpec { size, min_size: size, ..spec.clone() };
+            pod_result = self.create_pod(cluster, &resized_spec, deadline, reporter).await;
+        }
+
+        // If the Pod could not be created, delete the new Secret again.
+        if pod_result.is_err()
+            && let Some(uid) = new_secret_uid
+        {
+            let id = Id { resource: Resource::Secret, name: worker_name(&spec.worker), uid };
+            if let Err(error) = remove_secret(cluster, &id).await {
+                tracing::debug!(secret = id.name, %error, "a Secret without a Pod stays until the next sweep");
+            }
+        }
+        observe::observe(&self.settings.owner, &pod_result?)
+    }
+
+    /// Creates the Secret and returns its UID. Returns `None` if the Secret already exists.
+    async fn create_secret(
+        &self,
+        cluster: &Cluster,
+        spec: &WorkerSpec,
+        deadline: Instant,
+        reporter: &mut WaitReporter<'_>,
+    ) -> Result<Option<String>, Failure> {
         let secret = pod::secret(&self.settings, spec)?;
         let name = worker_name(&spec.worker);
-
-        // Create the Secret. Only a Secret that this call has created yields a UID, for the cleanup below.
-        let new_secret_uid = create_or_find(
+        create_or_find(
             || async {
                 cluster.secrets.create(&PostParams::default(), &secret).await.map(|secret| secret.metadata.uid)
             },
             || async {
                 let Some(existing) = cluster.secret(&name).await? else { return Ok(None) };
+                // Fail if the Secret belongs to another provider.
                 observe::worker_of(&self.settings.owner, &existing)?;
-                // The Secret was found (`Some`), but it is not new (`None`).
-                Ok(Some(None))
+                let new_uid = None;
+                Ok(Some(new_uid))
             },
             deadline,
             reporter,
         )
-        .await?;
-
-        let mut created = self.create_pod(cluster, spec, deadline, reporter).await;
-        // `min_size` (the Pod's requests) and `size` (its limits) differ if the size is a default, which the
-        // namespace's LimitRange may reject. Retry with one value for both: the larger if a minimum was missed, else
-        // the smaller.
-        if let Err(failure) = &created
-            && failure.kind == FailureKind::Unschedulable
-            && spec.min_size != spec.size
-        {
-            let size = if failure.message.contains("minimum") { spec.size } else { spec.min_size };
-            created = self
-                .create_pod(cluster, &WorkerSpec { size, min_size: size, ..spec.clone() }, deadline, reporter)
-                .await;
-        }
-
-        // If the Pod could not be created, delete the new Secret again.
-        if created.is_err()
-            && let Some(uid) = new_secret_uid
-        {
-            let id = Id { resource: Resource::Secret, name, uid };
-            if let Err(error) = remove_secret(cluster, &id).await {
-                tracing::debug!(secret = id.name, %error, "a Secret without a Pod stays until the next sweep");
-            }
-        }
-        observe::observe(&self.settings.owner, &created?)
+        .await
     }
 
     /// Creates the Pod, or returns the existing one.
@@ -157,7 +170,7 @@ impl Kubernetes {
 }
 
 /// Creates an object with `create`. If a concurrent call has already created it, returns the result of `find` instead.
-/// Retries an exhausted quota until `deadline`, and a race with another update a few times.
+/// If a quota is exhausted, retries until `deadline`. If the call races with another update, retries a few times.
 async fn create_or_find<
     T,
     C: Future<Output = Result<T, kube::Error>>,
@@ -187,9 +200,10 @@ async fn create_or_find<
         tries += 1;
         // "Already exists" is worth a retry here: the object was not found, so it has just been deleted.
         let is_race = error.is_conflict() || error.already_exists();
+        let may_retry_race = is_race && tries < MAX_CREATE_TRIES;
         if error.exceeds_quota() && Instant::now() < deadline {
             reporter.report(format!("waits for quota: {}", Failure::from(error).message));
-        } else if !is_race || tries >= MAX_CREATE_TRIES {
+        } else if !may_retry_race {
             return Err(error.into());
         }
 

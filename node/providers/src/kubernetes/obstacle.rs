@@ -114,11 +114,14 @@ fn container_obstacle(container: &ContainerStatus, events: &PodEvents) -> Option
         _ => return None,
     };
 
-    let kind = permanent_cause.unwrap_or(fallback);
-    // An image fault fails the jobs that use the worker's image, so only the worker's own container may report one.
-    let kind = if is_worker || !kind.is_image_fault() { kind } else { FailureKind::Refused };
-    let name = if is_worker { String::new() } else { format!("{}: ", container.image) };
-    let failure = Failure::new(kind, format!("{name}{reason}: {message}"));
+    let mut kind = permanent_cause.unwrap_or(fallback);
+    // An image fault fails the jobs that use the worker's image. Do not blame that image for another container's error.
+    if !is_worker && kind.is_image_fault() {
+        kind = FailureKind::Refused;
+    }
+
+    let image_prefix = if is_worker { String::new() } else { format!("{}: ", container.image) };
+    let failure = Failure::new(kind, format!("{image_prefix}{reason}: {message}"));
     Some(if permanent_cause.is_some() { Obstacle::Permanent(failure) } else { Obstacle::Transient(failure) })
 }
 

@@ -110,7 +110,8 @@ impl Kubernetes {
                 }
                 Some(Obstacle::NoCapacity(failure)) => summarize_unschedulable(&failure.message),
                 Some(Obstacle::Transient(failure)) => {
-                    if failing_since.get_or_insert(last_response).elapsed() >= TRANSIENT_FAILURE_TIMEOUT {
+                    let first_failure_at = *failing_since.get_or_insert(last_response);
+                    if first_failure_at.elapsed() >= TRANSIENT_FAILURE_TIMEOUT {
                         return Err(failure);
                     }
                     failure.message

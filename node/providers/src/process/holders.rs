@@ -16,8 +16,8 @@ const GUARDIAN: &str = "hodei-guardian";
 /// Sends a signal to all processes that hold the lock of this worker, except guardians. The shell ignores SIGTERM, and
 /// so do watchdogs.
 ///
-/// Processes of the node's own executable are skipped too. The node may have the file open at one of the descriptors
-/// while it checks the lock, and so may a forked child before its exec.
+/// Processes of the node's own executable are skipped too. They can look like holders, because the node opens the file
+/// to check the lock, and a forked child keeps that descriptor until its exec.
 ///
 /// Each process is checked right before it is signalled, to avoid hitting a reused pid.
 pub(super) fn signal(directory: &WorkerDirectory, signal: Signal) {

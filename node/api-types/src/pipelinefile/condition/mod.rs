@@ -60,8 +60,9 @@ pub(super) fn read(
     let mut evaluator = Evaluator { scope, names, used: Vec::new(), likely_mistake: None };
     let mut parts = Vec::new();
 
-    let expression = syntax::parse(text).map_err(ConditionError::Expression);
-    match expression.and_then(|expression| evaluator.parts(&expression, &mut parts)) {
+    let parse_result = syntax::parse(text).map_err(ConditionError::Expression);
+    let evaluation = parse_result.and_then(|expression| evaluator.parts(&expression, &mut parts));
+    match evaluation {
         Ok(()) => {
             if text.contains("&&") || text.contains("||") || text.trim_start().starts_with(['!', '(']) {
                 scope.params.has_compound_condition.set(true);
@@ -212,7 +213,7 @@ impl Evaluator<'_> {
             return Some(format!("expected one plain value, or quotes around a value with {other:?}"));
         }
 
-        // The remaining checks are for a reference that is compared with a literal that it can never equal.
+        // The remaining checks find a reference that can never equal the literal on the other side.
         if value.text.contains("${") {
             return None;
         }
@@ -221,22 +222,26 @@ impl Evaluator<'_> {
             return self.scope.params.excludes(reference.key, value.text);
         }
 
-        // Warn if no combination of the matrix has the value. This is not an error, because other parameters may give
-        // the matrix other values. `scope.all` is filled only for a job's first combination, so this runs once per job.
-        let mut variables = self.scope.all.iter().flat_map(|combination| &combination.values);
-        if reference.job == "matrix"
-            && reference.default.is_none()
-            && self.scope.params.diagnostics.version == Version::Second
-            && let Some(first) = self.scope.all.first()
-            && !variables.any(|variable| *variable.key == *reference.key && variable.value == value.text)
-        {
-            let job = first.name.split('/').next().unwrap_or_default();
-            let key = reference.key;
-            let value = value.text;
-            self.scope.params.diagnostics.warn(format!("jobs.{job}.if: matrix.{key} is never {value}"));
+        if reference.job == "matrix" && reference.default.is_none() {
+            self.warn_if_not_in_matrix(reference.key, value.text);
+        }
+        None
+    }
+
+    /// Warns if no combination of the matrix gives `key` this value. This is not an error, because a run with other
+    /// parameters may have other combinations.
+    fn warn_if_not_in_matrix(&self, key: &str, value: &str) {
+        // `scope.all` is filled only for a job's first combination, so the check runs once per job.
+        let Some(first) = self.scope.all.first() else { return };
+        if self.scope.params.diagnostics.version != Version::Second {
+            return;
         }
 
-        None
+        let mut variables = self.scope.all.iter().flat_map(|combination| &combination.values);
+        if !variables.any(|variable| *variable.key == *key && variable.value == value) {
+            let job = first.name.split('/').next().unwrap_or_default();
+            self.scope.params.diagnostics.warn(format!("jobs.{job}.if: matrix.{key} is never {value}"));
+        }
     }
 
     /// Evaluates `text matches pattern`, or defers it to run time if `text` is the value of an upstream job.

@@ -129,7 +129,11 @@ impl<'a> Parser<'a> {
 
     /// Parses any number of `!`, followed by an expression in parentheses, a comparison or a single operand.
     fn term(&mut self, depth: usize) -> Result<Expression<'a>, String> {
-        let negations = std::iter::from_fn(|| self.take("!").then_some(())).count();
+        let mut negations = 0_usize;
+        while self.take("!") {
+            negations += 1;
+        }
+
         let term = if self.take("(") {
             if depth == MAX_DEPTH {
                 return Err(format!("expected at most {MAX_DEPTH} levels of parentheses"));
