@@ -185,7 +185,7 @@ async fn tar(call: Call, mut contents: Contents, name: &str, is_partial: bool) -
         while let Some((OpenBundle { source, filter, .. }, index)) = contents.next_bundle()? {
             let mut reader = Reader::with_index(source, index);
             let index = Arc::clone(reader.index());
-            let entries = choose_if(&index, &mut |path| filter.selects(path)).0;
+            let (entries, ..) = choose_if(&index, &mut |path| filter.selects(path));
             is_empty &= entries.is_empty();
             tar.append_entries(&mut reader, &filter.folder, entries).map_err(bundle_error)?;
         }

@@ -158,7 +158,8 @@ pub async fn list(
 
     // The parameter `job` selects a single job, and excludes all filters.
     if let Some(text) = query.job.take() {
-        if (JobQuery { limit: None, ..query }) != JobQuery::default() {
+        let has_filters = (JobQuery { limit: None, ..query }) != JobQuery::default();
+        if has_filters {
             return Err(HttpError::invalid("job", "no filter beside it"));
         }
         let request = GetJobRequest { job: Some(JobSelector { text: text.clone() }), summary, ..Default::default() };

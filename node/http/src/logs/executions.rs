@@ -385,8 +385,9 @@ pub async fn numbers(
             LogRead::End => return Ok(Json(Numbers { items, next_from: None })),
         };
         for entry in log_entries::entries(&batch) {
-            let is_wanted = visible || (entry.kind != GAP && matches_line(&pattern, text(&entry)));
-            if kind.is_some_and(|kind| kind != entry.kind) || !is_wanted {
+            let matches_text = visible || (entry.kind != GAP && matches_line(&pattern, text(&entry)));
+            let matches_stream = kind.is_none_or(|kind| kind == entry.kind);
+            if !matches_text || !matches_stream {
                 continue;
             }
 

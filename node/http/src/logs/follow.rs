@@ -122,19 +122,7 @@ pub async fn open(
 ) -> Result<Option<LogStream>, HttpError> {
     let ended = job.finished_at_ms > 0;
     let last_attempt = execution.attempt.unwrap_or(job.attempt);
-    // Continue after the reader's last event. A new reader starts at the first attempt, or at the newest for `tail`.
-    let (first_attempt, first_line) = match resume {
-        Some(ResumePosition { attempt, sequence: Some(sequence) }) => (attempt, sequence.saturating_add(1)),
-        // The reader has seen the end of the last attempt that this execution will have.
-        Some(ResumePosition { attempt, sequence: None })
-            if attempt >= last_attempt && (ended || execution.attempt.is_some()) =>
-        {
-            return Ok(None);
-        }
-        Some(ResumePosition { attempt, sequence: None }) => (attempt.saturating_add(1), 1),
-        None if options.tail > 0 => (last_attempt.max(1), 1),
-        None => (execution.attempt.unwrap_or(1), 1),
-    };
+    let Some((first_attempt, first_line)) = start_position(execution, job, options, resume) else { return Ok(None) };
     if execution.attempt.is_some_and(|attempt| attempt != first_attempt) {
         return Err(HttpError::invalid("Last-Event-ID", "an id of this execution's events"));
     }
@@ -156,6 +144,7 @@ pub async fn open(
     } else {
         subscribe(&api, call, execution, options, first_attempt, first_line).await?
     };
+
     // If the output should exist already, wait for its first event. Then the request can still fail with an HTTP error
     // if the nodes that store the log are unreachable.
     let expects_output = ended || !options.follow;
@@ -172,9 +161,9 @@ pub async fn open(
 
     // Without `follow`, a subscription covers one attempt, so the later attempts are read one by one.
     let remaining_attempts = if options.follow || execution.attempt.is_some() {
-        1..1
+        VecDeque::new()
     } else {
-        first_attempt.saturating_add(1)..last_attempt + 1
+        (first_attempt.saturating_add(1)..last_attempt + 1).collect()
     };
     Ok(Some(LogStream {
         api,
@@ -183,7 +172,7 @@ pub async fn open(
         options,
         log_events,
         changes,
-        remaining_attempts: remaining_attempts.collect(),
+        remaining_attempts,
         attempt: first_attempt,
         end: None,
         is_attempt_finished: false,
@@ -191,6 +180,31 @@ pub async fn open(
         first: event,
         is_finished: false,
     }))
+}
+
+/// The attempt and the line at which a stream starts. `None` if a resuming reader already has the whole log.
+fn start_position(
+    execution: ExecutionId,
+    job: &v1::Job,
+    options: StreamOptions,
+    resume: Option<ResumePosition>,
+) -> Option<(u32, u64)> {
+    let last_attempt = execution.attempt.unwrap_or(job.attempt);
+    let Some(ResumePosition { attempt, sequence }) = resume else {
+        // A new reader starts at the first attempt, or at the newest attempt if it wants only the last lines.
+        let attempt = if options.tail > 0 { last_attempt.max(1) } else { execution.attempt.unwrap_or(1) };
+        return Some((attempt, 1));
+    };
+    if let Some(last_line) = sequence {
+        return Some((attempt, last_line.saturating_add(1)));
+    }
+
+    // The reader has all of `attempt`, so continue with the next attempt if there can be one.
+    let is_last_attempt_final = job.finished_at_ms > 0 || execution.attempt.is_some();
+    if attempt >= last_attempt && is_last_attempt_final {
+        return None;
+    }
+    Some((attempt.saturating_add(1), 1))
 }
 
 /// Subscribes to a job's changes. Returns `None` if only the archive has the job.
@@ -370,12 +384,13 @@ impl LogStream {
 
         let attempt = job.attempts.iter().find(|attempt| Some(attempt.number) == self.execution.attempt);
         let execution = attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt));
-        let is_last = execution.completed_at.is_some() && (attempt.is_some() || job.attempt.max(1) == self.attempt);
+        let is_at_last_attempt = attempt.is_some() || job.attempt.max(1) == self.attempt;
+        let is_log_final = execution.completed_at.is_some() && is_at_last_attempt;
 
         let end = self.end.take().unwrap_or_default();
         let missing_nodes = self.unreached.nodes(self.attempt);
         let done = LogEnd {
-            status: attempt.map_or_else(|| job::status(job.state()), |_| execution.status),
+            status: if attempt.is_some() { execution.status } else { job::status(job.state()) },
             exit_code: execution.exit_code,
             lines: end.log.map(|log| log.lines),
             lost: end.lost + end.log.map_or(0, |log| log.dropped),
@@ -383,8 +398,8 @@ impl LogStream {
             missing_nodes,
         };
 
-        let is_last = is_last && done.missing_nodes.is_empty();
-        let id = is_last.then(|| format!("{}.end", self.attempt));
+        let has_sent_everything = is_log_final && done.missing_nodes.is_empty();
+        let id = has_sent_everything.then(|| format!("{}.end", self.attempt));
         events.add("done", id.as_deref(), &done);
     }
 }

@@ -206,8 +206,9 @@ pub async fn put(
     if let Some(paused) = paused
         && response.schedule.as_ref().is_some_and(|schedule| schedule.paused != paused)
     {
-        let paused = api.schedules.pause_schedule(call, PauseScheduleRequest { name: name.clone(), paused }).await;
-        response = paused.map_err(|status| HttpError::from(status).into_outcome_unknown())?;
+        let pause_result =
+            api.schedules.pause_schedule(call, PauseScheduleRequest { name: name.clone(), paused }).await;
+        response = pause_result.map_err(|status| HttpError::from(status).into_outcome_unknown())?;
     }
     schedule_response(&response, &name)
 }

@@ -49,14 +49,18 @@ pub trait Source: Send + 'static {
 pub fn response(source: impl Source) -> Response {
     let mut keepalive = interval_at(Instant::now() + KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL);
     keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut events =
-        stream::unfold(source, |mut source| async move { Some((Bytes::from(source.next().await?.0), source)) }).boxed();
+    let mut events = stream::unfold(source, |mut source| async move {
+        let Events(bytes) = source.next().await?;
+        Some((Bytes::from(bytes), source))
+    })
+    .boxed();
 
     // Start with an empty SSE comment, so that the response's headers are sent before the first event.
     let mut has_started = false;
     let chunks = stream::poll_fn(move |cx| {
         let comment = Some(Bytes::from_static(b":\n\n"));
-        if !std::mem::replace(&mut has_started, true) {
+        if !has_started {
+            has_started = true;
             return Poll::Ready(comment);
         }
         match events.poll_next_unpin(cx) {

@@ -194,7 +194,7 @@ fn object_identifiers(state: &State, caller: Caller, text: &str) -> Vec<String> 
         return Vec::new();
     }
     let job = find::select_job(state, text, caller);
-    // The selector `last` means the last job, not the last pipeline.
+    // The selector `last` means the last job, so it matches a pipeline only if that pipeline is named "last".
     let pipeline = find::pipeline(state, text, caller).ok().filter(|pipeline| text != "last" || pipeline.name == text);
     let task = match &job {
         Ok(job) => state.task(*job),

@@ -56,8 +56,9 @@ impl Call {
         Viewer { caller: self.caller, is_admin: self.is_admin() }
     }
 
-    /// The user whose captured environment (the variables copied from the shell at submission) the response may show.
-    /// `None` for a read-only API key, because those variables may hold a credential with more rights than the key.
+    /// The user whose captured environment the response may show. That environment has the variables that were copied
+    /// from the user's shell at submission. They may hold a credential that allows writes, so a read-only API key gets
+    /// `None`.
     #[must_use]
     pub fn env_reader(self) -> Option<Caller> {
         (self.key_scope != Some(Scope::Read)).then_some(self.caller)
@@ -103,8 +104,8 @@ impl Call {
 
         // A log entry does not carry the API key's scope, so `apply` would grant an administrator's restricted key full
         // rights. Check ownership here instead. A plain submission needs that check only if jobs are private.
-        let checks_owner = self.key_scope.is_some()
-            && (!matches!(envelope.command, Command::SubmitJob(_)) || handle.inspect(State::is_private));
+        let is_submission = matches!(envelope.command, Command::SubmitJob(_));
+        let checks_owner = self.key_scope.is_some() && (!is_submission || handle.inspect(State::is_private));
         // Set if the cluster is full and the command would add work.
         let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
 

@@ -175,7 +175,8 @@ impl Explainer {
                 CheckedRequest::Spec(spec) => (None, spec.owner.and_then(Caller::user)),
             };
             let request = GetSchedulingDecisionRequest { job, ..request };
-            if let Ok(Some(answer)) = timeout(self.leader_timeout(by), self.ask_leader(leader, request, owner)).await {
+            let leader_answer = timeout(self.leader_timeout(by), self.ask_leader(leader, request, owner)).await;
+            if let Ok(Some(answer)) = leader_answer {
                 return Ok(answer);
             }
         }

@@ -114,7 +114,8 @@ impl Files {
         // An agent may read only the inputs of its attempt, and a user only the bundles of readable jobs.
         let mut state = if matches!(call.caller, Caller::Agent(_)) {
             let are_inputs = |state: &State, job| digests.iter().all(|digest| state.is_input_of(job, digest));
-            self.live_attempt(call, request.attempt.as_ref(), are_inputs).await?.0
+            let (state, _job) = self.live_attempt(call, request.attempt.as_ref(), are_inputs).await?;
+            state
         } else {
             self.check_ranges(call, &request.ranges, &digests).await?;
             self.handle.view().state
@@ -157,37 +158,41 @@ impl Files {
     /// Checks that a user may read the bundles of these ranges. A bundle that is only in the archive is readable if it
     /// belongs to the range's job, and the user may read that job.
     async fn check_ranges(&self, call: Call, ranges: &[BundleRange], digests: &[Digest]) -> Result<(), Status> {
-        // The state grants no access to the bundles in `private`. Each of them must turn up in `archived`, which
-        // collects the inputs and outputs of the readable archived jobs that the ranges name.
-        let private = call.private_bundles(&self.handle, digests.to_vec()).await?;
-        let mut archived = BTreeSet::new();
-        let mut jobs = BTreeSet::new();
-        for (range, digest) in ranges.iter().zip(digests).filter(|(_, digest)| private.contains(digest)) {
-            // Collect the bundles of each archived job once.
-            if let Some(archive) = &self.archive
-                && !range.job_id.is_empty()
-                && jobs.insert(&range.job_id)
-            {
-                let state = self.handle.view().state;
-                let selector = JobSelector { text: range.job_id.clone() };
-                if let find::JobLocation::Archived(job) =
-                    find::readable_job(&state, Some(&selector), call, Some(archive)).await?
-                {
-                    for inputs in [false, true] {
-                        let bundles = archive
-                            .bundles_of(&job, inputs, |upstream| may_use_outputs(&state, &job.job, upstream))
-                            .await?;
-                        archived.extend(bundles.into_iter().filter_map(|placed| Some(placed.bundle?.digest)));
-                    }
-                }
+        let private_digests = call.private_bundles(&self.handle, digests.to_vec()).await?;
+
+        // The state grants no access to these bundles, so each of them must belong to a readable archived job.
+        let mut archived_digests = BTreeSet::new();
+        let mut visited_jobs = BTreeSet::new();
+        for (range, digest) in ranges.iter().zip(digests).filter(|(_, digest)| private_digests.contains(digest)) {
+            let is_new_job = !range.job_id.is_empty() && visited_jobs.insert(&range.job_id);
+            if is_new_job {
+                archived_digests.extend(self.digests_of_archived_job(call, &range.job_id).await?);
             }
 
             let digest = files::hex(digest);
-            if !archived.contains(&digest) {
+            if !archived_digests.contains(&digest) {
                 return Err(error::not_allowed(format!("bundle {digest} belongs to no job that you may read")));
             }
         }
         Ok(())
+    }
+
+    /// The hex digests of an archived job's outputs and inputs. Empty if there is no archive, or if the job is read
+    /// from the state. Fails if the caller may not read the job.
+    async fn digests_of_archived_job(&self, call: Call, job_id: &str) -> Result<Vec<String>, Status> {
+        let Some(archive) = &self.archive else { return Ok(Vec::new()) };
+        let state = self.handle.view().state;
+        let selector = JobSelector { text: job_id.to_owned() };
+        let location = find::readable_job(&state, Some(&selector), call, Some(archive)).await?;
+        let find::JobLocation::Archived(job) = location else { return Ok(Vec::new()) };
+
+        let mut digests = Vec::new();
+        for wants_inputs in [false, true] {
+            let bundles =
+                archive.bundles_of(&job, wants_inputs, |upstream| may_use_outputs(&state, &job.job, upstream)).await?;
+            digests.extend(bundles.into_iter().filter_map(|placed| Some(placed.bundle?.digest)));
+        }
+        Ok(digests)
     }
 
     /// Forwards a stream to the client with backpressure, up to the first error.

@@ -63,8 +63,9 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
     })
 }
 
-/// As [`State::find_job`], but adds a note to the response if a name may not select the job that the caller expects:
-/// the job is another user's, another user has a newer one, or the caller has other live jobs of that name.
+/// As [`State::find_job`], but adds a note to the response if the job that a name selects could surprise the caller:
+/// the job is another user's, another user has a newer job of that name, or the caller has other live jobs of that
+/// name.
 ///
 /// # Errors
 /// As [`State::find_job`].
@@ -145,10 +146,10 @@ fn early_removal_hint(state: &State) -> String {
 /// # Errors
 /// The selector matches no pipeline, or several.
 pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a Pipeline, Status> {
-    let unknown =
+    let not_found =
         |other_owner| error::not_found(error::code::UNKNOWN_PIPELINE, unknown(state, "pipeline", text, other_owner));
     if let Ok(id) = text.strip_prefix("pipe_").unwrap_or(text).parse() {
-        return state.pipeline(id).ok_or_else(|| unknown(None));
+        return state.pipeline(id).ok_or_else(|| not_found(None));
     }
 
     // An abandoned pipeline never ran, so it must not shadow another pipeline of the same name.
@@ -173,10 +174,10 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
     }
 
     if text == "last" {
-        return state.last_pipeline(caller).ok_or_else(|| unknown(newest));
+        return state.last_pipeline(caller).ok_or_else(|| not_found(newest));
     }
 
-    pipeline_by_suffix(state, text)?.ok_or_else(|| unknown(newest))
+    pipeline_by_suffix(state, text)?.ok_or_else(|| not_found(newest))
 }
 
 fn pipeline_by_suffix<'a>(state: &'a State, text: &str) -> Result<Option<&'a Pipeline>, Status> {
@@ -212,32 +213,34 @@ pub async fn job_or_archived(
     call: Call,
     archive: Option<&Archive>,
 ) -> Result<JobLocation, Status> {
-    // Return early unless the state lacks the job and there is an archive to search. `unknown` is the error to return
-    // if the archive lacks the job too.
-    let (unknown, archive, selector) = match (job(state, selector, call.caller), archive, selector) {
-        (Err(unknown), Some(archive), Some(selector)) => (unknown, archive, selector),
-        (Ok(job), Some(archive), _) => {
-            let Some(found) = archive.unseen_run(state, job).await else { return Ok(JobLocation::InState(job)) };
-            let end = json::state(found.job.state()).to_lowercase();
+    let state_lookup = job(state, selector, call.caller);
+    let Some(archive) = archive else { return state_lookup.map(JobLocation::InState) };
+
+    let state_error = match state_lookup {
+        Ok(job) => {
+            let Some(archived) = archive.unseen_run(state, job).await else { return Ok(JobLocation::InState(job)) };
+            let end = json::state(archived.job.state()).to_lowercase();
             notes::add(&format!("job {job} ended after the backup ({end}); its log and files come from the archive"));
-            return Ok(JobLocation::Archived(Box::new(found)));
+            return Ok(JobLocation::Archived(Box::new(archived)));
         }
-        (found, ..) => return found.map(JobLocation::InState),
+        Err(status) => status,
     };
 
-    let searching = async {
-        match find_in_archive(state, &selector.text, call.caller, archive).await? {
-            // Do not report a full id as unknown if the archive itself is missing.
-            None if selector.text.split('[').next().is_some_and(|id| id.parse::<JobId>().is_ok()) => {
-                archive.check_presence(state).await.map(|()| None)
-            }
-            found => Ok(found),
+    // The state lacks the job, so search the archive.
+    let Some(selector) = selector else { return Err(state_error) };
+    let is_full_id = selector.text.split('[').next().is_some_and(|id| id.parse::<JobId>().is_ok());
+    let search = async {
+        let archived = find_in_archive(state, &selector.text, call.caller, archive).await?;
+        if archived.is_none() && is_full_id {
+            // Do not report the job as unknown if the archive itself is missing.
+            archive.check_presence(state).await?;
         }
+        Ok::<_, Status>(archived)
     };
 
-    let found = timeout_at(call.deadline, searching).await;
-    let found = found.map_err(|_| error::unavailable("timed out reading the archive"))??;
-    found.map(|job| JobLocation::Archived(Box::new(job))).ok_or(unknown)
+    let timed_out = |_| error::unavailable("timed out reading the archive");
+    let archived = timeout_at(call.deadline, search).await.map_err(timed_out)??;
+    archived.map(|job| JobLocation::Archived(Box::new(job))).ok_or(state_error)
 }
 
 /// As [`job_or_archived`], for a job whose content the caller wants to read.

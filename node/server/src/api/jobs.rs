@@ -128,36 +128,7 @@ impl Jobs {
     #[boxed]
     pub async fn get_job(&self, call: Call, request: GetJobRequest) -> Result<GetJobResponse, Status> {
         let View { state, position } = call.view(&self.handle, request.stale).await?;
-        let job = if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
-            describe::unstarted_task(&self.handle, &state, array, number, call.env_reader()).await
-        } else {
-            let found = match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
-                // The job has ended according to the archive, but the cluster was restored from an earlier backup.
-                // Show the job from the state, where it is held and may run again.
-                find::JobLocation::Archived(archived)
-                    if state.job(archived.id).is_some_and(|job| !job.state.is_terminal()) =>
-                {
-                    find::JobLocation::InState(archived.id)
-                }
-                found => found,
-            };
-            match found {
-                find::JobLocation::InState(id) if request.brief => describe::brief_job(&state, id),
-                find::JobLocation::InState(id) => {
-                    describe::job_with_entry(&self.handle, &state, id, call.env_reader()).await
-                }
-                // A stale read must not return data that is newer than the log position that it reports.
-                find::JobLocation::Archived(found)
-                    if request.stale
-                        && found.job.finished_at_ms.unsigned_abs() >= state.stamp().0
-                        && !hodei_state::armed!("bug::stale-read-from-archive") =>
-                {
-                    let message = format!("this node does not know job {} yet", found.id);
-                    return Err(error::not_found(error::code::UNKNOWN_JOB, message));
-                }
-                find::JobLocation::Archived(found) => Some(found.job),
-            }
-        };
+        let job = self.describe_selected_job(call, &state, &request).await?;
 
         let mut job = call.redact(&state, job);
         if let Some(job) = &mut job {
@@ -168,6 +139,40 @@ impl Jobs {
             self.summaries.add(&View { state, position }, job.as_mut_slice(), options).await;
         }
         Ok(GetJobResponse { job, position: Some(describe::position(position)) })
+    }
+
+    /// Describes the job or the task that a request selects, from the state or the archive. The result is not redacted.
+    async fn describe_selected_job(
+        &self,
+        call: Call,
+        state: &State,
+        request: &GetJobRequest,
+    ) -> Result<Option<v1::Job>, Status> {
+        if let Some((array, number)) = find::open_task(state, request.job.as_ref(), call.caller) {
+            return Ok(describe::unstarted_task(&self.handle, state, array, number, call.env_reader()).await);
+        }
+
+        let is_live_in_state = |id: JobId| state.job(id).is_some_and(|job| !job.state.is_terminal());
+        let id = match find::job_or_archived(state, request.job.as_ref(), call, self.archive.as_ref()).await? {
+            find::JobLocation::InState(id) => id,
+            // The job has ended according to the archive, but the cluster was restored from an earlier backup.
+            // Show the job from the state, where it is held and may run again.
+            find::JobLocation::Archived(archived) if is_live_in_state(archived.id) => archived.id,
+            find::JobLocation::Archived(archived) => {
+                // A stale read must not return data that is newer than the log position that it reports.
+                let is_newer_than_state = archived.job.finished_at_ms.unsigned_abs() >= state.stamp().0;
+                if request.stale && is_newer_than_state && !hodei_state::armed!("bug::stale-read-from-archive") {
+                    let message = format!("this node does not know job {} yet", archived.id);
+                    return Err(error::not_found(error::code::UNKNOWN_JOB, message));
+                }
+                return Ok(Some(archived.job));
+            }
+        };
+
+        if request.brief {
+            return Ok(describe::brief_job(state, id));
+        }
+        Ok(describe::job_with_entry(&self.handle, state, id, call.env_reader()).await)
     }
 
     /// Whether output of the job or of its tasks waits on a worker, because the nodes lack disk space.

@@ -284,8 +284,8 @@ fn with_label(label: String, viewer: Viewer) -> Selection {
     })
 }
 
-/// Checks that the requested attempt exists. A client that follows the log may also ask for the attempt after the
-/// newest one, even if the job has ended: the client resumes that way after it has read the newest attempt to its end.
+/// Checks that the requested attempt exists. A client that follows the log may also ask for attempt `newest + 1`, even
+/// if the job has ended. It does so when it reconnects after reading the newest attempt to its end.
 fn check_attempt_exists(job: JobId, newest: u32, request: &SubscribeLogsRequest) -> Result<(), Status> {
     if request.attempt <= newest + u32::from(request.follow) {
         return Ok(());

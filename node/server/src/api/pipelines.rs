@@ -146,13 +146,11 @@ impl Pipelines {
             };
             let command = Command::CancelPipeline { pipeline, reason: request.reason.clone(), extensions };
             match call.commit(&self.handle, command).await {
+                Ok((Outcome::Unchanged, position)) if has_begun => return Ok(answer(Some(position), false)),
                 Ok((Outcome::Unchanged, position)) => {
-                    if !has_begun {
-                        // The pipeline may have ended since the read above.
-                        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
-                    }
-                    let had_ended =
-                        !has_begun && self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(has_ended));
+                    // The first command had nothing to cancel. The pipeline may have ended since the read above.
+                    self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
+                    let had_ended = self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(has_ended));
                     return Ok(answer(Some(position), had_ended));
                 }
                 Ok(_) => has_begun = true,
@@ -215,8 +213,8 @@ impl Pipelines {
             && let Some(old) = state.job(job).and_then(|job| state.submission(job))
         {
             call.check_read_job(&state, job)?;
-            // Refuse if the job has captured another user's environment variables. `apply` accepts a spec with an
-            // unchanged body, so the caller could otherwise test guesses of the variables' values.
+            // Refuse if the job has captured another user's environment variables. Otherwise the caller could guess
+            // their values: `apply` accepts a spec whose body is unchanged, which would confirm a correct guess.
             state.check_env(call.caller, job).map_err(|refusal| error::refusal(&refusal))?;
             submissions::check_immutable_fields(spec, old)?;
         }

@@ -91,8 +91,9 @@ impl Call {
     }
 }
 
-/// Derives a job's ownership from its protobuf message, which is all that the archive stores. The creation time comes
-/// from the state if that has a job with the same id and owner. The owner matters, because any user can reuse an id.
+/// Derives a job's ownership from its protobuf message, which is all that the archive stores. If the state still has
+/// the job, the creation time comes from the state. The job in the state must have the same owner as well as the same
+/// id, because another user may have reused the id.
 pub fn ownership(state: &State, job: &v1::Job) -> Option<Ownership> {
     let submitter = job.submitted_by.as_ref()?;
     let user = submitter.id.parse().ok()?;

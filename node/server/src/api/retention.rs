@@ -70,20 +70,21 @@ pub async fn remove_job(files: &Files, call: Call, request: RemoveJobRequest) ->
             await_running_batch(files, call).await?;
         }
         // If the archive lacks the job too, `apply` decides between "already removed" and "unknown".
-        if !remove_archived(files, call, &[job]).await? {
+        let was_archived = remove_archived(files, call, &[job]).await?;
+        if !was_archived {
             remove_from_state(files, call, command).await?;
         }
     } else {
         // The job is already removed or unknown. Tell the caller if the archive has a copy.
-        match remove_from_state(files, call, command).await {
-            Err(status) if status.code() == Code::NotFound && is_archived(files, call, job).await => {
-                let advice = deletion_command(&[job]);
-                return Err(error::failed_precondition(format!(
-                    "only the archive has job {job}; {advice} deletes it there"
-                )));
-            }
-            removed => removed?,
+        let removal = remove_from_state(files, call, command).await;
+        let is_unknown = removal.as_ref().is_err_and(|status| status.code() == Code::NotFound);
+        if is_unknown && is_archived(files, call, job).await {
+            let advice = deletion_command(&[job]);
+            return Err(error::failed_precondition(format!(
+                "only the archive has job {job}; {advice} deletes it there"
+            )));
         }
+        removal?;
         note_archived_copy(files, call, &[job]).await;
     }
     Ok(RemoveJobResponse { from_archive })
@@ -129,7 +130,7 @@ async fn archive_and_remove(
     }
     let archiving = await_archiving(files, call, jobs, from_archive).await?;
 
-    // Delete from the archive first. If that fails, the user can still retry with the jobs' names.
+    // Delete from the archive first. If that fails, the state still has the jobs, so the user can retry by name.
     if from_archive {
         check_removable(files, &command)?;
         remove_archived(files, call, jobs).await?;
@@ -179,8 +180,8 @@ async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive
     }
 }
 
-/// How far the archiver is behind `jobs`. It archives jobs in the order of their ends, so this is the time from the end
-/// of its next job to the last end among `jobs`. `None` if none of `jobs` awaits archiving.
+/// How far the archiver is behind `jobs`; `None` if none of them awaits archiving. Jobs are archived in the order in
+/// which they ended. So the lag is the latest end time in `jobs`, minus the end time of the next job to be archived.
 fn archive_lag_ms(state: &State, jobs: &[JobId]) -> Option<u64> {
     let awaited = jobs.iter().filter(|job| state.awaits_archive(**job));
     let newest = awaited.filter_map(|job| state.job(*job)?.finished_at).max()?;

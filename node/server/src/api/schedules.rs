@@ -122,19 +122,15 @@ impl Schedules {
             work: Body::Inline(work.encode_to_vec()),
             extensions,
         };
-        let mut command = Command::PutSchedule(Box::new(put));
+        let put_command = Command::PutSchedule(Box::new(put));
 
         // Below this feature level, `PutSchedule` always resumes the schedule, so pause it again.
         if state.feature_level() < TRACKING_LEVEL && state.schedule(&name).is_some_and(|old| state.keeps_pause(old)) {
-            call.commit(&self.handle, command).await?;
-            command = Command::PauseSchedule(PauseSchedule {
-                name: name.clone(),
-                paused: true,
-                next,
-                extensions: Extensions::default(),
-            });
+            call.commit(&self.handle, put_command).await?;
+            let pause = PauseSchedule { name: name.clone(), paused: true, next, extensions: Extensions::default() };
+            return self.commit_change(call, &name, Command::PauseSchedule(pause)).await;
         }
-        self.commit_change(call, &name, command).await
+        self.commit_change(call, &name, put_command).await
     }
 
     /// Returns the wall time according to a majority of nodes, and a command's extension fields with that time in
@@ -221,9 +217,10 @@ impl Schedules {
         }
         let call = if keeps_owner { call.on_behalf_of(owner) } else { call };
 
-        // The run executes the owner's code as the caller. Check the definition with the owner's rights, so that this
-        // code gets no secret that only the caller may use.
-        if call.caller != owner && matches!(owner, Caller::User(_)) && state.has_restricted_secrets() {
+        // If the run executes the owner's code as the caller, check the definition with the owner's rights. Otherwise
+        // that code could get a secret that only the caller may use.
+        let runs_other_users_code = call.caller != owner && matches!(owner, Caller::User(_));
+        if runs_other_users_code && state.has_restricted_secrets() {
             let source = Source::stored(&self.handle, &state, find(&state, &name)?).await?;
             definitions::check_stored(&state, source).await?;
         }

@@ -92,10 +92,11 @@ pub(super) fn submit_with(
         match outcome {
             Outcome::Submitted { job, existing } => {
                 // Boxed, so that the many submissions without entries keep a small future.
-                if !entries.is_empty()
-                    && let Err(status) = Box::pin(add_entries(handle, call, job, 0, &entries)).await
-                {
-                    return Err(Box::pin(abort_incomplete_array(handle, call, job, status)).await);
+                if !entries.is_empty() {
+                    let entries_result = Box::pin(add_entries(handle, call, job, 0, &entries)).await;
+                    if let Err(status) = entries_result {
+                        return Err(Box::pin(abort_incomplete_array(handle, call, job, status)).await);
+                    }
                 }
                 if seems_to_fit_nothing {
                     warnings.extend(Box::pin(fit_warning(handle, job, position)).await);
@@ -204,20 +205,26 @@ fn apply_to_copy(
         }
     };
 
-    let created = create.map(|create| apply(Command::CreatePipeline(Box::new(create)))).transpose()?;
-    if matches!(created, Some(Outcome::PipelineCreated { existing: true, .. })) {
-        return Ok(());
+    if let Some(create) = create {
+        let outcome = apply(Command::CreatePipeline(Box::new(create)))?;
+        if matches!(outcome, Outcome::PipelineCreated { existing: true, .. }) {
+            return Ok(());
+        }
     }
 
     for mut submission in jobs {
         submission.drop_hints_above(level);
         let id = submission.job.job;
         let entries = std::mem::take(&mut submission.entries);
-        let name = submission.job.spec.name.clone().filter(|_| has_pipeline);
+        let name_in_pipeline = submission.job.spec.name.clone().filter(|_| has_pipeline);
+        let with_job_name = |status: Status| match &name_in_pipeline {
+            Some(name) => error::with_prefix(&format!("jobs.{name}"), &status),
+            None => status,
+        };
 
-        let mut commands = [submission.into_command()].into_iter().chain(entry_commands(id, 0, &entries));
-        if let Err(status) = commands.try_for_each(|command| apply(command).map(drop)) {
-            return Err(name.map(|name| error::with_prefix(&format!("jobs.{name}"), &status)).unwrap_or(status));
+        apply(submission.into_command()).map_err(with_job_name)?;
+        for command in entry_commands(id, 0, &entries) {
+            apply(command).map_err(with_job_name)?;
         }
     }
     Ok(())

@@ -115,11 +115,14 @@ impl Source {
         ScheduledWork { file, template, params, bundles }: ScheduledWork,
         choose: impl FnOnce(&str, Option<u32>) -> Option<&'a TemplateVersion>,
     ) -> Result<Self, Status> {
-        match (file.is_empty(), template.is_empty()) {
-            (true, true) => return Err(error::invalid("work", "a file or a template")),
-            (false, false) => return Err(error::invalid("work", "either a file or a template")),
-            (false, true) => return Ok(Self { file, params, bundles, owner: Some(owner), ..Self::default() }),
-            (true, false) => {}
+        if file.is_empty() && template.is_empty() {
+            return Err(error::invalid("work", "a file or a template"));
+        }
+        if template.is_empty() {
+            return Ok(Self { file, params, bundles, owner: Some(owner), ..Self::default() });
+        }
+        if !file.is_empty() {
+            return Err(error::invalid("work", "either a file or a template"));
         }
 
         // `named` is the version that the reference asks for. If its author is not trusted, `choose` returns an older
@@ -196,8 +199,8 @@ pub struct Missing {
     pub warnings: Vec<String>,
 }
 
-/// The message of a [`Remark`] without the schedule or template that it starts with, for example "needs the pool gpu,
-/// which does not exist".
+/// The kind of a [`Remark`], and its message without the leading "schedule NAME" or "template NAME". An example is
+/// "needs the pool gpu, which does not exist".
 pub type Phrase = (RemarkKind, String);
 
 impl Missing {
@@ -351,13 +354,13 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
             }
         };
 
-        let (advised, phrases): (BTreeSet<_>, _) =
+        let (sample_advice, mut errors): (BTreeSet<_>, _) =
             phrases.into_iter().partition(|(kind, _)| *kind == RemarkKind::Advice);
-        advice.extend(advised);
-        common = Some(match common {
-            Some(common) => &common & &phrases,
-            None => phrases,
-        });
+        advice.extend(sample_advice);
+        if let Some(earlier_errors) = &common {
+            errors.retain(|phrase| earlier_errors.contains(phrase));
+        }
+        common = Some(errors);
         if common.as_ref().is_some_and(BTreeSet::is_empty) {
             break;
         }
@@ -495,11 +498,14 @@ async fn inspect_schedule(
 
     match check(state, source.clone()).await {
         Ok(missing) => phrases.extend(missing.phrases()),
-        // The file is invalid by the current rules, but still runs by those of the release that stored it.
-        Err(status) if !source.has_current_dialect && check_stored(state, source).await.is_ok() => {
+        Err(status) => {
+            // The file is invalid by the current rules, but may still run by those of the release that stored it.
+            let is_valid_by_old_rules = !source.has_current_dialect && check_stored(state, source).await.is_ok();
+            if !is_valid_by_old_rules {
+                return Err(status);
+            }
             phrases.push(legacy(refused(&status)));
         }
-        Err(status) => return Err(status),
     }
 
     CronSchedule::new_strict(&schedule.timing.cron, &schedule.timing.timezone)?;

@@ -153,8 +153,8 @@ impl Attempt {
         }
     }
 
-    /// Marks the proposals that the state already reflects as settled. Also drops the values of the job's linked
-    /// secrets once the agent has them.
+    /// Marks the proposals that the state already reflects as settled. Also drops the secret values that were read from
+    /// external sources for this attempt, once the agent has received them.
     pub fn sync_with_state(&mut self, state: &State, committed: &CommittedState, me: NodeId, now: Instant) {
         if !matches!(committed, CommittedState::Owned { started: false, .. }) {
             self.started = Proposal::Settled;
@@ -281,8 +281,8 @@ impl Attempt {
     }
 }
 
-/// The tracing span of an attempt. It is created for each tracing event instead of being stored, so an attempt without
-/// such events costs nothing.
+/// Creates the tracing span of an attempt. The span is not stored, but created for each tracing event, so that an
+/// attempt without such events costs nothing.
 pub fn span(id: AttemptRef) -> Span {
     tracing::error_span!("attempt", job = %id.job, attempt = id.attempt)
 }

@@ -52,12 +52,12 @@ impl CommittedState {
             Some(_) => Self::Freed,
             None if (attempt.worker, attempt.session) != (on.worker, on.session) => Self::Foreign,
             None => {
-                let cancelled = state.job(id.job).and_then(|job| job.cancel.as_ref());
-                let cancelled = cancelled.map(|cancel| cancel.reason.clone());
+                let cancellation = state.job(id.job).and_then(|job| job.cancel.as_ref());
+                let cancel_reason = cancellation.map(|cancel| cancel.reason.clone());
 
                 // Ignore an eviction if the process has ended, so that the attempt can finish uploading its outputs.
                 let eviction = attempt.eviction.filter(|_| !state.has_process_ended(id.job, id.attempt));
-                let evicted = eviction.map(|eviction| match eviction {
+                let eviction_reason = eviction.map(|eviction| match eviction {
                     Eviction::Drained => requeue::DRAINED.to_owned(),
                     Eviction::WorkerShortage => requeue::WORKER_UNUSABLE.to_owned(),
                     Eviction::NoCapacity => requeue::NO_CAPACITY.to_owned(),
@@ -65,8 +65,8 @@ impl CommittedState {
                     Eviction::Preempted { for_job } => format!("{}{for_job}", requeue::PREEMPTED),
                 });
 
-                let grace = || state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
-                let cancel = cancelled.or(evicted).map(|reason| (reason, grace()));
+                let grace_period_ms = || state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
+                let cancel = cancel_reason.or(eviction_reason).map(|reason| (reason, grace_period_ms()));
                 let recovered = state.is_from_before_recovery(attempt);
                 Self::Owned { started: attempt.started_at.is_some(), cancel, recovered }
             }
@@ -128,31 +128,30 @@ pub fn decide(
 ) -> Action {
     let due = |last: Option<Instant>, interval: Duration| last.is_none_or(|last| now >= last + interval);
     match (committed, reported_phase) {
-        // An ended attempt needs no order. An attempt from before a recovery that the agent does not have may already
-        // have run, so it is not sent again: its lease will expire, and the job is retried if it has retries left.
+        // An ended attempt needs no order. Neither does an attempt that was assigned before a recovery, and that the
+        // agent does not have: it may already have run, so it must not be sent again. Its lease will expire, and the
+        // job is then retried if it has retries left.
         (CommittedState::Owned { .. } | CommittedState::Reported, ReportedPhase::Ended)
         | (CommittedState::Owned { recovered: true, .. }, ReportedPhase::Nothing) => Action::Wait(None),
 
         // Cancelling takes precedence over running. An agent that does not have the attempt answers by declining it.
-        (CommittedState::Owned { cancel: Some((reason, grace_period_ms)), .. }, _)
-            if due(sent_orders.cancel, CANCEL_RESEND_INTERVAL) =>
-        {
-            Action::Cancel { reason: reason.clone(), grace_period_ms: *grace_period_ms }
-        }
-        (CommittedState::Owned { cancel: Some(_), .. }, _) => {
-            Action::Wait(sent_orders.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
+        (CommittedState::Owned { cancel: Some((reason, grace_period_ms)), .. }, _) => {
+            if due(sent_orders.cancel, CANCEL_RESEND_INTERVAL) {
+                Action::Cancel { reason: reason.clone(), grace_period_ms: *grace_period_ms }
+            } else {
+                Action::Wait(sent_orders.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
+            }
         }
 
         (CommittedState::Owned { started: false, .. }, ReportedPhase::Running) => Action::Started,
         // Sending the order is safe even if the agent once ran the attempt and no longer lists it: the agent never
         // starts an attempt twice, and answers with the attempt's status.
-        (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting)
-            if due(sent_orders.run, RUN_RESEND_INTERVAL) =>
-        {
-            Action::Run
-        }
         (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting) => {
-            Action::Wait(sent_orders.run.map(|at| at + RUN_RESEND_INTERVAL))
+            if due(sent_orders.run, RUN_RESEND_INTERVAL) {
+                Action::Run
+            } else {
+                Action::Wait(sent_orders.run.map(|at| at + RUN_RESEND_INTERVAL))
+            }
         }
         (CommittedState::Owned { .. }, ReportedPhase::Running) | (_, ReportedPhase::Nothing) => Action::Wait(None),
 

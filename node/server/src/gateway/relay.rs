@@ -354,7 +354,8 @@ impl RelayTask {
 async fn dial(dialer: &dyn Dialer, leader: NodeId) -> Option<(Uplink, Responses)> {
     let channel = dialer.channel(leader)?;
     let (requests, body) = mpsc::channel(8);
-    // An empty first message opens the call. Without it, the leader's headers would only come with its first answer.
+    // Send an empty first message to open the call. Otherwise the response headers, which the call below waits for,
+    // would only arrive with the leader's first answer.
     requests.try_send(LivenessRequest::default()).ok()?;
 
     let mut client = PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE_BYTES);

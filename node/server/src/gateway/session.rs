@@ -169,8 +169,8 @@ impl Gateway {
         let (reason, duration) = self.handle.unhealthy()?;
         let disk_hangs = reason == Unhealthy::DiskHangs;
 
-        // Check that another node could take the agents. Unhealthy nodes are ruled out only if this node's problem is
-        // its disk, because a node without a leader cannot judge the health of the others.
+        // Check that another node could take the agents. If this node's disk hangs, that other node must be healthy. If
+        // this node has no leader, it cannot judge the health of the others, so any other node counts.
         let skips = |node| disk_hangs && self.hub.upstream().unhealthy_for(node) > PARTNER_FAILOVER_DELAY;
         partner(&self.handle.view().state, self.handle.node_id(), skips)?;
 
@@ -360,8 +360,8 @@ impl Session {
             return ended;
         }
 
-        // Resuming the attempts that the agent lists is expensive, so sessions take turns at the turnstile. The loop
-        // resumes `listed` once this session has passed it, and serves the stream meanwhile.
+        // Resuming the attempts that the agent lists is expensive, so the turnstile admits one session at a time. The
+        // loop below serves the stream while this session waits, and resumes the attempts when its turn comes.
         let mut listed = self.track_listed_attempts(attach);
 
         let turnstile = self.gateway.turnstile.clone();
@@ -417,8 +417,8 @@ impl Session {
         self.send(node_message::Kind::Attached(attached)).await
     }
 
-    /// Ends the session if this node is unhealthy, so that the agent moves to another node. An idle agent would not
-    /// move by itself, because it has no lease whose missing extension would reveal the problem.
+    /// Ends the session if this node is unhealthy, so that the agent moves to another node. A busy agent notices the
+    /// problem by itself, because its leases are not extended. An idle agent has no leases, and would stay.
     fn check_health(&self) -> Result<(), SessionEnd> {
         let is_large_cluster = self.reconnect_window_ms > 0;
         let timeout = if is_large_cluster { LARGE_CLUSTER_LEADERLESS_TIMEOUT } else { LEADERLESS_TIMEOUT };

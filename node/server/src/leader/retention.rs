@@ -45,8 +45,8 @@ fn ended(counts: &Counts) -> u64 {
 /// How many ended jobs to keep in one removal pass while the cluster is short of memory.
 ///
 /// A pass removes a quarter of the ended jobs. But it keeps at least one ended job per unfinished job, so that a flood
-/// of submissions does not wipe out all results. In a critical shortage it keeps only one per ten unfinished jobs,
-/// because those jobs will need more memory once they end.
+/// of submissions does not wipe out all results. In a critical shortage that minimum is one ended job per ten
+/// unfinished jobs, because the unfinished jobs will need more memory once they end.
 fn kept_when_full(counts: &Counts, is_critical: bool) -> u64 {
     let ended = ended(counts);
     let unfinished = counts.jobs() - ended;
@@ -124,19 +124,22 @@ impl Remover {
         let mut last_guess_at = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
-            let Some(pressure) = pressure_to_relieve(warnings.pressures(self.handle.node_id()).into_values().collect())
-            else {
-                continue;
-            };
+            let node_pressures = warnings.pressures(self.handle.node_id()).into_values().collect();
+            let Some(pressure) = pressure_to_relieve(node_pressures) else { continue };
 
-            let bytes = match pressure.excess {
-                // A node of an earlier release reports a shortage without its size.
-                0 if last_guess_at.elapsed() >= RETENTION_INTERVAL => {
-                    last_guess_at = Instant::now();
-                    UNKNOWN_EXCESS
+            // A node of an earlier release reports a shortage without its size, so the size has to be guessed.
+            let is_size_known = pressure.excess > 0;
+            let bytes = if is_size_known {
+                if pressure.swept_at < removed_at {
+                    continue;
                 }
-                1.. if pressure.swept_at >= removed_at => pressure.excess,
-                _ => continue,
+                pressure.excess
+            } else {
+                if last_guess_at.elapsed() < RETENTION_INTERVAL {
+                    continue;
+                }
+                last_guess_at = Instant::now();
+                UNKNOWN_EXCESS
             };
 
             let now = self.handle.next_stamp().unwrap_or_default();
@@ -146,7 +149,11 @@ impl Remover {
             let target = SpaceRequest { bytes, ended_before, awaits_archive };
 
             // First remove data that is no longer in use. Remove jobs only if there is no such data.
-            if self.remove_garbage().await || self.remove_for_space(target).await {
+            let mut has_removed = self.remove_garbage().await;
+            if !has_removed {
+                has_removed = self.remove_for_space(target).await;
+            }
+            if has_removed {
                 removed_at = self.handle.inspect(State::stamp);
             }
         }

@@ -27,7 +27,7 @@ use hodei_state::{
     Now, State,
     command::{Command, OrderWorker},
     extensions::Extensions,
-    ids::{AttemptRef, JobId, Mono, NodeId, WorkerId},
+    ids::{AttemptRef, JobId, Millis, Mono, NodeId, WorkerId},
     outcome::Outcome,
     registry::SessionRef,
     score::Usage,
@@ -56,7 +56,7 @@ const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How many heartbeats may wait for a read index. Further ones are dropped; the agents' next heartbeats replace them.
 const MAX_WAITING: usize = 100_000;
-/// This many attempts may run however short memory is, so that the queue still drains.
+/// The cap on live attempts during a memory shortage is never lower than this, so that the queue still drains.
 const MIN_ATTEMPT_CAP: u64 = 1_000;
 
 /// A heartbeat, converted to the core's types.
@@ -200,7 +200,7 @@ impl Term {
                 }
             }
 
-            // Measure how far the leader is behind, by its timer and by its oldest unconfirmed heartbeat.
+            // Measure the leader's lag: how overdue its timer is, and how long its oldest heartbeat has waited.
             for due in wake_at.into_iter().chain(unconfirmed_since) {
                 self.lag.record(due, Instant::now());
             }
@@ -311,12 +311,8 @@ impl Term {
             }
 
             self.heartbeat_requested_at.remove(&on.worker);
-            answers.entry(heartbeat.connection).or_default().push(worker_grants(
-                on,
-                &grants,
-                heartbeat.is_packed,
-                may_pack,
-            ));
+            let answer = worker_grants(on, &grants, heartbeat.is_packed, may_pack);
+            answers.entry(heartbeat.connection).or_default().push(answer);
         }
 
         hodei_state::failpoint!("lease::before-grant");
@@ -366,24 +362,13 @@ impl Term {
         let at = Instant::now();
         let now = self.now(&state, at);
 
-        // Expire leases and detect silent workers. Skip both while the leader lags, and may have unread heartbeats.
-        let postponed_until = self.lag.postponed_until();
-        let is_behind = at < postponed_until;
-        let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(&state, now.mono) };
-        if self.silence_check_at <= at {
-            if !is_behind {
-                commands.extend(self.streams.detach_silent(&state, self.liveness.memory(), now.mono));
-            }
-            self.liveness.record_outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
-            self.warnings.set_defects(self.liveness.memory().defects());
-            self.silence_check_at = at + SILENCE_CHECK_INTERVAL;
-        }
+        let mut commands = self.check_liveness(&state, now, at);
 
         // While memory is critically short, keep the number of live attempts from growing.
         let is_critical = self.handle.full().is_some_and(|full| full.is_critical);
         self.liveness.cap_attempts(&state, is_critical.then_some(MIN_ATTEMPT_CAP));
 
-        // Ask other workers whether they could start the jobs that were declined, and fail those that none can start.
+        // If a worker has declined a job, ask other workers whether they could start it. Fail the job if no worker can.
         let (questions, failures) = self.liveness.check_starts(&state, now);
         self.send_start_checks(&state, questions);
         commands.extend(failures);
@@ -399,16 +384,11 @@ impl Term {
 
         commands.extend(plan.commands);
         self.request_heartbeats(&state, plan.ask_heartbeat, at);
-        commands.extend(provision.orders.into_iter().filter_map(|want| self.want(&state, want)));
+        commands.extend(provision.orders.into_iter().filter_map(|planned| self.want(&state, planned)));
         commands.extend(provision.commands);
 
-        // Set the timer for the next round.
-        let deadline = self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono).max(postponed_until));
-        let wake_stamp = plan.wake_at.into_iter().chain(provision.wake_at).min();
-        let wake = wake_stamp.map(|stamp| at + Duration::from_millis(stamp.0.saturating_sub(now.stamp.0)));
-        let earliest = [deadline, wake, Some(self.silence_check_at)].into_iter().flatten().min();
-        // A deadline in the past needs no immediate round: the commands of this round handle it.
-        self.wake_at = earliest.map(|wake| wake.max(at + Duration::from_millis(1)));
+        let replan_stamp = plan.wake_at.into_iter().chain(provision.wake_at).min();
+        self.set_round_timer(&state, replan_stamp, now, at);
 
         self.pace.end(round, commands.len());
         if is_critical {
@@ -417,8 +397,37 @@ impl Term {
         self.propose(commands, at);
     }
 
-    /// Schedules the jobs of a Raft log entry that is briefly held back, so that a submission and its assignment can
-    /// share that entry. If there is nothing to add, releases the entry at once.
+    /// Returns the commands that expire leases and detach silent workers. Returns none while the leader lags, because
+    /// it may have unread heartbeats. Periodically also records outages of secret sources and defects of workers.
+    fn check_liveness(&mut self, state: &State, now: Now, at: Instant) -> Vec<Command> {
+        let is_behind = at < self.lag.postponed_until();
+        let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(state, now.mono) };
+
+        if self.silence_check_at <= at {
+            if !is_behind {
+                commands.extend(self.streams.detach_silent(state, self.liveness.memory(), now.mono));
+            }
+            self.liveness.record_outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
+            self.warnings.set_defects(self.liveness.memory().defects());
+            self.silence_check_at = at + SILENCE_CHECK_INTERVAL;
+        }
+        commands
+    }
+
+    /// Sets the timer for the next round. `replan_stamp` is the cluster time at which the scheduler wants to run again.
+    /// `now` and `at` are both the start of the current round, on different clocks.
+    fn set_round_timer(&mut self, state: &State, replan_stamp: Option<Millis>, now: Now, at: Instant) {
+        let postponed_until = self.lag.postponed_until();
+        let expiry_at = self.liveness.next_deadline(state).map(|mono| self.clock.instant(mono).max(postponed_until));
+        let replan_at = replan_stamp.map(|stamp| at + Duration::from_millis(stamp.0.saturating_sub(now.stamp.0)));
+        let earliest = [expiry_at, replan_at, Some(self.silence_check_at)].into_iter().flatten().min();
+
+        // A deadline in the past needs no immediate round, because the commands of the current round handle it.
+        self.wake_at = earliest.map(|wake_at| wake_at.max(at + Duration::from_millis(1)));
+    }
+
+    /// Schedules the jobs that the next Raft log entry submits. Raft briefly holds that entry back, so that a job's
+    /// submission and its assignment can share it. If there is no assignment to add, releases the entry at once.
     fn plan_upcoming(&mut self, upcoming: &UpcomingEntry) {
         if self.proposing.is_some() || self.pace.paused_until().is_some() {
             return upcoming.release();
@@ -452,9 +461,9 @@ impl Term {
 
     /// Builds the command that provisions a worker. It has a new worker id, and the hash of the secret with which the
     /// worker's agent will enroll. `None` if that secret cannot be derived.
-    fn want(&self, state: &State, want: PlannedWorker) -> Option<Command> {
+    fn want(&self, state: &State, planned: PlannedWorker) -> Option<Command> {
         let worker = WorkerId(uuid::Uuid::now_v7().as_u128());
-        let PlannedWorker { pool, number, provider, image, size } = want;
+        let PlannedWorker { pool, number, provider, image, size } = planned;
         let secret = self.key_ring.new_worker_secret(state, worker).ok()?.hash();
         let extensions = Extensions::default();
         Some(Command::OrderWorker(Box::new(OrderWorker {

@@ -122,12 +122,17 @@ impl Cluster {
             let kept = self.parts.census.longest_copies(&others, &keys).await;
             let has_old_node = own.has_old_node || kept.has_old_node;
 
-            // A log is safe if a copy has reached the target, if an old node is presumed to have a copy, or if `node`
-            // does not answer and the agent resends the log to another node.
-            let mut sequences = kept.last_sequences.into_iter();
-            pending.retain(|(_, target)| sequences.next() < Some(*target));
-            pending.retain(|(candidate, _)| !(has_old_node && candidate.is_presumed_copied));
-            pending.retain(|(candidate, _)| own.has_all_answers || !self.is_delivered_elsewhere(candidate.key, node));
+            // Keep waiting only for the logs whose longest copy has not reached the target.
+            let mut copied_sequences = kept.last_sequences.into_iter();
+            pending.retain(|(_, target)| copied_sequences.next().is_none_or(|sequence| sequence < *target));
+            if has_old_node {
+                // A node of an old release cannot be asked, so a presumed copy has to be enough.
+                pending.retain(|(candidate, _)| !candidate.is_presumed_copied);
+            }
+            if !own.has_all_answers {
+                // The leaving node does not answer, but a log is safe if its agent resends it to another node.
+                pending.retain(|(candidate, _)| !self.is_delivered_elsewhere(candidate.key, node));
+            }
 
             if pending.is_empty() || Instant::now() >= deadline {
                 return pending.into_iter().map(|(candidate, _)| candidate.key).collect();
@@ -138,8 +143,8 @@ impl Cluster {
 
     /// The logs that no other member is known to have, newest first.
     fn candidates(&self, state: &State, node: NodeId) -> Vec<Candidate> {
-        let held = state.logs_held_only_by(node, usize::MAX).1;
-        let held: BTreeSet<_> = held.into_iter().map(|(job, attempt)| LogKey { job, attempt }).collect();
+        let (_count, held_attempts) = state.logs_held_only_by(node, usize::MAX);
+        let held: BTreeSet<_> = held_attempts.into_iter().map(|(job, attempt)| LogKey { job, attempt }).collect();
         let reports = self.repair_reports(state);
 
         let mut candidates = Vec::new();
@@ -147,19 +152,21 @@ impl Cluster {
             let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
             let Some(last_holder) = state.log_location(key.job, key.attempt).last else { continue };
 
-            // Skip the log if another live node has received it from the agent. If that node is down or removed, `node`
-            // may have the only remaining copy.
+            // Skip the log if its last holder is another node that is alive. If the last holder is down or removed, the
+            // leaving node may have the only remaining copy.
             let is_presumed_here = held.contains(&key) || !state.is_member(last_holder);
             if !is_presumed_here && self.peers.is_alive(last_holder) {
                 continue;
             }
 
-            // Consult the report of the other node that should store the log. It is conclusive only for an ended log.
+            // Another node should store a copy. Its repair report can confirm the copy, but only if the log has ended.
             let ended_at = attempt.end.as_ref().map(|end| end.at);
-            let homes = copies::expected_holders(state, last_holder, |other| self.is_gone(other));
-            let report = homes.iter().find(|home| **home != node).and_then(|home| reports.get(home));
+            let expected_holders = copies::expected_holders(state, last_holder, |other| self.is_gone(other));
+            let other_holder = expected_holders.iter().find(|holder| **holder != node);
+            let report = other_holder.and_then(|holder| reports.get(holder));
             let is_presumed_copied = report.is_some_and(|report| !report.may_lack(key, last_holder, ended_at));
-            if !is_presumed_copied || ended_at.is_none() {
+            let is_copy_confirmed = is_presumed_copied && ended_at.is_some();
+            if !is_copy_confirmed {
                 candidates.push(Candidate { key, is_presumed_here, is_presumed_copied });
             }
         }

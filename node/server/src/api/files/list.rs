@@ -15,7 +15,8 @@ use async_recursion::async_recursion as boxed;
 use futures::stream;
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{
-    FileSelector, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse, file_selector::Of,
+    FileSelector, JobSelector, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse,
+    file_selector::Of,
 };
 use hodei_raft::View;
 use hodei_state::{
@@ -133,47 +134,55 @@ impl Files {
             _ if matches!(call.caller, Caller::Agent(_)) => {
                 Err(error::not_allowed("an agent may list only the inputs of its own live attempts"))
             }
-            Some(Of::Job(selector)) => {
-                let View { state, .. } = call.view(&self.handle, false).await?;
-                // A task can have files even if its job has not been created yet, or was removed.
-                if let Err(SelectError::NoJob { array, number, state: Some(task) }) =
-                    find::select_job(&state, &selector.text, call.caller)
-                    && !self.has_unseen_run(&state, array).await
-                {
-                    call.check_read_job(&state, array)?;
-                    return Listing::of_task(state, array, number, task, direction);
-                }
-
-                match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, &self.archive) {
-                    (JobLocation::InState(job), _) => Listing::of_job(state, job, direction),
-                    (JobLocation::Archived(job), Some(archive)) => {
-                        let bundles = archive
-                            .bundles_of(&job, inputs, |upstream| may_use_outputs(&state, &job.job, upstream))
-                            .await?;
-                        Listing::of_bundles(state, bundles)
-                    }
-                    (JobLocation::Archived(_), None) => Err(error::internal("an archived job without an archive")),
-                }
-            }
-            Some(Of::Pipeline(text)) => {
-                let View { state, .. } = call.view(&self.handle, false).await?;
-                let found = find::pipeline(&state, &text, call.caller)?;
-                let pipeline = found.id;
-                call.check_read(&state, "pipeline", pipeline, Some(found.ownership()))?;
-
-                let archived = if inputs { BTreeMap::new() } else { self.unseen_outputs(&state, pipeline).await? };
-                // Use a blocking thread, because this decodes the spec of every job.
-                spawn_blocking(move || {
-                    state.pipeline_jobs(pipeline, None).try_for_each(|job| call.check_read_job(&state, job.id))?;
-                    match direction {
-                        Direction::Inputs => Listing::of_pipeline_inputs(state, pipeline),
-                        Direction::Outputs => Listing::of_pipeline_outputs(state, pipeline, archived),
-                    }
-                })
-                .await
-                .map_err(error::internal)?
-            }
+            Some(Of::Job(selector)) => self.job_listing(call, selector, direction).await,
+            Some(Of::Pipeline(selector)) => self.pipeline_listing(call, &selector, direction).await,
             None => Err(error::invalid("files", "a job, a pipeline or an attempt")),
         }
+    }
+
+    async fn job_listing(&self, call: Call, selector: JobSelector, direction: Direction) -> Result<Listing, Status> {
+        let View { state, .. } = call.view(&self.handle, false).await?;
+
+        // A task can have files even if its job has not been created yet, or was removed.
+        if let Err(SelectError::NoJob { array, number, state: Some(task) }) =
+            find::select_job(&state, &selector.text, call.caller)
+            && !self.has_unseen_run(&state, array).await
+        {
+            call.check_read_job(&state, array)?;
+            return Listing::of_task(state, array, number, task, direction);
+        }
+
+        match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, &self.archive) {
+            (JobLocation::InState(job), _) => Listing::of_job(state, job, direction),
+            (JobLocation::Archived(job), Some(archive)) => {
+                let inputs = direction == Direction::Inputs;
+                let bundles =
+                    archive.bundles_of(&job, inputs, |upstream| may_use_outputs(&state, &job.job, upstream)).await?;
+                Listing::of_bundles(state, bundles)
+            }
+            (JobLocation::Archived(_), None) => Err(error::internal("an archived job without an archive")),
+        }
+    }
+    async fn pipeline_listing(&self, call: Call, selector: &str, direction: Direction) -> Result<Listing, Status> {
+        let View { state, .. } = call.view(&self.handle, false).await?;
+        let found = find::pipeline(&state, selector, call.caller)?;
+        let pipeline = found.id;
+        call.check_read(&state, "pipeline", pipeline, Some(found.ownership()))?;
+
+        let archived = match direction {
+            Direction::Inputs => BTreeMap::new(),
+            Direction::Outputs => self.unseen_outputs(&state, pipeline).await?,
+        };
+
+        // Use a blocking thread, because this decodes the spec of every job.
+        spawn_blocking(move || {
+            state.pipeline_jobs(pipeline, None).try_for_each(|job| call.check_read_job(&state, job.id))?;
+            match direction {
+                Direction::Inputs => Listing::of_pipeline_inputs(state, pipeline),
+                Direction::Outputs => Listing::of_pipeline_outputs(state, pipeline, archived),
+            }
+        })
+        .await
+        .map_err(error::internal)?
     }
 }

@@ -122,9 +122,8 @@ impl Files {
         let mut bytes = 0;
         for &(job, file) in wanted.iter().filter(|(job, _)| state.may_read_job(call.viewer(), *job)) {
             for tasks in &file.tasks {
-                let outputs = state
-                    .outputs(job, tasks.start().checked_sub(1))
-                    .map(|output| (output.task.unwrap_or(0), output.bundle));
+                let after_task = tasks.start().checked_sub(1);
+                let outputs = state.outputs(job, after_task).map(|output| (output.task.unwrap_or(0), output.bundle));
                 for (task, info) in outputs.take_while(|(task, _)| task <= tasks.end()).take(remaining_files) {
                     remaining_files -= 1;
                     let size = info.size.max(info.unpacked);
@@ -141,10 +140,16 @@ impl Files {
         }
 
         let bundles: Vec<_> = self.bundles.read(spans).take_until(sleep(READ_TIMEOUT)).collect().await;
-        let read = |((job, task, path), bundle): ((_, _, String), Result<_, _>)| {
-            Some(TaskFile { job, task, content: content(bundle.ok()?, Path::new(&path))? })
+        let extract_files = move || {
+            let mut files = Vec::new();
+            for ((job, task, path), bundle) in selected.into_iter().zip(bundles) {
+                let Ok(bundle) = bundle else { continue };
+                let Some(content) = content(bundle, Path::new(&path)) else { continue };
+                files.push(TaskFile { job, task, content });
+            }
+            files
         };
-        spawn_blocking(move || selected.into_iter().zip(bundles).filter_map(read).collect()).await.unwrap_or_default()
+        spawn_blocking(extract_files).await.unwrap_or_default()
     }
 }
 

@@ -201,8 +201,11 @@ async fn send_events(handle: &Handle, state: State, query: Query, answers: &Send
 
         // Send an empty page too if more follow. It advances the client's position, so a client that resumes does not
         // scan the same events again.
-        if (!answer.events.is_empty() || has_more) && !send(answers, answer).await? {
-            return Ok(());
+        if !answer.events.is_empty() || has_more {
+            let is_connected = send(answers, answer).await?;
+            if !is_connected {
+                return Ok(());
+            }
         }
 
         if has_more {

@@ -148,17 +148,18 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
     let mut has_more = false;
     for (scanned, job) in query.candidates(&state).enumerate() {
         consume_budget().await;
-        if rows.len() == query.limit.min(query.filter.page_size)
-            || scanned == query.filter.scan_limit.unwrap_or(MAX_SCANNED_JOBS)
-        {
+        let is_page_full = rows.len() == query.limit.min(query.filter.page_size);
+        let is_at_scan_limit = scanned == query.filter.scan_limit.unwrap_or(MAX_SCANNED_JOBS);
+        if is_page_full || is_at_scan_limit {
             // Reaching the request's own limit ends the whole list. Any other limit only ends this page.
             has_more = rows.len() < query.limit;
             break;
         }
 
-        // Filtering by label would reveal the labels of a private job.
+        // A private job never matches a label filter, because a match would reveal its labels.
         let may_match = query.labels.is_empty() || state.may_read_job(call.viewer(), job.id);
-        if (user.is_none() || job.owner.user() == user) && may_match && query.selects(&state, job) {
+        let matches_user = user.is_none() || job.owner.user() == user;
+        if matches_user && may_match && query.selects(&state, job) {
             rows.push(job.id);
         }
         last_scanned = Some((job.submitted_index, job.submitted_offset));

@@ -118,8 +118,8 @@ impl<R> Submissions<R> {
         let bytes = job.encoded_len();
         self.bytes += bytes;
 
-        // All submissions share one task. Once tokio's cooperative budget ran out, the remaining ones would be polled
-        // repeatedly without progress, and the oldest could starve for seconds.
+        // Exempt the submission from tokio's cooperative budget, which all submissions of this task would share. After
+        // the budget ran out, the remaining submissions would be polled without progress, and could starve for seconds.
         let outcome = unconstrained((self.submit)(call, job)).boxed();
         self.in_flight.push(PendingSubmission { number, bytes, outcome });
         Ok(())

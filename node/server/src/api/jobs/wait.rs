@@ -69,8 +69,9 @@ impl Jobs {
         // Catch up first, so that a job that was just submitted does not count as removed.
         call.view(&self.handle, false).await?;
         let mut waits: FuturesUnordered<_> = awaited.iter().map(|awaited| awaited.advance(&self.handle)).collect();
-        let waiting = self.background.stop_token().run_until_cancelled(timeout_at(until, waits.next()));
-        if waiting.await.is_none() {
+        let stop = self.background.stop_token();
+        let wait_outcome = stop.run_until_cancelled(timeout_at(until, waits.next())).await;
+        if wait_outcome.is_none() {
             return Err(error::unavailable("the node is stopping"));
         }
 
@@ -82,7 +83,9 @@ impl Jobs {
         let mut wanted = Vec::new();
         for awaited in awaited.iter().filter(|awaited| awaited.has_advanced(&state)) {
             let id = awaited.job;
-            wanted.extend(awaited.file.as_ref().map(|file| (id, file)));
+            if let Some(file) = &awaited.file {
+                wanted.push((id, file));
+            }
             let job = self.describe_or_archived(call, &state, id, by).await?;
             let job = call.redact(&state, job);
 

@@ -23,6 +23,8 @@ use crate::{
 };
 
 const RESPONSE_BUFFER: usize = 4;
+/// A placeholder id for which the nodes have no log.
+const JOB_WITHOUT_LOG: JobId = JobId(0);
 
 type Events<T> = BoxStream<'static, Result<T, Status>>;
 
@@ -42,8 +44,9 @@ impl Logs {
             let job = requested.job;
             state.job(job).is_some() && state.array(job).is_none() && !Archive::may_be_preferred(&state, job)
         };
-        let Some(archive) = self.archive.clone().filter(|_| !request.jobs.iter().all(is_on_nodes)) else {
-            return merge::serve(&self.hub, request);
+        let archive = match &self.archive {
+            Some(archive) if !request.jobs.iter().all(is_on_nodes) => archive.clone(),
+            _ => return merge::serve(&self.hub, request),
         };
 
         let this = self.clone();
@@ -58,18 +61,17 @@ impl Logs {
                         continue;
                     }
 
-                    let number = job.job.task.as_ref().filter(|_| job.id != requested.job).map(|task| task.number);
-                    let name = match number {
-                        Some(number) if is_only_job => number.to_string(),
-                        Some(number) => format!("{}[{number}]", requested.name),
-                        None => requested.name.clone(),
-                    };
+                    let name = line_prefix(&job, &requested, is_only_job);
                     forward(merged_events(job, name, &request), &sender).await?;
                 }
 
-                // Replace a fully archived job with an id that has no log. The number of jobs must stay the same,
-                // because tasks are labelled without their array's name if only one job is requested.
-                on_nodes.push(if is_fully_archived { NamedJob { job: JobId(0), ..requested } } else { requested });
+                // The nodes must not send a fully archived job again. The job is replaced instead of removed, because
+                // the prefix of a task's lines depends on the number of requested jobs.
+                on_nodes.push(if is_fully_archived {
+                    NamedJob { job: JOB_WITHOUT_LOG, ..requested }
+                } else {
+                    requested
+                });
             }
 
             drop(state);
@@ -126,6 +128,17 @@ impl Logs {
             }
         });
         receiver
+    }
+}
+
+/// The name that prefixes an archived job's lines in a merged log. A task of a requested array gets `ARRAY[NUMBER]`, or
+/// only its number if the request has no other job.
+fn line_prefix(archived: &ArchivedJob, requested: &NamedJob, is_only_job: bool) -> String {
+    let task = archived.job.task.as_ref().filter(|_| archived.id != requested.job);
+    match task.map(|task| task.number) {
+        Some(number) if is_only_job => number.to_string(),
+        Some(number) => format!("{}[{number}]", requested.name),
+        None => requested.name.clone(),
     }
 }
 

@@ -130,16 +130,9 @@ impl Pipelines {
             replace,
         } = request;
 
-        // Validate the digests. If this repeats a request, reuse the uploads of the first one.
+        // Reject malformed digests.
         digests(&bundles)?;
-        if !bundles.is_empty() && !idempotency_key.is_empty() {
-            let View { state, .. } = call.view(&self.handle, false).await?;
-            if let Some(known) = state.pipeline_with_key(call.caller, &idempotency_key)
-                && let Some(known) = source(&self.handle, &state, known).await?
-            {
-                self.files.reuse_uploads(call, &mut bundles, &digests(&known.bundles)?).await?;
-            }
-        }
+        self.reuse_first_uploads(call, &idempotency_key, &mut bundles).await?;
 
         // Load the template, unless a schedule has already done so.
         if !template.is_empty() && stored.is_none() {
@@ -183,6 +176,24 @@ impl Pipelines {
         Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
     }
 
+    /// If the idempotency key matches an earlier request, replaces `bundles` with that request's equivalent uploads.
+    async fn reuse_first_uploads(
+        &self,
+        call: Call,
+        idempotency_key: &str,
+        bundles: &mut [String],
+    ) -> Result<(), Status> {
+        if bundles.is_empty() || idempotency_key.is_empty() {
+            return Ok(());
+        }
+
+        let View { state, .. } = call.view(&self.handle, false).await?;
+        let Some(first_pipeline) = state.pipeline_with_key(call.caller, idempotency_key) else { return Ok(()) };
+        let Some(first_source) = source(&self.handle, &state, first_pipeline).await? else { return Ok(()) };
+        let first_uploads = digests(&first_source.bundles)?;
+        self.files.reuse_uploads(call, bundles, &first_uploads).await
+    }
+
     /// Reruns a pipeline's unsuccessful jobs, or all of its jobs, as a new pipeline.
     ///
     /// If an earlier retry is still running or has left nothing to do, this returns that retry. Otherwise the new
@@ -213,13 +224,13 @@ impl Pipelines {
 
         // Follow the chain of earlier retries.
         while let Some(retry) = state.retry_of_pipeline(old) {
-            if retry.progress().is_some_and(|planned| !planned.started) && retry.owner == call.caller {
-                // This retry's submission was interrupted, so resume it.
+            if is_resumable(retry, call.caller) {
                 id = retry.id;
                 break;
             }
 
-            // Return the existing retry if this same request has created it, or if it cannot be retried itself.
+            // Return the existing retry if the current request is a repeat of the one that created it, or if that retry
+            // is still running or has left nothing to do.
             let can_retry_again = retry.is_complete() && (request.all || has_work_left(&state, retry));
             if retry.id == id || !can_retry_again {
                 let id = retry.id.to_string();
@@ -359,13 +370,12 @@ impl Pipelines {
 
         // For a repeated request, resume the submission if it was interrupted.
         let jobs = if existing {
-            let is_unfinished = |known: &Pipeline| {
-                known.owner == call.caller && known.progress().is_some_and(|planned| !planned.started)
-            };
-            if !self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(is_unfinished)) {
+            let can_resume = |state: &State| state.pipeline(pipeline).is_some_and(|row| is_resumable(row, call.caller));
+            if !self.handle.inspect(can_resume) {
                 return Ok(answer(position, Vec::new()));
             }
-            run.submissions(pipeline, self.handle.inspect(|state| level_at_creation(state, pipeline, level)))?
+            let original_level = self.handle.inspect(|state| level_at_creation(state, pipeline, level));
+            run.submissions(pipeline, original_level)?
         } else {
             jobs
         };
@@ -445,6 +455,11 @@ impl Pipelines {
         }
         status
     }
+}
+
+/// Whether the pipeline is the caller's, and its submission was interrupted before the pipeline started.
+fn is_resumable(pipeline: &Pipeline, caller: Caller) -> bool {
+    pipeline.owner == caller && pipeline.progress().is_some_and(|progress| !progress.started)
 }
 
 /// Validates a run without the state, using placeholders for its id and digest.

@@ -82,8 +82,8 @@ impl Session {
         self.reconcile_attempts(ids).await
     }
 
-    /// Reconciles these attempts. Reads the state anew, so that it includes any change to a job from before the session
-    /// began to watch that job.
+    /// Reconciles these attempts with the newest state. An older state could lack a change to a job that happened just
+    /// before the session began to watch that job, and no notification would follow.
     pub(super) async fn reconcile_attempts(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
         if ids.is_empty() {
             return Ok(());

@@ -93,8 +93,8 @@ impl Session {
             self.results_at = now.max(self.results_at + interval);
         }
 
-        // Propose the batch early once it holds half of the agent's attempts, counting the new result. Otherwise the
-        // agent could run out of work.
+        // Propose the batch early once it has the results of half of the agent's attempts, including the new result.
+        // The agent gets further attempts only after results are committed, so it could otherwise run out of work.
         let has_due_result =
             |id: &AttemptRef| self.attempts.get(id).is_some_and(|attempt| matches!(attempt.result, Proposal::Due(_)));
         let waiting: Vec<_> = self.timers.attempts().filter(has_due_result).collect();
@@ -210,7 +210,8 @@ impl Session {
             return Ok(());
         }
 
-        // If entries are missing before this batch, drop it and request them, unless it marks those entries as lost.
+        // If entries are missing before this batch, drop the batch and request those entries. The exception is the
+        // gateway's own gap record, which marks the missing entries as lost.
         let fills_gap = origin == BatchOrigin::Gateway && !log_entries::leaves_hole(&batch, attempt.next_sequence);
         if batch.first_sequence > attempt.next_sequence && !fills_gap {
             return self.request_missing_entries(attempt, now).await;
@@ -220,7 +221,8 @@ impl Session {
         let committed = self.gateway.handle.inspect(|state| CommittedState::of(state, self.on, attempt.id));
         let flags = if committed == CommittedState::Freed { FLAG_LATE } else { 0 };
         let hub = &self.gateway.hub;
-        if let Ok(Ok(())) = timeout(hub.extend_timeout(APPEND_TIMEOUT), hub.append(&file, batch, flags)).await {
+        let append_result = timeout(hub.extend_timeout(APPEND_TIMEOUT), hub.append(&file, batch, flags)).await;
+        if let Ok(Ok(())) = append_result {
             attempt.next_sequence = last + 1;
             attempt.log_activity = now;
             attempt.place.schedule(now + PLACE_DELAY);

@@ -141,10 +141,13 @@ impl Session {
         let mut wire_spec = to_proto::spec(&spec, Some(&execution));
         // Fill in the values from upstream jobs first. The variables that are added below include an array task's
         // entry, which must stay as it is even if it looks like a reference to such a value.
-        let values = add_values(state, id.job, &mut wire_spec);
-        let inputs = state.check_inputs(id.job).map_err(|error| error.to_string());
+        let values_result = add_values(state, id.job, &mut wire_spec);
+        let inputs_result = state.check_inputs(id.job).map_err(|error| error.to_string());
         // Why the job cannot start, or empty. The order is sent in either case, and passes the reason to the agent.
-        let cannot_start = values.and(inputs).err().unwrap_or(secrets.cannot_start);
+        let cannot_start = match (values_result, inputs_result) {
+            (Err(reason), _) | (_, Err(reason)) => reason,
+            _ => secrets.cannot_start,
+        };
 
         if let Err(error) = add_variables(&self.gateway.handle, state, id.job, &mut wire_spec).await {
             tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
@@ -154,7 +157,8 @@ impl Session {
         add_resources(footprint, state.worker(attempt.worker)?.capacity, &mut wire_spec);
         add_options(state, id.job, &mut wire_spec);
 
-        let bundles = self.small_inputs(state, wire_spec.files.as_ref().filter(|_| cannot_start.is_empty())).await;
+        let needed_files = if cannot_start.is_empty() { wire_spec.files.as_ref() } else { None };
+        let bundles = self.small_inputs(state, needed_files).await;
         let default_memory_limit = state.memory_limit_mb(id.job).filter(|_| spec.resources.memory_mb == 0);
         hodei_state::failpoint!("gateway::before-run");
         Some(Kind::RunJob(v1::RunJob {

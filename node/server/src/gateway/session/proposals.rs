@@ -95,8 +95,9 @@ impl Session {
 
         // Output files that arrived with the result are stored before the result is proposed.
         for (kind, command) in commands {
-            let outputs = outputs.take_if(|_| matches!(kind, ProposalKind::Result { .. }));
-            let storing = outputs.and_then(|outputs| self.store_outputs(id, *outputs));
+            let is_result = matches!(kind, ProposalKind::Result { .. });
+            let storing =
+                if is_result { outputs.take().and_then(|bundle| self.store_outputs(id, *bundle)) } else { None };
             self.propose(id, kind, command, storing);
         }
     }
@@ -214,13 +215,13 @@ fn result_command(
         report;
     let log = from_proto::log_end(log.as_ref());
 
-    let reason = match reason.unwrap_or_default() {
+    let parsed_reason = match reason.unwrap_or_default() {
         v1::Reason { cause, exit_code, signal, .. } if cause == STOPPED && level >= STOP_EVICTS_LEVEL => {
             Ok(Reason::Evicted { eviction: Eviction::Drained, exit_code, signal })
         }
         reason => from_proto::reason(reason, by.worker.into()),
     };
-    let parsed = reason.and_then(|reason| {
+    let parsed = parsed_reason.and_then(|reason| {
         let outputs = if outputs.is_empty() { None } else { Some(files::digest(&outputs, "outputs")?) };
         Ok((reason.at_level(level), outputs))
     });
@@ -247,8 +248,9 @@ fn result_command(
         extensions = extensions.with(JobFinished::RETRY_COLD, &());
     }
 
-    // Use the older, smaller command if it can hold everything, or if the feature level has no other.
-    if (values.is_empty() && extensions == Extensions::default()) || level < VALUES_LEVEL {
+    // Use the older, smaller `JobResult` if it can hold everything, or if the feature level lacks `JobFinished`.
+    let fits_older_command = values.is_empty() && extensions == Extensions::default();
+    if fits_older_command || level < VALUES_LEVEL {
         return Command::JobResult { attempt, by, reason, log, part };
     }
     Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, extensions }))

@@ -37,8 +37,8 @@ struct WriteFailure {
 
 impl WriteFailures {
     /// Records that the entries after `durable` could not be stored, and returns whether the failure has lasted for
-    /// [`WRITE_FAILURE_TIMEOUT`]. Entries become durable in order and the next one is requested every two seconds, so
-    /// an unchanged `durable` means that the same failure continues.
+    /// [`WRITE_FAILURE_TIMEOUT`]. If `durable` has not changed since the last call, the same failure continues: the
+    /// next entry is requested every two seconds, so any successful write in between would have advanced `durable`.
     fn record(&mut self, durable: u64, now: Instant) -> bool {
         let since = self.current.filter(|failure| failure.durable == durable).map_or(now, |failure| failure.since);
         self.current = Some(WriteFailure { since, durable });
@@ -65,8 +65,8 @@ impl Redirects {
 
 impl Session {
     /// Ensures that this node's copy of an attempt's log is open. A copy whose writes have failed is opened again, and
-    /// may have lost entries. That counts toward redirecting the agent even if the file opens, because on a full disk
-    /// opening succeeds and only the writes fail.
+    /// may have lost entries. The write failure counts toward redirecting the agent even if the file opens again,
+    /// because on a full disk opening succeeds and only the writes fail.
     pub(super) async fn reopen_log(
         &mut self,
         attempt: &mut Attempt,

@@ -87,21 +87,29 @@ impl Session {
         for named in &extras.secrets {
             let missing = || JobSecrets { missing: named.name.clone(), ..JobSecrets::default() };
             let Some(secret) = state.secret_named(&named.name) else { return Ok(missing()) };
-            let value = match &attempt.linked {
-                _ if !secret.is_linked() => self.open(state, secret),
+            let value = if !secret.is_linked() {
+                self.open(state, secret)
+            } else if attempt.reported_phase != ReportedPhase::Nothing {
                 // The agent already has the attempt and its secrets, and ignores the content of a repeated RunJob.
-                _ if attempt.reported_phase != ReportedPhase::Nothing => None,
-                LinkedSecrets::Read(read) if read.contains_key(&secret.id) => {
-                    read.get(&secret.id).map(|value| value.reveal().to_owned())
-                }
-                LinkedSecrets::Unread | LinkedSecrets::Read(_) => {
-                    self.read_linked(state, (id, job.owner), &extras.secrets, read_time(state, id, spec));
-                    return Err(NotReady::Reading);
-                }
-                LinkedSecrets::Reading { .. } => return Err(NotReady::Reading),
-                LinkedSecrets::Unavailable(error) => return Err(NotReady::Unavailable(error.clone())),
-                LinkedSecrets::Refused { name, message } => {
-                    return Ok(JobSecrets { missing: name.clone(), cannot_start: message.clone(), values: Vec::new() });
+                None
+            } else {
+                match &attempt.linked {
+                    LinkedSecrets::Read(read) if read.contains_key(&secret.id) => {
+                        read.get(&secret.id).map(|value| value.reveal().to_owned())
+                    }
+                    LinkedSecrets::Unread | LinkedSecrets::Read(_) => {
+                        self.read_linked(state, (id, job.owner), &extras.secrets, read_time(state, id, spec));
+                        return Err(NotReady::Reading);
+                    }
+                    LinkedSecrets::Reading { .. } => return Err(NotReady::Reading),
+                    LinkedSecrets::Unavailable(error) => return Err(NotReady::Unavailable(error.clone())),
+                    LinkedSecrets::Refused { name, message } => {
+                        return Ok(JobSecrets {
+                            missing: name.clone(),
+                            cannot_start: message.clone(),
+                            values: Vec::new(),
+                        });
+                    }
                 }
             };
 

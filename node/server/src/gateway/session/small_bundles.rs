@@ -65,10 +65,13 @@ impl Session {
         }
 
         let uploads = wanted.bundles.iter().filter_map(|text| state.bundle(&files::digest(text, "").ok()?));
-        let new: Vec<_> = uploads
-            .map(|upload| upload.info)
-            .filter(|info| info.size <= SMALL_BYTES && sent.insert(info.digest))
-            .collect();
+        let mut new = Vec::new();
+        for upload in uploads.filter(|upload| upload.info.size <= SMALL_BYTES) {
+            let is_new_to_agent = sent.insert(upload.info.digest);
+            if is_new_to_agent {
+                new.push(upload.info);
+            }
+        }
         if new.is_empty() {
             return Vec::new();
         }
@@ -80,7 +83,8 @@ impl Session {
             let Ok(data) = data else { break };
             bundles.push(SmallBundle { bundle: Some(files::bundle(info)), data });
         }
-        sent.failed_at = (bundles.len() < new.len()).then(Instant::now);
+        let has_read_failed = bundles.len() < new.len();
+        sent.failed_at = has_read_failed.then(Instant::now);
         bundles
     }
 

@@ -189,7 +189,8 @@ impl Listing {
         let mut stopping = false;
         let mut folders = BTreeSet::new();
 
-        // Oldest first, so that a job that joins the pipeline later shifts no position and renames no folder.
+        // List the oldest job first. Then a job that joins the pipeline later changes neither the positions nor the
+        // folder names of the other jobs.
         for (job, name) in state.inherited_outputs(pipeline).chain(own_jobs.into_iter().rev()) {
             // A job without a name, or whose folder is taken, gets its id as the folder.
             let folder = (!name.is_empty()).then(|| folder_of(&name)).filter(|folder| folders.insert(folder.clone()));
@@ -224,12 +225,12 @@ impl Listing {
     pub fn take(&mut self, limit: usize) -> Vec<ListedBundle> {
         let mut taken = Vec::new();
         while let Some(Part { job, bundle, placement }) = self.parts.get(self.next.part) {
-            let Position { part, task: first } = self.next;
-            // A part is either one fixed bundle, or all outputs of its job from the task `first` on.
-            let outputs =
-                bundle.is_none().then(|| self.state.outputs(*job, first.checked_sub(1))).into_iter().flatten();
-            let outputs = outputs.map(|output| (output.task, output.owner, output.bundle));
+            let Position { part, task: first_task } = self.next;
+            // A part is either one fixed bundle, or all outputs of its job from `first_task` on.
             let fixed = bundle.map(|bundle| (None, *job, bundle));
+            let after_task = first_task.checked_sub(1);
+            let job_outputs = bundle.is_none().then(|| self.state.outputs(*job, after_task));
+            let outputs = job_outputs.into_iter().flatten().map(|output| (output.task, output.owner, output.bundle));
 
             for (task, job, bundle) in fixed.into_iter().chain(outputs) {
                 let position = Position { part, task: task.unwrap_or(0) };
