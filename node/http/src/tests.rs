@@ -149,13 +149,13 @@ impl Node {
             announcer: own,
         });
         let finalizer = Finalizer { myself: myself.clone(), handle: handle.clone(), peers: peers.clone(), dir };
-        let authorities = CaTracker::new(handle.clone(), &credentials);
+        let ca_tracker = CaTracker::new(handle.clone(), &credentials);
         let background = work.peer.background.clone();
         let backups = Backups::new(
             handle.clone(),
             identity.cluster_id,
             finalizer.dir.clone(),
-            authorities.clone(),
+            ca_tracker.clone(),
             None,
             background,
         );
@@ -163,7 +163,7 @@ impl Node {
         let doctor = Arc::new(Doctor::new(
             finalizer.clone(),
             backups.clone(),
-            authorities.clone(),
+            ca_tracker.clone(),
             None,
             work.peer.hub.clone(),
             None,
@@ -172,7 +172,7 @@ impl Node {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
             dir: root.path().to_owned(),
-            cas: authorities.clone(),
+            cas: ca_tracker.clone(),
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
@@ -186,7 +186,7 @@ impl Node {
             cluster: Arc::new(Cluster::new(
                 finalizer,
                 &credentials,
-                authorities.clone(),
+                ca_tracker.clone(),
                 NodeParts {
                     census: work.peer.census.clone(),
                     backups,
@@ -203,7 +203,7 @@ impl Node {
             cas: api::cas::Cas::new(
                 handle.clone(),
                 identity.cluster_id,
-                authorities.clone(),
+                ca_tracker.clone(),
                 credentials.key_ring.clone(),
             ),
             limits: api::limits::Limits::new(handle.clone()),

@@ -252,11 +252,11 @@ pub async fn submit(
     headers: &HeaderMap,
     mut new: NewJob,
 ) -> Result<QueueJobResponse, HttpError> {
-    let decoded = |(path, content): (String, String)| match BASE64_STANDARD.decode(content) {
+    let decode_file = |(path, content): (String, String)| match BASE64_STANDARD.decode(content) {
         Ok(content) => Ok((path, content)),
         Err(_) => Err(HttpError::invalid(format!("files.{path}"), "Base64")),
     };
-    let files = std::mem::take(&mut new.files).into_iter().map(decoded).collect::<Result<Vec<_>, _>>()?;
+    let files = std::mem::take(&mut new.files).into_iter().map(decode_file).collect::<Result<Vec<_>, _>>()?;
 
     let field_paths = FieldPaths::of(&new);
     let pipeline_param = new.pipeline_id.clone();
@@ -268,8 +268,8 @@ pub async fn submit(
     let key = idempotency_key(headers)?.or(file.idempotency_key.take()).unwrap_or_default();
     let id = Uuid::now_v7().to_string();
     let job = QueueJobRequest { id: id.clone(), spec: Some(file.into_spec()), idempotency_key: key };
-    let text = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
-    let request = SubmitJobRequest { job: Some(job), pipeline: text, description, hold };
+    let pipeline_selector = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
+    let request = SubmitJobRequest { job: Some(job), pipeline: pipeline_selector, description, hold };
 
     let submitted = if files.is_empty() {
         api.pipelines.submit_job(call, request).await

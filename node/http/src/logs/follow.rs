@@ -120,7 +120,7 @@ pub async fn open(
     options: StreamOptions,
     resume: Option<ResumePosition>,
 ) -> Result<Option<LogStream>, HttpError> {
-    let ended = job.finished_at_ms > 0;
+    let has_job_ended = job.finished_at_ms > 0;
     let last_attempt = execution.attempt.unwrap_or(job.attempt);
     let Some((first_attempt, first_line)) = start_position(execution, job, options, resume) else { return Ok(None) };
     if execution.attempt.is_some_and(|attempt| attempt != first_attempt) {
@@ -129,7 +129,7 @@ pub async fn open(
 
     // A job that ended long ago gets no more output, so there is nothing to follow.
     let is_output_final =
-        ended && job.finished_at_ms.saturating_add(LATE_OUTPUT_WINDOW_MS) < clock::unix_seconds() * 1_000;
+        has_job_ended && job.finished_at_ms.saturating_add(LATE_OUTPUT_WINDOW_MS) < clock::unix_seconds() * 1_000;
     let options = StreamOptions {
         tail: if resume.is_some() { 0 } else { options.tail },
         follow: options.follow && !is_output_final,
@@ -147,7 +147,7 @@ pub async fn open(
 
     // If the output should exist already, wait for its first event. Then the request can still fail with an HTTP error
     // if the nodes that store the log are unreachable.
-    let expects_output = ended || !options.follow;
+    let expects_output = has_job_ended || !options.follow;
     let event = if expects_output && !is_empty {
         tokio::select! {
             event = first_event(&mut log_events, last_attempt) => event?,

@@ -237,8 +237,8 @@ pub async fn list(
         limit,
         page_token: cursor.unwrap_or_default(),
         name: name.unwrap_or_default(),
-        states: status.iter().flat_map(|all| all.split(',')).map(state).collect::<Result<_, _>>()?,
-        labels: label.iter().flat_map(|all| all.split(',')).map(pair).collect::<Result<_, _>>()?,
+        states: status.iter().flat_map(|comma_list| comma_list.split(',')).map(state).collect::<Result<_, _>>()?,
+        labels: label.iter().flat_map(|comma_list| comma_list.split(',')).map(pair).collect::<Result<_, _>>()?,
         owner: owner.unwrap_or_default(),
         team: team.unwrap_or_default(),
     };

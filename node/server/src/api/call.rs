@@ -111,7 +111,7 @@ impl Call {
 
         // Both checks need a linearizable read. Most commands need neither, and are proposed directly.
         let reply = if checks_owner || full.is_some() {
-            let checked = async move {
+            let check_and_propose = async move {
                 let state = self.view(handle, false).await?.state;
                 if checks_owner {
                     state.check_user(self.viewer(), &envelope.command).map_err(|refusal| error::refusal(&refusal))?;
@@ -124,7 +124,7 @@ impl Call {
                 drop(state);
                 propose(envelope).await
             };
-            checked.boxed().left_future()
+            check_and_propose.boxed().left_future()
         } else {
             propose(envelope).right_future()
         };

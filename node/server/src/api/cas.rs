@@ -36,7 +36,7 @@ use crate::{audit, describe, error, pki::ca_tracker::CaTracker, secrets::KeyRing
 pub struct Cas {
     handle: Handle,
     cluster: ClusterId,
-    authorities: CaTracker,
+    ca_tracker: CaTracker,
     key_ring: Arc<KeyRing>,
 }
 
@@ -49,8 +49,8 @@ struct Committed {
 
 impl Cas {
     #[must_use]
-    pub fn new(handle: Handle, cluster: ClusterId, authorities: CaTracker, key_ring: Arc<KeyRing>) -> Self {
-        Self { handle, cluster, authorities, key_ring }
+    pub fn new(handle: Handle, cluster: ClusterId, ca_tracker: CaTracker, key_ring: Arc<KeyRing>) -> Self {
+        Self { handle, cluster, ca_tracker, key_ring }
     }
 
     /// Lists all CAs, oldest first.
@@ -185,7 +185,7 @@ impl Cas {
 
     fn add_command(&self, new: &SigningCa, csr: Option<String>) -> Result<AddCa, Status> {
         // Get the current CA before the state, so that the state is recent enough to contain that CA if it is stored.
-        let signer = self.authorities.current();
+        let signer = self.ca_tracker.current();
         let state = self.handle.view().state;
         let seal = |signing_ca: &SigningCa| self.seal(&state, signing_ca.der(), signing_ca.bare_key_pem());
         // The cluster's first CA is not in the state until a second CA is added, so this command stores both.
@@ -232,7 +232,7 @@ impl Cas {
 
     fn describe_all(&self, state: &State) -> Result<Vec<v1::Ca>, Status> {
         if state.ca_in_use().is_none() {
-            return Ok(vec![describe_ca(FIRST_CA, self.authorities.current().der(), CaState::InUse, Millis(0))?]);
+            return Ok(vec![describe_ca(FIRST_CA, self.ca_tracker.current().der(), CaState::InUse, Millis(0))?]);
         }
         state.cas().map(describe_stored).collect()
     }

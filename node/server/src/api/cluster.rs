@@ -57,7 +57,7 @@ pub struct Cluster {
     myself: Arc<LocalNode>,
     handle: Handle,
     peers: Arc<Peers>,
-    authorities: CaTracker,
+    ca_tracker: CaTracker,
     key_ring: Arc<KeyRing>,
     enrollments: Semaphore,
     /// Serializes member removals from their checks to their commit, so each one sees the result of the previous one.
@@ -74,7 +74,7 @@ impl Cluster {
     pub fn new(
         finalizer: Finalizer,
         credentials: &Credentials,
-        authorities: CaTracker,
+        ca_tracker: CaTracker,
         parts: NodeParts,
         founded: CancellationToken,
     ) -> Self {
@@ -82,7 +82,7 @@ impl Cluster {
         let removal = Semaphore::new(1);
         let key_ring = credentials.key_ring.clone();
         let Finalizer { myself, handle, peers, .. } = finalizer.clone();
-        Self { myself, handle, peers, authorities, key_ring, enrollments, removal, finalizer, parts, founded }
+        Self { myself, handle, peers, ca_tracker, key_ring, enrollments, removal, finalizer, parts, founded }
     }
 
     /// Why this node cannot commit jobs at present, as far as it knows. `None` if it can.

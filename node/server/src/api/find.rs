@@ -154,30 +154,30 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
 
     // An abandoned pipeline never ran, so it must not shadow another pipeline of the same name.
     let same_name = || state.pipelines_newest_first(None).filter(|pipeline| pipeline.name == text);
-    let named = || same_name().filter(|pipeline| !pipeline.is_abandoned());
+    let candidates = || same_name().filter(|pipeline| !pipeline.is_abandoned());
     let is_of_team = |pipeline: &Pipeline| {
         pipeline.team().and_then(|name| state.team(&name)).is_some_and(|team| team.has_member(caller))
     };
     // The owner of the newest pipeline of this name, for notes and error messages.
-    let newest = named().next().map(|pipeline| pipeline.owner);
+    let newest_owner = candidates().next().map(|pipeline| pipeline.owner);
 
     // Prefer the caller's own pipeline, then a shared one, then the caller's abandoned one.
-    let chosen = named()
+    let chosen = candidates()
         .find(|pipeline| pipeline.owner == caller)
-        .or_else(|| named().find(|pipeline| !state.is_private() || is_of_team(pipeline)))
+        .or_else(|| candidates().find(|pipeline| !state.is_private() || is_of_team(pipeline)))
         .or_else(|| same_name().find(|pipeline| pipeline.owner == caller));
     if let Some(chosen) = chosen {
-        note_owner(state, ("pipeline", text), caller, chosen.owner, newest.unwrap_or(chosen.owner));
-        let live = named().filter(|pipeline| pipeline.owner == caller && !pipeline.all_jobs_ended());
+        note_owner(state, ("pipeline", text), caller, chosen.owner, newest_owner.unwrap_or(chosen.owner));
+        let live = candidates().filter(|pipeline| pipeline.owner == caller && !pipeline.all_jobs_ended());
         note_same_name(("pipeline", text), chosen.id.0, live.map(|pipeline| pipeline.id.0));
         return Ok(chosen);
     }
 
     if text == "last" {
-        return state.last_pipeline(caller).ok_or_else(|| not_found(newest));
+        return state.last_pipeline(caller).ok_or_else(|| not_found(newest_owner));
     }
 
-    pipeline_by_suffix(state, text)?.ok_or_else(|| not_found(newest))
+    pipeline_by_suffix(state, text)?.ok_or_else(|| not_found(newest_owner))
 }
 
 fn pipeline_by_suffix<'a>(state: &'a State, text: &str) -> Result<Option<&'a Pipeline>, Status> {

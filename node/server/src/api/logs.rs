@@ -144,21 +144,21 @@ impl Logs {
             jobs.extend(readable_pipeline_jobs(&state, call, &pipeline)?);
         }
 
-        // `labelled` selects the jobs with the label: the existing ones now and, with `follow`, new ones later.
-        let mut labelled = (!label.is_empty()).then(|| with_label(label, call.viewer()));
-        if let Some(select) = &mut labelled {
+        // `label_selection` selects the jobs with the label: the existing ones now and, with `follow`, new ones later.
+        let mut label_selection = (!label.is_empty()).then(|| with_label(label, call.viewer()));
+        if let Some(select) = &mut label_selection {
             jobs.extend(select(&state));
         }
 
         // Selectors, pipeline and label may match the same job.
-        let mut known = HashSet::new();
-        jobs.retain(|named_job| known.insert(named_job.job));
+        let mut job_ids = HashSet::new();
+        jobs.retain(|named_job| job_ids.insert(named_job.job));
         if jobs.len() > MAX_MERGED_JOBS {
             return Err(error::invalid("jobs", "at most 10,000 jobs"));
         }
 
-        self.note_held_back(&state, |held| known.contains(&held));
-        let future_jobs = labelled.filter(|_| follow);
+        self.note_held_back(&state, |held| job_ids.contains(&held));
+        let future_jobs = label_selection.filter(|_| follow);
         let request = merge::Request { jobs, follow, future_jobs, since_ms, tail, attempt, filter, without_job_ends };
         Ok(self.merge(state, call.viewer(), request))
     }

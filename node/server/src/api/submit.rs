@@ -58,7 +58,7 @@ pub(super) fn submit_with(
 ) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
     submission.drop_hints_above(handle.inspect(hodei_state::State::feature_level));
     let SubmitJob { job: id, ref spec, ref idempotency_key, .. } = submission.job;
-    let checked = handle.inspect(|state| {
+    let validation = handle.inspect(|state| {
         image::check_job(state, spec)?;
         check_id(state, &submission)?;
         let warnings =
@@ -80,7 +80,7 @@ pub(super) fn submit_with(
     }
 
     async move {
-        let (mut warnings, seems_to_fit_nothing) = checked?;
+        let (mut warnings, seems_to_fit_nothing) = validation?;
         if let Some(uploads) = uploads {
             Box::pin(call.check_uploads(handle, uploads)).await?;
         }

@@ -125,24 +125,25 @@ impl Source {
             return Err(error::invalid("work", "either a file or a template"));
         }
 
-        // `named` is the version that the reference asks for. If its author is not trusted, `choose` returns an older
-        // version or none, and `untrusted` tells the user why.
+        // If the author of the requested version is not trusted, `choose` returns an older version or none, and
+        // `untrusted_reason` tells the user why.
         let (name, pinned) = template_and_version(&template)?;
-        let named = templates::find(state, &template)?;
-        let trusted = if matches!(owner, Caller::Admin(_)) {
+        let requested_version = templates::find(state, &template)?;
+        let trusted_users = if matches!(owner, Caller::Admin(_)) {
             "an administrator"
         } else {
             "the schedule's owner or an administrator"
         };
-        let untrusted = format!(
-            "{name}@{0} was put by {1}, not by {trusted}; to run it, put the schedule with --template {name}@{0}",
-            named.version,
-            state.display_name(named.by)
+        let untrusted_reason = format!(
+            "{name}@{0} was put by {1}, not by {trusted_users}; to run it, put the schedule with --template {name}@{0}",
+            requested_version.version,
+            state.display_name(requested_version.by)
         );
-        let Some(chosen) = choose(name, pinned) else { return Err(error::failed_precondition(untrusted)) };
+        let Some(chosen) = choose(name, pinned) else { return Err(error::failed_precondition(untrusted_reason)) };
 
         let version = chosen.version;
-        let held_back = (version != named.version).then(|| format!("stays on {name}@{version}: {untrusted}"));
+        let held_back =
+            (version != requested_version.version).then(|| format!("stays on {name}@{version}: {untrusted_reason}"));
         let file = templates::text(handle, chosen).await?;
         let owner = Some(owner);
         let author = templates::author(chosen, &template);
@@ -329,10 +330,11 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
     let rules = if may_be_legacy { Rules::Stored } else { Rules::Current };
     let params = pipelinefile::params(file).map_err(bad_file)?;
     let known_value = |param: &TemplateParam| param.default.clone().or_else(|| param.one_of.first().cloned());
-    // Validates the file with `string` as the sample for each string parameter that has no known value.
-    let check_with = async |string: &str| {
-        let value =
-            |param: &TemplateParam| known_value(param).unwrap_or_else(|| sample(&param.r#type, string).to_owned());
+    // Validates the file with `sample_string` as the sample for each string parameter that has no known value.
+    let check_with = async |sample_string: &str| {
+        let value = |param: &TemplateParam| {
+            known_value(param).unwrap_or_else(|| sample(&param.r#type, sample_string).to_owned())
+        };
         let params = params.iter().map(|param| (param.name.clone(), value(param))).collect();
         let template = Some(Default::default());
         check_as(state, Source { file: file.to_owned(), params, template, ..Source::default() }, rules).await
@@ -343,10 +345,10 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
     }
 
     // Keep the advice from any sample, but only the errors that occur with every sample.
-    let mut common: Option<BTreeSet<Phrase>> = None;
+    let mut common_errors: Option<BTreeSet<Phrase>> = None;
     let mut advice = BTreeSet::new();
-    for string in ["x", "1", "1s", "1GiB", "/x"] {
-        let phrases: BTreeSet<_> = match check_with(string).await {
+    for sample_string in ["x", "1", "1s", "1GiB", "/x"] {
+        let phrases: BTreeSet<_> = match check_with(sample_string).await {
             Ok(missing) => missing.phrases().collect(),
             Err(status) => {
                 let phrase = format!("is refused with sample values for its parameters: {}", status.message());
@@ -357,15 +359,15 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
         let (sample_advice, mut errors): (BTreeSet<_>, _) =
             phrases.into_iter().partition(|(kind, _)| *kind == RemarkKind::Advice);
         advice.extend(sample_advice);
-        if let Some(earlier_errors) = &common {
+        if let Some(earlier_errors) = &common_errors {
             errors.retain(|phrase| earlier_errors.contains(phrase));
         }
-        common = Some(errors);
-        if common.as_ref().is_some_and(BTreeSet::is_empty) {
+        common_errors = Some(errors);
+        if common_errors.as_ref().is_some_and(BTreeSet::is_empty) {
             break;
         }
     }
-    Ok(common.into_iter().flatten().chain(advice).collect())
+    Ok(common_errors.into_iter().flatten().chain(advice).collect())
 }
 
 /// A sample value for a parameter of type `kind`. String parameters get `string`.

@@ -126,7 +126,7 @@ pub fn decide(
     sent_orders: SentOrders,
     now: Instant,
 ) -> Action {
-    let due = |last: Option<Instant>, interval: Duration| last.is_none_or(|last| now >= last + interval);
+    let is_due = |last: Option<Instant>, interval: Duration| last.is_none_or(|last| now >= last + interval);
     match (committed, reported_phase) {
         // An ended attempt needs no order. Neither does an attempt that was assigned before a recovery, and that the
         // agent does not have: it may already have run, so it must not be sent again. Its lease will expire, and the
@@ -136,7 +136,7 @@ pub fn decide(
 
         // Cancelling takes precedence over running. An agent that does not have the attempt answers by declining it.
         (CommittedState::Owned { cancel: Some((reason, grace_period_ms)), .. }, _) => {
-            if due(sent_orders.cancel, CANCEL_RESEND_INTERVAL) {
+            if is_due(sent_orders.cancel, CANCEL_RESEND_INTERVAL) {
                 Action::Cancel { reason: reason.clone(), grace_period_ms: *grace_period_ms }
             } else {
                 Action::Wait(sent_orders.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
@@ -147,7 +147,7 @@ pub fn decide(
         // Sending the order is safe even if the agent once ran the attempt and no longer lists it: the agent never
         // starts an attempt twice, and answers with the attempt's status.
         (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting) => {
-            if due(sent_orders.run, RUN_RESEND_INTERVAL) {
+            if is_due(sent_orders.run, RUN_RESEND_INTERVAL) {
                 Action::Run
             } else {
                 Action::Wait(sent_orders.run.map(|at| at + RUN_RESEND_INTERVAL))

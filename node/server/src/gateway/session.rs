@@ -142,10 +142,10 @@ impl Gateway {
         let registration = self.relay.register(worker, order_sender.clone()).await;
         let mut session = Session::new(self.clone(), on, stream, out.clone(), registration);
 
-        let ended = session.run(inbound, orders, attach).await;
+        let session_end = session.run(inbound, orders, attach).await;
         self.terminals.unregister(worker, &order_sender);
 
-        let result = match ended {
+        let result = match session_end {
             // The worker has a newer stream, so there is nothing to detach.
             SessionEnd::Superseded => return Err(Status::aborted("a newer stream of this worker is attached")),
             SessionEnd::Stopping => Err(error::unavailable("the node is stopping")),
@@ -356,13 +356,13 @@ impl Session {
         let stop = self.gateway.background.stop_token().clone();
         let mut worker = self.gateway.handle.subscribe(Topic::Worker(self.on.worker));
         worker.mark_changed();
-        if let Err(ended) = self.send_attached().await {
-            return ended;
+        if let Err(session_end) = self.send_attached().await {
+            return session_end;
         }
 
         // Resuming the attempts that the agent lists is expensive, so the turnstile admits one session at a time. The
         // loop below serves the stream while this session waits, and resumes the attempts when its turn comes.
-        let mut listed = self.track_listed_attempts(attach);
+        let mut listed_ids = self.track_listed_attempts(attach);
 
         let turnstile = self.gateway.turnstile.clone();
         let mut turn = pin!(turnstile.pass());
@@ -374,7 +374,7 @@ impl Session {
             let due = self.due();
             let step = tokio::select! {
                 () = &mut stopped => Err(SessionEnd::Stopping),
-                () = &mut turn, if !listed.is_empty() => self.resume(std::mem::take(&mut listed)).await,
+                () = &mut turn, if !listed_ids.is_empty() => self.resume(std::mem::take(&mut listed_ids)).await,
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage { kind: Some(kind) })) => self.handle_message(kind).await,
                     Some(Ok(WorkerMessage { kind: None })) => Ok(()),
@@ -392,8 +392,8 @@ impl Session {
                 () = sleep_until(due.unwrap_or_else(far_future)), if due.is_some() => self.reconcile_due().await,
                 () = self.out.closed() => Err(SessionEnd::Gone),
             };
-            if let Err(ended) = step {
-                return ended;
+            if let Err(session_end) = step {
+                return session_end;
             }
         }
     }

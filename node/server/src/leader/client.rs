@@ -109,7 +109,7 @@ impl LeaderClient {
         let stop = background.stop_token().clone();
         background.spawn(async move {
             loop {
-                let sent = tokio::select! {
+                let is_open = tokio::select! {
                     () = stop.cancelled() => false,
                     () = out.closed() => false,
                     request = requests.next() => match request {
@@ -122,7 +122,7 @@ impl LeaderClient {
                         None => false,
                     },
                 };
-                if !sent {
+                if !is_open {
                     return;
                 }
             }

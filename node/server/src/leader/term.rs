@@ -89,7 +89,7 @@ pub struct Term {
     term: u64,
     clock: Clock,
     liveness: Liveness,
-    streams: SilenceDetector,
+    silence_detector: SilenceDetector,
     /// When to check next for silent workers and outages of secret sources.
     silence_check_at: Instant,
     /// The connected gateways, by connection number.
@@ -144,7 +144,7 @@ impl Term {
             term,
             clock,
             liveness,
-            streams: SilenceDetector::default(),
+            silence_detector: SilenceDetector::default(),
             silence_check_at: now,
             links: BTreeMap::new(),
             waiting: Vec::new(),
@@ -286,7 +286,7 @@ impl Term {
             Err(error) => {
                 tracing::warn!(heartbeats = heartbeats.len(), %error, "heartbeats could not be confirmed");
                 // These workers did send heartbeats, so they must not count as silent. Restart the silence timers.
-                self.streams = SilenceDetector::default();
+                self.silence_detector = SilenceDetector::default();
                 return;
             }
         };
@@ -384,7 +384,7 @@ impl Term {
 
         commands.extend(plan.commands);
         self.request_heartbeats(&state, plan.ask_heartbeat, at);
-        commands.extend(provision.orders.into_iter().filter_map(|planned| self.want(&state, planned)));
+        commands.extend(provision.orders.into_iter().filter_map(|planned| self.order_worker_command(&state, planned)));
         commands.extend(provision.commands);
 
         let replan_stamp = plan.wake_at.into_iter().chain(provision.wake_at).min();
@@ -405,7 +405,7 @@ impl Term {
 
         if self.silence_check_at <= at {
             if !is_behind {
-                commands.extend(self.streams.detach_silent(state, self.liveness.memory(), now.mono));
+                commands.extend(self.silence_detector.detach_silent(state, self.liveness.memory(), now.mono));
             }
             self.liveness.record_outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
             self.warnings.set_defects(self.liveness.memory().defects());
@@ -461,7 +461,7 @@ impl Term {
 
     /// Builds the command that provisions a worker. It has a new worker id, and the hash of the secret with which the
     /// worker's agent will enroll. `None` if that secret cannot be derived.
-    fn want(&self, state: &State, planned: PlannedWorker) -> Option<Command> {
+    fn order_worker_command(&self, state: &State, planned: PlannedWorker) -> Option<Command> {
         let worker = WorkerId(uuid::Uuid::now_v7().as_u128());
         let PlannedWorker { pool, number, provider, image, size } = planned;
         let secret = self.key_ring.new_worker_secret(state, worker).ok()?.hash();

@@ -71,7 +71,7 @@ impl Cluster {
             return Err(error::internal(format_args!("unexpected outcome of an enrollment: {outcome:?}")));
         };
 
-        let issuer = self.authorities.current();
+        let issuer = self.ca_tracker.current();
         let certificate = issuer.issue(Subject { cluster, caller: issued }, &csr.public_key);
         let mut answer = EnrollResponse {
             cluster_id: cluster.to_string(),
@@ -121,7 +121,7 @@ impl Cluster {
     async fn check_known(&self, token: &Token, by: Instant) -> Result<(), Status> {
         let secret = token.secret_hash();
         let known = |view: &hodei_raft::View| view.state.tokens().any(|token| token.secret_hash == secret);
-        let trusted = || check_ca(self.authorities.current().lineage(), token);
+        let trusted = || check_ca(self.ca_tracker.current().lineage(), token);
 
         // A stale view is enough to accept a token: if it has been removed since, `apply` refuses the command.
         if known(&self.handle.view()) && trusted().is_ok() {

@@ -41,7 +41,7 @@ impl Cluster {
             return Err(error::revoked(caller));
         }
 
-        let issuer = self.authorities.current();
+        let issuer = self.ca_tracker.current();
         let certificate = issuer.issue(Subject { cluster: self.myself.cluster, caller }, &csr.public_key);
         tracing::info!(who = %caller, "renewed a certificate");
         Ok(RenewResponse {

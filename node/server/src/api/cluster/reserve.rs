@@ -39,7 +39,7 @@ impl Cluster {
             Some(_) => Role::User,
             None => Role::Agent,
         };
-        let token = Token::new(role, self.authorities.current().hash(), secret);
+        let token = Token::new(role, self.ca_tracker.current().hash(), secret);
         Ok(IssuedToken { id, token, expires_at_ms: created.expires_at_ms, warnings: created.warnings })
     }
 

@@ -99,13 +99,13 @@ impl Cluster {
     async fn sole_logs(&self, state: &State, node: NodeId) -> Vec<LogKey> {
         let candidates = self.candidates(state, node);
         let keys: Vec<_> = candidates.iter().map(|candidate| candidate.key).collect();
-        let own = self.parts.census.longest_copies(&[node], &keys).await;
+        let own_copies = self.parts.census.longest_copies(&[node], &keys).await;
 
         // Pair each log with its target: the sequence number that another member's copy must reach. The target is fixed
         // now, because the copy of a growing log always lags behind the original.
         let mut pending = Vec::new();
-        for (candidate, last_sequence) in candidates.into_iter().zip(own.last_sequences) {
-            if own.has_all_answers {
+        for (candidate, last_sequence) in candidates.into_iter().zip(own_copies.last_sequences) {
+            if own_copies.has_all_answers {
                 pending.push((candidate, last_sequence));
             } else if candidate.is_presumed_here {
                 let target = final_sequence(state, candidate.key).unwrap_or(u64::MAX);
@@ -119,17 +119,17 @@ impl Cluster {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let keys: Vec<_> = pending.iter().map(|(candidate, _)| candidate.key).collect();
-            let kept = self.parts.census.longest_copies(&others, &keys).await;
-            let has_old_node = own.has_old_node || kept.has_old_node;
+            let other_copies = self.parts.census.longest_copies(&others, &keys).await;
+            let has_old_node = own_copies.has_old_node || other_copies.has_old_node;
 
             // Keep waiting only for the logs whose longest copy has not reached the target.
-            let mut copied_sequences = kept.last_sequences.into_iter();
+            let mut copied_sequences = other_copies.last_sequences.into_iter();
             pending.retain(|(_, target)| copied_sequences.next().is_none_or(|sequence| sequence < *target));
             if has_old_node {
                 // A node of an old release cannot be asked, so a presumed copy has to be enough.
                 pending.retain(|(candidate, _)| !candidate.is_presumed_copied);
             }
-            if !own.has_all_answers {
+            if !own_copies.has_all_answers {
                 // The leaving node does not answer, but a log is safe if its agent resends it to another node.
                 pending.retain(|(candidate, _)| !self.is_delivered_elsewhere(candidate.key, node));
             }
@@ -144,7 +144,7 @@ impl Cluster {
     /// The logs that no other member is known to have, newest first.
     fn candidates(&self, state: &State, node: NodeId) -> Vec<Candidate> {
         let (_count, held_attempts) = state.logs_held_only_by(node, usize::MAX);
-        let held: BTreeSet<_> = held_attempts.into_iter().map(|(job, attempt)| LogKey { job, attempt }).collect();
+        let held_logs: BTreeSet<_> = held_attempts.into_iter().map(|(job, attempt)| LogKey { job, attempt }).collect();
         let reports = self.repair_reports(state);
 
         let mut candidates = Vec::new();
@@ -154,7 +154,7 @@ impl Cluster {
 
             // Skip the log if its last holder is another node that is alive. If the last holder is down or removed, the
             // leaving node may have the only remaining copy.
-            let is_presumed_here = held.contains(&key) || !state.is_member(last_holder);
+            let is_presumed_here = held_logs.contains(&key) || !state.is_member(last_holder);
             if !is_presumed_here && self.peers.is_alive(last_holder) {
                 continue;
             }

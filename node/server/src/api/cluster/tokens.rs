@@ -87,7 +87,7 @@ impl Cluster {
             name: request.name,
             user,
             team: request.team,
-            ca_hash: base32::encode(&self.authorities.current().hash()),
+            ca_hash: base32::encode(&self.ca_tracker.current().hash()),
             expires_at_ms: to_proto::ms(expires_at),
         })
     }

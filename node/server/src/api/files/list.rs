@@ -163,6 +163,7 @@ impl Files {
             (JobLocation::Archived(_), None) => Err(error::internal("an archived job without an archive")),
         }
     }
+
     async fn pipeline_listing(&self, call: Call, selector: &str, direction: Direction) -> Result<Listing, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let found = find::pipeline(&state, selector, call.caller)?;

@@ -75,28 +75,28 @@ impl Jobs {
             return Err(error::unavailable("the node is stopping"));
         }
 
-        // Describe each job that has progressed, and collect its requested output files in `wanted`.
+        // Describe each job that has progressed, and collect its requested output files in `requested_files`.
         let View { state, .. } = self.handle.view();
         let mut advances = Vec::new();
         let mut listed_tasks = 0;
-        let by = call.with_new_deadline().deadline;
-        let mut wanted = Vec::new();
+        let deadline = call.with_new_deadline().deadline;
+        let mut requested_files = Vec::new();
         for awaited in awaited.iter().filter(|awaited| awaited.has_advanced(&state)) {
             let id = awaited.job;
             if let Some(file) = &awaited.file {
-                wanted.push((id, file));
+                requested_files.push((id, file));
             }
-            let job = self.describe_or_archived(call, &state, id, by).await?;
+            let job = self.describe_or_archived(call, &state, id, deadline).await?;
             let job = call.redact(&state, job);
 
             let count = state.array(id).map_or(0, |array| array.tasks.all);
             listed_tasks += count;
-            let list = move |state: &State| Some(EndedTasks::of(state, state.array(id)?));
+            let list_ended_tasks = move |state: &State| Some(EndedTasks::of(state, state.array(id)?));
             let tasks = if count <= MAX_TASKS_LISTED_INLINE {
-                list(&state)
+                list_ended_tasks(&state)
             } else {
                 let state = state.clone();
-                spawn_blocking(move || list(&state)).await.map_err(error::internal)?
+                spawn_blocking(move || list_ended_tasks(&state)).await.map_err(error::internal)?
             };
 
             advances.push(JobProgress { id, job, tasks, files: Vec::new() });
@@ -105,7 +105,7 @@ impl Jobs {
             }
         }
 
-        for file in self.files.small_outputs(call, &state, &wanted).await {
+        for file in self.files.small_outputs(call, &state, &requested_files).await {
             if let Some(advance) = advances.iter_mut().find(|advance| advance.id == file.job) {
                 advance.files.push(file);
             }

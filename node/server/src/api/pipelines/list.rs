@@ -49,16 +49,16 @@ impl Pipelines {
         let describe = |pipeline: &&Pipeline| call.redact(&state, pipelines::pipeline(&state, pipeline));
         let token = |pipeline: &&Pipeline| format!("{}.{}", pipeline.created_index, pipeline.created_offset);
         let mut all = state.pipelines_newest_first(before);
-        let mut last = None;
-        let searched = all.by_ref().take(MAX_SEARCHED).inspect(|pipeline| last = Some(*pipeline));
+        let mut last_examined = None;
+        let searched = all.by_ref().take(MAX_SEARCHED).inspect(|pipeline| last_examined = Some(*pipeline));
         let (pipelines, mut next_page_token) = size::page(searched.filter(is_wanted), limit, describe, token);
 
         // If the scan limit ended the page, continue after the last pipeline examined.
-        if let Some(last) = last
+        if let Some(last_examined) = last_examined
             && next_page_token.is_empty()
             && all.next().is_some()
         {
-            next_page_token = token(&last);
+            next_page_token = token(&last_examined);
         }
         Ok(ListPipelinesResponse { pipelines, position: Some(describe::position(position)), next_page_token })
     }

@@ -353,11 +353,11 @@ impl Pipelines {
         let Outcome::PipelineCreated { pipeline, existing } = outcome else {
             return Err(error::internal(format!("unexpected outcome of creating a pipeline: {outcome:?}")));
         };
-        let all = count(jobs.len());
+        let job_count = count(jobs.len());
         let answer = |position: Position, warnings| RunPipelineResponse {
             id: pipeline.to_string(),
             existing,
-            jobs: all,
+            jobs: job_count,
             position: Some(position),
             warnings,
         };
@@ -385,7 +385,8 @@ impl Pipelines {
             Err(status) => return Err(self.abort_start(call, pipeline, status).await),
         };
 
-        let start = StartPipeline { pipeline, jobs: all, file: Body::Inline(file), extensions: Extensions::default() };
+        let start =
+            StartPipeline { pipeline, jobs: job_count, file: Body::Inline(file), extensions: Extensions::default() };
         match call.propose(&self.handle, Command::StartPipeline(Box::new(start))).await {
             Ok((Outcome::Done | Outcome::Unchanged, position)) => Ok(answer(position, warnings)),
             Ok((Outcome::Refused(refusal), _)) => Err(self.abort_start(call, pipeline, error::refusal(&refusal)).await),

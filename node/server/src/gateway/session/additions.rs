@@ -102,7 +102,7 @@ fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> 
         variables.push(("HODEI_PIPELINE_NAME", one_line(&pipeline.name)));
     }
 
-    let Some(failed) = state.failures_before(job, MAX_FAILURES) else { return variables };
+    let Some(failed_jobs) = state.failures_before(job, MAX_FAILURES) else { return variables };
     if let Some(pipeline) = pipeline {
         variables.push(("HODEI_PIPELINE_RESULT", state.pipeline_result(pipeline).name().to_owned()));
     }
@@ -118,10 +118,12 @@ fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> 
         Some(one_line(&reason_text(&reason)))
     };
 
-    let lines = |line: &dyn Fn(&Job) -> String| failed.iter().map(|job| line(job)).collect::<Vec<_>>().join("\n");
-    variables.push(("HODEI_FAILED_JOBS", lines(&name)));
-    variables.push(("HODEI_FAILED_JOB_IDS", lines(&|job| job.id.to_string())));
-    variables.push(("HODEI_FAILURES", lines(&|job| format!("{}: {}", name(job), reason(job).unwrap_or_default()))));
+    let line_per_job =
+        |line: &dyn Fn(&Job) -> String| failed_jobs.iter().map(|job| line(job)).collect::<Vec<_>>().join("\n");
+    variables.push(("HODEI_FAILED_JOBS", line_per_job(&name)));
+    variables.push(("HODEI_FAILED_JOB_IDS", line_per_job(&|job| job.id.to_string())));
+    variables
+        .push(("HODEI_FAILURES", line_per_job(&|job| format!("{}: {}", name(job), reason(job).unwrap_or_default()))));
     variables
 }
 

@@ -84,11 +84,11 @@ impl Session {
         let now = Instant::now();
         let slots =
             |state: &State| state.worker(self.on.worker).map(|worker| (worker.used.slots, worker.capacity.slots));
-        let Some((used, capacity)) = self.gateway.handle.inspect(slots) else { return now };
+        let Some((used_slots, total_slots)) = self.gateway.handle.inspect(slots) else { return now };
 
         // Schedule a new batch, unless the result can join one that is still waiting.
         if self.results_at <= now {
-            let has_queued_attempts = used > capacity;
+            let has_queued_attempts = used_slots > total_slots;
             let interval = if has_queued_attempts { RESULT_BATCH_INTERVAL } else { Duration::ZERO };
             self.results_at = now.max(self.results_at + interval);
         }
@@ -97,9 +97,9 @@ impl Session {
         // The agent gets further attempts only after results are committed, so it could otherwise run out of work.
         let has_due_result =
             |id: &AttemptRef| self.attempts.get(id).is_some_and(|attempt| matches!(attempt.result, Proposal::Due(_)));
-        let waiting: Vec<_> = self.timers.attempts().filter(has_due_result).collect();
-        if 2 * (waiting.len() + 1) >= used as usize {
-            for id in waiting {
+        let batched_attempts: Vec<_> = self.timers.attempts().filter(has_due_result).collect();
+        if 2 * (batched_attempts.len() + 1) >= used_slots as usize {
+            for id in batched_attempts {
                 if let Some(attempt) = self.attempts.get_mut(&id) {
                     attempt.result.schedule(now);
                     self.touched.push(id);
@@ -201,12 +201,12 @@ impl Session {
         origin: BatchOrigin,
     ) -> Result<(), SessionEnd> {
         let now = Instant::now();
-        let last = log_entries::last_sequence(&batch);
-        attempt.agent_last_sequence = attempt.agent_last_sequence.max(last);
+        let last_sequence = log_entries::last_sequence(&batch);
+        attempt.agent_last_sequence = attempt.agent_last_sequence.max(last_sequence);
 
         self.reopen_log(attempt, OpenMode::OrCreate, now).await?;
         let Some(file) = attempt.file.clone().filter(|file| !file.progress().failed) else { return Ok(()) };
-        if last < attempt.next_sequence {
+        if last_sequence < attempt.next_sequence {
             return Ok(());
         }
 
@@ -223,7 +223,7 @@ impl Session {
         let hub = &self.gateway.hub;
         let append_result = timeout(hub.extend_timeout(APPEND_TIMEOUT), hub.append(&file, batch, flags)).await;
         if let Ok(Ok(())) = append_result {
-            attempt.next_sequence = last + 1;
+            attempt.next_sequence = last_sequence + 1;
             attempt.log_activity = now;
             attempt.place.schedule(now + PLACE_DELAY);
         } else {

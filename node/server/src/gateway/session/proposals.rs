@@ -53,7 +53,7 @@ impl Session {
     /// Starts the proposals that are due for an attempt.
     pub(super) fn run_proposals(&mut self, id: AttemptRef, now: Instant) {
         let holder = self.gateway.handle.node_id();
-        let here = LogPartLocation { holder, first_sequence: 1 };
+        let log_location = LogPartLocation { holder, first_sequence: 1 };
         let by = self.on;
         let mut commands = Vec::new();
         let mut outputs = None;
@@ -83,14 +83,14 @@ impl Session {
                         attempt.place = Proposal::Running;
                     }
                     let level = self.gateway.handle.inspect(State::feature_level);
-                    let command = result_command(*report, id, by, places_log.then_some(here), level);
+                    let command = result_command(*report, id, by, places_log.then_some(log_location), level);
                     commands.push((ProposalKind::Result { places_log }, command));
                 }
                 None => attempt.result = Proposal::Settled,
             }
         }
         if attempt.place.begin(now) {
-            commands.push((ProposalKind::Place, Command::PlaceLog { attempt: id, part: here }));
+            commands.push((ProposalKind::Place, Command::PlaceLog { attempt: id, part: log_location }));
         }
 
         // Output files that arrived with the result are stored before the result is proposed.

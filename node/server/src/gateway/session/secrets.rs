@@ -84,9 +84,9 @@ impl Session {
         }
 
         let mut values = Vec::new();
-        for named in &extras.secrets {
-            let missing = || JobSecrets { missing: named.name.clone(), ..JobSecrets::default() };
-            let Some(secret) = state.secret_named(&named.name) else { return Ok(missing()) };
+        for secret_ref in &extras.secrets {
+            let missing = || JobSecrets { missing: secret_ref.name.clone(), ..JobSecrets::default() };
+            let Some(secret) = state.secret_named(&secret_ref.name) else { return Ok(missing()) };
             let value = if !secret.is_linked() {
                 self.open(state, secret)
             } else if attempt.reported_phase != ReportedPhase::Nothing {
@@ -94,8 +94,8 @@ impl Session {
                 None
             } else {
                 match &attempt.linked {
-                    LinkedSecrets::Read(read) if read.contains_key(&secret.id) => {
-                        read.get(&secret.id).map(|value| value.reveal().to_owned())
+                    LinkedSecrets::Read(linked_values) if linked_values.contains_key(&secret.id) => {
+                        linked_values.get(&secret.id).map(|value| value.reveal().to_owned())
                     }
                     LinkedSecrets::Unread | LinkedSecrets::Read(_) => {
                         self.read_linked(state, (id, job.owner), &extras.secrets, read_time(state, id, spec));
@@ -114,7 +114,11 @@ impl Session {
             };
 
             let Some(value) = value else { return Ok(missing()) };
-            values.push(SecretValue { name: named.name.clone(), env: named.env.clone().unwrap_or_default(), value });
+            values.push(SecretValue {
+                name: secret_ref.name.clone(),
+                env: secret_ref.env.clone().unwrap_or_default(),
+                value,
+            });
         }
         Ok(JobSecrets { values, ..JobSecrets::default() })
     }

@@ -57,33 +57,34 @@ pub(super) type StoreOutputs = BoxFuture<'static, Result<StoredBundle, Status>>;
 impl Session {
     /// Reads the input bundles to send along with `RunJob`: those of up to [`SMALL_BYTES`] that the agent has not
     /// received recently. The agent downloads any other bundle that it needs.
-    pub(super) async fn small_inputs(&mut self, state: &State, wanted: Option<&v1::JobFiles>) -> Vec<SmallBundle> {
+    pub(super) async fn small_inputs(&mut self, state: &State, job_files: Option<&v1::JobFiles>) -> Vec<SmallBundle> {
         let sent = &mut self.sent_bundles;
-        let Some(wanted) = wanted else { return Vec::new() };
+        let Some(job_files) = job_files else { return Vec::new() };
         if sent.failed_at.is_some_and(|at| at.elapsed() <= READ_BACKOFF) {
             return Vec::new();
         }
 
-        let uploads = wanted.bundles.iter().filter_map(|text| state.bundle(&files::digest(text, "").ok()?));
-        let mut new = Vec::new();
+        let uploads = job_files.bundles.iter().filter_map(|text| state.bundle(&files::digest(text, "").ok()?));
+        let mut new_bundles = Vec::new();
         for upload in uploads.filter(|upload| upload.info.size <= SMALL_BYTES) {
             let is_new_to_agent = sent.insert(upload.info.digest);
             if is_new_to_agent {
-                new.push(upload.info);
+                new_bundles.push(upload.info);
             }
         }
-        if new.is_empty() {
+        if new_bundles.is_empty() {
             return Vec::new();
         }
 
-        let chunks = self.gateway.bundles.read(new.iter().map(|info| Span::whole(*info, None)).collect());
-        let read = timeout(READ_TIMEOUT, chunks.collect::<Vec<_>>()).await.unwrap_or_default();
+        let chunks = self.gateway.bundles.read(new_bundles.iter().map(|info| Span::whole(*info, None)).collect());
+        let contents = timeout(READ_TIMEOUT, chunks.collect::<Vec<_>>()).await.unwrap_or_default();
         let mut bundles = Vec::new();
-        for (info, data) in new.iter().zip(read) {
+        for (info, data) in new_bundles.iter().zip(contents) {
             let Ok(data) = data else { break };
             bundles.push(SmallBundle { bundle: Some(files::bundle(info)), data });
         }
-        let has_read_failed = bundles.len() < new.len();
+
+        let has_read_failed = bundles.len() < new_bundles.len();
         sent.failed_at = has_read_failed.then(Instant::now);
         bundles
     }

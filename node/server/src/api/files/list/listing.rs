@@ -183,9 +183,9 @@ impl Listing {
             .collect();
 
         let mut parts = Vec::new();
-        let mut open = 0_u32;
-        let mut failed = 0_u32;
-        let mut gaps = 0_u32;
+        let mut unfinished_count = 0_u32;
+        let mut unsuccessful_count = 0_u32;
+        let mut incomplete_count = 0_u32;
         let mut stopping = false;
         let mut folders = BTreeSet::new();
 
@@ -201,12 +201,17 @@ impl Listing {
             }
 
             parts.push(Part { job, bundle: None, placement });
-            open = open.saturating_add(unfinished(&state, job));
-            failed = failed.saturating_add(unsuccessful(&state, job));
-            gaps = gaps.saturating_add(incomplete(&state, job));
+            unfinished_count = unfinished_count.saturating_add(unfinished(&state, job));
+            unsuccessful_count = unsuccessful_count.saturating_add(unsuccessful(&state, job));
+            incomplete_count = incomplete_count.saturating_add(incomplete(&state, job));
             stopping |= is_stopping(&state, job);
         }
-        Ok(Self { unsuccessful: failed, incomplete: gaps, stopping, ..Self::new(state, parts, open) })
+        Ok(Self {
+            unsuccessful: unsuccessful_count,
+            incomplete: incomplete_count,
+            stopping,
+            ..Self::new(state, parts, unfinished_count)
+        })
     }
 
     /// Lists the bundles of an archived job.
