@@ -245,12 +245,13 @@ impl<F: Fs> LogStore<F> {
             let wanted = wal.limit_to_bytes(range, max_bytes);
 
             let cache_start = cache.first_index(wal.range().end);
-            let first_cached = cache_start.clamp(wanted.start, wanted.end);
-            let skip = first_cached.saturating_sub(cache_start) as usize;
-            let count = (wanted.end - first_cached) as usize;
-            let cached: Vec<Entry> = cache.entries.iter().skip(skip).take(count).cloned().collect();
+            // The wanted entries before `split_index` come from the disk, and the rest from the cache.
+            let split_index = cache_start.clamp(wanted.start, wanted.end);
+            let cache_offset = split_index.saturating_sub(cache_start) as usize;
+            let cached_count = (wanted.end - split_index) as usize;
+            let cached: Vec<Entry> = cache.entries.iter().skip(cache_offset).take(cached_count).cloned().collect();
 
-            let older = wanted.start..first_cached;
+            let older = wanted.start..split_index;
             if older.is_empty() {
                 return Ok(cached);
             }

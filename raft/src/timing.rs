@@ -33,8 +33,8 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Extends the election timeouts by twice the `delay`. A heartbeat is sent only after the previous one is
-    /// acknowledged, so the newest acknowledged heartbeat may be two delays old.
+    /// Extends the election timeouts by twice the `delay`. A heartbeat takes one delay to be acknowledged. Only then is
+    /// the next heartbeat sent, which takes another delay. So the newest acknowledged heartbeat may be two delays old.
     pub(crate) fn delayed(self, delay: Duration) -> Self {
         Self { election_min: self.election_min + 2 * delay, election_max: self.election_max + 2 * delay, ..self }
     }

@@ -107,21 +107,23 @@ impl BulkReader {
         let mut answers: Vec<_> = wanted.into_iter().map(|wanted| (wanted, Vec::new())).collect();
         while !answers.is_empty() {
             let mut by_node = BTreeMap::<NodeId, Vec<PendingLog>>::new();
-            for (mut wanted, frames) in answers.drain(..) {
-                let is_candidate = !frames.is_empty() || wanted.totals.last_sequence == 0;
-                let log = is_candidate.then(|| LogFile::small(PathBuf::new(), wanted.key, frames));
-                if let Some(log) = log.filter(|log| log.progress().tally.matches(&wanted.totals)) {
-                    complete.insert(wanted.key, Arc::new(log));
-                } else if let Some(node) = wanted.nodes.pop() {
-                    by_node.entry(node).or_default().push(wanted);
+            for (mut pending, frames) in answers.drain(..) {
+                let may_be_complete = !frames.is_empty() || pending.totals.last_sequence == 0;
+                let log = may_be_complete.then(|| LogFile::small(PathBuf::new(), pending.key, frames));
+                let complete_log = log.filter(|log| log.progress().tally.matches(&pending.totals));
+                if let Some(log) = complete_log {
+                    complete.insert(pending.key, Arc::new(log));
+                } else if let Some(node) = pending.nodes.pop() {
+                    by_node.entry(node).or_default().push(pending);
                 }
             }
 
             // A node that fails counts as having sent an empty answer for each log.
-            for (node, wanted) in by_node {
-                let logs =
-                    self.fetch_from(node, wanted.iter().map(|wanted| wanted.key).collect()).await.unwrap_or_default();
-                answers.extend(wanted.into_iter().zip(logs.into_iter().chain(std::iter::repeat(Vec::new()))));
+            for (node, pending_logs) in by_node {
+                let keys = pending_logs.iter().map(|pending| pending.key).collect();
+                let mut frames_per_log = self.fetch_from(node, keys).await.unwrap_or_default();
+                frames_per_log.resize(pending_logs.len(), Vec::new());
+                answers.extend(pending_logs.into_iter().zip(frames_per_log));
             }
         }
         complete

@@ -467,8 +467,9 @@ impl LogFile {
         let end = self.progress().len;
         let checkpoint = self.index.before(sequence);
         let mut offset = checkpoint.map_or(FILE_HEADER, |checkpoint| checkpoint.offset);
-        // The highest sequence at which the next frame may start. Only the frame at a checkpoint has a limit: if that
-        // frame skipped sequences, readers would miss entries.
+        // The highest sequence at which the next frame may start. The frame at a checkpoint must start where the
+        // checkpoint says. If it starts later, the index is wrong, and readers would miss entries. Later frames are not
+        // checked.
         let mut latest = checkpoint.map_or(u64::MAX, |checkpoint| checkpoint.tally.next());
 
         let mut bytes = [0; FRAME_HEADER];

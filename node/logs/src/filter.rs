@@ -143,19 +143,13 @@ impl LineMatcher {
                 continue;
             }
 
-            // The entry is a fragment: join it to the earlier fragments of its line.
-            let (times_ms, before) =
-                unfinished.take().map_or((vec![at], Bytes::new()), |line| (line.times_ms, line.data));
-            let data = Bytes::from([&before, entry.data].concat());
-            let lens = vec![u32::try_from(data.len()).unwrap_or(u32::MAX)];
-            let kinds = vec![entry.kind];
+            // The entry is only a fragment of a line.
+            let line = append_fragment(unfinished.take(), entry.data, at);
             let line = LogBatch {
                 attempt: batch.attempt.clone(),
                 first_sequence: entry.sequence,
-                lens,
-                kinds,
-                data,
-                times_ms,
+                kinds: vec![entry.kind],
+                ..line
             };
 
             if !line.data.ends_with(b"\n") && line.data.len() < MAX_LINE_BYTES {
@@ -187,6 +181,13 @@ impl LineMatcher {
     }
 }
 
+/// Appends `fragment` to an unfinished line, or starts a new line at `time_ms`. Sets only the data, length and time.
+fn append_fragment(line: Option<LogBatch>, fragment: &[u8], time_ms: i64) -> LogBatch {
+    let (times_ms, earlier_data) = line.map_or((vec![time_ms], Bytes::new()), |line| (line.times_ms, line.data));
+    let data = Bytes::from([&earlier_data[..], fragment].concat());
+    let lens = vec![u32::try_from(data.len()).unwrap_or(u32::MAX)];
+    LogBatch { lens, data, times_ms, ..LogBatch::default() }
+}
 /// Keeps the entries whose flag in `passes` is true. Returns one batch for each consecutive run of such entries.
 fn select(batch: &LogBatch, passes: &[bool]) -> Vec<LogBatch> {
     let mut parts = Vec::new();

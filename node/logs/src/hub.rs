@@ -293,14 +293,14 @@ impl Hub {
 
         // Open or create the copy. A new small log needs no disk access.
         let store = self.store().clone();
-        let synced = slot.synced;
+        let synced_len = slot.synced;
         let begins_small = open == OpenMode::OrCreate && self.inner.ledger.feature_level() >= PACK_FILES_LEVEL;
-        let small = move |store: &Store| LogFile::small(store.path(key), key, Vec::new());
+        let new_small_log = move |store: &Store| LogFile::small(store.path(key), key, Vec::new());
         let opened = if begins_small && store.lacks(key) {
-            Some(small(&store))
+            Some(new_small_log(&store))
         } else {
-            blocking(move || match store.existing(key, synced)? {
-                None if begins_small => Ok(Some(small(&store))),
+            blocking(move || match store.existing(key, synced_len)? {
+                None if begins_small => Ok(Some(new_small_log(&store))),
                 None if open == OpenMode::OrCreate => store.create_file(key).map(Some),
                 existing => Ok(existing),
             })
@@ -326,7 +326,9 @@ impl Hub {
 
         let state = self.inner.ledger.state();
         let attempt = state.attempt(key.job, key.attempt);
-        if !attempt.is_some_and(|attempt| attempt.end.is_none() || may_still_arrive(&state, attempt, &[])) {
+        let agent_can_resend =
+            attempt.is_some_and(|attempt| attempt.end.is_none() || may_still_arrive(&state, attempt, &[]));
+        if !agent_can_resend {
             return false;
         }
 

@@ -58,24 +58,25 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
         loop {
             let started_at = Instant::now();
             if must_sweep {
-                let removed = removals();
+                let current_removals = removals();
                 if let Some(at) = sweep(&hub, &bundles).await {
-                    swept_removals = removed;
+                    swept_removals = current_removals;
                     last_sweep = started_at;
                     swept_at = at;
                 }
             }
 
-            let measured = hub.clone();
-            let wanted = hub.space().rejected_bytes();
-            match blocking(move || measure(&measured, wanted.unwrap_or(0), limit)).await {
-                Ok(excess) => *pressure.lock() = Pressure { excess, swept_at, refuses_files: wanted.is_some() },
+            let thread_hub = hub.clone();
+            let rejected_bytes = hub.space().rejected_bytes();
+            let measurement = blocking(move || measure(&thread_hub, rejected_bytes.unwrap_or(0), limit)).await;
+            match measurement {
+                Ok(excess) => *pressure.lock() = Pressure { excess, swept_at, refuses_files: rejected_bytes.is_some() },
                 Err(error) => tracing::warn!(%error, "cannot measure the logs"),
             }
             hub.set_full(pressure.lock().excess > 0);
 
             let round_time = started_at.elapsed();
-            let ended = Instant::now();
+            let round_ended_at = Instant::now();
             // The leader ignores an excess that was measured without a sweep, so a sweep must follow soon.
             let is_unswept = hub.is_full() && !must_sweep;
 
@@ -89,23 +90,31 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
 
                 let has_removed = swept_removals != removals();
                 let has_run_out = hub.space().has_run_out();
-                let usage = hub.usage();
-                let is_tight = usage.used >= usage.limit || hub.is_disk_short();
-                let is_short = is_tight || hub.is_full() || hub.is_space_used_up() || has_run_out;
+                let lacks_space = is_short_of_space(&hub) || has_run_out;
                 let is_measurement_stale = has_removed || has_run_out || is_unswept;
-                let delay = match (is_short, is_measurement_stale) {
-                    (true, true) => round_time * FULL_ROUND_DELAY_FACTOR,
-                    (true, false) => FULL_MEASURE_INTERVAL,
-                    (false, true) => MEASURE_INTERVAL.min(round_time * ROUND_DELAY_FACTOR),
-                    (false, false) => MEASURE_INTERVAL,
-                };
-                if ended.elapsed() >= delay {
-                    break is_short || has_removed || last_sweep.elapsed() >= SWEEP_INTERVAL;
+                if round_ended_at.elapsed() >= round_delay(round_time, lacks_space, is_measurement_stale) {
+                    break lacks_space || has_removed || last_sweep.elapsed() >= SWEEP_INTERVAL;
                 }
             };
         }
     };
     hub.stop().run_until_cancelled(rounds).await;
+}
+
+/// Whether logs and bundles have reached their limit, or the disk is nearly full.
+fn is_short_of_space(hub: &Hub) -> bool {
+    let usage = hub.usage();
+    usage.used >= usage.limit || hub.is_disk_short() || hub.is_full() || hub.is_space_used_up()
+}
+
+/// How long to wait after a round that took `round_time`.
+fn round_delay(round_time: Duration, lacks_space: bool, is_measurement_stale: bool) -> Duration {
+    match (lacks_space, is_measurement_stale) {
+        (true, true) => round_time * FULL_ROUND_DELAY_FACTOR,
+        (true, false) => FULL_MEASURE_INTERVAL,
+        (false, true) => MEASURE_INTERVAL.min(round_time * ROUND_DELAY_FACTOR),
+        (false, false) => MEASURE_INTERVAL,
+    }
 }
 
 /// Deletes logs and bundles that are no longer in the state. Returns the state's stamp, or `None` without a majority.
@@ -118,36 +127,44 @@ async fn sweep(hub: &Hub, bundles: &Bundles) -> Option<Millis> {
     swept_at.ok()?
 }
 
-/// Records the disk usage, and returns how many bytes of finished jobs must be freed. `wanted` is the size of a
+/// Records the disk usage, and returns how many bytes of finished jobs must be freed. `rejected_bytes` is the size of a
 /// recently rejected upload, or 0. Blocking.
-fn measure(hub: &Hub, wanted: u64, limit: Option<u64>) -> io::Result<u64> {
+fn measure(hub: &Hub, rejected_bytes: u64, limit: Option<u64>) -> io::Result<u64> {
     let dir = hub.store().dir();
     let state = hub.ledger().state();
     let is_unfinished = |job| state.job(job).is_some_and(|job| !job.state.is_terminal());
     let disk = Disk::of(dir)?;
 
-    let (all, running) = count_bytes(hub, is_unfinished)?;
-    let mut usage = Usage { used: all, running, limit: disk.limit(limit), largest: None };
-    if all >= usage.limit || disk.is_nearly_full() {
+    let (total_bytes, running_bytes) = count_bytes(hub, is_unfinished)?;
+    let mut usage = Usage { used: total_bytes, running: running_bytes, limit: disk.limit(limit), largest: None };
+    if total_bytes >= usage.limit || disk.is_nearly_full() {
         usage.largest = largest_job(hub, &state)?;
     }
-    let incoming = hub.space().record_usage(usage);
+    let incoming_bytes = hub.space().record_usage(usage);
 
-    let used = all - running;
+    // Finished logs, bundles and transfers in progress count towards the limit. Running logs do not.
+    let stored_bytes = total_bytes - running_bytes;
+    let counted_bytes = stored_bytes + incoming_bytes;
+
     // A running job's log may be waiting for disk space. Remove finished jobs for its sake only if they use more space
     // than all running logs together.
-    let frees_for_held_log = used > running && hub.space().held().into_iter().any(is_unfinished);
-    let wanted = if frees_for_held_log { wanted.max(disk.headroom()) } else { wanted };
-    if disk.excess(used + incoming, 0, wanted, limit) == 0 {
+    let frees_for_held_log = stored_bytes > running_bytes && hub.space().held().into_iter().any(is_unfinished);
+    let wanted_bytes = if frees_for_held_log { rejected_bytes.max(disk.headroom()) } else { rejected_bytes };
+    let excess_if_all_removable = disk.excess(counted_bytes, 0, wanted_bytes, limit);
+    if excess_if_all_removable == 0 {
         return Ok(0);
     }
 
-    // Space must be freed. Recompute the excess without the bundles that no removal would free.
+    let unremovable_bytes = unremovable_bundle_bytes(hub, &state).min(stored_bytes) + incoming_bytes;
+    Ok(disk.excess(counted_bytes, unremovable_bytes, wanted_bytes, limit))
+}
+
+/// The bytes of this node's bundles that would remain if all finished jobs were removed. Blocking.
+fn unremovable_bundle_bytes(hub: &Hub, state: &State) -> u64 {
     let pinned = state.pinned_bundles();
     let held = state.bundles_held(|holders| holders.contains(&hub.node()));
     let freeable = held.filter(|bundle| !pinned.contains(&bundle.info.digest)).map(|bundle| bundle.info.size).sum();
-    let unremovable = bytes_in(&dir.join(bundles::DIRECTORY)).unwrap_or_default().saturating_sub(freeable);
-    Ok(disk.excess(used + incoming, unremovable.min(used) + incoming, wanted, limit))
+    bytes_in(&hub.store().dir().join(bundles::DIRECTORY)).unwrap_or_default().saturating_sub(freeable)
 }
 
 /// The bytes of all logs and bundles, and of the running logs among them. Blocking.

@@ -143,6 +143,7 @@ struct LogQueue {
 }
 
 type Events = mpsc::Sender<Item>;
+type LabelledEvents = BoxStream<'static, (NamedJob, Result<LogEvent, Status>)>;
 type LogEvents = mpsc::Receiver<Result<LogEvent, Status>>;
 
 struct WaitingJob {
@@ -246,7 +247,8 @@ impl LogQueue {
         self.log_request.tail = 0;
 
         let mut changes = FuturesUnordered::new();
-        // More logs are opened when fewer than this are open, that is, when a log has ended. `usize::MAX` forces it.
+        // More logs are opened once `open` is shorter than this, that is, after a log has ended. Setting it to
+        // `usize::MAX` makes the next iteration open logs in any case.
         let mut refill_below = usize::MAX;
         let mut has_reported_limit = false;
         let mut poll = interval(JOB_POLL_INTERVAL);
@@ -255,17 +257,9 @@ impl LogQueue {
         loop {
             if open.len() < refill_below {
                 changes.clear();
-                while open.len() < MAX_OPEN_LOGS {
-                    match self.next() {
-                        NextLog::Log(log) => open.push(log.into_stream()),
-                        NextLog::Wait(jobs) => {
-                            let watches = jobs.into_iter().map(|job| self.hub.ledger().watch_job(job));
-                            changes.extend(watches.map(|mut change| async move { drop(change.changed().await) }));
-                            break;
-                        }
-                        NextLog::Nothing => break,
-                    }
-                }
+                let waiting_jobs = self.open_more(&mut open);
+                let watches = waiting_jobs.into_iter().map(|job| self.hub.ledger().watch_job(job));
+                changes.extend(watches.map(|mut change| async move { drop(change.changed().await) }));
                 refill_below = open.len();
             }
             if open.is_empty() && changes.is_empty() && self.to_come.is_none() {
@@ -292,6 +286,18 @@ impl LogQueue {
                 }
             }
         }
+    }
+
+    /// Adds logs to `open`, up to [`MAX_OPEN_LOGS`]. If it runs out of logs first, returns the jobs to wait for.
+    fn open_more(&mut self, open: &mut SelectAll<LabelledEvents>) -> Vec<JobId> {
+        while open.len() < MAX_OPEN_LOGS {
+            match self.next() {
+                NextLog::Log(log) => open.push(log.into_stream()),
+                NextLog::Wait(jobs) => return jobs,
+                NextLog::Nothing => break,
+            }
+        }
+        Vec::new()
     }
 
     /// Sends the existing entries, ordered by the agents' clocks. With `follow`, returns the logs that still grow.
@@ -422,7 +428,7 @@ impl OrderedLog {
         }
     }
 
-    fn into_stream(self) -> BoxStream<'static, (NamedJob, Result<LogEvent, Status>)> {
+    fn into_stream(self) -> LabelledEvents {
         let head = self.head.map(|batch| Ok(LogEvent { kind: Some(Kind::Batch(batch)) }));
         let events = stream::iter(head).chain(ReceiverStream::new(self.receiver));
         events.map(move |event| (self.wanted.clone(), event)).boxed()

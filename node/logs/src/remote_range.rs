@@ -97,19 +97,20 @@ impl RemoteRange {
                 continue;
             };
 
-            match timeout(self.hub.extend_timeout(RESPONSE_TIMEOUT), pulled.next()).await {
-                Ok(Some(Ok(PullLogResponse { kind: Some(Kind::Batch(batch)) })))
-                    if log_entries::check(&batch).is_ok()
-                        && (self.is_searching || !log_entries::leaves_hole(&batch, self.next)) =>
-                {
+            let response = timeout(self.hub.extend_timeout(RESPONSE_TIMEOUT), pulled.next()).await;
+            let kind = match response {
+                Ok(Some(Ok(PullLogResponse { kind }))) => kind,
+                _ => None,
+            };
+
+            match kind {
+                Some(Kind::Batch(batch)) if self.accepts(&batch) => {
                     let Some(batch) = log_entries::from_sequence(batch, self.next) else { continue };
                     self.next = log_entries::last_sequence(&batch) + 1;
                     return Some(batch);
                 }
                 // During a search, a mark reports how far the holder has searched.
-                Ok(Some(Ok(PullLogResponse { kind: Some(Kind::Mark(mark)) })))
-                    if !self.filter.passes_all() && !mark.unknown =>
-                {
+                Some(Kind::Mark(mark)) if !self.filter.passes_all() && !mark.unknown => {
                     self.is_searching = true;
                     self.next = self.next.max(mark.last_sequence + 1);
                 }
@@ -120,6 +121,10 @@ impl RemoteRange {
         None
     }
 
+    /// Whether `batch` is well-formed and continues the range. Only a search may skip entries.
+    fn accepts(&self, batch: &LogBatch) -> bool {
+        log_entries::check(batch).is_ok() && (self.is_searching || !log_entries::leaves_hole(batch, self.next))
+    }
     async fn start_pull(&mut self, holder: NodeId) {
         let (grep, stream) = self.filter.to_arguments();
         let request = PullLogRequest {

@@ -222,12 +222,17 @@ impl SourceTask {
             }
         }
 
-        // Search for the second copy. A running attempt needs none, because its agent resends the log to its next
-        // gateway.
+        self.search_second_copy(log, watches).await
+    }
+
+    /// Asks the other members for the second copy if a holder has failed. Returns the outcome of the whole round.
+    async fn search_second_copy(&mut self, log: &LogHolders, watches: &mut SourceWatches) -> PullOutcome {
+        // A running attempt needs no second copy, because its agent resends the log to its next gateway.
         let mut may_be_elsewhere = false;
         if log.ended && !self.failed.is_empty() {
             for other in self.others(log) {
-                if let outcome @ (PullOutcome::Moved | PullOutcome::Complete) = self.pull(other, log, watches).await {
+                let outcome = self.pull(other, log, watches).await;
+                if matches!(outcome, PullOutcome::Moved | PullOutcome::Complete) {
                     return outcome;
                 }
                 may_be_elsewhere |= self.is_unanswered;
@@ -430,7 +435,7 @@ impl SourceTask {
         };
 
         // A holder whose copy still grows may be silent indefinitely. Any other holder has a deadline, after which the
-        // rest are asked. A mark means that the holder has sent all it has so far.
+        // next holder is asked. A `Kind::Mark` response means that the holder has sent all it has so far.
         let mut has_deadline = log.ended || !log.grows_at(holder);
         let mut last_response_at = Instant::now();
         let mut has_mark = false;
@@ -485,23 +490,11 @@ impl SourceTask {
         asked: &LogHolders,
     ) -> Option<PullOutcome> {
         let mark = match kind {
-            Kind::Batch(batch) if log_entries::check(&batch).is_ok() => {
-                self.pulled = self.pulled.max(log_entries::last_sequence(&batch));
-                if cache.progress().failed {
-                    return Some(PullOutcome::CacheFailed(WRITE_FAILED.to_owned()));
-                }
-                let appended = self.hub.append(cache, batch, 0).await;
-                let is_offered = self.feed.borrow().file.as_ref().is_some_and(|file| Arc::ptr_eq(file, cache));
-                if !is_offered {
-                    self.publish(cache.clone(), false, &LogHolders::of(&self.hub.ledger().state(), self.key));
-                }
-                return appended.err().map(|_| PullOutcome::Failed);
-            }
+            Kind::Batch(batch) => return self.cache_batch(cache, batch).await,
             Kind::Mark(mark) if !mark.unknown => mark,
             Kind::Mark(_) => {
                 return Some(self.handle_no_copy(holder, &LogHolders::of(&self.hub.ledger().state(), self.key)));
             }
-            Kind::Batch(_) => return Some(PullOutcome::Failed),
         };
 
         // The holder has sent all it has. Wait until those entries are written to the cache.
@@ -539,6 +532,23 @@ impl SourceTask {
         None
     }
 
+    /// Appends a holder's batch to the cache, and offers the cache to readers. Returns `Some` if the pull must end.
+    async fn cache_batch(&mut self, cache: &Arc<LogFile>, batch: v1::LogBatch) -> Option<PullOutcome> {
+        if log_entries::check(&batch).is_err() {
+            return Some(PullOutcome::Failed);
+        }
+        self.pulled = self.pulled.max(log_entries::last_sequence(&batch));
+        if cache.progress().failed {
+            return Some(PullOutcome::CacheFailed(WRITE_FAILED.to_owned()));
+        }
+
+        let appended = self.hub.append(cache, batch, 0).await;
+        let is_offered = self.feed.borrow().file.as_ref().is_some_and(|file| Arc::ptr_eq(file, cache));
+        if !is_offered {
+            self.publish(cache.clone(), false, &LogHolders::of(&self.hub.ledger().state(), self.key));
+        }
+        appended.is_err().then_some(PullOutcome::Failed)
+    }
     async fn open_cache(&mut self) -> io::Result<Arc<LogFile>> {
         if let Some(cache) = self.cache.as_ref().filter(|cache| !cache.progress().failed) {
             return Ok(cache.clone());

@@ -188,22 +188,26 @@ impl Subscriber {
         let key = LogKey { job: self.job, attempt };
         // Two shortcuts avoid starting a source and its cache: the whole log may have been fetched in bulk, or a holder
         // may serve the requested range directly.
-        let whole = OptionFuture::from(self.merge_options.fetch.take_if(|fetch| fetch.key == key).map(Fetch::log))
-            .await
-            .flatten();
+        let bulk_fetch = self.merge_options.fetch.take_if(|fetch| fetch.key == key);
+        let whole_log = OptionFuture::from(bulk_fetch.map(Fetch::log)).await.flatten();
         let state = self.hub.ledger().state();
-        if whole.is_none()
+        if whole_log.is_none()
             && let Some(part) = RemoteRange::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)
             && !part.is_whole()
-            && self.read_part(part, key, &state).await?
         {
-            return self.attempt_end(key, &state, true, &[], None).await;
+            let is_complete = self.read_part(part, key, &state).await?;
+            if is_complete {
+                return self.attempt_end(key, &state, is_complete, &[], None).await;
+            }
         }
 
         // Otherwise read the file that the feed names. Each iteration sends what is there, and then waits for more.
-        let source = whole.is_none().then(|| source::of(&self.hub, key));
+        let source = whole_log.is_none().then(|| source::of(&self.hub, key));
         let mut job = self.hub.ledger().watch_job(self.job);
-        let feed = source.as_ref().map_or_else(|| watch::channel(Feed::complete(whole)).1, |source| source.feed());
+        let feed = match &source {
+            Some(source) => source.feed(),
+            None => watch::Sender::new(Feed::complete(whole_log)).subscribe(),
+        };
         let mut reader = AttemptReader::new(key, feed, self.tail == 0);
         let mut has_bypassed_cache = false;
         loop {
@@ -212,13 +216,14 @@ impl Subscriber {
             let state = self.hub.ledger().state();
 
             // If this node cannot cache the log, try once to read directly from a holder.
-            let wanted = (self.next, if reader.positioned { 0 } else { self.tail });
+            let remaining_tail = if reader.positioned { 0 } else { self.tail };
             if feed.cache_error.is_some()
                 && !has_bypassed_cache
-                && let Some(part) = RemoteRange::new(&self.hub, &state, key, wanted, &self.filter)
+                && let Some(part) = RemoteRange::new(&self.hub, &state, key, (self.next, remaining_tail), &self.filter)
             {
-                if self.read_part(part, key, &state).await? {
-                    return self.attempt_end(key, &state, true, &[], None).await;
+                let is_complete = self.read_part(part, key, &state).await?;
+                if is_complete {
+                    return self.attempt_end(key, &state, is_complete, &[], None).await;
                 }
                 has_bypassed_cache = true;
                 reader.positioned |= self.tail == 0;
@@ -347,38 +352,42 @@ impl Subscriber {
         let is_current = feed.ended || end.is_none_or(|end| end.log.is_some());
         let settled = feed.settled && is_current;
         let asked_all = feed.asked_all && is_current;
-        if !reader.positioned && !self.seek_to_tail(reader, feed, settled).await? {
-            return Ok(Verdict::Wait { with_timeout: true });
+        if !reader.positioned {
+            let has_found_tail = self.seek_to_tail(reader, feed, settled).await?;
+            if !has_found_tail {
+                return Ok(Verdict::Wait { with_timeout: true });
+            }
         }
 
         let fence = attempt.map_or(0, |attempt| attempt.id.fence);
-        let tally = match &feed.file {
+        let file_tally = match &feed.file {
             Some(file) => self.drain(file, reader, fence).await?,
             None => Some(Tally::default()),
         };
+
         // If the file was truncated during the read, the rest must be delivered again. Count at least the last entry as
         // missing, so that the log is not reported as complete.
-        let settled = settled && tally.is_some();
+        let settled = settled && file_tally.is_some();
         let totals = end.and_then(|end| end.log.as_ref());
         let before_last = totals.map_or(u64::MAX, |totals| totals.last_sequence.saturating_sub(1));
-        let unread = Tally { last_sequence: before_last.min(self.next - 1), ..Tally::default() };
-        let tally = tally.unwrap_or(unread);
+        let incomplete_tally = Tally { last_sequence: before_last.min(self.next - 1), ..Tally::default() };
+        let tally = file_tally.unwrap_or(incomplete_tally);
 
-        if attempt.is_none() && feed.file.as_ref().is_some_and(|file| file.is_truncated()) {
-            let message = format!("the output is incomplete, because job {} was removed", self.job);
-            return self.fail(error::not_found(error::code::UNKNOWN_JOB, message)).await.and(Err(StreamClosed));
-        }
-        if attempt.is_none() {
+        let Some(attempt) = attempt else {
             // The job was removed while its log was read.
+            if feed.file.as_ref().is_some_and(|file| file.is_truncated()) {
+                let message = format!("the output is incomplete, because job {} was removed", self.job);
+                return self.fail(error::not_found(error::code::UNKNOWN_JOB, message)).await.and(Err(StreamClosed));
+            }
             return Ok(Verdict::End { complete: false, missing: Vec::new(), gone: None });
-        }
+        };
 
         let follow = self.follow;
         let missing = feed.missing.as_slice();
         let broken = feed.cache_error.is_some();
-        let gone = attempt.is_some_and(|attempt| is_gone(state, attempt, asked_all, missing));
+        let gone = is_gone(state, attempt, asked_all, missing);
         // Check the timer only now, because sending resets it. Do not wait for entries that will never come.
-        let never_comes = gone && attempt.is_some_and(|attempt| !may_still_arrive(state, attempt, missing));
+        let never_comes = gone && !may_still_arrive(state, attempt, missing);
         let timed_out = never_comes || reader.timer.is_over(Instant::now());
 
         let verdict = verdict(&ReadStatus { end, tally, settled, missing, gone, broken, follow, timed_out });
@@ -494,9 +503,9 @@ impl Subscriber {
         lease.map_or(NO_QUORUM_TIMEOUT, |lease| lease.clamp(NO_QUORUM_TIMEOUT, MAX_GATEWAY_NO_QUORUM_TIMEOUT))
     }
 
-    /// The gateway of a running attempt, if it has not answered this node for too long. Another node may reach it,
-    /// unless it died together with the agent. This needs no timer, because each failed request to the gateway changes
-    /// the feed.
+    /// The gateway of a running attempt, if it has not answered this node for too long. Another node may reach the
+    /// gateway, unless the gateway died together with the agent. The caller needs no timer for this check: each failed
+    /// request changes the feed, which wakes the subscriber.
     fn unreachable_gateway(&self, feed: &Feed, key: LogKey, state: &State) -> Option<NodeId> {
         let silent = feed.silent.filter(|silent| self.follow && live_gateway(state, key) == Some(silent.gateway))?;
         (silent.last_failed_at >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY_TIMEOUT)

@@ -132,8 +132,8 @@ pub fn is_awaited(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool 
     may_still_arrive(state, attempt, missing) && gateway().is_some_and(|gateway| state.is_member(gateway))
 }
 
-/// Whether the missing entries of a log were lost with removed nodes. That is the case if all holders were asked, and
-/// the `missing` ones have all left the cluster and include the last holder, which had the whole log.
+/// Whether the missing entries of a log were lost with removed nodes. Three things must hold: all holders were asked,
+/// every `missing` holder has left the cluster, and one of them is the last holder, which had the whole log.
 #[must_use]
 pub fn is_gone(state: &State, attempt: &Attempt, asked_all: bool, missing: &[NodeId]) -> bool {
     let last = || state.log_location(attempt.id.job, attempt.id.attempt).last;

@@ -65,14 +65,18 @@ impl Handle {
             let others = voters.iter().copied().filter(|id| *id != peers.me);
             let mut probes: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
 
-            // Once a majority agrees, the median is one of its clocks, so the other responses do not matter.
+            // Stop once the clocks of a majority agree. The median of all voters is then one of those clocks, whatever
+            // the remaining voters respond.
             let majority_agrees = |offsets: &[i64]| {
                 offsets.windows(majority).any(|window| window[0].abs_diff(window[majority - 1]) <= CLOCK_TOLERANCE_MS)
             };
             while !majority_agrees(&offsets) {
                 let Some(response) = probes.next().await else { break };
-                offsets.extend(response.and_then(|response| response.wall_clock.checked_signed_diff(clock.wall().0)));
-                offsets.sort_unstable();
+                let Some(response) = response else { continue };
+                if let Some(offset) = response.wall_clock.checked_signed_diff(clock.wall().0) {
+                    offsets.push(offset);
+                    offsets.sort_unstable();
+                }
             }
             if offsets.len() < majority {
                 return None;

@@ -109,8 +109,8 @@ impl Handle {
         raft.trigger().elect(!hodei_state::armed!("bug::no-pre-vote")).await
     }
 
-    /// Answers a pre-vote. A node with a pending write rejects it, because that write may be a vote for another
-    /// candidate.
+    /// Answers a pre-vote. While a write to the WAL is pending, this node rejects the pre-vote, because that write may
+    /// be a vote for another candidate.
     pub(crate) fn pre_vote(&self, request: VoteRequestV1) -> VoteResponse<TypeConfig> {
         let vote = self.inner.raft.server_metrics().borrow_watched().vote;
         let last = self.inner.log.last();

@@ -76,9 +76,11 @@ async fn confirm_leader(handle: &Handle) {
     }
 }
 
-/// Replaces the newest latency sample by probing a majority. That sample may come from a response that a network
-/// partition has delayed. Election timeouts grow with the latency, so the sample would postpone the next election by
-/// several times the partition's length, and without a leader no other RPC would replace it.
+/// Probes a majority to get a fresh latency sample.
+///
+/// The previous sample may come from a response that a network partition has delayed. Election timeouts grow with the
+/// latency, so that sample would postpone the next election by several times the partition's length. Without a leader,
+/// no other RPC would provide a newer sample.
 async fn measure_majority(handle: &Handle) {
     let peers = &handle.inner.peers;
     let voters = handle.status().voters;

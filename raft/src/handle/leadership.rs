@@ -83,9 +83,9 @@ impl LeadershipTracker {
                 let mut metrics = self.metrics.clone();
                 let voters: Vec<NodeId> = self.voters();
                 tokio::select! {
-                    base = prepare(&replica, &peers, &*self.clock, &voters, term) => {
+                    first_stamp = prepare(&replica, &peers, &*self.clock, &voters, term) => {
                         hodei_state::failpoint!("lead::before-leading");
-                        let base = base.minus(replica.stepped_ms());
+                        let base = first_stamp.minus(replica.stepped_ms());
                         self.term_clock.send_replace(Some(TermClock { term, base, since: self.clock.mono() }));
                         self.publish(self.observe());
                     }

@@ -110,24 +110,29 @@ impl Handle {
                 metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default()
             };
 
-            if !new_voters.contains(&self.node_id()) {
-                let mut last_error = MembershipError::Refused("no voter is left".to_owned());
-                for node in new_voters {
-                    // A node that does not answer cannot finish the change; try the next one.
-                    match self.defer_to_successor(Some(node)).await {
-                        Err(error @ MembershipError::Refused(_)) => last_error = error,
-                        result => return result,
-                    }
-                    if self.leader() != Some(self.node_id()) {
-                        return Err(MembershipError::NotLeader { leader: self.leader() });
-                    }
-                }
-                return Err(last_error);
+            if new_voters.contains(&self.node_id()) {
+                // An empty change leaves the joint configuration and does nothing else.
+                self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
+            } else {
+                self.defer_to_any_of(new_voters).await
             }
-
-            // An empty change leaves the joint configuration and does nothing else.
-            self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
         })
+    }
+
+    /// Like [`Handle::defer_to_successor`], but tries each of `candidates` until one responds.
+    async fn defer_to_any_of(&self, candidates: BTreeSet<NodeId>) -> Result<(), MembershipError> {
+        let mut last_error = MembershipError::Refused("no voter is left".to_owned());
+        for node in candidates {
+            match self.defer_to_successor(Some(node)).await {
+                // A node that does not answer cannot finish the change; try the next one.
+                Err(error @ MembershipError::Refused(_)) => last_error = error,
+                result => return result,
+            }
+            if self.leader() != Some(self.node_id()) {
+                return Err(MembershipError::NotLeader { leader: self.leader() });
+            }
+        }
+        Err(last_error)
     }
 
     /// Transfers leadership, because the change removes this node from the voters. Returns
@@ -159,7 +164,8 @@ impl Handle {
                 if responded {
                     silent.remove(&node);
                 }
-                if silent.len() * 2 < voters.len() {
+                let has_majority_responded = silent.len() * 2 < voters.len();
+                if has_majority_responded {
                     return Ok(());
                 }
             }
@@ -167,9 +173,11 @@ impl Handle {
             // There is no majority. Name the nodes that are missing.
             let list = |nodes: &BTreeSet<NodeId>| nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
             let cause = match silent.len() {
+                // Only an empty set of voters lacks a majority although no node is silent.
                 0 => return Err(MembershipError::Refused("the last voter cannot be removed".to_owned())),
                 _ if !silent.is_disjoint(&unhealthy) => {
-                    format!("node {} is not healthy; repair it or remove it first", list(&(&silent & &unhealthy)))
+                    let unhealthy_voters = &silent & &unhealthy;
+                    format!("node {} is not healthy; repair it or remove it first", list(&unhealthy_voters))
                 }
                 1 => format!("node {} does not answer; start it or remove it first", list(&silent)),
                 _ => format!("nodes {} do not answer; start them or remove them first", list(&silent)),

@@ -177,8 +177,8 @@ impl Handle {
 
         let mut leadership = self.inner.leadership.subscribe();
         // Once any attempt has an unknown outcome, the error must say so, however later attempts fail.
-        let mut unknown = None;
-        let mut not_done = NotDone::NoLeader;
+        let mut unknown_outcome = None;
+        let mut last_rejection = NotDone::NoLeader;
         let mut backoff = RETRY_BACKOFF;
         loop {
             let role = *leadership.borrow_and_update();
@@ -190,16 +190,16 @@ impl Handle {
                 }
                 Some(Answer::NotDone(reason)) => {
                     if self.is_stopping() {
-                        return Err(unknown.map_or(NotDone::Stopped.into(), ProposeError::Unknown));
+                        return Err(unknown_outcome.map_or(NotDone::Stopped.into(), ProposeError::Unknown));
                     }
-                    not_done = reason;
+                    last_rejection = reason;
                 }
-                Some(Answer::Unknown(reason)) => unknown = Some(reason),
+                Some(Answer::Unknown(reason)) => unknown_outcome = Some(reason),
                 None => {}
             }
 
             if Instant::now() >= deadline {
-                return Err(unknown.map_or(not_done.into(), ProposeError::Unknown));
+                return Err(unknown_outcome.map_or(last_rejection.into(), ProposeError::Unknown));
             }
             wait_before_retry(&mut backoff, &mut leadership, deadline).await;
         }

@@ -247,7 +247,8 @@ impl Coalescer {
 
         // If more proposals arrive while the entry waits for the scheduler, add them to the same entry.
         let mut data = Batch { at, commands: encode(&batch) };
-        if self.wait_for_scheduler(&batch, &data).await {
+        let has_more_proposals = self.wait_for_scheduler(&batch, &data).await;
+        if has_more_proposals {
             self.gather(&mut batch, term_clock.term);
             data.commands = encode(&batch);
         }
@@ -303,8 +304,9 @@ impl Coalescer {
                 reject(proposal, &NotDone::NoLeader);
                 continue;
             }
-            // Drop the proposal if its caller has given up.
-            if proposal.deadline <= Instant::now() || !proposal.claim.take() {
+            // Claiming fails if the caller has given up. The proposal is then dropped.
+            let is_claimed = Instant::now() < proposal.deadline && proposal.claim.take();
+            if !is_claimed {
                 continue;
             }
 

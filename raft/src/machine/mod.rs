@@ -125,9 +125,9 @@ impl Machine {
         Ok(outcomes)
     }
 
-    /// Runs `change` for a log entry of size `bytes`. Under the same lock, hands the changed row keys to the
-    /// write-behind thread. Call this before publishing the entry as applied, because a snapshot at that index relies
-    /// on the entry's payloads being queued for writing.
+    /// Runs `change` for a log entry of size `bytes`, and hands the changed row keys to the write-behind thread while
+    /// the state is still locked. Call this before publishing the entry as applied: publishing may trigger a snapshot,
+    /// which requires that the entry's payloads are already queued for writing.
     fn change<R>(
         &self,
         log_id: LogId,

@@ -52,38 +52,52 @@ impl Pages {
 
     /// Writes the pages that contain the changed rows, with the rows of `state`. `changed` must be in key order.
     pub(super) fn rewrite(&mut self, state: &State, changed: &[RowKey], mut write: impl FnMut(PageUpdate)) {
-        let mut changed = changed.iter().peekable();
-        while let Some(key) = changed.next() {
-            // The page that contains `key` covers the range `low..high`.
-            let mut low = *self.0.range(..=*key).next_back().expect("the first bound is the smallest key");
-            let mut high = self.next_bound(low);
-            let mut rows = state.rows_from(low).peekable();
+        let mut changed_keys = changed.iter().peekable();
+        while let Some(key) = changed_keys.next() {
+            let end = self.rewrite_page_of(*key, state, &mut write);
+            // Skip the other changed keys that this rewrite has covered.
+            while changed_keys.next_if(|key| end.is_none_or(|end| **key < end)).is_some() {}
+        }
+    }
 
-            let mut page = Vec::new();
-            let mut size = 0;
-            loop {
-                // Buffer the current rows of that range.
-                while let Some((key, value)) = rows.next_if(|(key, _)| high.is_none_or(|high| *key < high)) {
-                    if size >= MAX_BUFFERED_BYTES {
-                        self.split_into_pages(low, std::mem::take(&mut page), size, &mut write);
-                        low = key;
-                        size = 0;
-                    }
-                    size += row_len(&value);
-                    page.push((key, value));
+    /// Rewrites the page that contains `changed_key`, splitting it or merging it with later pages as needed. Returns
+    /// the lower bound of the next page that was left unchanged, if there is one.
+    fn rewrite_page_of(
+        &mut self,
+        changed_key: RowKey,
+        state: &State,
+        write: &mut impl FnMut(PageUpdate),
+    ) -> Option<RowKey> {
+        let mut start = *self.0.range(..=changed_key).next_back().expect("the first bound is the smallest key");
+        let mut end = self.next_bound(start);
+        let mut rows = state.rows_from(start).peekable();
+
+        let mut buffer = Vec::new();
+        let mut buffered_bytes = 0;
+        loop {
+            // Buffer the rows in `start..end`, and write them early if the buffer is full.
+            while let Some((key, value)) = rows.next_if(|(key, _)| end.is_none_or(|end| *key < end)) {
+                if buffered_bytes >= MAX_BUFFERED_BYTES {
+                    self.split_into_pages(start, std::mem::take(&mut buffer), buffered_bytes, write);
+                    start = key;
+                    buffered_bytes = 0;
                 }
-
-                // If the page is too small, merge the next page into it and continue with that page's rows.
-                let Some(next) = high.filter(|_| size < MIN_PAGE_BYTES) else { break };
-                self.0.remove(&next);
-                write(PageUpdate { bound: next, page: None });
-                high = self.next_bound(next);
+                buffered_bytes += row_len(&value);
+                buffer.push((key, value));
+            }
+            if buffered_bytes >= MIN_PAGE_BYTES {
+                break;
             }
 
-            // Skip the other changed keys of this range, and write its rows.
-            while changed.next_if(|key| high.is_none_or(|high| **key < high)).is_some() {}
-            self.split_into_pages(low, page, size, &mut write);
+            // The page is too small. Merge the next page into it, and continue with that page's rows.
+            let Some(next_page) = end else { break };
+            self.0.remove(&next_page);
+            write(PageUpdate { bound: next_page, page: None });
+            end = self.next_bound(next_page);
         }
+
+        self.split_into_pages(start, buffer, buffered_bytes, write);
+        end
     }
 
     /// Writes all pages of `state`, as if there were none before.

@@ -178,16 +178,17 @@ where
     let mut rejections = Rejections::default();
 
     // The stored state must belong to this log and to this cluster.
-    let mismatch = match &stored {
-        Some((replicated, _)) if !is_in_log_history(log, replicated.applied, snapshots.current_id()).await? => {
+    if let Some((replicated, _)) = &stored {
+        let matches_log = is_in_log_history(log, replicated.applied, snapshots.current_id()).await?;
+        let mismatch = if matches_log {
+            requirements.wrong_cluster(replicated.state.cluster().map(|cluster| cluster.id))
+        } else {
             Some("it does not match this log".to_owned())
+        };
+        if let Some(reason) = mismatch {
+            rejections.add("the stored state", &reason);
+            stored = None;
         }
-        Some((replicated, _)) => requirements.wrong_cluster(replicated.state.cluster().map(|cluster| cluster.id)),
-        None => None,
-    };
-    if let Some(reason) = mismatch {
-        rejections.add("the stored state", &reason);
-        stored = None;
     }
 
     // The snapshot is needed if it is newer than the stored state, or if the stored state lacks payloads.
@@ -196,11 +197,12 @@ where
         .as_ref()
         .and_then(|(replicated, _)| requirements.missing_payload(hodei_state::payload_digests(&replicated.state)));
     let is_needed = snapshots.current_id() > applied || missing_payload.is_some();
-    let complete_snapshot = check_snapshot(snapshots, requirements, purged, is_needed, &mut rejections).await;
+    let complete_snapshot_end = check_snapshot(snapshots, requirements, purged, is_needed, &mut rejections).await;
 
-    // Rebuild a state that lacks payloads, unless there is a gap between the complete snapshot and the log.
+    // Rebuild a state that lacks payloads. That requires every purged entry to be in a snapshot with all its payloads.
+    let can_rebuild = purged <= complete_snapshot_end;
     match missing_payload {
-        Some(reason) if purged <= complete_snapshot => {
+        Some(reason) if can_rebuild => {
             rejections.add("the stored state", &reason);
             stored = None;
         }

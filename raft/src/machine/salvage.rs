@@ -85,8 +85,9 @@ impl SalvagedReplica {
 
         // Replay the log on top of the newest intact state, up to the first gap or unreadable entry.
         for (id, body) in entries_after(&log.intact_parts, last_applied.as_ref().map(entry::id)) {
-            let replayed = entry::decode(id, body).map_err(io::Error::other);
-            if let Err(error) = replayed.and_then(|entry| replay(&mut replicated, &payloads, &entry)) {
+            let decoded = entry::decode(id, body).map_err(io::Error::other);
+            let replayed = decoded.and_then(|entry| replay(&mut replicated, &payloads, &entry));
+            if let Err(error) = replayed {
                 damage.push(error.to_string());
                 break;
             }

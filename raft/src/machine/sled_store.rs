@@ -125,18 +125,18 @@ impl SledStore {
         // Stream the rows into a state, up to the first unreadable page.
         let mut first_error = None;
         let pages = &mut self.pages;
-        let rows =
-            self.db.scan_prefix([PAGE_PREFIX]).map_while(|page| match page.map_err(into_io).and_then(decode_page) {
-                Ok((bound, rows)) => {
-                    pages.add_bound(bound);
-                    Some(rows)
-                }
-                Err(error) => {
-                    first_error = Some(error);
-                    None
-                }
-            });
-        let state = State::from_rows(rows.flatten());
+        let decoded_pages = self.db.scan_prefix([PAGE_PREFIX]).map(|page| page.map_err(into_io).and_then(decode_page));
+        let rows_per_page = decoded_pages.map_while(|page| match page {
+            Ok((bound, rows)) => {
+                pages.add_bound(bound);
+                Some(rows)
+            }
+            Err(error) => {
+                first_error = Some(error);
+                None
+            }
+        });
+        let state = State::from_rows(rows_per_page.flatten());
         if let Some(error) = first_error {
             return Err(error);
         }

@@ -36,8 +36,8 @@ impl Payloads {
         replica: &Replica,
         snapshots: impl FnOnce() -> HashSet<PayloadDigest>,
     ) -> HashSet<PayloadDigest> {
-        // Copy the pinned states and the current one under one lock. A snapshot build that starts later then uses this
-        // current state or a newer one.
+        // Copy the pinned states and the current state under one lock, so that no snapshot build is missed. An earlier
+        // build has pinned its state. A later build uses the state that is copied here, or a newer state.
         let states: Vec<State> =
             replica.with(|replicated| self.pinned_states.lock().values().chain([&replicated.state]).cloned().collect());
 

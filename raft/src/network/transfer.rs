@@ -69,23 +69,25 @@ pub(super) async fn send(
     let mut client = peers.client(to).map_err(|error| StreamingError::from(rpc_error(error)))?;
     let upload = upload(parts, begin, &file, offset.min(file.len), &missing, time_limit);
 
+    let install_timeout = time_limit + Duration::from_secs(file.len / MIN_INSTALL_RATE);
     // The follower responds after the installation. An earlier response is a rejection, which cancels the upload.
     let call = async {
         let mut pending_response = std::pin::pin!(client.snapshot(ReceiverStream::new(body)));
-        tokio::select! {
+        let upload_result = tokio::select! {
             response = &mut pending_response => return response,
-            uploaded = upload => if let Err(error) = uploaded {
-                // Prefer the follower's error, which says more than a closed stream.
-                let response = tokio::time::timeout(ABORT_REASON_TIMEOUT, pending_response).await;
-                return response.unwrap_or_else(|_| Err(tonic::Status::aborted(error.to_string())));
-            },
+            result = upload => result,
+        };
+        if let Err(error) = upload_result {
+            // Prefer the follower's error, which says more than a closed stream.
+            let response = tokio::time::timeout(ABORT_REASON_TIMEOUT, pending_response).await;
+            return response.unwrap_or_else(|_| Err(tonic::Status::aborted(error.to_string())));
         }
 
-        let install_timeout = time_limit + Duration::from_secs(file.len / MIN_INSTALL_RATE);
         tokio::time::timeout(install_timeout, pending_response).await.unwrap_or_else(|_| {
             Err(tonic::Status::deadline_exceeded("timed out waiting for the snapshot to be installed"))
         })
     };
+
     let response = call.await.map_err(|status| rpc_error(CallError::Status(Box::new(status))))?;
     let SnapshotResponseV1 { vote } =
         codec::decode(&response.into_inner().payload).map_err(|error| rpc_error(CallError::Decode(error)))?;

@@ -238,7 +238,7 @@ impl ForwardSession {
         loop {
             let has_capacity = self.in_flight.len() < MAX_IN_FLIGHT_FORWARDS;
             let stream = self.stream.as_mut();
-            let message = async {
+            let next_message = async {
                 match stream {
                     Some(stream) => stream.message().await,
                     None => std::future::pending().await,
@@ -246,18 +246,14 @@ impl ForwardSession {
             };
 
             tokio::select! {
-                Some(ready) = self.in_flight.next(), if !self.in_flight.is_empty() => {
-                    let mut answers = vec![ready];
-                    while answers.len() < MAX_ANSWERS_PER_MESSAGE && let Some(Some(ready)) = self.in_flight.next().now_or_never() {
-                        answers.push(ready);
-                    }
-                    hodei_state::failpoint!("forward::before-answer");
-                    return Some(encode_response(&ForwardResponseV1 { answers }));
+                Some(answer) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                    return Some(self.batch_answers(answer));
                 }
-                message = message, if has_capacity => match message {
-                    Ok(Some(message)) if self.accept_commands(&message).is_ok() => {}
-                    Ok(Some(_)) | Err(_) => return None,
+                received = next_message, if has_capacity => match received {
+                    // A malformed message ends the call.
+                    Ok(Some(message)) => self.accept_commands(&message).ok()?,
                     Ok(None) => self.stream = None,
+                    Err(_) => return None,
                 },
             }
 
@@ -265,6 +261,18 @@ impl ForwardSession {
                 return None;
             }
         }
+    }
+
+    /// Encodes `first` and the other answers that are ready now as one message.
+    fn batch_answers(&mut self, first: (u64, ForwardAnswerV1)) -> RaftMessage {
+        let mut answers = vec![first];
+        while answers.len() < MAX_ANSWERS_PER_MESSAGE
+            && let Some(Some(answer)) = self.in_flight.next().now_or_never()
+        {
+            answers.push(answer);
+        }
+        hodei_state::failpoint!("forward::before-answer");
+        encode_response(&ForwardResponseV1 { answers })
     }
 }
 

@@ -77,7 +77,8 @@ impl<F: Fs> Engine<F> {
             if (self.offset + self.buffer.len()) as u64 > self.active().size {
                 let encoded = self.buffer.split_off(start);
                 self.flush()?;
-                new_segments.push(self.roll_segment(prepare(encoded.len() as u64)?)?);
+                let segment = self.roll_segment(prepare(encoded.len() as u64)?)?;
+                new_segments.push(segment);
                 self.buffer = encoded;
                 start = 0;
             }

@@ -112,31 +112,32 @@ impl<F: Fs> Opener<'_, F> {
         tail: Option<&Tail>,
     ) -> Result<OpenedLog<F>, OpenError> {
         let mut replay: Option<Replay<F::File>> = None;
-        let mut last = None;
+        let mut last_segment = None;
         for (position, base) in bases.iter().enumerate() {
             let mut loaded = segment::load(self.fs, self.dir, *base)?;
-            let next = bases.get(position + 1).copied();
+            let next_base = bases.get(position + 1).copied();
             // The mark file may hold a copy of the newest records. Restore them only into the last segment, because
             // only that segment is rewritten to disk.
             if let Some(tail) = tail
-                && next.is_none()
+                && next_base.is_none()
             {
                 tail.restore(&mut loaded);
             }
 
+            // The replay starts from the summary in the first segment's header.
             let replay = replay.get_or_insert_with(|| Replay::new(loaded.summary.clone()));
             replay.enter_segment(&loaded, &mark)?;
-            let end = replay.replay_segment(&loaded, next, &mark)?;
-            last = Some((loaded, end));
+            let end_offset = replay.replay_segment(&loaded, next_base, &mark)?;
+            last_segment = Some((loaded, end_offset));
         }
 
         let replay = replay.expect("there is at least one segment");
         replay.check_complete(&mark)?;
-        self.finish(replay, last.as_ref(), file, &mark)
+        self.finish(replay, last_segment.as_ref(), file, &mark)
     }
 
-    /// Rewrites the last segment as a new file, then writes the mark. This makes records durable that the replay may
-    /// have read from the page cache only.
+    /// Rewrites the last segment as a new file, then writes the mark. The rewrite is needed because the replay may have
+    /// read records that were only in the page cache, and they must be durable before the mark covers them.
     ///
     /// `last` is the last segment with the offset after its valid records, or `None` for a new log.
     fn finish(

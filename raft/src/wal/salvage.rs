@@ -141,18 +141,18 @@ impl Reader {
 
     /// After the last record, reports missing entries, and a log that does not contain the mark's record.
     fn check_complete(&mut self) {
-        if let (Some(summary), Some(last)) = (&self.summary, self.salvaged.intact_parts.last()) {
-            let missing = summary.live.clone().filter(|index| !last.contains_key(index)).count();
+        if let (Some(summary), Some(last_part)) = (&self.summary, self.salvaged.intact_parts.last()) {
+            let missing = summary.live.clone().filter(|index| !last_part.contains_key(index)).count();
             if missing > 0 {
                 self.salvaged.damage.push(format!("{missing} of the entries {:?} are missing", summary.live));
             }
         }
 
         let Some(mark) = &self.mark else { return };
-        let last = self.summary.as_ref().map_or(0, |summary| summary.lsn);
-        if mark.lsn > last {
+        let last_lsn = self.summary.as_ref().map_or(0, |summary| summary.lsn);
+        if mark.lsn > last_lsn {
             let message =
-                format!("records up to {} were acknowledged, but only those up to {last} are readable", mark.lsn);
+                format!("records up to {} were acknowledged, but only those up to {last_lsn} are readable", mark.lsn);
             self.salvaged.damage.push(message);
         } else if !self.matches_mark && self.summary.is_some() {
             let message = format!("the log's history at record {} does not match the high-water mark", mark.lsn);

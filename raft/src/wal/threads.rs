@@ -147,9 +147,8 @@ fn next_segment<F: Fs>(
     record_bytes: u64,
     waits_for_disk_space: &AtomicBool,
 ) -> Result<PreparedSegment<F::File>, Failure> {
-    if record_bytes <= store.segment_bytes.saturating_sub(segment::FIRST_RECORD as u64)
-        && let Ok(Ok(ready)) = prepared.recv()
-    {
+    let fits_prepared_segment = record_bytes <= store.segment_bytes.saturating_sub(segment::FIRST_RECORD as u64);
+    if fits_prepared_segment && let Ok(Ok(ready)) = prepared.recv() {
         return Ok(ready);
     }
 
@@ -165,7 +164,7 @@ fn next_segment<F: Fs>(
                 }
                 std::thread::sleep(DISK_FULL_RETRY_DELAY);
             }
-            prepared => return prepared,
+            result => return result,
         }
     }
 }
@@ -175,7 +174,7 @@ pub(super) struct Marker<D: File> {
     pub(super) file: MarkFile<D>,
     pub(super) publisher: Publisher,
     pub(super) removals: mpsc::SyncSender<Vec<Lsn>>,
-    /// The mark after the group that the writer is still writing, if a copy of that group (a [`Tail`]) is already
+    /// The mark that follows the group which the writer is still writing. Set once a copy of that group (a [`Tail`]) is
     /// durable in the mark file.
     pub(super) durable_tail: Option<Mark>,
 }

@@ -108,7 +108,9 @@ impl Bundles {
         let bundles = self.clone();
         let reading = async move {
             let busy = |_| error::unavailable(format!("node {} serves too many downloads", bundles.hub.node()));
-            let acquiring = bundles.shared.reads.clone().acquire_many_owned(is_long.into());
+            // Only a long read needs a permit.
+            let permit_count = u32::from(is_long);
+            let acquiring = bundles.shared.reads.clone().acquire_many_owned(permit_count);
             let permit = timeout(PERMIT_TIMEOUT, acquiring).await.map_err(busy)?;
 
             // Each page has its own task, which reads the response even while the stream is not polled.
@@ -303,7 +305,8 @@ impl Read for BundleReader {
             self.buffer = (start, page.map_err(io::Error::other)?.pop().unwrap_or_default());
         }
 
-        let read = self.buffer.1.slice((self.position - self.buffer.0) as usize..).reader().read(out)?;
+        let (buffer_start, buffered) = &self.buffer;
+        let read = buffered.slice((self.position - *buffer_start) as usize..).reader().read(out)?;
         self.position += read as u64;
         Ok(read)
     }

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{file::blocking, space::Claim};
 
-/// A stream that is silent for this long is probably broken, and yields its partial upload if another stream wants it.
+/// After this long without data, a stream is presumed dead, and another stream may take over its partial upload.
 const STALE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stream waits to take over a partial upload before it starts a new file.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -146,8 +146,8 @@ impl Bundles {
             }
 
             // Resume the partial upload if it is usable, or else create a new one.
-            let resumed = slot.take().filter(|partial| partial.info == info);
-            let resumed = resumed.and_then(|partial| Some((partial.open().ok()?, partial)));
+            let earlier_upload = slot.take().filter(|partial| partial.info == info);
+            let resumed = earlier_upload.and_then(|partial| Some((partial.open().ok()?, partial)));
             let offset = resumed.as_ref().map_or(0, |(_, partial)| partial.len);
             let claim = space.claim(info.size, offset)?;
             let (file, partial) = match resumed {
@@ -172,8 +172,8 @@ impl Bundles {
 
         let failed = |error| self.disk_error(&error);
         let mut len = offset;
-        let mut synced = offset;
-        let mut sync = None;
+        let mut len_at_last_sync = offset;
+        let mut running_sync = None;
         while len < source.info.size {
             let bytes = writer.next(&mut chunks).await?;
             len += bytes.len() as u64;
@@ -182,12 +182,12 @@ impl Bundles {
             }
             writer = blocking(move || writer.append(&bytes)).await.map_err(failed)?;
 
-            if len - synced >= SYNC_BYTES {
-                OptionFuture::from(sync).await;
+            if len - len_at_last_sync >= SYNC_BYTES {
+                OptionFuture::from(running_sync).await;
                 let file = source.file.clone();
                 // The file remembers a failed sync, and the final sync reports it.
-                sync = Some(spawn_blocking(move || drop(file.sync())));
-                synced = len;
+                running_sync = Some(spawn_blocking(move || drop(file.sync())));
+                len_at_last_sync = len;
             }
         }
 

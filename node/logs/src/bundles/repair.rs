@@ -166,15 +166,24 @@ impl Bundles {
 
         // Check the copies that are on this disk but not recorded.
         for digest in inventory {
-            match state.bundle(&digest).map(|bundle| (bundle.info, state.holders(bundle))) {
-                Some((_, holders)) if holders.contains(&me) => {}
-                Some((info, holders)) if self.count_live_holders(state, &holders) < 2 && self.store.has(&info) => {
-                    differences.found.push(digest);
-                }
-                // Keep a damaged copy while holders are too few, because its intact blocks may be needed.
-                Some((_, holders))
-                    if self.store.is_damaged(&digest) && self.count_live_holders(state, &holders) < wanted => {}
-                _ => differences.unused.push(digest),
+            let Some(bundle) = state.bundle(&digest) else {
+                differences.unused.push(digest);
+                continue;
+            };
+            let holders = state.holders(bundle);
+            if holders.contains(&me) {
+                continue;
+            }
+
+            if self.count_live_holders(state, &holders) < 2 && self.store.has(&bundle.info) {
+                differences.found.push(digest);
+                continue;
+            }
+
+            // Keep a damaged copy while holders are too few, because its intact blocks may be needed.
+            let may_be_needed = self.store.is_damaged(&digest) && self.count_live_holders(state, &holders) < wanted;
+            if !may_be_needed {
+                differences.unused.push(digest);
             }
         }
         differences

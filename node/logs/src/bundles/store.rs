@@ -63,8 +63,9 @@ pub struct BundleStore {
 struct Pins {
     count: usize,
     dropped_at: Instant,
-    /// The bundle's recorded upload time when it was last pinned. Only a newer upload releases the pins early, because
-    /// the old row may be removed before the new one is committed.
+    /// The upload time that the state had for the bundle when it was last pinned. The pins are released early only once
+    /// the state shows a newer upload. The earlier upload does not protect the copy, because its row may be removed
+    /// before the new upload is committed.
     earlier_upload: Option<Millis>,
 }
 
@@ -236,22 +237,24 @@ impl BundleStore {
         pins.retain(|_, pins| pins.count > 0 || !is_over(pins.dropped_at));
         drop(pins);
 
-        let remove = |digest: &Digest| {
-            let _removal = self.removal.lock();
-            let pins = self.pins.lock();
-            if pins.contains_key(digest) {
-                return Ok(());
-            }
-            if self.pack_files.contains(*digest) {
-                self.pack_files.remove(*digest);
-                return Ok(());
-            }
+        // Try every copy, and return the first error.
+        unused.iter().map(|digest| self.remove_unless_pinned(*digest)).fold(Ok(()), Result::and)
+    }
 
-            drop(pins);
-            self.damaged_digests.lock().remove(digest);
-            durable::remove(&self.path(*digest))
-        };
-        unused.iter().map(remove).fold(Ok(()), Result::and)
+    fn remove_unless_pinned(&self, digest: Digest) -> io::Result<()> {
+        let _removal = self.removal.lock();
+        let pins = self.pins.lock();
+        if pins.contains_key(&digest) {
+            return Ok(());
+        }
+        if self.pack_files.contains(digest) {
+            self.pack_files.remove(digest);
+            return Ok(());
+        }
+
+        drop(pins);
+        self.damaged_digests.lock().remove(&digest);
+        durable::remove(&self.path(digest))
     }
 
     /// Ends the grace period of dropped pins early if the state has recorded a newer upload of their bundle since the

@@ -164,18 +164,17 @@ impl Bundles {
                 is_replicated = self.is_replicated(info).await;
             }
 
-            // If the cluster has the bundle, only renew its row. Check again afterwards, as it may have been removed
-            // meanwhile.
-            if is_replicated
-                && self.add(info, uploader, Vec::new()).await.is_ok()
-                && self.catch_up().await
-                && self.is_replicated(info).await
-            {
-                return Ok(());
+            // If the cluster has the bundle, only renew its row. Check again afterwards, because the bundle may have
+            // been removed meanwhile.
+            if is_replicated {
+                let is_renewed = self.add(info, uploader, Vec::new()).await.is_ok();
+                if is_renewed && self.catch_up().await && self.is_replicated(info).await {
+                    return Ok(());
+                }
             }
 
-            // Store the bundle on this node and on a `second` one.
-            let second = if !inline_bytes.is_empty() {
+            // Store the bundle on this node and on one other.
+            let second_holder = if !inline_bytes.is_empty() {
                 self.ingest_small(SmallBundle { info, bytes: inline_bytes }, Flush::Batched).await?
             } else if info.size <= SMALL_BYTES {
                 let bytes = with_timeout(IDLE_TIMEOUT, collect(request_bytes(0), info.size)).await?;
@@ -185,7 +184,7 @@ impl Bundles {
             };
 
             hodei_state::failpoint!("bundle::before-commit");
-            self.add(info, uploader, [self.hub.node()].into_iter().chain(second).collect()).await
+            self.add(info, uploader, [self.hub.node()].into_iter().chain(second_holder).collect()).await
         }
         .boxed()
     }

@@ -97,21 +97,21 @@ impl Receiver {
         }
     }
 
-    /// Stores one batch of a log, or tells the sender why not. With `anew`, the sender asks this node to discard its
-    /// copy first, because the two copies have diverged.
+    /// Stores one batch of a log, or tells the sender why not. If the two copies have diverged, the sender sets the
+    /// request's `anew` flag, which asks this node to discard its copy first.
     async fn handle_request(&mut self, request: CopyLogsRequest) -> Result<(), StreamClosed> {
-        let CopyLogsRequest { job_id, attempt, batch, anew } = request;
+        let CopyLogsRequest { job_id, attempt, batch, anew: replaces_copy } = request;
         let Some(key) = key(&job_id, attempt) else { return self.fail(error::invalid("job_id", "a UUID")).await };
 
         let state = self.hub.ledger().state();
         let is_sender_stale = is_own(&state, key, self.hub.node()) || state.was_removed(key.job);
-        if is_sender_stale || (anew && self.is_local_copy_better(&state, key, batch.as_ref()).await) {
-            // `own` makes the sender stop replicating this log.
+        if is_sender_stale || (replaces_copy && self.is_local_copy_better(&state, key, batch.as_ref()).await) {
+            // The response's `own` flag makes the sender stop replicating this log.
             let job_id = key.job.to_string();
             let attempt = key.attempt;
             return self.send(CopyLogsResponse { job_id, attempt, own: true, ..CopyLogsResponse::default() }).await;
         }
-        if anew {
+        if replaces_copy {
             self.logs.remove(&key);
             if let Err(error) = self.hub.discard(key).await {
                 return self.fail(error::internal(error)).await;
@@ -121,7 +121,8 @@ impl Receiver {
         // Check the disk space for a new log, and periodically as logs grow.
         self.unchecked_bytes += batch.as_ref().map_or(0, |batch| batch.data.len());
         let may_lack_space = self.hub.is_full() || Instant::now() >= self.disk_check_valid_until;
-        if (may_lack_space && !self.logs.contains_key(&key)) || self.unchecked_bytes >= DISK_CHECK_BYTES {
+        let is_new_log = !self.logs.contains_key(&key);
+        if (is_new_log && may_lack_space) || self.unchecked_bytes >= DISK_CHECK_BYTES {
             if self.hub.is_low_on_space().await {
                 return self.refuse(key, "its log size limit is reached, or its disk is full".to_owned()).await;
             }
@@ -129,7 +130,7 @@ impl Receiver {
             self.disk_check_valid_until = Instant::now() + DISK_CHECK_INTERVAL;
         }
 
-        if !self.logs.contains_key(&key) {
+        if is_new_log {
             let file = match self.hub.open_copy(key, OpenMode::OrCreate).await {
                 Ok(Some(file)) => file,
                 Ok(None) => return Ok(()),
@@ -180,9 +181,9 @@ impl Receiver {
         if is_duplicate { self.answer_written().await } else { Ok(()) }
     }
 
-    /// Whether to keep the local copy although the sender wants to replace it, starting with the batch `anew`. The copy
+    /// Whether to keep the local copy although the sender wants to replace it, starting with `first_batch`. The copy
     /// is kept if it is complete, or if it has entries that the replacement marks as lost.
-    async fn is_local_copy_better(&self, state: &State, key: LogKey, anew: Option<&LogBatch>) -> bool {
+    async fn is_local_copy_better(&self, state: &State, key: LogKey, first_batch: Option<&LogBatch>) -> bool {
         let Ok(Some(own)) = self.hub.open_copy(key, OpenMode::Existing).await else { return false };
         let tally = own.progress().tally;
         let end = state.attempt(key.job, key.attempt).and_then(|attempt| attempt.end.as_ref()?.log.as_ref());
@@ -190,19 +191,17 @@ impl Receiver {
             return (end.last_sequence, end.checksum) == (tally.last_sequence, tally.checksum);
         }
 
-        let begins_with_gap = anew.is_some_and(|batch| batch.kinds.first() == Some(&log_entries::GAP));
+        let begins_with_gap = first_batch.is_some_and(|batch| batch.kinds.first() == Some(&log_entries::GAP));
         begins_with_gap && tally.last_sequence > 0 && tally.dropped == 0 && !tally.uncounted
     }
 
     /// Answers for each log whose received entries are all written, or whose write has failed.
     async fn answer_written(&mut self) -> Result<(), StreamClosed> {
-        let is_done = |log: &&mut IncomingLog| {
-            let progress = log.file.progress();
-            log.is_awaited && (progress.failed || progress.persisted_sequence() >= log.queued_sequence)
-        };
         let mut done = Vec::new();
         for (key, log) in &mut self.logs {
-            if is_done(&log) {
+            let progress = log.file.progress();
+            let has_write_ended = progress.failed || progress.persisted_sequence() >= log.queued_sequence;
+            if log.is_awaited && has_write_ended {
                 log.is_awaited = false;
                 done.push((*key, log.file.clone()));
             }

@@ -139,8 +139,9 @@ impl Repair {
         }
 
         let store = self.hub.store().clone();
-        if blocking(move || Ok(store.pack_files.find_losses())).await.ok()? {
-            // Records of a pack file are lost, so check all logs again.
+        let has_lost_records = blocking(move || Ok(store.pack_files.find_losses())).await.ok()?;
+        if has_lost_records {
+            // Any small log may be affected, so check all logs again.
             self.first_scan_at = None;
             self.whole = HashSet::new();
             self.hub.received().lock().clear();
@@ -153,10 +154,8 @@ impl Repair {
         let is_lost =
             |of: &ExpectedLog| self.failed.get(&of.key).is_some_and(|(outcome, _)| *outcome == FetchOutcome::Lost);
         *report.lock() = self.count(&state, lacking.iter().filter(|expected| !is_lost(expected)));
-        let round_delay = lacking
-            .iter()
-            .all(is_lost)
-            .then(|| (started_at.elapsed() * ROUND_DELAY_FACTOR).clamp(MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL));
+        let has_nothing_to_fetch = lacking.iter().all(is_lost);
+        let idle_delay = (started_at.elapsed() * ROUND_DELAY_FACTOR).clamp(MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL);
 
         // Fetch the newest logs first, and schedule a retry for each failure.
         for next in self.due(&state, lacking).iter().rev().take(MAX_FETCHES_PER_ROUND) {
@@ -176,7 +175,7 @@ impl Repair {
             };
             self.failed.insert(next.key, (outcome, Instant::now() + delay));
         }
-        round_delay
+        has_nothing_to_fetch.then_some(idle_delay)
     }
 
     fn count<'a>(&self, state: &State, lacking: impl Iterator<Item = &'a ExpectedLog>) -> MissingLogs {
@@ -211,6 +210,7 @@ impl Repair {
         let (unverified, whole) = scanning.await.ok()?;
         self.whole = whole;
 
+        // Forget the `caught_up` logs whose attempt has ended or whose agent has reconnected.
         let running: HashSet<_> =
             unverified.iter().filter(|expected| !expected.has_ended).map(|expected| expected.key).collect();
         self.caught_up.retain(|key| running.contains(key));
@@ -249,8 +249,8 @@ impl Repair {
 fn expected_logs(hub: &Hub, state: &State, first_scan_at: Millis, whole: &mut HashSet<LogKey>) -> Vec<ExpectedLog> {
     let me = hub.node();
     let others = state.members().map(|member| member.id).filter(|node| *node != me);
-    let times = |node| (hub.upstream().silent_for(node), hub.upstream().unhealthy_for(node));
-    let absent: BTreeMap<_, _> = others.map(|node| (node, times(node))).collect();
+    let absence = |node| (hub.upstream().silent_for(node), hub.upstream().unhealthy_for(node));
+    let absences: BTreeMap<_, _> = others.map(|node| (node, absence(node))).collect();
 
     // Consider ended attempts, and running ones whose agent is disconnected.
     let mut expected = Vec::new();
@@ -269,9 +269,10 @@ fn expected_logs(hub: &Hub, state: &State, first_scan_at: Millis, whole: &mut Ha
         // Even the last holder may lack an older log, if its file was deleted.
         let ended_before_first_scan = attempt.end.as_ref().is_some_and(|end| end.at <= first_scan_at);
         if !may_lack && last_sequence.is_some() && ended_before_first_scan {
-            may_lack = !hub.store().path(key).exists();
-            if !may_lack {
+            if hub.store().path(key).exists() {
                 whole.insert(key);
+            } else {
+                may_lack = true;
             }
         }
 
@@ -280,8 +281,9 @@ fn expected_logs(hub: &Hub, state: &State, first_scan_at: Millis, whole: &mut Ha
         let ended_at = attempt.end.as_ref().map_or(state.stamp(), |end| state.as_timer(end.at));
         let age = Duration::from_millis(state.stamp().0.saturating_sub(ended_at.0));
         let is_gone = |node| {
-            let (silent, unhealthy) = absent.get(&node).copied().unwrap_or_default();
-            silent > MEMBER_SILENCE_TIMEOUT || (node != last_holder && unhealthy > PARTNER_FAILOVER_DELAY.max(age))
+            let (silent_for, unhealthy_for) = absences.get(&node).copied().unwrap_or_default();
+            let has_missed_copy = node != last_holder && unhealthy_for > PARTNER_FAILOVER_DELAY.max(age);
+            silent_for > MEMBER_SILENCE_TIMEOUT || has_missed_copy
         };
         if may_lack && expected_holders(state, last_holder, is_gone).contains(&me) {
             let at = attempt.end.as_ref().map_or(attempt.assigned_at, |end| end.at);
@@ -345,35 +347,37 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
     let mut bytes = 0;
     let mut unchecked_bytes = 0;
     let last_sequence = loop {
-        match timeout(HOLDER_TIMEOUT, pulled.next()).await.ok()??.ok()?.kind {
-            Some(Kind::Batch(batch)) if log_entries::check(&batch).is_ok() => {
-                let to = match &file {
-                    Some(file) => file,
-                    None => file.insert(hub.open_copy(key, OpenMode::OrCreate).await.ok()??),
-                };
-                if to.progress().failed {
-                    return None;
-                }
-                to.mark_as_second_copy();
-
-                bytes += batch.data.len() as u64;
-                unchecked_bytes += batch.data.len();
-                if unchecked_bytes >= DISK_CHECK_BYTES {
-                    unchecked_bytes = 0;
-                    if hub.is_low_on_space().await {
-                        return None;
-                    }
-                }
-
-                hub.append(to, batch, 0).await.ok()?;
-                // Throttle to `MAX_BYTES_PER_SECOND`.
-                let due = started_at + Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND);
-                sleep(due.saturating_duration_since(Instant::now())).await;
-            }
+        let Ok(Some(Ok(response))) = timeout(HOLDER_TIMEOUT, pulled.next()).await else { return None };
+        let batch = match response.kind {
+            Some(Kind::Batch(batch)) if log_entries::check(&batch).is_ok() => batch,
             // A mark means that the holder has sent all it has.
             Some(Kind::Mark(mark)) => break mark.last_sequence,
             _ => return None,
+        };
+
+        // Create the local copy only once there is something to store.
+        let local_copy = match &file {
+            Some(file) => file,
+            None => file.insert(hub.open_copy(key, OpenMode::OrCreate).await.ok()??),
+        };
+        if local_copy.progress().failed {
+            return None;
         }
+        local_copy.mark_as_second_copy();
+
+        bytes += batch.data.len() as u64;
+        unchecked_bytes += batch.data.len();
+        if unchecked_bytes >= DISK_CHECK_BYTES {
+            unchecked_bytes = 0;
+            if hub.is_low_on_space().await {
+                return None;
+            }
+        }
+
+        hub.append(local_copy, batch, 0).await.ok()?;
+        // Throttle to `MAX_BYTES_PER_SECOND`.
+        let due = started_at + Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND);
+        sleep(due.saturating_duration_since(Instant::now())).await;
     };
 
     // Wait until the fetched entries, if there were any, are synced.

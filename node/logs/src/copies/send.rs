@@ -113,7 +113,8 @@ struct OutgoingLog {
     /// Batches that were read from the file but not sent yet.
     pending: VecDeque<LogBatch>,
     /// Whether the partner must discard its copy, because the copies have diverged.
-    anew: bool,
+    must_replace_copy: bool,
+    /// Whether the log is in [`Replicator::ready`].
     is_ready: bool,
     /// The last sequence and the size of each unanswered message.
     in_flight: VecDeque<(u64, usize)>,
@@ -189,7 +190,8 @@ impl Replicator {
                 timeout(self.hub.extend_timeout(CONNECT_TIMEOUT), self.hub.upstream().copy_logs(partner, body)).await;
             match opened {
                 Ok(Ok(answers)) => {
-                    if matches!(self.serve(partner, requests, answers).await, StreamEnd::Moved) {
+                    let stream_end = self.serve(partner, requests, answers).await;
+                    if matches!(stream_end, StreamEnd::Moved) {
                         continue;
                     }
                 }
@@ -325,7 +327,8 @@ impl Replicator {
             self.enqueue_changed();
             while self.unanswered < self.window && self.in_flight_bytes < WINDOW_BYTES && !self.is_full {
                 let Some(key) = self.ready.pop_front() else { break };
-                if !self.send_some(key, &requests).await {
+                let is_stream_open = self.send_some(key, &requests).await;
+                if !is_stream_open {
                     return StreamEnd::Broken;
                 }
             }
@@ -388,7 +391,7 @@ impl Replicator {
                 cursor: Cursor::default(),
                 next: progress.copied + 1,
                 pending: VecDeque::new(),
-                anew: false,
+                must_replace_copy: false,
                 is_ready: false,
                 in_flight: VecDeque::new(),
                 unconfirmed_samples: VecDeque::new(),
@@ -402,18 +405,8 @@ impl Replicator {
                 log.rewind(progress.copied + 1);
             }
 
-            // Sample the log's position at most once a second.
-            let last = progress.tally.last_sequence;
-            let is_sample_due = log
-                .unconfirmed_samples
-                .back()
-                .is_none_or(|(at, sequence)| *sequence < last && at.elapsed() > Duration::from_secs(1));
-            if is_sample_due {
-                log.unconfirmed_samples.push_back((Instant::now(), last));
-            }
-            if !std::mem::replace(&mut log.is_ready, true) {
-                self.ready.push_back(key);
-            }
+            log.sample_unconfirmed(progress.tally.last_sequence);
+            log.enqueue(&mut self.ready);
         }
     }
 
@@ -449,7 +442,7 @@ impl Replicator {
                 Err(TrySendError::Closed(())) => return false,
             };
 
-            let anew = std::mem::take(&mut log.anew);
+            let anew = std::mem::take(&mut log.must_replace_copy);
             let job_id = key.job.to_string();
             let attempt = key.attempt;
             permit.send(CopyLogsRequest { job_id, attempt, batch: Some(batch), anew });
@@ -462,8 +455,8 @@ impl Replicator {
             self.unanswered += 1;
         }
 
-        if has_more && !std::mem::replace(&mut log.is_ready, true) {
-            self.ready.push_back(key);
+        if has_more {
+            log.enqueue(&mut self.ready);
         }
         true
     }
@@ -502,9 +495,9 @@ impl Replicator {
         while log.unconfirmed_samples.pop_front_if(|(_, sequence)| *sequence <= partner_sequence).is_some() {}
         log.resend_until.take_if(|sequence| *sequence <= partner_sequence);
 
-        let own = log.file.progress();
-        let is_same = partner_sequence == own.tally.last_sequence && answer.checksum == own.tally.checksum;
-        if is_same {
+        let local_tally = log.file.progress().tally;
+        let copies_match = partner_sequence == local_tally.last_sequence && answer.checksum == local_tally.checksum;
+        if copies_match {
             log.file.set_copied(partner_sequence);
             if log.in_flight.is_empty() {
                 // The log is queued again when it grows.
@@ -515,21 +508,21 @@ impl Replicator {
         }
 
         // The copies differ, so decide where to resume.
-        let last = own.tally.last_sequence;
+        let local_sequence = local_tally.last_sequence;
         if log.unconfirmed_samples.is_empty() {
-            log.unconfirmed_samples.push_back((Instant::now(), last));
+            log.unconfirmed_samples.push_back((Instant::now(), local_sequence));
         }
         let has_ended = || {
             let state = self.hub.ledger().state();
             state.attempt(key.job, key.attempt).is_none_or(|attempt| attempt.end.is_some())
         };
-        if partner_sequence > last && !has_ended() {
+        if partner_sequence > local_sequence && !has_ended() {
             // This node lost unsynced entries in a power failure. Compare again once the agent has resent them.
-            log.rewind(last + 1);
-        } else if partner_sequence >= last {
+            log.rewind(local_sequence + 1);
+        } else if partner_sequence >= local_sequence {
             // The copies have diverged: after a power failure, an agent reuses sequences for different entries.
             log.rewind(1);
-            log.anew = true;
+            log.must_replace_copy = true;
         } else if answer.lacks || partner_sequence >= log.next {
             // The partner is behind or ahead of what was sent, so continue after its last entry.
             if answer.lacks {
@@ -538,8 +531,8 @@ impl Replicator {
             log.rewind(partner_sequence + 1);
         }
 
-        if log.next <= last && !std::mem::replace(&mut log.is_ready, true) {
-            self.ready.push_back(key);
+        if log.next <= local_sequence {
+            log.enqueue(&mut self.ready);
         }
     }
 
@@ -569,6 +562,21 @@ impl Replicator {
 }
 
 impl OutgoingLog {
+    /// Adds this log to the send queue, unless it is already there.
+    fn enqueue(&mut self, queue: &mut VecDeque<LogKey>) {
+        if !self.is_ready {
+            self.is_ready = true;
+            queue.push_back(self.file.key());
+        }
+    }
+
+    /// Records when the log reached `last_sequence`. Takes at most one sample a second.
+    fn sample_unconfirmed(&mut self, last_sequence: u64) {
+        let newest = self.unconfirmed_samples.back();
+        if newest.is_none_or(|(at, sequence)| *sequence < last_sequence && at.elapsed() > Duration::from_secs(1)) {
+            self.unconfirmed_samples.push_back((Instant::now(), last_sequence));
+        }
+    }
     fn is_late(&self) -> bool {
         self.unconfirmed_samples.front().is_some_and(|(at, _)| at.elapsed() > CONFIRM_TIMEOUT)
     }

@@ -222,24 +222,33 @@ impl<K: Key> PackFiles<K> {
 
         // Count each file's live records. Seal the active file if it has obsolete ones, so that it can be rewritten.
         let mut appender = self.appender.lock();
-        let mut live = BTreeMap::<PackFileName, usize>::new();
+        let mut live_counts = BTreeMap::<PackFileName, usize>::new();
         for extent in self.table.lock().newest.values() {
-            *live.entry(extent.pack_file).or_default() += 1;
+            *live_counts.entry(extent.pack_file).or_default() += 1;
         }
-        let live = |name: &PackFileName| live.get(name).copied().unwrap_or_default();
-        if let Some(active) = appender.active.take_if(|active| live(&active.name) < active.records.len()) {
+        let live_count = |name: &PackFileName| live_counts.get(name).copied().unwrap_or_default();
+        if let Some(active) = appender.active.take_if(|active| live_count(&active.name) < active.records.len()) {
             self.seal(&active);
         }
         let closed = self.table.lock().closed.clone();
         drop(appender);
 
-        let is_wasteful = |(name, records): &(PackFileName, Option<usize>)| *records != Some(live(name));
-        let mut wasteful: Vec<_> =
-            closed.into_iter().filter(is_wasteful).map(|(name, _)| (live(&name), name)).collect();
+        // Rewrite the files that have obsolete records or no footer.
+        let mut rewrites = Vec::new();
+        for (name, footer_count) in closed {
+            if footer_count != Some(live_count(&name)) {
+                rewrites.push((live_count(&name), name));
+            }
+        }
         // Start with the fewest live records: on a full disk, these rewrites free the space for the larger ones.
-        wasteful.sort_unstable();
-        let rewrite = |(live, name)| self.rewrite(name, live).map_err(|error| with_path(&self.path(name), &error));
-        wasteful.into_iter().map(rewrite).fold(Ok(()), Result::and)
+        rewrites.sort_unstable();
+
+        let mut result = Ok(());
+        for (count, name) in rewrites {
+            let rewritten = self.rewrite(name, count).map_err(|error| with_path(&self.path(name), &error));
+            result = result.and(rewritten);
+        }
+        result
     }
 
     /// Replaces a pack file with one of the same number that has no obsolete records. `live` is the number of records
