@@ -257,22 +257,22 @@ mod tests {
         parts.into_iter().map(|part| (part.first_sequence, String::from_utf8_lossy(&part.data).into_owned())).collect()
     }
 
-    fn sieve(grep: &str, stream: u32) -> LineMatcher {
+    fn line_matcher(grep: &str, stream: u32) -> LineMatcher {
         LineMatcher::new(Filter::new(grep, stream).unwrap())
     }
 
     #[test]
     fn only_what_fits_passes_and_keeps_its_numbers() {
         let batch = lines(5, &["error 1\n", "fine\n", "error 2\n", "error 3\n"]);
-        let parts = sieve("error [123]$", 0).lines(batch.clone());
+        let parts = line_matcher("error [123]$", 0).lines(batch.clone());
         assert_eq!(told(parts.clone()), [(5, "error 1\n".into()), (7, "error 2\nerror 3\n".into())]);
         for (wanted, expected) in [(1, (8, "error 3\n")), (2, (7, "error 2\nerror 3\n"))] {
             let mut last = TailBuffer::new(wanted);
             parts.iter().cloned().for_each(|part| last.push(part));
             assert_eq!(told(last.take()), [(expected.0, expected.1.into())]);
         }
-        assert_eq!(sieve("", 0).lines(batch.clone()), std::slice::from_ref(&batch));
-        assert!(sieve("", 2).lines(batch).is_empty(), "all of it is standard output");
+        assert_eq!(line_matcher("", 0).lines(batch.clone()), std::slice::from_ref(&batch));
+        assert!(line_matcher("", 2).lines(batch).is_empty(), "all of it is standard output");
         assert!(Filter::new("(", 0).unwrap_err().message().contains("regular expression"));
         assert!(Filter::new("", 3).is_err());
         for pattern in ["^error: disk$", r"\x1b\[31m"] {
@@ -288,8 +288,8 @@ mod tests {
         let pieces = ["a ... ", "ok\n", "fine\n", "b ", "... ", "FAILED\n", "c ... FAILED\n", "d FAIL", "ED"];
         let expected = [(6, "b ... FAILED\n".into()), (7, "c ... FAILED\n".into()), (9, "d FAILED".into())];
         for cut in 1..pieces.len() {
-            let mut holder = sieve("^. .*FAILED$", 0);
-            let mut reader = sieve("^. .*FAILED$", 0);
+            let mut holder = line_matcher("^. .*FAILED$", 0);
+            let mut reader = line_matcher("^. .*FAILED$", 0);
             let batches = [lines(1, &pieces[..cut]), lines(cut as u64 + 1, &pieces[cut..])];
             let candidates = batches.into_iter().flat_map(|batch| holder.candidates(batch));
             let mut found: Vec<_> = candidates.flat_map(|batch| reader.lines(batch)).collect();

@@ -97,18 +97,8 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
         let log_request = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
         let bulk = BulkReader::new(&hub);
         let prefetched = VecDeque::new();
-        let mut queue = LogQueue {
-            hub,
-            bulk,
-            prefetched,
-            jobs,
-            follow,
-            to_come: future_jobs,
-            known,
-            log_request,
-            filter,
-            without_job_ends,
-        };
+        let mut queue =
+            LogQueue { hub, bulk, prefetched, jobs, follow, future_jobs, known, log_request, filter, without_job_ends };
 
         let merging = async {
             let running = queue.send_in_time_order(&events).await?;
@@ -133,7 +123,7 @@ struct LogQueue {
     prefetched: VecDeque<(NamedJob, Option<LogEvents>)>,
     jobs: VecDeque<WaitingJob>,
     follow: bool,
-    to_come: Option<Selection>,
+    future_jobs: Option<Selection>,
     /// The jobs that were ever in `jobs`.
     known: HashSet<JobId>,
     /// The request to use for each log.
@@ -167,7 +157,7 @@ struct ClientGone;
 impl LogQueue {
     /// Adds the selected jobs that were submitted since the last call.
     fn add_new_jobs(&mut self) {
-        let Some(select) = &mut self.to_come else { return };
+        let Some(select) = &mut self.future_jobs else { return };
         let selected = select(&self.hub.ledger().state());
         let new_jobs = selected.into_iter().filter(|wanted| self.known.insert(wanted.job));
         self.jobs.extend(new_jobs.map(|wanted| WaitingJob { wanted, is_only_job: false, next: 0 }));
@@ -237,7 +227,7 @@ impl LogQueue {
                 self.jobs.push_back(first);
             }
         }
-        if waiting.is_empty() && self.to_come.is_none() { NextLog::Nothing } else { NextLog::Wait(waiting) }
+        if waiting.is_empty() && self.future_jobs.is_none() { NextLog::Nothing } else { NextLog::Wait(waiting) }
     }
 
     /// Forwards events as they arrive, until all jobs have ended. `running` are the logs that are already open.
@@ -262,7 +252,7 @@ impl LogQueue {
                 changes.extend(watches.map(|mut change| async move { drop(change.changed().await) }));
                 refill_below = open.len();
             }
-            if open.is_empty() && changes.is_empty() && self.to_come.is_none() {
+            if open.is_empty() && changes.is_empty() && self.future_jobs.is_none() {
                 return Ok(());
             }
 

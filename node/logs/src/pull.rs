@@ -37,7 +37,7 @@ pub fn serve(hub: &Hub, request: &PullLogRequest) -> Result<mpsc::Receiver<Resul
         key: LogKey { job, attempt: request.attempt },
         next: request.from_sequence.max(1),
         follow: request.follow,
-        sieve: LineMatcher::new(filter.clone()),
+        line_matcher: LineMatcher::new(filter.clone()),
         filter,
         reported_at: Instant::now(),
         answers,
@@ -52,7 +52,7 @@ struct PullHandler {
     next: u64,
     follow: bool,
     filter: Filter,
-    sieve: LineMatcher,
+    line_matcher: LineMatcher,
     /// When the search position was last reported to the reader.
     reported_at: Instant,
     answers: mpsc::Sender<Result<PullLogResponse, Status>>,
@@ -125,7 +125,7 @@ impl PullHandler {
                 }
                 self.next = log_entries::last_sequence(&batch) + 1;
                 hodei_state::failpoint!("output::before-forward");
-                for part in self.sieve.candidates(batch) {
+                for part in self.line_matcher.candidates(batch) {
                     self.send(Kind::Batch(part)).await?;
                 }
             }

@@ -95,31 +95,31 @@ mod tests {
     async fn a_majority_that_is_away_for_a_moment_is_waited_for() {
         let replica = Replica::new();
         let quorum_loss = QuorumLoss::new(None);
-        let mut contact = QuorumTimer::new(&quorum_loss, Instant::now());
+        let mut quorum_timer = QuorumTimer::new(&quorum_loss, Instant::now());
         let looking = tokio::spawn(monitor_quorum(Arc::new((replica.clone(), 1)), quorum_loss.clone()));
         // Whatever else the reader has to look at meanwhile.
-        let within = async |contact: &mut QuorumTimer, seconds: u64| {
+        let within = async |quorum_timer: &mut QuorumTimer, seconds: u64| {
             for _ in 0..seconds * 10 {
-                if timeout(Duration::from_millis(100), contact.lost(NO_QUORUM_TIMEOUT)).await.is_ok() {
+                if timeout(Duration::from_millis(100), quorum_timer.lost(NO_QUORUM_TIMEOUT)).await.is_ok() {
                     return true;
                 }
             }
             false
         };
-        assert!(!within(&mut contact, 60).await, "there is a majority");
+        assert!(!within(&mut quorum_timer, 60).await, "there is a majority");
         for _ in 0..5 {
             replica.is_alone.store(true, Ordering::Relaxed);
-            assert!(!within(&mut contact, 1).await, "for a second there is none");
+            assert!(!within(&mut quorum_timer, 1).await, "for a second there is none");
             replica.is_alone.store(false, Ordering::Relaxed);
-            assert!(!within(&mut contact, 5).await, "it is back");
+            assert!(!within(&mut quorum_timer, 5).await, "it is back");
         }
         replica.is_alone.store(true, Ordering::Relaxed);
         for _ in 0..10 {
-            assert!(!within(&mut contact, 1).await);
-            contact.record_data(Instant::now());
+            assert!(!within(&mut quorum_timer, 1).await);
+            quorum_timer.record_data(Instant::now());
         }
-        assert!(within(&mut contact, 3).await, "nothing has come for two seconds");
-        drop(contact);
+        assert!(within(&mut quorum_timer, 3).await, "nothing has come for two seconds");
+        drop(quorum_timer);
         sleep_until(Instant::now() + 2 * QUORUM_CHECK_INTERVAL).await;
         assert_eq!(*quorum_loss.borrow(), None, "nobody asks");
         looking.abort();

@@ -62,13 +62,13 @@ fn start(hub: &Hub, key: LogKey) -> Arc<Source> {
         own: None,
         is_own_broken: false,
         cache: None,
-        exhausted: Vec::new(),
-        failed: Vec::new(),
+        exhausted_holders: Vec::new(),
+        failed_holders: Vec::new(),
         asked_all: false,
         is_unanswered: false,
         may_be_elsewhere: false,
         pulled: 0,
-        broken: None,
+        cache_failure: None,
     };
     hub.spawn_until_stop(stop.clone().run_until_cancelled_owned(task.follow()));
     Arc::new(Source { feed, _stop: stop.drop_guard() })
@@ -84,9 +84,9 @@ struct SourceTask {
     is_own_broken: bool,
     cache: Option<Arc<LogFile>>,
     /// Holders of a running attempt whose whole copy is already in the cache. Never includes the gateway.
-    exhausted: Vec<NodeId>,
+    exhausted_holders: Vec<NodeId>,
     /// Holders that did not answer when they were last asked.
-    failed: Vec<NodeId>,
+    failed_holders: Vec<NodeId>,
     /// All holders were asked since the [`LogHolders`] of the log last changed.
     asked_all: bool,
     /// The last pull got no answer.
@@ -95,7 +95,7 @@ struct SourceTask {
     may_be_elsewhere: bool,
     pulled: u64,
     /// The holder whose entries this node could not cache, and the error.
-    broken: Option<(NodeId, String)>,
+    cache_failure: Option<(NodeId, String)>,
 }
 
 /// How reading from one holder ended.
@@ -122,11 +122,11 @@ impl SourceTask {
             let log = watches.read_holders(&self.hub, self.key);
             if log != asked {
                 self.asked_all = false;
-                self.exhausted.clear();
+                self.exhausted_holders.clear();
                 asked = log.clone();
             }
-            self.failed.retain(|holder| log.holders.contains(holder));
-            self.broken.take_if(|(holder, _)| !log.holders.contains(holder));
+            self.failed_holders.retain(|holder| log.holders.contains(holder));
+            self.cache_failure.take_if(|(holder, _)| !log.holders.contains(holder));
             self.set_silent(self.silent().filter(|silent| self.is_gateway(silent.gateway)));
 
             match self.round(&log, &mut watches).await {
@@ -138,7 +138,7 @@ impl SourceTask {
                 PullOutcome::Failed | PullOutcome::CacheFailed(_) | PullOutcome::Exhausted => {
                     // No holder has delivered the whole log. Tell the readers, and retry after a delay.
                     self.asked_all = true;
-                    let missing = self.failed.clone();
+                    let missing = self.failed_holders.clone();
                     let cache_error = self.cache_error();
                     let settled = missing.is_empty() && cache_error.is_none();
                     self.feed.send_modify(|feed| {
@@ -204,7 +204,7 @@ impl SourceTask {
                 (true, Some(_)) if log.ended || !log.grows_at(holder) => PullOutcome::Exhausted,
                 (true, Some(own)) => {
                     // The local copy will receive the whole log, so cache errors no longer matter.
-                    self.broken = None;
+                    self.cache_failure = None;
                     self.offer(own.clone(), true, log);
                     self.wait_until_moved(log, watches, Some(own)).await
                 }
@@ -216,7 +216,7 @@ impl SourceTask {
             };
             match outcome {
                 PullOutcome::Failed => self.mark_missing(holder),
-                PullOutcome::CacheFailed(reason) => self.broken = Some((holder, reason)),
+                PullOutcome::CacheFailed(reason) => self.cache_failure = Some((holder, reason)),
                 PullOutcome::Exhausted => {}
                 outcome => return outcome,
             }
@@ -229,7 +229,7 @@ impl SourceTask {
     async fn search_second_copy(&mut self, log: &LogHolders, watches: &mut SourceWatches) -> PullOutcome {
         // A running attempt needs no second copy, because its agent resends the log to its next gateway.
         let mut may_be_elsewhere = false;
-        if log.ended && !self.failed.is_empty() {
+        if log.ended && !self.failed_holders.is_empty() {
             for other in self.others(log) {
                 let outcome = self.pull(other, log, watches).await;
                 if matches!(outcome, PullOutcome::Moved | PullOutcome::Complete) {
@@ -255,10 +255,11 @@ impl SourceTask {
     /// ones are asked.
     fn holders_to_ask(&mut self, log: &LogHolders) -> Vec<NodeId> {
         if log.is_lost() && !self.asked_all {
-            self.failed.clone_from(&log.holders);
+            self.failed_holders.clone_from(&log.holders);
         }
-        let has_answered = |holder: &NodeId| log.is_lost() && !self.failed.is_empty() && !self.failed.contains(holder);
-        let is_asked = |holder: &NodeId| !has_answered(holder) && !self.exhausted.contains(holder);
+        let has_answered =
+            |holder: &NodeId| log.is_lost() && !self.failed_holders.is_empty() && !self.failed_holders.contains(holder);
+        let is_asked = |holder: &NodeId| !has_answered(holder) && !self.exhausted_holders.contains(holder);
         log.holders.iter().copied().filter(is_asked).collect()
     }
 
@@ -303,17 +304,17 @@ impl SourceTask {
 
     /// Clears a holder's earlier failure and cache error. Until it answers, both remain, even during a retry.
     fn mark_answered(&mut self, holder: NodeId) {
-        self.failed.retain(|failed| *failed != holder);
-        self.broken.take_if(|(of, _)| *of == holder);
+        self.failed_holders.retain(|failed| *failed != holder);
+        self.cache_failure.take_if(|(of, _)| *of == holder);
     }
 
     /// Marks a holder as missing. Notifies readers at once, because the next holder may be slow to answer.
     fn mark_missing(&mut self, holder: NodeId) {
         // Other members never count as missing, because they are not known to have any entries.
         let is_holder = LogHolders::of(&self.hub.ledger().state(), self.key).holders.contains(&holder);
-        if is_holder && !self.failed.contains(&holder) {
-            self.failed.push(holder);
-            self.feed.send_modify(|feed| feed.missing.clone_from(&self.failed));
+        if is_holder && !self.failed_holders.contains(&holder) {
+            self.failed_holders.push(holder);
+            self.feed.send_modify(|feed| feed.missing.clone_from(&self.failed_holders));
         }
     }
 
@@ -342,7 +343,7 @@ impl SourceTask {
     }
 
     fn cache_error(&self) -> Option<String> {
-        self.broken.as_ref().map(|(_, reason)| reason.clone())
+        self.cache_failure.as_ref().map(|(_, reason)| reason.clone())
     }
 
     /// Returns this node's copy, if it has one, and whether opening succeeded.
@@ -384,7 +385,7 @@ impl SourceTask {
     }
 
     fn offer(&self, file: Arc<LogFile>, settled: bool, log: &LogHolders) {
-        let missing = self.failed.clone();
+        let missing = self.failed_holders.clone();
         let cache_error = self.cache_error();
         let ended = log.ended;
         let asked_all = self.asked_all && !self.may_be_elsewhere;
@@ -409,7 +410,7 @@ impl SourceTask {
         let cache = match self.open_cache().await {
             Ok(cache) => cache,
             Err(error) => {
-                if self.broken.is_none() {
+                if self.cache_failure.is_none() {
                     tracing::warn!(%error, "cannot create a cache file for a log");
                 }
                 return PullOutcome::CacheFailed(error.to_string());
@@ -439,7 +440,7 @@ impl SourceTask {
         let mut has_deadline = log.ended || !log.grows_at(holder);
         let mut last_response_at = Instant::now();
         let mut has_mark = false;
-        let mut is_late = false;
+        let mut is_reported_missing = false;
         loop {
             let until = last_response_at + if has_mark { pull_timeout } else { BATCH_TIMEOUT.max(pull_timeout) };
             tokio::select! {
@@ -448,8 +449,8 @@ impl SourceTask {
                 }
                 // Report a slow holder as missing early: readers that give up before the deadline must learn that their
                 // log is incomplete.
-                () = sleep_until(last_response_at + pull_timeout), if !has_mark && !is_late => {
-                    is_late = true;
+                () = sleep_until(last_response_at + pull_timeout), if !has_mark && !is_reported_missing => {
+                    is_reported_missing = true;
                     self.mark_missing(holder);
                 }
                 () = watches.changed() => {
@@ -512,7 +513,7 @@ impl SourceTask {
         let log = LogHolders::of(&self.hub.ledger().state(), self.key);
         if !log.ended && log.grows_at(holder) {
             // This holder will receive the whole log, so cache errors with other holders no longer matter.
-            self.broken = None;
+            self.cache_failure = None;
         }
         let settled = if log.ended { log.is_complete_in(cache) } else { log.grows_at(holder) };
         self.publish(cache.clone(), settled, &log);
@@ -526,7 +527,7 @@ impl SourceTask {
             return Some(PullOutcome::Exhausted);
         }
         if !asked.grows_at(holder) && !log.grows_at(holder) {
-            self.exhausted.push(holder);
+            self.exhausted_holders.push(holder);
             return Some(PullOutcome::Exhausted);
         }
         None
@@ -555,7 +556,7 @@ impl SourceTask {
         }
         let cache = self.hub.create_cache(self.key).await?;
         self.cache = Some(cache.clone());
-        self.exhausted.clear();
+        self.exhausted_holders.clear();
         Ok(cache)
     }
 }

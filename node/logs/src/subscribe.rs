@@ -75,11 +75,11 @@ pub(super) fn serve_merged(
         follow: request.follow,
         since_ms: request.since_ms,
         tail: if filter.passes_all() { request.tail } else { 0 },
-        last: (request.tail > 0 && !filter.passes_all()).then(|| TailBuffer::new(request.tail)),
-        sieve: LineMatcher::new(filter.clone()),
+        tail_buffer: (request.tail > 0 && !filter.passes_all()).then(|| TailBuffer::new(request.tail)),
+        line_matcher: LineMatcher::new(filter.clone()),
         filter,
         next: request.from_sequence.max(1),
-        contact: QuorumTimer::new(hub.quorum_loss(), Instant::now()),
+        quorum_timer: QuorumTimer::new(hub.quorum_loss(), Instant::now()),
         unreached: UnreachableOutput::default(),
         events,
     };
@@ -107,11 +107,11 @@ struct Subscriber {
     since_ms: i64,
     tail: u64,
     /// With a filter and `tail`: buffers the last matching lines until all existing entries were searched.
-    last: Option<TailBuffer>,
+    tail_buffer: Option<TailBuffer>,
     filter: Filter,
-    sieve: LineMatcher,
+    line_matcher: LineMatcher,
     next: u64,
-    contact: QuorumTimer,
+    quorum_timer: QuorumTimer,
     unreached: UnreachableOutput,
     events: mpsc::Sender<Result<LogEvent, Status>>,
 }
@@ -143,7 +143,9 @@ impl Subscriber {
                 // The next attempt has not started yet.
                 tokio::select! {
                     changed = job.changed() => changed.map_err(|_| StreamClosed)?,
-                    () = self.contact.lost(self.hub.extend_timeout(NO_QUORUM_TIMEOUT)) => return self.fail_without_quorum().await,
+                    () = self.quorum_timer.lost(self.hub.extend_timeout(NO_QUORUM_TIMEOUT)) => {
+                        return self.fail_without_quorum().await;
+                    }
                     () = self.events.closed() => return Err(StreamClosed),
                 }
                 continue;
@@ -157,7 +159,7 @@ impl Subscriber {
     fn first_attempt(&self, asked: u32) -> u32 {
         let newest = self.job_status().map_or(0, |(newest, _)| newest);
         match asked {
-            0 if self.follow && self.tail == 0 && self.last.is_none() => 1,
+            0 if self.follow && self.tail == 0 && self.tail_buffer.is_none() => 1,
             0 => newest.max(1),
             asked => asked,
         }
@@ -216,7 +218,7 @@ impl Subscriber {
             let state = self.hub.ledger().state();
 
             // If this node cannot cache the log, try once to read directly from a holder.
-            let remaining_tail = if reader.positioned { 0 } else { self.tail };
+            let remaining_tail = if reader.is_positioned { 0 } else { self.tail };
             if feed.cache_error.is_some()
                 && !has_bypassed_cache
                 && let Some(part) = RemoteRange::new(&self.hub, &state, key, (self.next, remaining_tail), &self.filter)
@@ -226,7 +228,7 @@ impl Subscriber {
                     return self.attempt_end(key, &state, is_complete, &[], None).await;
                 }
                 has_bypassed_cache = true;
-                reader.positioned |= self.tail == 0;
+                reader.is_positioned |= self.tail == 0;
             }
 
             // Send the available entries. Once all existing ones were searched, flush the lines that a filter buffers.
@@ -259,7 +261,7 @@ impl Subscriber {
                 changed = reader.feed.changed() => changed.map_err(|_| StreamClosed)?,
                 () = wait_for_growth(&mut reader.progress) => {}
                 () = sleep_until(until), if with_timeout => {}
-                () = self.contact.lost(no_quorum_timeout), if self.follow => return self.fail_without_quorum().await,
+                () = self.quorum_timer.lost(no_quorum_timeout), if self.follow => return self.fail_without_quorum().await,
                 () = self.events.closed() => return Err(StreamClosed),
             }
         }
@@ -282,13 +284,13 @@ impl Subscriber {
         let batch = if self.since_ms > 0 { log_entries::since(batch, self.since_ms) } else { Some(batch) };
         let Some(batch) = batch else { return Ok(()) };
         self.since_ms = 0;
-        let lines = self.sieve.lines(batch);
+        let lines = self.line_matcher.lines(batch);
         self.send_or_buffer(lines).await
     }
 
     async fn send_or_buffer(&mut self, lines: Vec<LogBatch>) -> Result<(), StreamClosed> {
         for part in lines {
-            match &mut self.last {
+            match &mut self.tail_buffer {
                 Some(last) => last.push(part),
                 None => self.send(Kind::Batch(part)).await?,
             }
@@ -297,13 +299,13 @@ impl Subscriber {
     }
 
     async fn flush_tail(&mut self) -> Result<(), StreamClosed> {
-        let last = self.last.take().into_iter().flat_map(TailBuffer::take).collect();
+        let last = self.tail_buffer.take().into_iter().flat_map(TailBuffer::take).collect();
         self.send_or_buffer(last).await
     }
 
     /// Flushes the lines that the filter has buffered. Called when no more of this attempt will be read.
     async fn finish_lines(&mut self) -> Result<(), StreamClosed> {
-        let unfinished = self.sieve.finish();
+        let unfinished = self.line_matcher.finish();
         self.send_or_buffer(unfinished).await?;
         self.flush_tail().await
     }
@@ -352,7 +354,7 @@ impl Subscriber {
         let is_current = feed.ended || end.is_none_or(|end| end.log.is_some());
         let settled = feed.settled && is_current;
         let asked_all = feed.asked_all && is_current;
-        if !reader.positioned {
+        if !reader.is_positioned {
             let has_found_tail = self.seek_to_tail(reader, feed, settled).await?;
             if !has_found_tail {
                 return Ok(Verdict::Wait { with_timeout: true });
@@ -384,13 +386,13 @@ impl Subscriber {
 
         let follow = self.follow;
         let missing = feed.missing.as_slice();
-        let broken = feed.cache_error.is_some();
+        let has_cache_error = feed.cache_error.is_some();
         let gone = is_gone(state, attempt, asked_all, missing);
         // Check the timer only now, because sending resets it. Do not wait for entries that will never come.
         let never_comes = gone && !may_still_arrive(state, attempt, missing);
         let timed_out = never_comes || reader.timer.is_over(Instant::now());
 
-        let verdict = verdict(&ReadStatus { end, tally, settled, missing, gone, broken, follow, timed_out });
+        let verdict = verdict(&ReadStatus { end, tally, settled, missing, gone, has_cache_error, follow, timed_out });
         match (&verdict, &feed.cache_error) {
             (Verdict::End { complete: false, .. } | Verdict::Stop { .. }, Some(message)) => {
                 // Other nodes may have the rest, so send the client to a node that can cache it.
@@ -424,7 +426,7 @@ impl Subscriber {
                 Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
             }
         }
-        reader.positioned = true;
+        reader.is_positioned = true;
         Ok(true)
     }
 
@@ -456,7 +458,7 @@ impl Subscriber {
             if self.next > next {
                 // Reset the timers after sending, so that waiting for a slow client does not cause a timeout.
                 reader.timer.record_data(Instant::now());
-                self.contact.record_data(Instant::now());
+                self.quorum_timer.record_data(Instant::now());
             }
         }
     }
@@ -508,7 +510,7 @@ impl Subscriber {
     /// request changes the feed, which wakes the subscriber.
     fn unreachable_gateway(&self, feed: &Feed, key: LogKey, state: &State) -> Option<NodeId> {
         let silent = feed.silent.filter(|silent| self.follow && live_gateway(state, key) == Some(silent.gateway))?;
-        (silent.last_failed_at >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY_TIMEOUT)
+        (silent.last_failed_at >= self.quorum_timer.quiet_since(silent.since) + SILENT_GATEWAY_TIMEOUT)
             .then_some(silent.gateway)
     }
 
@@ -533,16 +535,16 @@ struct AttemptReader {
     pulled: u64,
     timer: MissingEntriesTimer,
     /// Whether it is known where the last `tail` lines begin.
-    positioned: bool,
+    is_positioned: bool,
     /// The file's length at the last try to find the tail. The reader keeps waiting while the length grows.
     seen_len: u64,
 }
 
 impl AttemptReader {
-    fn new(key: LogKey, feed: watch::Receiver<Feed>, positioned: bool) -> Self {
+    fn new(key: LogKey, feed: watch::Receiver<Feed>, is_positioned: bool) -> Self {
         let cursor = Cursor::default();
         let timer = MissingEntriesTimer::new(Instant::now());
-        Self { key, feed, progress: None, cursor, pulled: 0, timer, positioned, seen_len: 0 }
+        Self { key, feed, progress: None, cursor, pulled: 0, timer, is_positioned, seen_len: 0 }
     }
 
     /// Returns the current feed and marks it as seen, so that only later changes wake the subscriber.

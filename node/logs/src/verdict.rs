@@ -34,7 +34,7 @@ pub struct ReadStatus<'a> {
     /// See [`is_gone`].
     pub gone: bool,
     /// This node cannot cache the holders' entries, so the subscriber will get no more from this node.
-    pub broken: bool,
+    pub has_cache_error: bool,
     /// Whether the subscriber wants to wait for new entries.
     pub follow: bool,
     /// The [`MissingEntriesTimer`] has expired.
@@ -52,20 +52,20 @@ pub struct MissingEntriesTimer {
     since: Instant,
     has_ended: bool,
     /// A cache error has occurred, and no entries have arrived since.
-    is_broken: bool,
+    has_cache_error: bool,
 }
 
 impl MissingEntriesTimer {
     #[must_use]
     pub fn new(now: Instant) -> Self {
-        Self { timeout: MISSING_ENTRIES_TIMEOUT, since: now, has_ended: false, is_broken: false }
+        Self { timeout: MISSING_ENTRIES_TIMEOUT, since: now, has_ended: false, has_cache_error: false }
     }
 
     /// Sets how long to wait. A subscriber that follows the log waits longer for an agent that is still
     /// [awaited](is_awaited). If that agent loses its stream, the timer restarts, because the agent may be
     /// reconnecting.
     pub fn set_timeout(&mut self, follow: bool, awaited: bool, now: Instant) {
-        if self.timeout > MISSING_ENTRIES_TIMEOUT && !awaited && !self.is_broken {
+        if self.timeout > MISSING_ENTRIES_TIMEOUT && !awaited && !self.has_cache_error {
             self.since = self.since.max(now.min(self.until() - MISSING_ENTRIES_TIMEOUT));
         }
         self.timeout = match (follow, awaited) {
@@ -78,7 +78,7 @@ impl MissingEntriesTimer {
     /// Restarts the timer because entries have arrived.
     pub fn record_data(&mut self, now: Instant) {
         self.since = now;
-        self.is_broken = false;
+        self.has_cache_error = false;
     }
 
     /// Restarts the timer because the attempt has ended. Only the first call has an effect.
@@ -91,9 +91,9 @@ impl MissingEntriesTimer {
 
     /// Restarts the timer at the first cache error since entries last arrived. Does nothing after the attempt's end.
     pub fn record_cache_error(&mut self, now: Instant) {
-        if !self.has_ended && !self.is_broken {
+        if !self.has_ended && !self.has_cache_error {
             self.since = now;
-            self.is_broken = true;
+            self.has_cache_error = true;
         }
     }
 
@@ -192,7 +192,7 @@ pub fn verdict(now: &ReadStatus<'_>) -> Verdict {
         // The attempt was lost. The holders probably have all its entries, although late lines may still arrive.
         Some(_) if now.settled || now.timed_out => incomplete(0),
         // The attempt is still running.
-        None if now.follow && !now.broken => Verdict::Wait { with_timeout: false },
+        None if now.follow && !now.has_cache_error => Verdict::Wait { with_timeout: false },
         None if now.settled || now.timed_out => Verdict::Stop { missing: now.missing.to_vec() },
         Some(_) | None => Verdict::Wait { with_timeout: true },
     }
@@ -298,7 +298,7 @@ mod tests {
                 settled,
                 missing: &missing,
                 gone: missing == [9],
-                broken: false,
+                has_cache_error: false,
                 follow,
                 timed_out,
             };
@@ -308,8 +308,16 @@ mod tests {
             let tally = tally(3, 3);
             let settled = false;
             let missing = [].as_slice();
-            let running =
-                ReadStatus { end: None, tally, settled, missing, gone: false, broken: true, follow: true, timed_out };
+            let running = ReadStatus {
+                end: None,
+                tally,
+                settled,
+                missing,
+                gone: false,
+                has_cache_error: true,
+                follow: true,
+                timed_out,
+            };
             assert_eq!(verdict(&running), expected, "a node that cannot keep what comes of a running attempt");
         }
     }

@@ -77,7 +77,7 @@ impl Copies {
             hub: hub.clone(),
             changed_logs: changed_logs.clone(),
             logs: HashMap::new(),
-            ready: VecDeque::new(),
+            send_queue: VecDeque::new(),
             in_flight_bytes: 0,
             unanswered: 0,
             window: WINDOW,
@@ -85,7 +85,7 @@ impl Copies {
             too_long: HashMap::new(),
             broken_since: None,
             silent_since: None,
-            is_full: false,
+            is_send_buffer_full: false,
         };
         hub.spawn_until_stop(task.run());
         Self { changed_logs, backlog }
@@ -114,14 +114,14 @@ struct OutgoingLog {
     pending: VecDeque<LogBatch>,
     /// Whether the partner must discard its copy, because the copies have diverged.
     must_replace_copy: bool,
-    /// Whether the log is in [`Replicator::ready`].
-    is_ready: bool,
+    /// Whether the log is in [`Replicator::send_queue`].
+    is_queued: bool,
     /// The last sequence and the size of each unanswered message.
     in_flight: VecDeque<(u64, usize)>,
     /// When the log reached some of its unconfirmed sequences. The oldest sample shows whether the partner is late.
     unconfirmed_samples: VecDeque<(Instant, u64)>,
     /// How many bytes are confirmed.
-    confirmed: u64,
+    confirmed_bytes: u64,
     /// The log's last sequence when the partner changed. Cleared once the new partner has confirmed that sequence.
     resend_until: Option<u64>,
 }
@@ -136,7 +136,7 @@ struct Replicator {
     changed_logs: Arc<ChangedLogs>,
     logs: HashMap<LogKey, OutgoingLog>,
     /// The round-robin queue of logs with entries to send.
-    ready: VecDeque<LogKey>,
+    send_queue: VecDeque<LogKey>,
     /// Bytes without an answer.
     in_flight_bytes: usize,
     /// Messages without an answer.
@@ -152,7 +152,7 @@ struct Replicator {
     /// When the wait for the next response started.
     silent_since: Option<Instant>,
     /// Whether the stream's send buffer is full.
-    is_full: bool,
+    is_send_buffer_full: bool,
 }
 
 /// Why a stream ended.
@@ -289,7 +289,7 @@ impl Replicator {
         if self.current_partner.is_none() && !self.logs.is_empty() {
             self.record_handover_to_repair();
             self.logs.clear();
-            self.ready.clear();
+            self.send_queue.clear();
         }
     }
 
@@ -298,16 +298,16 @@ impl Replicator {
         self.in_flight_bytes = 0;
         self.unanswered = 0;
         self.silent_since = None;
-        self.is_full = false;
+        self.is_send_buffer_full = false;
         self.window = if self.refused.contains_key(&partner) { 1 } else { WINDOW };
-        self.ready.clear();
+        self.send_queue.clear();
         for (key, log) in &mut self.logs {
             let progress = log.file.progress();
             log.rewind(progress.copied + 1);
-            log.confirmed = progress.copied_bytes;
+            log.confirmed_bytes = progress.copied_bytes;
             log.in_flight.clear();
-            log.is_ready = true;
-            self.ready.push_back(*key);
+            log.is_queued = true;
+            self.send_queue.push_back(*key);
         }
     }
 
@@ -325,8 +325,8 @@ impl Replicator {
         let changed_logs = self.changed_logs.clone();
         loop {
             self.enqueue_changed();
-            while self.unanswered < self.window && self.in_flight_bytes < WINDOW_BYTES && !self.is_full {
-                let Some(key) = self.ready.pop_front() else { break };
+            while self.unanswered < self.window && self.in_flight_bytes < WINDOW_BYTES && !self.is_send_buffer_full {
+                let Some(key) = self.send_queue.pop_front() else { break };
                 let is_stream_open = self.send_some(key, &requests).await;
                 if !is_stream_open {
                     return StreamEnd::Broken;
@@ -335,11 +335,11 @@ impl Replicator {
 
             tokio::select! {
                 () = changed_logs.wake.notified() => {}
-                permit = requests.reserve(), if self.is_full => {
+                permit = requests.reserve(), if self.is_send_buffer_full => {
                     if permit.is_err() {
                         return StreamEnd::Broken;
                     }
-                    self.is_full = false;
+                    self.is_send_buffer_full = false;
                 }
                 answer = answers.next() => match answer {
                     Some(Ok(answer)) => {
@@ -392,10 +392,10 @@ impl Replicator {
                 next: progress.copied + 1,
                 pending: VecDeque::new(),
                 must_replace_copy: false,
-                is_ready: false,
+                is_queued: false,
                 in_flight: VecDeque::new(),
                 unconfirmed_samples: VecDeque::new(),
-                confirmed: progress.copied_bytes,
+                confirmed_bytes: progress.copied_bytes,
                 resend_until: None,
                 file: file.clone(),
             });
@@ -406,14 +406,14 @@ impl Replicator {
             }
 
             log.sample_unconfirmed(progress.tally.last_sequence);
-            log.enqueue(&mut self.ready);
+            log.enqueue(&mut self.send_queue);
         }
     }
 
     /// Sends the next part of a log. Returns false if the stream is broken.
     async fn send_some(&mut self, key: LogKey, requests: &mpsc::Sender<CopyLogsRequest>) -> bool {
         let Some(log) = self.logs.get_mut(&key) else { return true };
-        log.is_ready = false;
+        log.is_queued = false;
         if log.pending.is_empty() {
             let Ok(batches) = log.cursor.read(&log.file, log.next).await else {
                 // This node's copy is damaged. The log is queued again when it is reopened.
@@ -436,7 +436,7 @@ impl Replicator {
                 Ok(permit) => permit,
                 Err(TrySendError::Full(())) => {
                     log.pending.push_front(batch);
-                    self.is_full = true;
+                    self.is_send_buffer_full = true;
                     break;
                 }
                 Err(TrySendError::Closed(())) => return false,
@@ -456,7 +456,7 @@ impl Replicator {
         }
 
         if has_more {
-            log.enqueue(&mut self.ready);
+            log.enqueue(&mut self.send_queue);
         }
         true
     }
@@ -490,7 +490,7 @@ impl Replicator {
         while let Some((_, bytes)) = log.in_flight.pop_front_if(|(last, _)| *last <= partner_sequence || answer.lacks) {
             self.in_flight_bytes -= bytes;
             self.unanswered -= 1;
-            log.confirmed += bytes as u64;
+            log.confirmed_bytes += bytes as u64;
         }
         while log.unconfirmed_samples.pop_front_if(|(_, sequence)| *sequence <= partner_sequence).is_some() {}
         log.resend_until.take_if(|sequence| *sequence <= partner_sequence);
@@ -532,12 +532,12 @@ impl Replicator {
         }
 
         if log.next <= local_sequence {
-            log.enqueue(&mut self.ready);
+            log.enqueue(&mut self.send_queue);
         }
     }
 
     fn update_lag_metric(&self) {
-        let lag = |log: &OutgoingLog| log.file.progress().tally.bytes.saturating_sub(log.confirmed);
+        let lag = |log: &OutgoingLog| log.file.progress().tally.bytes.saturating_sub(log.confirmed_bytes);
         let bytes: u64 = self.logs.values().map(lag).sum();
         instruments().log_copy_lag.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
@@ -564,8 +564,8 @@ impl Replicator {
 impl OutgoingLog {
     /// Adds this log to the send queue, unless it is already there.
     fn enqueue(&mut self, queue: &mut VecDeque<LogKey>) {
-        if !self.is_ready {
-            self.is_ready = true;
+        if !self.is_queued {
+            self.is_queued = true;
             queue.push_back(self.file.key());
         }
     }

@@ -97,7 +97,7 @@ impl ArchivedJob {
             from_sequence: request.from_sequence,
             since_ms: request.since_ms,
             last: (request.tail > 0).then(|| TailBuffer::new(request.tail)),
-            sieve: LineMatcher::new(filter),
+            line_matcher: LineMatcher::new(filter),
             tally: Tally::default(),
             ready: VecDeque::new(),
             is_finished: false,
@@ -118,7 +118,7 @@ struct Replay {
     from_sequence: u64,
     since_ms: i64,
     last: Option<TailBuffer>,
-    sieve: LineMatcher,
+    line_matcher: LineMatcher,
     tally: Tally,
     ready: VecDeque<Kind>,
     is_finished: bool,
@@ -158,7 +158,7 @@ impl Replay {
 
         // `since_ms` only selects the first line. Later lines pass whatever their time.
         self.since_ms = 0;
-        let lines = self.sieve.lines(batch);
+        let lines = self.line_matcher.lines(batch);
         self.emit(lines);
     }
 
@@ -181,7 +181,7 @@ impl Replay {
         }
 
         // Flush the lines that the filter and the tail buffer still hold.
-        let unfinished = self.sieve.finish();
+        let unfinished = self.line_matcher.finish();
         self.emit(unfinished);
         self.ready.extend(self.last.take().into_iter().flat_map(TailBuffer::take).map(Kind::Batch));
 
