@@ -188,6 +188,7 @@ fn append_fragment(line: Option<LogBatch>, fragment: &[u8], time_ms: i64) -> Log
     let lens = vec![u32::try_from(data.len()).unwrap_or(u32::MAX)];
     LogBatch { lens, data, times_ms, ..LogBatch::default() }
 }
+
 /// Keeps the entries whose flag in `passes` is true. Returns one batch for each consecutive run of such entries.
 fn select(batch: &LogBatch, passes: &[bool]) -> Vec<LogBatch> {
     let mut parts = Vec::new();

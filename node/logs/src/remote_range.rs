@@ -125,6 +125,7 @@ impl RemoteRange {
     fn accepts(&self, batch: &LogBatch) -> bool {
         log_entries::check(batch).is_ok() && (self.is_searching || !log_entries::leaves_hole(batch, self.next))
     }
+
     async fn start_pull(&mut self, holder: NodeId) {
         let (grep, stream) = self.filter.to_arguments();
         let request = PullLogRequest {

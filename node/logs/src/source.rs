@@ -550,6 +550,7 @@ impl SourceTask {
         }
         appended.is_err().then_some(PullOutcome::Failed)
     }
+
     async fn open_cache(&mut self) -> io::Result<Arc<LogFile>> {
         if let Some(cache) = self.cache.as_ref().filter(|cache| !cache.progress().failed) {
             return Ok(cache.clone());

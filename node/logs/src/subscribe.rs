@@ -261,7 +261,9 @@ impl Subscriber {
                 changed = reader.feed.changed() => changed.map_err(|_| StreamClosed)?,
                 () = wait_for_growth(&mut reader.progress) => {}
                 () = sleep_until(until), if with_timeout => {}
-                () = self.quorum_timer.lost(no_quorum_timeout), if self.follow => return self.fail_without_quorum().await,
+                () = self.quorum_timer.lost(no_quorum_timeout), if self.follow => {
+                    return self.fail_without_quorum().await;
+                }
                 () = self.events.closed() => return Err(StreamClosed),
             }
         }

@@ -71,8 +71,8 @@ impl Handle {
                 offsets.windows(majority).any(|window| window[0].abs_diff(window[majority - 1]) <= CLOCK_TOLERANCE_MS)
             };
             while !majority_agrees(&offsets) {
-                let Some(response) = probes.next().await else { break };
-                let Some(response) = response else { continue };
+                let Some(probe_result) = probes.next().await else { break };
+                let Some(response) = probe_result else { continue };
                 if let Some(offset) = response.wall_clock.checked_signed_diff(clock.wall().0) {
                     offsets.push(offset);
                     offsets.sort_unstable();

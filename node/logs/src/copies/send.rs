@@ -577,6 +577,7 @@ impl OutgoingLog {
             self.unconfirmed_samples.push_back((Instant::now(), last_sequence));
         }
     }
+
     fn is_late(&self) -> bool {
         self.unconfirmed_samples.front().is_some_and(|(at, _)| at.elapsed() > CONFIRM_TIMEOUT)
     }
