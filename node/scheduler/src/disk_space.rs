@@ -60,18 +60,22 @@ pub fn free_disk_space(state: &State, request: SpaceRequest) -> Vec<Command> {
         chosen.push((at, work, holds));
     }
 
-    // The last job or pipeline chosen may free far more than needed. So go through the choices, newest first, and keep
-    // each one without which enough is still freed. Work that finished at or after `cutoff` may not be removed yet.
+    // The last job or pipeline chosen may free far more than needed. So go through the choices, newest first, and spare
+    // any work without which enough is still freed. Work that finished at or after `cutoff` may not be removed yet.
     let mut jobs = Vec::new();
     let mut commands = Vec::new();
     let mut surplus = freed.saturating_sub(request.bytes);
     let mut has_postponed_work = false;
-    for (at, work, holds) in chosen.into_iter().rev() {
-        match work {
-            _ if holds <= surplus => surplus -= holds,
-            _ if at >= cutoff => has_postponed_work = true,
-            Work::Job(id) => jobs.push(id),
-            Work::Pipeline(id) => commands.push(remove_pipeline(id)),
+    for (finished_at, work, held_bytes) in chosen.into_iter().rev() {
+        if held_bytes <= surplus {
+            surplus -= held_bytes;
+        } else if finished_at >= cutoff {
+            has_postponed_work = true;
+        } else {
+            match work {
+                Work::Job(id) => jobs.push(id),
+                Work::Pipeline(id) => commands.push(remove_pipeline(id)),
+            }
         }
     }
     jobs.reverse();

@@ -177,20 +177,32 @@ fn remove_tasks(state: &State, excess: u64, keep: Retention) -> Option<Command> 
 /// Removes the oldest finished pipeline or array when the cluster nears its maximum number of pipelines or its maximum
 /// size of array entries. So finished work never causes a submission to be rejected.
 fn remove_near_maximum(state: &State, now: Millis) -> Option<Command> {
-    if state.pipeline_count() > MAX_PIPELINES / 10 * 9 {
-        let oldest = |empty| state.indexes().finished_pipelines.range((empty, Millis(0), PipelineId(0))..).next();
-        let oldest = oldest(false).into_iter().chain(oldest(true)).min_by_key(|(_, at, _)| *at);
-        // Spare a recent pipeline without jobs, because its jobs may still be on their way.
-        if let Some((.., id)) = oldest.filter(|(empty, at, _)| !empty || at.plus(SUBMISSION_TIMEOUT_MS) <= now) {
-            return Some(remove_pipeline(*id));
-        }
+    remove_for_pipeline_count(state, now).or_else(|| remove_for_entry_bytes(state))
+}
+
+/// Removes the oldest finished pipeline if the cluster has over nine tenths of its maximum number of pipelines.
+fn remove_for_pipeline_count(state: &State, now: Millis) -> Option<Command> {
+    if state.pipeline_count() <= MAX_PIPELINES / 10 * 9 {
+        return None;
     }
 
-    // If array entries use over three quarters of their maximum size, remove the oldest finished array with entries.
-    // An array in a pipeline is removed with the whole pipeline.
+    let first_from = |is_empty| state.indexes().finished_pipelines.range((is_empty, Millis(0), PipelineId(0))..).next();
+    let with_jobs = first_from(false);
+    let without_jobs = first_from(true);
+    let &(is_empty, finished_at, id) = with_jobs.into_iter().chain(without_jobs).min_by_key(|(_, at, _)| *at)?;
+
+    // Spare a recent pipeline without jobs, because its jobs may still be on their way.
+    let may_get_jobs = is_empty && now < finished_at.plus(SUBMISSION_TIMEOUT_MS);
+    if may_get_jobs { None } else { Some(remove_pipeline(id)) }
+}
+
+/// Removes the oldest finished array with entries if all entries use over three quarters of their maximum size. An
+/// array in a pipeline is removed with the whole pipeline.
+fn remove_for_entry_bytes(state: &State) -> Option<Command> {
     if state.indexes().entry_bytes <= MAX_ALL_ENTRIES / 4 * 3 {
         return None;
     }
+
     let removals = state.arrays().filter(|array| array.entries.is_some()).filter_map(|array| {
         let job = array.job;
         let at = state.job(array.job)?.finished_at?;

@@ -176,26 +176,38 @@ impl<'a> Bytes<'a> {
         };
         let hash = link.take(hash_len)?.iter().fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
 
-        // The deletions are an EWAH bitmap. Each marker word has a fill bit (bit 0), the number of words filled with
-        // that bit (bits 1 to 32), and the number of literal words that follow (bits 33 to 63). Decode it into runs of
-        // equal 64-bit words, each stored as (index of the first word after the run, word).
+        let runs = link.bitmap_runs()?;
+
+        // An entry is deleted if its bit is set. Find the bit's word by a binary search of the runs.
+        let is_deleted = move |position: u64| {
+            let run = runs.partition_point(|(end, _)| *end <= position / 64);
+            let word = runs.get(run).map_or(0, |(_, word)| *word);
+            word >> (position % 64) & 1 == 1
+        };
+        Some((hash, is_deleted))
+    }
+
+    /// Decodes an EWAH bitmap into runs of equal 64-bit words, each as (index of the first word after the run, word).
+    fn bitmap_runs(&mut self) -> Option<Vec<(u64, u64)>> {
+        // The bitmap starts with its length in bits, which is skipped, and its number of encoded words.
+        let word_count = self.take(4).and_then(|_| self.number(4)).unwrap_or(0);
+        let mut words = Bytes(self.take(word_count as usize * 8)?);
+
+        // Each marker word describes a run of words that are filled with one bit, and is followed by literal words.
         let mut runs = Vec::new();
         let mut end = 0;
-        // The bitmap starts with its length in bits, which is skipped, and its number of encoded words.
-        let word_count = link.take(4).and_then(|_| link.number(4)).unwrap_or(0);
-        let mut words = Bytes(link.take(word_count as usize * 8)?);
         while let Some(marker) = words.number(8) {
-            end += marker >> 1 & 0xffff_ffff;
-            runs.push((end, if marker & 1 == 1 { u64::MAX } else { 0 }));
-            for _ in 0..marker >> 33 {
+            let fill_word = if marker & 1 == 1 { u64::MAX } else { 0 };
+            let fill_count = marker >> 1 & 0xffff_ffff;
+            let literal_count = marker >> 33;
+
+            end += fill_count;
+            runs.push((end, fill_word));
+            for _ in 0..literal_count {
                 end += 1;
                 runs.push((end, words.number(8)?));
             }
         }
-
-        // An entry is deleted if its bit is set. Find the bit's word by a binary search of the runs.
-        let word =
-            move |number: u64| runs.get(runs.partition_point(|(end, _)| *end <= number)).map_or(0, |(_, word)| *word);
-        Some((hash, move |at: u64| word(at / 64) >> (at % 64) & 1 == 1))
+        Some(runs)
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn resolve(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> O
 
         match next {
             Component::CurDir => {}
-            Component::ParentDir if resolved.pop() => {}
+            Component::ParentDir => resolved = resolved.parent()?.to_owned(),
             Component::Normal(name) => match kind_of(&resolved.join(name))? {
                 Kind::Link(target) if chain.len() < MAX_LINKS => {
                     chain.push(resolved.join(name));
@@ -33,8 +33,7 @@ pub(crate) fn resolve(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> O
                 Kind::Link(_) => return None,
                 Kind::File | Kind::Directory => resolved.push(name),
             },
-            // An absolute path, or a `..` above the root.
-            _ => return None,
+            Component::RootDir | Component::Prefix(_) => return None,
         }
         rest = after;
     }

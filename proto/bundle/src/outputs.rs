@@ -71,12 +71,14 @@ impl Outputs<'_> {
         // Try all patterns in one walk. If there are too many entries, start over with one pattern at a time.
         let all: Vec<_> = (0..self.patterns.len()).collect();
         let mut chosen = SelectedOutputs::default();
-        if !self.add(&mut chosen.selection, root, &all, &notes)? {
+        let all_fit = self.add(&mut chosen.selection, root, &all, &notes)?;
+        if !all_fit {
             chosen = self.choose_by_priority(root, all, &notes)?;
         }
 
         // Add the targets of links, and then drop files until the size limit is met.
-        let required_targets = self.add_targets(&mut chosen, root, self.match_through_links(root, &notes))?;
+        let linked_matches = self.match_through_links(root, &notes);
+        let required_targets = self.add_targets(&mut chosen, root, linked_matches)?;
         self.fit(&mut chosen, &required_targets);
 
         if let Some(path) = &chosen.selection.denied {
@@ -217,7 +219,8 @@ impl Outputs<'_> {
             targets.added.extend(pending.iter().cloned());
             let aliases = &targets.aliases;
             let filter = TargetFilter { outputs: self, all: &pending, aliases, path: PathBuf::new(), is_within: false };
-            if !chosen.selection.add_what_fits(root, &filter)? {
+            let all_fit = chosen.selection.add_what_fits(root, &filter)?;
+            if !all_fit {
                 let message =
                     format!("not all targets of links are kept: the limit is {MAX_ENTRIES} files and folders");
                 let is_optional = targets.required.is_empty();
@@ -255,7 +258,8 @@ impl Outputs<'_> {
         // is optional, or merely lies in a required directory.
         let is_required = self.is_required(link, &targets.required);
         if chain.iter().any(|hop| self.is_excluded(hop)) {
-            if is_required && !self.is_required(parent(link), &targets.required) {
+            let is_named_itself = is_required && !self.is_required(parent(link), &targets.required);
+            if is_named_itself {
                 chosen.note_missing(format!("the target of the link {} is excluded", link.display()));
             } else {
                 targets.dangling.push(link.display().to_string());

@@ -157,14 +157,14 @@ impl Selection {
             // Ask the filter first, which saves a `stat` if the listing has the file type.
             let dir = listing.fd().map_err(|error| self.unreadable(dir_path, error))?;
             let path = dir_path.join(name);
-            let stat = || {
+            let read_stat = || {
                 rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|error| self.unreadable(&path, error))
             };
             let file_type = match item.file_type() {
-                FileType::Unknown => FileType::from_raw_mode(stat()?.st_mode),
+                FileType::Unknown => FileType::from_raw_mode(read_stat()?.st_mode),
                 known => known,
             };
-            let Some(filter) = filter.child(name, file_type == FileType::Directory)? else { continue };
+            let Some(child_filter) = filter.child(name, file_type == FileType::Directory)? else { continue };
 
             // A lenient walk records and skips entries that are unreadable or do not fit.
             if F::IS_LENIENT && is_denied(dir, name, file_type) {
@@ -174,12 +174,12 @@ impl Selection {
             let is_already_selected = F::IS_LENIENT && self.tree.entries().contains_key(&*path);
             if F::IS_LENIENT && !is_already_selected && !self.tree.has_capacity_for(&path) {
                 // A skipped directory may contain wanted files, so it counts as an overflow too.
-                self.has_overflowed |= filter.select() || file_type == FileType::Directory;
+                self.has_overflowed |= child_filter.select() || file_type == FileType::Directory;
                 continue;
             }
 
             // Determine the entry's kind, and descend into a directory. Sockets, FIFOs and devices are left out.
-            let stat = stat()?;
+            let stat = read_stat()?;
             let (kind, selected_below) = match FileType::from_raw_mode(stat.st_mode) {
                 FileType::RegularFile => (Kind::File, false),
                 FileType::Symlink => {
@@ -190,8 +190,9 @@ impl Selection {
                 FileType::Directory => {
                     // Check the path's depth before descending, to bound the recursion.
                     check_entry(&path, &meta(Kind::Directory, &stat))?;
-                    let below = open_dir(dir, name).map_err(|error| self.unreadable(&path, error))?;
-                    (Kind::Directory, self.walk(below, &path, &filter)?)
+                    let subdir = open_dir(dir, name).map_err(|error| self.unreadable(&path, error))?;
+                    let selected_below = self.walk(subdir, &path, &child_filter)?;
+                    (Kind::Directory, selected_below)
                 }
                 _ => {
                     self.left_out.push(self.last_root().source(&path));
@@ -199,7 +200,7 @@ impl Selection {
                 }
             };
 
-            if filter.select() || selected_below {
+            if child_filter.select() || selected_below {
                 if !is_already_selected {
                     self.insert(&path, kind, &stat)?;
                 }

@@ -138,27 +138,27 @@ impl Filter {
         // A tool may name thousands of jobs, so look them up by binary search.
         let mut jobs: Vec<_> = self.jobs.iter().collect();
         jobs.sort_by_key(|job| job.number);
-        let numbered = |number| {
+        let refs_to = |number| {
             let from = jobs.partition_point(|job| job.number < number);
             jobs[from..].iter().take_while(move |job| job.number == number)
         };
 
         let mut selected = Vec::new();
         for row in rows {
-            let array = row.array.as_ref().map_or(row.number, |array| array.number);
+            let job_number = row.array.as_ref().map_or(row.number, |array| array.number);
             let is_selected = self.matches_job(row)
                 && self.states.as_ref().is_none_or(|states| states.contains(&row.state))
                 && (self.hosts.is_empty() || row.hosts.iter().any(|host| self.hosts.contains(host)))
-                && (jobs.is_empty() || numbered(array).chain(numbered(row.number)).any(|job| job.matches(row)));
+                && (jobs.is_empty() || refs_to(job_number).chain(refs_to(row.number)).any(|job| job.matches(row)));
             if !is_selected {
                 continue;
             }
 
             // If only some tasks of a row such as `7_[1-9]` are named, narrow the row to those.
-            let is_whole = jobs.is_empty() || numbered(array).any(|job| job.is_whole_job());
+            let is_whole = jobs.is_empty() || refs_to(job_number).any(|job| job.is_whole_job());
             let mut row = row.clone();
             if let Some(range) = row.array.as_mut().filter(|array| array.is_range && !is_whole) {
-                range.tasks.retain(|task| numbered(array).any(|job| job.has_task(*task)));
+                range.tasks.retain(|task| refs_to(job_number).any(|job| job.has_task(*task)));
                 range.is_range = range.tasks.len() > 1;
                 range.max_parallel = 0;
             }

@@ -43,6 +43,8 @@ const DEFAULT_FORMAT: &str = "jobid,jobname,partition,account,alloccpus,state,ex
 const BRIEF_FORMAT: &str = "jobid,state,exitcode";
 const LONG_FORMAT: &str = "jobid,jobidraw,jobname,partition,maxrss,maxrssnode,ntasks,alloccpus,elapsed,state,exitcode,reqmem,reqtres,alloctres";
 const STEP: &str = "batch";
+/// The index of mebibytes in the units `KMGTP`.
+const MEBIBYTE_UNIT: usize = 1;
 const MAX_WIDTH: i32 = 10_000;
 /// The pending reasons of jobs that could not start even if resources were free.
 const INELIGIBLE: [&str; 3] = ["JobHeldUser", "Dependency", "BeginTime"];
@@ -316,8 +318,10 @@ impl Query {
             Some(unit) => {
                 Some("KMGTP".find(&unit).filter(|_| unit.len() == 1).ok_or("--units: expected K, M, G, T or P")?)
             }
-            None => parsed.has("noconvert").then_some(1),
+            None => parsed.has("noconvert").then_some(MEBIBYTE_UNIT),
         };
+
+        // A period that ends now has no upper bound.
         let until = until.filter(|until| *until != now);
         let columns = columns(&parsed, format.filter(|format| !format.is_empty()).unwrap_or(DEFAULT_FORMAT))?;
         Ok(Self { filter, since, until, states, columns, unit, parsed })
@@ -358,21 +362,22 @@ impl Query {
 
         // Each job gets a line, and a started job another for its `batch` step. An id such as `7.batch` in `--jobs`
         // selects only the step's line.
-        let named_steps = self.filter.jobs.iter().any(|job| job.step.is_some());
+        let names_only_jobs = self.filter.jobs.iter().all(|job| job.step.is_none());
         for mut row in rows {
             if self.parsed.has("truncate") {
                 self.truncate(&mut row, clock.now);
             }
-            let is_named = |fits: fn(Option<&str>) -> bool| {
-                !named_steps || self.filter.jobs.iter().any(|job| job.matches(&row) && fits(job.step.as_deref()))
-            };
-            let job = Line { row: &row, is_step: false, clock, unit: self.unit };
-            let has_step = job.start().is_some() && !self.parsed.has("allocations");
-            if is_named(|step| step.is_none()) {
-                self.write_line(&mut output, &job);
+            let job_refs = || self.filter.jobs.iter().filter(|job| job.matches(&row));
+
+            let job_line = Line { row: &row, is_step: false, clock, unit: self.unit };
+            if names_only_jobs || job_refs().any(|job| job.step.is_none()) {
+                self.write_line(&mut output, &job_line);
             }
-            if has_step && is_named(|step| step.is_none_or(|step| step == STEP)) {
-                self.write_line(&mut output, &Line { is_step: true, ..job });
+
+            let has_step = job_line.start().is_some() && !self.parsed.has("allocations");
+            let wants_step = names_only_jobs || job_refs().any(|job| matches!(job.step.as_deref(), None | Some(STEP)));
+            if has_step && wants_step {
+                self.write_line(&mut output, &Line { is_step: true, ..job_line });
             }
         }
         output

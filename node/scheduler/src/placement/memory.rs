@@ -100,7 +100,7 @@ impl LeaderMemory {
         }
     }
 
-    /// A job's demand. Its field `unfit` lists the workers to avoid, because they are known to be unable to start the job.
+    /// A job's demand. Its field `unfit` lists the workers that are known to be unable to start the job.
     pub(crate) fn demand(&self, state: &State, job: &Job) -> Option<Demand> {
         let mut demand = Demand::of(state, job)?;
         if !self.start_checks.is_idle(state) {

@@ -268,7 +268,11 @@ impl StartChecks {
         // Drop the expired checks, and advance the others.
         let mut questions = Vec::new();
         self.checks.retain(|key, check| {
-            let Some(job) = state.job(check.job).filter(|_| check.is_needed(now)) else { return false };
+            let Some(job) = state.job(check.job) else { return false };
+            if !check.is_needed(now) {
+                return false;
+            }
+
             check.advance(state, job, now, has_recent_heartbeat);
             if now >= check.round.resend_at && questions.len() < MAX_QUESTIONS {
                 questions.extend(check.questions(*key));
@@ -335,6 +339,7 @@ impl StartChecks {
         });
 
         check.needed_at = now;
+
         // Mark the worker as unfit. Ignore an agent's decline from before the current round of questions, because the
         // worker's answer in that round is more recent.
         if end.at > check.round.began || is_by_process {
@@ -342,11 +347,7 @@ impl StartChecks {
             check.unfit_workers.insert(attempt.worker);
         }
         if is_by_process {
-            // Add the job's earlier declines too, which may predate the check.
-            let declines = state.attempts(id).rev().take_while(|attempt| attempt.was_unfit());
-            let own =
-                declines.filter(|attempt| attempt.end.as_ref().is_some_and(|end| end.reason.is_declined_by_process()));
-            check.unfit_workers.extend(own.map(|attempt| attempt.worker));
+            check.add_earlier_declines(state, id);
         }
 
         // If the job that the workers are asked about has ended, ask about this one.
@@ -392,6 +393,15 @@ impl Check {
         now < self.needed_at.plus(retention)
     }
 
+    /// Marks the workers that a job's own process has refused in its latest attempts, which may predate this check.
+    fn add_earlier_declines(&mut self, state: &State, job: JobId) {
+        for attempt in state.attempts(job).rev().take_while(|attempt| attempt.was_unfit()) {
+            if attempt.end.as_ref().is_some_and(|end| end.reason.is_declined_by_process()) {
+                self.unfit_workers.insert(attempt.worker);
+            }
+        }
+    }
+
     /// The questions of the current round that have no answer yet.
     fn questions(&self, key: u64) -> impl Iterator<Item = StartQuestion> {
         let round = self.round.began.0;
@@ -416,26 +426,26 @@ impl Check {
         self.record_start(state);
         self.proof =
             self.proof.filter(|(at, worker)| now < at.plus(RESTART_TIMEOUT_MS) && !self.unfit_workers.contains(worker));
+        let has_trial_failed = self.stage == Stage::Trial && self.unfit_workers.len() >= MIN_UNFIT_MACHINES;
         if self.proof.is_some() {
             self.stage = Stage::Proven;
-        } else if self.stage == Stage::Proven
-            || (self.stage == Stage::Trial && self.unfit_workers.len() >= MIN_UNFIT_MACHINES)
-        {
+        } else if self.stage == Stage::Proven || has_trial_failed {
             self.stage = Stage::Open;
             self.opened_at = now;
         }
         self.unfit_pools = self.find_unfit_pools(state);
 
         // A round ends when all workers have answered or its time is up.
-        let is_due = now >= self.round.began.plus(ROUND_INTERVAL_MS);
-        if !is_due && !self.round.unanswered.is_empty() {
+        let is_next_round_due = now >= self.round.began.plus(ROUND_INTERVAL_MS);
+        let has_round_ended = is_next_round_due || self.round.unanswered.is_empty();
+        if !has_round_ended {
             return;
         }
         self.decide(state, job, now, has_recent_heartbeat);
 
         let (declined_at, _) = self.last_decline;
         let has_new_decline = self.proof.is_none() && declined_at > self.round.began;
-        if is_due || self.stage == Stage::Open || has_new_decline {
+        if is_next_round_due || self.stage == Stage::Open || has_new_decline {
             self.begin_round(state, job, now);
             // If there is no worker to ask, the new round is already complete.
             if self.round.unanswered.is_empty() {
@@ -486,7 +496,8 @@ impl Check {
 
     /// Sets the stage after a round that has asked all suitable workers and found none that can start the job.
     fn decide(&mut self, state: &State, job: &Job, now: Millis, has_recent_heartbeat: &dyn Fn(WorkerId) -> bool) {
-        if !std::mem::take(&mut self.round.decides) || self.proof.is_some() {
+        let needs_decision = std::mem::take(&mut self.round.decides);
+        if !needs_decision || self.proof.is_some() {
             return;
         }
 
@@ -502,10 +513,10 @@ impl Check {
 
         // Before giving up, try a new machine from a pool, or wait for a suitable worker that has just disconnected.
         let may_wait = now < self.opened_at.plus(TRIAL_TIMEOUT_MS);
-        self.stage = if may_wait
+        let may_try_new_machine = may_wait
             && self.unfit_workers.len() < MIN_UNFIT_MACHINES
-            && demand.as_ref().is_some_and(|demand| pools::may_serve(state, demand, now))
-        {
+            && demand.as_ref().is_some_and(|demand| pools::may_serve(state, demand, now));
+        self.stage = if may_try_new_machine {
             Stage::Trial
         } else if may_wait && state.workers().any(is_awaited) {
             Stage::Awaited

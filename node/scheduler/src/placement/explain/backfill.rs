@@ -55,8 +55,8 @@ pub(super) fn reservations(
     (reservations_until(Context { state, memory, now }, (precedence.order, class)), precedence)
 }
 
-/// Returns the expected start of the job's reservation, or `start` if there is none. If the timeouts of running jobs
-/// guarantee `start`, it is preferred, provided that it is no later and that no backfilled job can delay it.
+/// Chooses between two predictions: `start`, and the expected start of the job's reservation. The reservation wins,
+/// unless `start` follows from the timeouts of running jobs, is no later, and cannot be delayed by a backfilled job.
 pub(super) fn expected_start(
     start: StartEstimate,
     blocker: Option<Blocker>,
@@ -99,7 +99,8 @@ pub(super) fn backfill_timeout_ms(
     job: Option<&Job>,
     demand: &Demand,
 ) -> Option<u64> {
-    // A job holds capacity for its timeout, its setup and its grace period. A timeout of 0 yields the latter two.
+    // A job holds capacity for its timeout, its setup and its grace period. To get the sum of setup and grace period,
+    // compute that time for a job with a timeout of 0.
     let instant = JobSpec { timeout_ms: Some(0), grace_period_ms: demand.spec.grace_period_ms, ..JobSpec::default() };
     let beyond_timeout_ms = allowed_ms(&instant, job.and_then(|job| state.job_options(job.id)))?;
 

@@ -1,8 +1,8 @@
 //! Summarises the whole queue: how many jobs wait, what blocks them, and how much capacity the workers have.
 //!
-//! The summary describes classes of jobs (`queue`) in the same terms in which [`crate::placement::explain::explain`] describes a
-//! single job. It looks only at the first job of each class, so the number of pending jobs does not matter. Each judged
-//! class costs O(workers). The number of judged classes is limited as in a plan; the others are only counted.
+//! The summary describes classes of queued jobs in the same terms in which [`super::explain`] describes a single job.
+//! It looks only at the first job of each class, so the number of pending jobs does not matter. Each judged class costs
+//! O(workers). The number of judged classes is limited as in a plan; the others are only counted.
 //!
 //! All jobs of a class wait for the same thing, except the first one: it may avoid the worker on which it has just
 //! failed, or attempts may be preempted for it. If only some jobs of a class fit now, the others count as
@@ -231,19 +231,22 @@ fn class_status(
     let (jobs, priorities) = state.indexes().queue.size(class);
 
     // Judge the class in general, for all jobs but its first.
-    let judge = Judge::new(state, memory, reserved, now, None, &demand);
-    let verdicts = judge.verdicts(workers.iter().copied());
-    let others =
-        job_blocker.or_else(|| apply_attempt_cap(judge.blocker(&verdicts), state, memory, jobs.saturating_sub(1)));
+    let class_judge = Judge::new(state, memory, reserved, now, None, &demand);
+    let verdicts = class_judge.verdicts(workers.iter().copied());
+    let ahead_of_last = jobs.saturating_sub(1);
+    let others_blocker =
+        job_blocker.or_else(|| apply_attempt_cap(class_judge.blocker(&verdicts), state, memory, ahead_of_last));
 
     // Judge its first job. A start time is predicted only for the head of the whole queue.
-    let judge = Judge::new(state, memory, reserved, now, Some(job), &demand);
-    let judge = if is_first { judge.with_holders() } else { judge };
-    let first_verdicts = judge.verdicts(workers.iter().copied());
-    let blocker = job_blocker.or_else(|| apply_attempt_cap(judge.blocker(&first_verdicts), state, memory, 0));
+    let mut first_judge = Judge::new(state, memory, reserved, now, Some(job), &demand);
+    if is_first {
+        first_judge = first_judge.with_holders();
+    }
+    let first_verdicts = first_judge.verdicts(workers.iter().copied());
+    let blocker = job_blocker.or_else(|| apply_attempt_cap(first_judge.blocker(&first_verdicts), state, memory, 0));
 
     // If nothing blocks the class, the jobs beyond the free capacity wait only for the earlier jobs of the class.
-    let behind = if others.is_none() {
+    let behind = if others_blocker.is_none() {
         let startable = fit_count(&verdicts, workers, &demand) / demand.machines as u64;
         jobs.saturating_sub(startable.max(1))
     } else {
@@ -257,7 +260,7 @@ fn class_status(
         first: job.id,
         first_submitted_at: job.submitted_at,
         blocker,
-        others,
+        others: others_blocker,
         behind,
         start: start_of(blocker, is_first.then_some(0), &first_verdicts),
     })

@@ -215,13 +215,18 @@ impl<'a> Judge<'a> {
             let free = count(|verdict| matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_)));
             let with_stale = free + count(|verdict| matches!(verdict, WorkerVerdict::StaleHeartbeat { .. }));
             let eligible = with_stale + count(|verdict| matches!(verdict, WorkerVerdict::NoCapacity { .. }));
-            match eligible {
-                _ if free >= self.demand.machines => return None,
-                _ if with_stale >= self.demand.machines => return Some(Blocker::Heartbeat),
-                _ if eligible >= self.demand.machines => return Some(Blocker::NoCapacity),
-                0 => {}
-                _ if any(|verdict| matches!(verdict, WorkerVerdict::Declines)) => return Some(Blocker::Declined),
-                _ => return Some(Blocker::TooFewWorkers),
+            if free >= self.demand.machines {
+                return None;
+            }
+            if with_stale >= self.demand.machines {
+                return Some(Blocker::Heartbeat);
+            }
+            if eligible >= self.demand.machines {
+                return Some(Blocker::NoCapacity);
+            }
+            if eligible > 0 {
+                let is_declined = any(|verdict| matches!(verdict, WorkerVerdict::Declines));
+                return Some(if is_declined { Blocker::Declined } else { Blocker::TooFewWorkers });
             }
         }
 

@@ -242,29 +242,28 @@ fn explain_pending(
     // Find the blocker. Causes that do not depend on workers come first.
     let pipeline_limit = job.and_then(|job| state.pipeline_limit(job));
     let waits_as_pipeline = pipeline_limit.is_some();
-    let limit = pipeline_limit.or_else(|| reserved.blocking_limit_at(state, job?, precedence));
+    let full_limit = pipeline_limit.or_else(|| reserved.blocking_limit_at(state, job?, precedence));
     let outage = memory.and_then(|memory| memory.outage(state, spec));
-    let blocker =
-        job_blocker(state, now, job, outage.is_some(), limit.is_some()).or_else(|| match judge.blocker(&workers) {
-            Some(Blocker::NoCapacity) if job.is_some_and(|job| is_behind_by_share(state, memory, now, job)) => {
-                Some(Blocker::Share)
-            }
-            blocker => apply_attempt_cap(blocker, state, memory, ahead.unwrap_or_default()),
-        });
-    let limit = limit.filter(|_| blocker == Some(Blocker::Limit));
+    let mut blocker = job_blocker(state, now, job, outage.is_some(), full_limit.is_some());
+    if blocker.is_none() {
+        blocker = apply_attempt_cap(judge.blocker(&workers), state, memory, ahead.unwrap_or_default());
+    }
+    let usage = memory.map(|memory| &memory.recent_usage);
+    if blocker == Some(Blocker::NoCapacity) && job.is_some_and(|job| is_behind_by_share(state, usage, now, job)) {
+        blocker = Some(Blocker::Share);
+    }
 
     // Predict the start. A delayed job starts at the end of its delay, provided that a worker could take it.
-    let start = match blocker {
+    let mut start = match blocker {
         Some(Blocker::Backoff { until } | Blocker::Recovery { until }) if judge.blocker(&workers).is_none() => {
             StartEstimate::AfterBackoff(until)
         }
         Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => StartEstimate::AfterBackoff(Millis(at.0)),
         _ => backfill::expected_start(start_of(blocker, ahead, &workers), blocker, &reserved, precedence),
     };
-    let start = match job.zip(memory).filter(|_| blocker == Some(Blocker::Limit)) {
-        Some((job, memory)) => backfill::after_limit(start, Context { state, memory, now }, job, demand),
-        None => start,
-    };
+    if let (Some(Blocker::Limit), Some(job), Some(memory)) = (blocker, job, memory) {
+        start = backfill::after_limit(start, Context { state, memory, now }, job, demand);
+    }
 
     // If reservations may be in the way, find the timeout with which the job could backfill.
     let may_backfill =
@@ -285,7 +284,7 @@ fn explain_pending(
         chosen_pool: pools::chosen(state, demand, now.stamp),
         starting_worker: awaited.map(|provisioned| provisioned.id),
         progress: None,
-        limit,
+        limit: full_limit.filter(|_| blocker == Some(Blocker::Limit)),
         outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
         has_heartbeats: memory.is_some(),
     }

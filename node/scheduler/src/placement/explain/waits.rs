@@ -47,8 +47,8 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
     let max_classes = (MAX_VERDICTS / state.known_workers().count().max(1)).max(1);
 
     // Two caches: why each class gets no worker, and whether each queue and user is behind others by fair share.
-    let mut classes = BTreeMap::new();
-    let mut shares = BTreeMap::new();
+    let mut wait_by_class = BTreeMap::new();
+    let mut is_behind_by_key = BTreeMap::new();
 
     let mut wait_of = |id: JobId| {
         // A gang member has the same blocker as its gang.
@@ -70,17 +70,22 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         let is_special =
             job.avoid_worker.is_some() || demand.unfit != UnfitWorkers::default() || preempts_for(state, job.id);
         let class = (class_of(spec, job.owner, state.job_options(job.id)), spec.priority, is_special.then_some(job.id));
-        if classes.len() >= max_classes && !classes.contains_key(&class) {
+        if wait_by_class.len() >= max_classes && !wait_by_class.contains_key(&class) {
             return None;
         }
-        let judged = classes.entry(class).or_insert_with(|| for_worker(state, memory, &reserved, now, job, &demand));
-        let mut wait = judged.clone()?;
+        let class_wait =
+            wait_by_class.entry(class).or_insert_with(|| for_worker(state, memory, &reserved, now, job, &demand));
+        let mut wait = class_wait.clone()?;
 
         // Blame fair share if another queue or user goes first.
-        if wait.blocker == Blocker::NoCapacity
-            && *shares.entry(state.queue_and_user(job)).or_insert_with(|| is_behind_by_share(state, memory, now, job))
-        {
-            wait.blocker = Blocker::Share;
+        if wait.blocker == Blocker::NoCapacity {
+            let usage = memory.map(|memory| &memory.recent_usage);
+            let share_key = state.queue_and_user(job);
+            let is_behind =
+                *is_behind_by_key.entry(share_key).or_insert_with(|| is_behind_by_share(state, usage, now, job));
+            if is_behind {
+                wait.blocker = Blocker::Share;
+            }
         }
         Some(wait)
     };

@@ -133,16 +133,19 @@ impl Liveness {
         }
         self.memory.record_heartbeat(on, sequence, received);
 
-        // Extend each live attempt that the heartbeat names. `update` visits the attempts in ascending order, so
-        // `named` is a cursor that advances through the heartbeat's sorted attempts in step.
-        let mut sorted = attempts.to_vec();
-        sorted.sort_unstable();
-        let mut named = sorted.into_iter().peekable();
+        // Extend each live attempt that the heartbeat names. `update` visits the attempts in ascending order, so one
+        // pass over the heartbeat's sorted attempts finds them all.
+        let mut sorted_attempts = attempts.to_vec();
+        sorted_attempts.sort_unstable();
+        let mut cursor = sorted_attempts.into_iter().peekable();
         let mut extended = Vec::with_capacity(attempts.len());
         self.update(state, on.worker, Some(received), |id, live, lease| {
-            while named.next_if(|attempt| *attempt < id).is_some() {}
+            while cursor.peek().is_some_and(|attempt| *attempt < id) {
+                cursor.next();
+            }
+            let is_in_heartbeat = cursor.peek() == Some(&id);
             let is_owned = live.session == on.session || hodei_state::armed!("bug::grant-to-anybody");
-            if named.peek() == Some(&id) && is_owned && may_extend(state, id, live, lease, now) {
+            if is_in_heartbeat && is_owned && may_extend(state, id, live, lease, now) {
                 lease.last_extension = lease.last_extension.max(received);
                 extended.push(id);
             }
@@ -152,8 +155,8 @@ impl Liveness {
         if extended == attempts {
             return Grants { sequence, extended, refused: Vec::new() };
         }
-        let (extended, refused) = attempts.iter().copied().partition(|id| extended.binary_search(id).is_ok());
-        Grants { sequence, extended, refused }
+        let (extended_in_order, refused) = attempts.iter().copied().partition(|id| extended.binary_search(id).is_ok());
+        Grants { sequence, extended: extended_in_order, refused }
     }
 
     /// Records the resource usage that a heartbeat reports. It needs no confirmation, because only the choice among
@@ -211,8 +214,8 @@ impl Liveness {
         self.memory.outages = Arc::new(outages);
     }
 
-    /// Stops the number of live attempts from growing, while the nodes are short of memory. The cap is the number at
-    /// the time when it is first set, or `at_least` if that is higher. `None` lifts the cap.
+    /// Stops the number of live attempts from growing, while the nodes are short of memory. The first call caps the
+    /// attempts at their current number. The cap is never below `at_least`. `None` lifts the cap.
     pub fn cap_attempts(&mut self, state: &State, at_least: Option<u64>) {
         let cap = self.memory.attempt_cap.unwrap_or(state.counts().live_attempts);
         self.memory.attempt_cap = at_least.map(|at_least| cap.max(at_least));

@@ -32,7 +32,6 @@ use hodei_state::{
 };
 
 use self::{shares::Shares, turns::ShareTree, usage::RecentUsage};
-use crate::placement::memory::LeaderMemory;
 
 /// Maximum number of classes that fair share compares at once.
 const MAX_CLASSES: usize = 10_000;
@@ -59,13 +58,13 @@ impl<'a> QueueOrder<'a> {
     /// Starts a walk that omits the classes for which `is_skipped` is true.
     pub(crate) fn new(
         state: &'a State,
-        memory: Option<&LeaderMemory>,
+        usage: Option<&RecentUsage>,
         now: Now,
         is_skipped: impl Fn(JobClass) -> bool + 'a,
     ) -> Self {
         let heads: Box<dyn Iterator<Item = QueueItem>> =
             Box::new(state.indexes().queue.heads().filter(move |(_, class)| !is_skipped(*class)));
-        let policy = match Shares::new(state, memory, now) {
+        let policy = match Shares::new(state, usage, now) {
             Some(shares) => Policy::FairShare { shares, tree: ShareTree::default(), has_begun: false },
             None => Policy::Priority(BTreeSet::new()),
         };
@@ -151,8 +150,8 @@ impl Iterator for QueueOrder<'_> {
 }
 
 /// Whether fair share puts another queue's or user's waiting job before this one.
-pub(crate) fn is_behind_by_share(state: &State, memory: Option<&LeaderMemory>, now: Now, job: &Job) -> bool {
-    let Some(shares) = Shares::new(state, memory, now) else { return false };
+pub(crate) fn is_behind_by_share(state: &State, usage: Option<&RecentUsage>, now: Now, job: &Job) -> bool {
+    let Some(shares) = Shares::new(state, usage, now) else { return false };
     let own = state.queue_and_user(job);
     let heads = state.indexes().queue.heads().take(MAX_CLASSES).filter_map(|(order, _)| state.queued_job(order));
     let mut others = heads.filter(|other| state.blocking_limit_of(other).is_none());

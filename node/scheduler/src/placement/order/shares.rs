@@ -24,7 +24,6 @@ use super::{
     QueueItem,
     usage::{Account, RecentUsage, WHOLE},
 };
-use crate::placement::memory::LeaderMemory;
 
 /// An account is charged in advance for this much run time of its running jobs. Each start thus raises its share at
 /// once, so a plan divides the free workers among accounts with similar usage instead of giving all to one.
@@ -56,15 +55,15 @@ pub(crate) struct Shares<'a> {
 }
 
 impl<'a> Shares<'a> {
-    /// Returns `None` if no weights are set. Only the leader has `memory`.
-    pub(crate) fn new(state: &'a State, memory: Option<&LeaderMemory>, now: Now) -> Option<Self> {
+    /// Returns `None` if no weights are set. `recent_usage` comes from the last plan, so only the leader has it.
+    pub(crate) fn new(state: &'a State, recent_usage: Option<&RecentUsage>, now: Now) -> Option<Self> {
         if !state.indexes().groups.has_weights() {
             return None;
         }
 
         let workers = state.known_workers().filter(|worker| worker.takes_jobs());
         let all = workers.fold(Capacity::default(), |all, worker| all.plus(&worker.capacity));
-        let mut usage = memory.map(|memory| memory.recent_usage.clone()).unwrap_or_default();
+        let mut usage = recent_usage.cloned().unwrap_or_default();
         usage.start(state, now, |payer| charged_accounts(state, payer));
 
         let mut shares = Self { state, usage, now, all, used: BTreeMap::new() };

@@ -58,10 +58,17 @@ impl RecentUsage {
             *self = Self { half_life, ..Self::default() };
         }
 
-        let Some(clock) = state.usage_clock().filter(|_| !self.has_started) else { return };
+        if self.has_started {
+            return;
+        }
+
+        let Some(clock) = state.usage_clock() else { return };
         let total = state.known_workers().fold(Capacity::default(), |total, worker| total.plus(&worker.capacity));
+        if total.slots == 0 {
+            return;
+        }
         let wall = clock.wall_time(now.stamp);
-        let Some(ledger) = (total.slots > 0).then(|| state.ledger(wall)).flatten() else { return };
+        let Some(ledger) = state.ledger(wall) else { return };
         self.has_started = true;
 
         // Sum the ledger by account and day.
@@ -85,13 +92,15 @@ impl RecentUsage {
             let from = start_of(day).max(clock.since);
             let to = start_of(day).plus(DAY_MS).min(wall);
             let possible = Amounts::rate(&total).times(to.0.saturating_sub(from.0));
-            let fraction = |measure: Measure| {
+            let fraction_of = |measure: Measure| {
                 used.of(measure).saturating_mul(WHOLE).checked_div(possible.of(measure)).unwrap_or_default()
             };
-            let fraction = Measure::ALL.into_iter().map(fraction).max().unwrap_or_default().min(WHOLE);
+            let fraction = Measure::ALL.into_iter().map(fraction_of).max().unwrap_or_default().min(WHOLE);
 
             // Integrate that constant fraction over the day, with the decay up to now.
-            let decay = half_life.decay(wall.0 - to.0).saturating_sub(half_life.decay(wall.0.saturating_sub(from.0)));
+            let end_age_ms = wall.0 - to.0;
+            let start_age_ms = wall.0.saturating_sub(from.0);
+            let decay = half_life.decay(end_age_ms).saturating_sub(half_life.decay(start_age_ms));
             let usage = self.of(account, now.mono) + fraction * half_life.mean_life_ms() * decay / ONE;
             self.accounts.insert(account, (usage, now.mono));
         }

@@ -12,10 +12,7 @@
 //!
 //! Such an attempt has a lease and a fence like any other. If its worker dies, it is lost when the lease expires.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    iter,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use hodei_state::{
     MAX_AHEAD, State,
@@ -88,10 +85,13 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
         }
 
         // Assign the job, or as many tasks of an array as the workers take.
-        let before = commands.len();
-        let tasks = state.array(job.id).map_or(1, Array::startable) as usize;
-        commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &demand, is_never_ahead)).take(tasks));
-        if commands.len() > before {
+        let commands_before = commands.len();
+        let tasks = state.array(job.id).map_or(1, Array::startable);
+        for _ in 0..tasks {
+            let Some(command) = assign(state, &mut workers, job, &demand, is_never_ahead) else { break };
+            commands.push(command);
+        }
+        if commands.len() > commands_before {
             walk.continue_class(item);
         } else {
             misses += 1;
@@ -154,23 +154,21 @@ fn assign(
     let spec = &demand.spec;
     let needed = demand.requested();
 
-    // The closure returns whether the worker stays available for later jobs.
     let mut command = None;
-    workers.retain(|_, fast| {
-        let Candidate { worker, .. } = fast.candidate;
-        if command.is_some() || !worker.capacity.can_hold(&needed) || !fast.candidate.suits(demand) {
-            return true;
-        }
-        if job.avoid_worker == Some(worker.id) || demand.unfit.has(worker.id) {
-            return true;
+    let mut closed_workers = Vec::new();
+    for (id, fast) in workers.iter_mut() {
+        let worker = fast.candidate.worker;
+        let is_suitable = worker.capacity.can_hold(&needed) && fast.candidate.suits(demand);
+        if !is_suitable || job.avoid_worker == Some(worker.id) || demand.unfit.has(worker.id) {
+            continue;
         }
 
-        // The worker could run the job. If the job cannot be queued there now, drop the worker, so that later jobs do
-        // not overtake this one.
-        let Some(heartbeat) =
-            fast.candidate.fresh_heartbeat(spec).filter(|_| needed == fast.per_job && !is_never_ahead)
-        else {
-            return false;
+        // The worker could run the job. If the job cannot be queued there now, close the worker to later jobs, so that
+        // they do not overtake this job.
+        let may_queue = needed == fast.per_job && !is_never_ahead;
+        let Some(heartbeat) = fast.candidate.fresh_heartbeat(spec).filter(|_| may_queue) else {
+            closed_workers.push(*id);
+            continue;
         };
 
         let choice = Choice { candidates: 1, score: fast.candidate.score(&state.weights(), demand) };
@@ -182,7 +180,14 @@ fn assign(
             None => Command::AssignAhead { job: job.id, attempt, on, heartbeat, choice, extensions },
         });
         fast.remaining -= 1;
-        fast.remaining > 0
-    });
+        if fast.remaining == 0 {
+            closed_workers.push(*id);
+        }
+        break;
+    }
+
+    for id in closed_workers {
+        workers.remove(&id);
+    }
     command
 }

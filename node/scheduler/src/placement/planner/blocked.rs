@@ -73,8 +73,8 @@ pub(crate) struct BlockedJob {
     /// The cached supply, which is valid until `supply_expires_at`.
     supply: Option<Supply>,
     supply_expires_at: Mono,
-    /// The cutoff between the attempts that predate the job's reservation and those that have overtaken it, as a time
-    /// of assignment. It is not reset when other jobs go first.
+    /// Attempts that were assigned up to this time predate the job's reservation. Later attempts have overtaken the
+    /// job. The time is not reset when other jobs go first.
     pub(crate) since: Option<Millis>,
     /// The workers that the job's firm reservation keeps until `hold_until`.
     pub(crate) workers: Vec<WorkerId>,
@@ -99,8 +99,8 @@ impl BlockedJob {
     fn record(&mut self, obstacle: &Obstacle) {
         match obstacle {
             Obstacle::Capacity => {}
-            // If a limit that the job has passed is full again, wait for it again, and give up the limits after it.
-            // Otherwise keep them all, and wait for the first full limit.
+            // If one of the job's recorded limits is full, wait for that limit, and give up the limits after it.
+            // Otherwise keep all recorded limits, and wait for the first limit in `full`.
             Obstacle::Limits(full) => match self.limits.iter().position(|limit| full.contains(limit)) {
                 Some(index) => self.limits.truncate(index + 1),
                 None => self.limits.extend(full.first()),

@@ -30,8 +30,8 @@ impl Fleet<'_> {
         let is_avoided = |index: &usize| job.avoid_worker == Some(worker(*index).id);
         let can_take = |index: &usize| self.can_take(*index, request, reserved);
 
-        // Take the best workers plus one spare. Then drop the worker on which the gang has just failed, or else the
-        // spare.
+        // Take one more of the best workers than the gang needs, and then drop one: the worker on which the gang has
+        // just failed if it is among them, or else the worst.
         let mut best: Vec<_> = ranking.best().filter(can_take).take(machines + 1).collect();
         best.sort_by_key(is_avoided);
         best.truncate(machines);
@@ -41,9 +41,9 @@ impl Fleet<'_> {
         // Use the avoided worker only if no other suitable worker is about to send a heartbeat.
         let uses_avoided = best.iter().any(is_avoided);
         let stale = ranking.stale.iter().filter(|index| !is_avoided(index) && can_take(index));
-        let awaited =
+        let expected_heartbeats =
             stale.filter(|index| self.cx.memory.may_answer(worker(**index), &demand.spec, self.cx.now.mono)).count();
-        let awaits_replacement = uses_avoided && awaited > 0;
+        let awaits_replacement = uses_avoided && expected_heartbeats > 0;
         if best.len() == machines && !awaits_replacement {
             let member = |index: &usize| Some((*index, self.assignment(ranking, *index, demand)?));
             if let Some(members) = best.iter().map(member).collect() {
@@ -52,7 +52,7 @@ impl Fleet<'_> {
         }
 
         // The gang cannot start now. Ask the workers whose heartbeat is too old for a new one.
-        let fits_after_heartbeat = best.len() + awaited >= machines;
+        let fits_after_heartbeat = best.len() + expected_heartbeats >= machines;
         let has_unfit = ranking.best().any(|index| demand.unfit.has(worker(index).id));
         self.heartbeats.asked.extend(ranking.stale.iter().map(|index| self.candidates[*index].worker.id));
         if has_unfit {

@@ -44,7 +44,7 @@
 //!
 //! For jobs with equal requirements, the workers are ranked once per plan (`ranking`), which costs O(workers with a
 //! free slot). After that, each such job costs O(log workers), plus O(log classes) under fair share. Once a job does
-//! not fit, the rest of its class is skipped ([`crate::placement::order`]), so the number of pending jobs does not matter.
+//! not fit, the rest of its class is skipped ([`super::order`]), so the number of pending jobs does not matter.
 //!
 //! The worst case is very many classes that fit nowhere. So each call has a work budget, and the next call continues
 //! with the remaining classes. Classes that need more than any worker has left cost O(1) each. Running attempts are
@@ -135,7 +135,9 @@ impl<'a> Planner<'a> {
         let Context { state, memory, now } = cx;
         Self {
             cx,
-            order: QueueOrder::new(state, Some(memory), now, |class| memory.blocked.is_passed_over(class)),
+            order: QueueOrder::new(state, Some(&memory.recent_usage), now, |class| {
+                memory.blocked.is_passed_over(class)
+            }),
             decisions: Decisions::default(),
             fleet: Fleet::new(cx),
             waitlist: Waitlist::new(cx),

@@ -8,8 +8,8 @@
 //! smaller jobs.
 //!
 //! A preempted attempt is stopped as for a cancel and may use its grace period. Meanwhile, the capacity that it frees
-//! is reserved for the waiting job ([`crate::placement::planner::reserved`]). Only this job and jobs before it in the queue can
-//! use this capacity.
+//! is reserved for the waiting job ([`super::reserved`]). Only this job and jobs before it in the queue can use this
+//! capacity.
 //!
 //! Under fair share, an attempt is spared if its queue or user would then have a smaller share than the waiting job's.
 
@@ -200,26 +200,31 @@ impl Victims {
         }
 
         // Select victims on each worker, then take the worker with the lowest victim priority and the fewest victims.
-        let spec = &demand.spec;
-        let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
-        let eligible = workers.filter(|(worker, _)| job.avoid_worker != Some(worker.id));
-        let choices = eligible.filter_map(|(worker, victims)| {
-            let (free, reserved) = capacity_on(worker)?;
+        let mut choices = Vec::new();
+        for (id, victims) in &self.by_worker {
+            let Some(worker) = state.worker(*id) else { continue };
+            if job.avoid_worker == Some(worker.id) {
+                continue;
+            }
+            let Some((free, reserved)) = capacity_on(worker) else { continue };
+
             let may_preempt = |victim: &Victim| {
-                victim.priority < spec.priority && !victim.taken && !is_spared(victim.share_key, &victim.holds)
+                victim.priority < demand.spec.priority && !victim.taken && !is_spared(victim.share_key, &victim.holds)
             };
             let needed = demand.needed_on(worker);
-            let chosen = select_victims(victims, may_preempt, free, |free| free.minus(&reserved).can_hold(&needed))?;
-            let highest_priority = chosen.iter().map(|index| victims[*index].priority).max()?;
-            let ended: u32 = chosen.iter().map(|index| victims[*index].machines).sum();
-            Some(((highest_priority, ended, worker.id), chosen))
-        });
-        let ((.., worker), chosen) = choices.min_by_key(|(loss, _)| *loss)?;
+            let is_enough = |capacity: Capacity| capacity.minus(&reserved).can_hold(&needed);
+            let Some(indexes) = select_victims(victims, may_preempt, free, is_enough) else { continue };
+
+            let Some(highest_priority) = indexes.iter().map(|index| victims[*index].priority).max() else { continue };
+            let stopped_attempts: u32 = indexes.iter().map(|index| victims[*index].machines).sum();
+            choices.push((highest_priority, stopped_attempts, worker.id, indexes));
+        }
+        let (_, _, worker, indexes) = choices.into_iter().min()?;
 
         let victims = self.by_worker.get_mut(&worker)?;
-        let mut attempts = Vec::with_capacity(chosen.len());
+        let mut attempts = Vec::with_capacity(indexes.len());
         let mut holds = Capacity::default();
-        for index in chosen {
+        for index in indexes {
             victims[index].taken = true;
             attempts.push(victims[index].attempt);
             holds = holds.plus(&victims[index].holds);

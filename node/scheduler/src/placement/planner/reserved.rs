@@ -328,18 +328,8 @@ impl Reservations {
     /// Reserves workers for a gang that is in backoff before its next round (its next attempt as a whole). Returns
     /// `None` if the gang does not justify idle workers, or could not start anyway.
     fn in_backoff(&self, state: &State, memory: &LeaderMemory, now: Now, gang: JobId) -> Option<Reservation> {
-        // Reserved workers are idle. To bound that waste, reserve only during the last `BACKOFF_MAX_MS` of the backoff.
         let job = state.job(gang)?;
-        let until = job.not_before.filter(|at| now.stamp < *at && *at <= now.stamp.plus(BACKOFF_MAX_MS))?;
-
-        // After the first round, reserve only if the last round ran at least as long as the backoff lasts. Otherwise a
-        // gang that keeps failing quickly would leave its workers mostly idle.
-        let ended_at = state.round(gang).filter_map(|attempt| Some(attempt.end.as_ref()?.at)).max()?;
-        let ran_long_enough = |attempt: &Attempt| {
-            let ran_ms = ended_at.0.saturating_sub(attempt.assigned_at.0);
-            until <= state.as_timer(ended_at).plus(ran_ms)
-        };
-        if !state.round(gang).any(|attempt| attempt.id.attempt == 1 || ran_long_enough(attempt)) {
+        if !justifies_idle_workers(state, job, now.stamp) {
             return None;
         }
 
@@ -347,11 +337,9 @@ impl Reservations {
         // by a hold, a limit or a secret source.
         let has_run =
             state.round(gang).all(|attempt| !attempt.is_live() && RoundCause::of(attempt) != RoundCause::Declined);
-        if !has_run
-            || state.hold(job).is_some()
-            || state.blocking_limit_of(job).is_some()
-            || memory.awaits_source(state, gang)
-        {
+        let is_blocked =
+            || state.hold(job).is_some() || state.blocking_limit_of(job).is_some() || memory.awaits_source(state, gang);
+        if !has_run || is_blocked() {
             return None;
         }
 
@@ -427,8 +415,9 @@ impl Reservations {
         Precedence { run_time, ..Precedence::of(state, job, order) }
     }
 
-    /// The capacity of a worker that a preempting job must leave to the jobs ahead. An ordinary reservation counts with
-    /// its whole footprint, because its forecast may rely on the very attempts that are preempted.
+    /// The capacity of a worker that a preempting job must leave to the jobs ahead. A reservation that is not
+    /// guaranteed counts with its whole footprint, because its job may be waiting for the capacity of the same attempts
+    /// that would be preempted.
     pub(crate) fn on_worker(&self, worker: &Worker, precedence: Precedence) -> Capacity {
         self.ahead(Resource::Worker(worker.id), precedence).fold(Capacity::default(), |sum, reservation| {
             match reservation.workers.get(&worker.id) {
@@ -555,4 +544,24 @@ impl Reservations {
         self.ahead(resource, precedence)
             .filter(move |reservation| keeps_order || !reservation.finishes_in_time(precedence.run_time, self.now))
     }
+}
+
+/// Whether a gang in backoff is worth the workers that a reservation would keep idle until the backoff ends.
+fn justifies_idle_workers(state: &State, gang: &Job, now: Millis) -> bool {
+    // To bound the waste, reserve only during the last `BACKOFF_MAX_MS` of the backoff.
+    let Some(backoff_end) = gang.not_before else { return false };
+    let ends_soon = now < backoff_end && backoff_end <= now.plus(BACKOFF_MAX_MS);
+    if !ends_soon {
+        return false;
+    }
+
+    // After the first round, reserve only if the last round ran at least as long as the backoff lasts. Otherwise a
+    // gang that keeps failing quickly would leave its workers mostly idle.
+    let member_ends = state.round(gang.id).filter_map(|attempt| Some(attempt.end.as_ref()?.at));
+    let Some(round_end) = member_ends.max() else { return false };
+    let ran_long_enough = |attempt: &Attempt| {
+        let ran_ms = round_end.0.saturating_sub(attempt.assigned_at.0);
+        backoff_end <= state.as_timer(round_end).plus(ran_ms)
+    };
+    state.round(gang.id).any(|attempt| attempt.id.attempt == 1 || ran_long_enough(attempt))
 }

@@ -20,8 +20,8 @@ impl<'a> Planner<'a> {
     pub(super) fn walk(&mut self, last: Option<QueueItem>) {
         while self.can_continue() || (last.is_some() && self.can_decide()) {
             let Some(item) = self.order.next() else {
-                // The walk has reached the end. Place the jobs that were deferred for backfill, which may add jobs to
-                // it.
+                // The walk has reached the end. Place the jobs that were deferred for backfill. That may add the next
+                // jobs of their classes to the walk.
                 if self.overtakers.is_empty() || !self.can_continue() {
                     self.skipped.has_more_classes = self.order.is_truncated();
                     return;
@@ -103,7 +103,7 @@ impl<'a> Planner<'a> {
         };
 
         // Reservations are expensive, so those of the jobs ahead are computed only if this job could start or preempt.
-        // They may take the chosen worker, so choose again afterwards.
+        // Those reservations may cover the chosen worker, so choose again afterwards.
         let mut placement = self.choose(&request);
         let may_preempt = !placement.takes_capacity() && self.preemption.may_serve(self.cx, &request);
         if self.waitlist.has_claims() && (placement.has_capacity() || may_preempt) {

@@ -238,8 +238,9 @@ impl<'a> Provisioner<'a> {
 
     fn release_idle(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
         let is_spare = |worker: &&ProvisionedWorker| {
-            // Keep a starting worker if jobs that earlier calls have handled may need it. Also keep it if it waits in a
-            // custom provider's queue and its replacement is only a trial that may fail: it would lose its turn there.
+            // Keep a starting worker if this call resumes a walk, because the jobs of earlier calls may need it. Also
+            // keep it if its replacement is only a trial that may fail, and it has a place in a custom provider's
+            // queue to lose.
             let keeps_starting = self.is_resumed || (claimant.offer.is_trial && is_custom(self.state, worker));
             // A worker to which the plan assigns jobs would have to drain, so prefer a worker that is already draining.
             let is_no_sooner = self.filled.contains(&worker.id) && !occupants.draining.is_empty();

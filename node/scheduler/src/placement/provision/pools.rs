@@ -1,4 +1,4 @@
-//! What each pool could do for a job. [`crate::provision()`] chooses pools by these rules, and [`crate::placement::explain`]
+//! What each pool could do for a job. [`crate::provision()`] chooses pools by these rules, and [`crate::explain`]
 //! reports them to users.
 
 use std::{
@@ -165,14 +165,16 @@ pub(crate) fn unwanted(state: &State, now: Millis) -> BTreeSet<WorkerId> {
     let mut workers: Vec<_> = state.provisioned_workers().filter(|worker| !worker.is_retired()).collect();
     workers.sort_by_cached_key(|worker| {
         let is_idle = state.live_attempts(worker.id).next().is_none();
-        (worker.is_starting(), worker.is_starting() && worker.phase != Phase::Started, !worker.takes_jobs(), is_idle)
+        let is_unstarted = worker.is_starting() && worker.phase != Phase::Started;
+        let is_draining = !worker.takes_jobs();
+        (worker.is_starting(), is_unstarted, is_draining, is_idle)
     });
 
-    // A worker is kept if its pool would still order it as it is. `kept` counts such workers for each pool.
-    let mut kept = BTreeMap::<&str, u32>::new();
+    // A worker is kept if its pool would still order it as it is.
+    let mut kept_by_pool = BTreeMap::<&str, u32>::new();
     let mut unwanted = BTreeSet::new();
     for worker in workers {
-        let kept = kept.entry(&worker.pool).or_default();
+        let kept_count = kept_by_pool.entry(&worker.pool).or_default();
 
         let is_disabled =
             state.provider(&worker.provider).is_some_and(|provider| provider.state == ProviderState::Disabled);
@@ -180,14 +182,14 @@ pub(crate) fn unwanted(state: &State, now: Millis) -> BTreeSet<WorkerId> {
             let is_alike = (sized_by_pool(pool, worker.size) == pool.size || !pool.has_fixed_size())
                 && worker.team() == pool.team()
                 && !worker.extensions.has(ProvisionedWorker::OUTDATED);
-            *kept < pool.max && pool.providers.contains(&worker.provider) && is_alike
+            *kept_count < pool.max && pool.providers.contains(&worker.provider) && is_alike
         };
 
         let is_old = expiry(state, worker).is_some_and(|at| at <= now);
         if is_disabled || is_old || !state.pool(&worker.pool).is_some_and(would_order) {
             unwanted.insert(worker.id);
         } else {
-            *kept += 1;
+            *kept_count += 1;
         }
     }
     unwanted
@@ -321,8 +323,8 @@ fn choose_provider<'a>(
         return Err(PoolVerdict::OtherImages);
     }
 
-    // Return the first usable provider. For the others, remember the first whose worker would not suit the job, the
-    // first for which the pool is full, and the one whose backoff ends soonest.
+    // Return the first usable provider. In case there is none, remember the first objection, the first provider for
+    // which the pool is full, and the provider whose backoff ends soonest.
     let mut first_objection = None;
     let mut first_blocked = None;
     let mut earliest_retry: Option<(&Provider, ProviderError)> = None;
@@ -452,31 +454,36 @@ fn latest_error(
     let (newest, failure, message) = *failed.last()?;
 
     // The backoff grows with the number of failed tries.
-    let times = count_tries(failed.iter().map(|(worker, ..)| *worker));
-    let at = newest.active_at;
-    let longest = if failure.is_size_related() { PROVIDER_BACKOFF_RANGE_MS.1 } else { MAX_RETRY_DELAY_MS };
-    let mut next_try = at.plus(backoff_ms(times).min(longest));
+    let tries = count_tries(failed.iter().map(|(worker, ..)| *worker));
+    let failed_at = newest.active_at;
+    let (_, max_provider_backoff_ms) = PROVIDER_BACKOFF_RANGE_MS;
+    let max_delay_ms = if failure.is_size_related() { max_provider_backoff_ms } else { MAX_RETRY_DELAY_MS };
+    let mut next_try = failed_at.plus(backoff_ms(tries).min(max_delay_ms));
 
-    // If the engine lacked capacity, retry as soon as the deletion of another worker has freed some.
-    if provider.is_capacity_failure(failure) {
-        let freed_at = |worker: &ProvisionedWorker| {
-            let was_rejected =
-                matches!(worker.phase, Phase::Failed { failure, .. } if provider.is_capacity_failure(failure));
-            let held_capacity = worker.assigned > 0 || (worker.engine_id.is_some() && !was_rejected);
-            // A deletion during the failed try counts too, because it may have come too late for that try.
-            worker.gone_at.filter(|at| held_capacity && *at >= newest.ordered_at)
-        };
-        let of_provider = state.provisioned_workers().filter(|worker| worker.provider == provider.name);
-        if let Some(first_freed_at) = of_provider.filter_map(freed_at).min() {
-            next_try = next_try.min(first_freed_at.max(at));
-        }
+    // If the engine lacked capacity, retry as soon as the deletion of another worker has freed some. A deletion during
+    // the failed try counts too, because it may have come too late for that try.
+    if provider.is_capacity_failure(failure)
+        && let Some(freed_at) = capacity_freed_at(state, provider, newest.ordered_at)
+    {
+        next_try = next_try.min(freed_at.max(failed_at));
     }
 
     // Wait for the result of a worker that is still starting before ordering another.
     if alike.iter().any(|worker| worker.is_starting()) {
         next_try = postpone_for_trial(next_try, now);
     }
-    Some(ProviderError { failure, message: message.clone(), consecutive_failures: times, at, next_try })
+    Some(ProviderError { failure, message: message.clone(), consecutive_failures: tries, at: failed_at, next_try })
+}
+
+/// The first time, from `since` on, at which the deletion of a worker has freed capacity in the provider's engine.
+fn capacity_freed_at(state: &State, provider: &Provider, since: Millis) -> Option<Millis> {
+    let freed_at = |worker: &ProvisionedWorker| {
+        let was_rejected =
+            matches!(worker.phase, Phase::Failed { failure, .. } if provider.is_capacity_failure(failure));
+        let held_capacity = worker.assigned > 0 || (worker.engine_id.is_some() && !was_rejected);
+        worker.gone_at.filter(|at| held_capacity && *at >= since)
+    };
+    state.provisioned_workers().filter(|worker| worker.provider == provider.name).filter_map(freed_at).min()
 }
 
 /// Counts the tries among failed workers, which must be sorted by failure time. Workers that were ordered before a

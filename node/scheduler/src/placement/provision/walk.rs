@@ -78,9 +78,10 @@ impl<'a> Provisioner<'a> {
     /// Finds workers for the waiting jobs, except in the classes that earlier calls of this walk have handled.
     pub(super) fn serve_all(&mut self, memory: &LeaderMemory, now: Now) {
         let state = self.state;
-        let earlier = memory.provision_progress.as_ref().map(|progress| progress.handled.clone()).unwrap_or_default();
-        let skipped = earlier.clone();
-        let mut order = QueueOrder::new(state, Some(memory), now, move |class| skipped.contains(&class));
+        let handled_classes =
+            memory.provision_progress.as_ref().map(|progress| progress.handled.clone()).unwrap_or_default();
+        let skipped = handled_classes.clone();
+        let mut order = QueueOrder::new(state, Some(&memory.recent_usage), now, move |class| skipped.contains(&class));
 
         // The search of each class seen so far. It becomes `None` once the class can get no more workers.
         let mut searches = BTreeMap::<JobClass, Option<ClassSearch<'a>>>::new();
@@ -96,33 +97,40 @@ impl<'a> Provisioner<'a> {
             }
 
             // Find or start the search of the job's class. A plain `continue` skips the rest of the class.
-            let Some(job) = state.queued_job(position).filter(|_| !earlier.contains(&class)) else { continue };
-            if !searches.contains_key(&class) && (searches.len() >= MAX_CLASSES || self.probes >= MAX_PROBES) {
-                return self.pause(earlier, &searches);
+            if handled_classes.contains(&class) {
+                continue;
+            }
+            let Some(job) = state.queued_job(position) else { continue };
+            let is_over_budget = searches.len() >= MAX_CLASSES || self.probes >= MAX_PROBES;
+            if is_over_budget && !searches.contains_key(&class) {
+                return self.pause(handled_classes, &searches);
             }
             let entry = searches.entry(class).or_insert_with(|| self.begin_class(memory, job, item));
             let Some(search) = entry else { continue };
 
             // Count the tasks that need a worker, without those that a start check, a limit or the attempt cap blocks.
-            let done = served_tasks.get(&job.id).copied().unwrap_or_default();
-            let waiting = state.array(job.id).map_or(1, |array| u64::from(array.startable().max(1))) - done;
-            let in_doubt = waiting.min(search.in_doubt);
-            search.in_doubt -= in_doubt;
-            let allowed = attempts_left.min(limits.allowed_starts(state, job).into());
+            let handled_before = served_tasks.get(&job.id).copied().unwrap_or_default();
+            let startable_tasks = state.array(job.id).map_or(1, |array| u64::from(array.startable().max(1)));
+            let waiting_tasks = startable_tasks - handled_before;
+            let declined_tasks = waiting_tasks.min(search.in_doubt);
+            search.in_doubt -= declined_tasks;
+
+            let allowed_starts = attempts_left.min(limits.allowed_starts(state, job).into());
             let max_per_turn = if order.shares().is_some() { 1 } else { u64::MAX };
-            let tasks = (waiting - in_doubt).min(allowed).min(max_per_turn);
+            let tasks = (waiting_tasks - declined_tasks).min(allowed_starts).min(max_per_turn);
 
             // Find their workers, and charge the tasks as if they had started.
-            let served = self.serve(job, item, search, order.shares(), tasks);
-            attempts_left -= served.tasks;
-            limits.add(state, job, u32::try_from(served.tasks).unwrap_or(u32::MAX));
-            order.charge(job, &search.demand.requested(), usize::try_from(served.tasks).unwrap_or(usize::MAX));
+            let allocation = self.serve(job, item, search, order.shares(), tasks);
+            attempts_left -= allocation.tasks;
+            limits.add(state, job, u32::try_from(allocation.tasks).unwrap_or(u32::MAX));
+            order.charge(job, &search.demand.requested(), usize::try_from(allocation.tasks).unwrap_or(usize::MAX));
 
             // Close the class, or return to this array later, or continue with the next job of the class.
-            if served.closes_class || allowed == 0 {
+            let handled_now = declined_tasks + allocation.tasks;
+            if allocation.closes_class || allowed_starts == 0 {
                 *entry = None;
-            } else if in_doubt + served.tasks < waiting {
-                served_tasks.insert(job.id, done + in_doubt + served.tasks);
+            } else if handled_now < waiting_tasks {
+                served_tasks.insert(job.id, handled_before + handled_now);
                 order.put(item);
             } else {
                 order.continue_class(item);

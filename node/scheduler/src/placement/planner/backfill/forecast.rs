@@ -110,9 +110,9 @@ impl Forecast {
         self.workers.values().filter(|timeline| timeline.fits_beside_older(until)).count() >= self.machines
     }
 
-    /// The job's earliest start, and the workers on which it would start. `ends` says which ends of running attempts
-    /// are trusted to predict that start. `rely_on` says the same for computing how much each worker must keep free
-    /// until then.
+    /// The job's earliest start, and the workers on which it would start. Both arguments say whether to trust all
+    /// predicted ends of running attempts, or only certain ones: `ends` for the start time, and `rely_on` for the
+    /// capacity that each worker must keep free until then.
     pub(crate) fn earliest(&self, ends: Ends, rely_on: Ends) -> Option<(Millis, Vec<WorkerId>)> {
         // A job that needs n workers can start when the n-th worker becomes free.
         let fit_times = self.workers.iter().filter_map(|(id, timeline)| Some((timeline.fits_at(ends, self.now)?, *id)));

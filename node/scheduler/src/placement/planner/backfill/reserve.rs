@@ -61,9 +61,9 @@ impl Forecaster {
         decisions: &Decisions,
     ) -> Option<Reservation> {
         let state = cx.state;
-        let earlier = reserved.of(job.id);
+        let previous = reserved.of(job.id);
         if self.probes >= MAX_PROBES {
-            return earlier.cloned();
+            return previous.cloned();
         }
 
         // The job reserves the limits that have blocked it so far, or all of its limits once it waits for a worker.
@@ -96,48 +96,47 @@ impl Forecaster {
         if !is_first {
             // Reserve only the named limits, so that their jobs keep their order.
             waiting.workers.clear();
-            bounds.retain(|bound| matches!(bound.key.0, Group::Named(_)));
+            bounds.retain(|bound| matches!(bound.key, (Group::Named(_), _)));
             reservation.limits = bounds.iter().map(|bound| (*bound, bound.needed)).collect();
             return Some(reservation);
         }
 
-        // Backfill is allowed only in quotas that no job ahead has reserved, because two reservations must not count on
-        // the end of the same attempt.
-        let allows_backfill =
-            |bound: &&LimitBound| bound.key.1 != Measure::Jobs && !reserved.is_reserved_ahead(bound.key, precedence);
-        for &bound in bounds.iter().filter(allows_backfill) {
-            forecast.limits.push((bound, self.limit_timeline(cx, bound, waiting, decisions)));
-        }
+        forecast.limits = self.quota_timelines(cx, &bounds, precedence, waiting, reserved, decisions);
 
-        // After a preemption or between a gang's rounds, backfill must not rely on estimates. It does so only while
-        // attempts from before `since` block the job, so a `since` of 0 rules that out.
-        if earlier.is_some_and(|earlier| earlier.is_guaranteed) || state.indexes().paused_gangs.contains(&job.id) {
+        // After a preemption or between a gang's rounds, backfill must not rely on estimates. Estimates count only
+        // while attempts from before `since` block the job, and no attempt is older than time 0.
+        if previous.is_some_and(|previous| previous.is_guaranteed) || state.indexes().paused_gangs.contains(&job.id) {
             waiting.since = Some(Millis(0));
         }
         forecast.fill(cx, &mut reservation, &bounds, waiting)?;
-
-        // Keep holding back the same earlier arrays at their `--max-parallel`. Add more once the job has waited long
-        // enough.
-        if !reservation.workers.is_empty() {
-            reservation.bound_arrays = earlier.map(|earlier| earlier.bound_arrays.clone()).unwrap_or_default();
-            if waiting.may_bind_arrays(cx.now.mono) {
-                reservation.bound_arrays.extend(capped_arrays(state, &reservation));
-            }
-        }
+        bind_arrays(cx, &mut reservation, previous, waiting);
         Some(reservation)
     }
 
-    fn limit_timeline(
+    /// The timelines of the resource quotas in which later jobs may backfill. A quota that a job ahead has reserved is
+    /// left out, because two reservations must not count on the end of the same attempt.
+    fn quota_timelines(
         &mut self,
         cx: Context<'_>,
-        bound: LimitBound,
+        bounds: &[LimitBound],
+        precedence: Precedence,
         waiting: &BlockedJob,
+        reserved: &Reservations,
         decisions: &Decisions,
-    ) -> Timeline<u64> {
-        let charged = self.charged.get_or_insert_with(|| ChargedAttempts::read(cx));
-        let timeline = charged.timeline(cx, bound, waiting.since, decisions);
-        self.probes += timeline.attempts();
-        timeline
+    ) -> Vec<(LimitBound, Timeline<u64>)> {
+        let mut timelines = Vec::new();
+        for &bound in bounds {
+            let (_, measure) = bound.key;
+            if measure == Measure::Jobs || reserved.is_reserved_ahead(bound.key, precedence) {
+                continue;
+            }
+
+            let attempts = self.charged.get_or_insert_with(|| ChargedAttempts::read(cx));
+            let timeline = attempts.timeline(cx, bound, waiting.since, decisions);
+            self.probes += timeline.attempts();
+            timelines.push((bound, timeline));
+        }
+        timelines
     }
 
     /// Where the job will get its workers. Returns `None` if neither a pool nor the existing workers can run it.
@@ -231,9 +230,13 @@ impl JobForecast {
         let (start, workers) = match &self.workers {
             Some(forecast) if is_tentative => {
                 waiting.workers.clear();
-                forecast.earliest(ends, ends).map(|(start, workers)| (Some(start), workers))?
+                let (start, workers) = forecast.earliest(ends, ends)?;
+                (Some(start), workers)
             }
-            Some(forecast) => (Some(keep_workers(forecast, waiting, now.mono)?), waiting.workers.clone()),
+            Some(forecast) => {
+                let start = keep_workers(forecast, waiting, now.mono)?;
+                (Some(start), waiting.workers.clone())
+            }
             None => (self.start_by_limits(waiting, now.stamp), Vec::new()),
         };
 
@@ -297,6 +300,19 @@ fn keep_workers(forecast: &Forecast, waiting: &mut BlockedJob, now: Mono) -> Opt
     Some(earlier)
 }
 
+/// Sets the earlier arrays that must stay off the reserved workers: those of the job's `previous` reservation, plus the
+/// [`capped_arrays`] once the job has waited long enough.
+fn bind_arrays(cx: Context<'_>, reservation: &mut Reservation, previous: Option<&Reservation>, waiting: &BlockedJob) {
+    if reservation.workers.is_empty() {
+        return;
+    }
+
+    reservation.bound_arrays = previous.map(|previous| previous.bound_arrays.clone()).unwrap_or_default();
+    if waiting.may_bind_arrays(cx.now.mono) {
+        let arrays = capped_arrays(cx.state, reservation);
+        reservation.bound_arrays.extend(arrays);
+    }
+}
 /// Whether an array has unstarted tasks, but has reached its limit of parallel tasks.
 pub(super) fn is_capped(array: &Array) -> bool {
     array.startable() == 0 && !array.is_exhausted()
