@@ -32,12 +32,15 @@ pub use self::{
     clock_watch::ClockWatch,
     disk_space::{SpaceRequest, free_disk_space},
     placement::{
-        explain::{self, backlog, misfit, verdict, waits},
+        explain::{self, backlog, misfit, waits},
         liveness::{Grants, Liveness},
         memory::LeaderMemory,
-        planner::{Plan, plan},
-        provision::{PlannedWorker, Provision, pools, provision},
+        plan,
+        planner::Plan,
+        pools,
+        provision::{PlannedWorker, Provision, provision},
         start_checks::StartQuestion,
+        verdict,
     },
     retention::{Retention, retention},
 };

@@ -24,6 +24,7 @@ pub(crate) fn resolve(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> O
 
         match next {
             Component::CurDir => {}
+            // The root has no parent, so a `..` above the root returns `None`.
             Component::ParentDir => resolved = resolved.parent()?.to_owned(),
             Component::Normal(name) => match kind_of(&resolved.join(name))? {
                 Kind::Link(target) if chain.len() < MAX_LINKS => {

@@ -14,8 +14,7 @@ use hodei_state::{
     spec::JobSpec,
     tenancy::{Restriction, Tenancy, Tenant},
 };
-
-use crate::placement::start_checks::UnfitWorkers;
+use imbl::OrdSet;
 
 pub(crate) struct Demand {
     pub(crate) spec: JobSpec,
@@ -26,6 +25,23 @@ pub(crate) struct Demand {
     pub(crate) machines: usize,
     /// The workers and pools that cannot start this job. All other fields are equal for the jobs of a class.
     pub(crate) unfit: UnfitWorkers,
+}
+
+/// The workers and pools that are known to be unable to start a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct UnfitWorkers {
+    pub(crate) workers: OrdSet<WorkerId>,
+    pub(crate) pools: Vec<String>,
+    /// Whether the job itself may be at fault, because no worker is known to be able to start it.
+    pub(crate) is_in_doubt: bool,
+    /// Whether the job must not be assigned until the workers have answered whether they could start it.
+    pub(crate) awaits_check: bool,
+}
+
+impl UnfitWorkers {
+    pub(crate) fn has(&self, worker: WorkerId) -> bool {
+        self.workers.contains(&worker)
+    }
 }
 
 /// The kind of job for which a pool has ordered a worker. Empty if the worker was not provisioned.

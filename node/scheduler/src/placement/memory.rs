@@ -1,11 +1,15 @@
 //! What the leader knows of the workers from their heartbeats, and what it remembers from one decision to the next.
 //! None of this is replicated, so a new leader starts with an empty memory.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use hodei_state::{
     State,
     ids::{Caller, JobId, Mono, NodeId, SessionId, WorkerId},
+    index::queue::JobClass,
     job::Job,
     provider::ProvisionedWorker,
     registry::{SessionRef, Worker},
@@ -13,13 +17,12 @@ use hodei_state::{
     secret_link::{Outage, Outages, reference_key},
     spec::JobSpec,
 };
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 
 use crate::placement::{
     demand::Demand,
     order::usage::RecentUsage,
     planner::{backfill::estimates::Estimates, blocked::BlockedClasses, reserved::Reservation, short_jobs::ShortJobs},
-    provision::WalkProgress,
     start_checks::StartChecks,
 };
 
@@ -47,6 +50,23 @@ pub(crate) struct LatestHeartbeat {
     pub(crate) queue_capacity: u32,
     /// The progress messages of running jobs, from the newest heartbeat.
     pub(crate) progress: Arc<BTreeMap<JobId, String>>,
+}
+
+/// The progress of provisioning's walk through the queue, if the walk spans several calls.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct WalkProgress {
+    /// The classes that earlier calls have handled.
+    pub(crate) handled: OrdSet<JobClass>,
+    pub(crate) claims: Claims,
+}
+
+/// The pools and busy workers that earlier jobs wait for, and that later jobs must leave alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Claims {
+    /// The full pools whose next new worker is meant for an earlier job.
+    pub(crate) pools: BTreeSet<String>,
+    /// The busy workers that an earlier job waits for, because no pool can order a worker for that job.
+    pub(crate) workers: BTreeSet<WorkerId>,
 }
 
 /// What the workers have reported in this term. The scheduler uses it in addition to the state. A clone costs O(1).

@@ -1,7 +1,20 @@
 //! Decides where jobs run: on which worker, on a new worker of which pool, and under which lease.
 //!
-//! These modules are one layer, and import each other. [`memory`] holds what each of them remembers between decisions,
-//! and the planner, provisioning and explanations share their rules.
+//! Read the modules in this order:
+//!
+//! 1. [`demand`]: what a job requires of a worker.
+//! 2. [`verdict`]: the reasons why a worker or pool can or cannot run a job.
+//! 3. [`order`]: which waiting job is next.
+//! 4. [`pools`]: what each pool could do for a job.
+//! 5. [`start_checks`]: whether the machine or the job is at fault if a job cannot start.
+//! 6. [`memory`]: what the leader remembers between decisions.
+//! 7. [`planner`]: which job runs on which worker.
+//! 8. [`provision`]: which workers to order and to release.
+//! 9. [`explain`]: why a job waits.
+//! 10. [`liveness`]: the leases. It also owns the memory, and records heartbeats and decisions there.
+//!
+//! Each module imports only earlier ones, with one exception: [`memory`] stores the planner's reservations, blocked
+//! classes, estimates and counts of short jobs, whose types are defined beside their rules.
 
 pub(crate) mod demand;
 pub mod explain;
@@ -9,5 +22,21 @@ pub(crate) mod liveness;
 pub(crate) mod memory;
 pub(crate) mod order;
 pub(crate) mod planner;
+pub mod pools;
 pub(crate) mod provision;
 pub(crate) mod start_checks;
+pub mod verdict;
+
+use hodei_state::{State, ids::Now};
+
+use self::{
+    liveness::Liveness,
+    planner::{Context, Plan},
+};
+
+/// Computes a plan. Pass it to [`Liveness::record_plan`]. Call this again when the plan's commands are applied, or when
+/// jobs or workers have changed.
+#[must_use]
+pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
+    planner::plan(Context { state, memory: liveness.memory(), now })
+}

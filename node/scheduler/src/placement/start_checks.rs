@@ -35,7 +35,10 @@ use hodei_state::{
 use imbl::OrdSet;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::placement::{demand::Demand, provision::pools};
+use crate::placement::{
+    demand::{Demand, UnfitWorkers},
+    pools,
+};
 
 /// How long the leader waits for the workers' answers to a round of [`StartQuestion`]s, and the time between rounds.
 const ROUND_INTERVAL_MS: u64 = 5_000;
@@ -72,23 +75,6 @@ pub struct StartQuestion {
     pub job: JobId,
     pub key: u64,
     pub round: u64,
-}
-
-/// The workers and pools that are known to be unable to start a job.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct UnfitWorkers {
-    workers: OrdSet<WorkerId>,
-    pub(crate) pools: Vec<String>,
-    /// Whether the job itself may be at fault, because no worker is known to be able to start it.
-    pub(crate) is_in_doubt: bool,
-    /// Whether the job must not be assigned until the workers have answered whether they could start it.
-    pub(crate) awaits_check: bool,
-}
-
-impl UnfitWorkers {
-    pub(crate) fn has(&self, worker: WorkerId) -> bool {
-        self.workers.contains(&worker)
-    }
 }
 
 /// What a [`Check`] has found so far. The module's documentation explains each stage.

@@ -12,7 +12,7 @@ use hodei_state::{
     spec::JobSpec,
 };
 
-use super::{StartEstimate, judge::Judge, verdict::Blocker};
+use super::{StartEstimate, judge::Judge};
 use crate::placement::{
     demand::Demand,
     memory::LeaderMemory,
@@ -22,6 +22,7 @@ use crate::placement::{
         reservations_until,
         reserved::{Overtaking, Precedence, Reservations},
     },
+    verdict::Blocker,
 };
 
 /// Maximum number of timeouts that [`backfill_timeout_ms`] tries. Each try costs O(workers).

@@ -22,16 +22,12 @@ use hodei_state::{
     spec::{Constraint, Resources},
 };
 
-use super::{
-    StartEstimate, apply_attempt_cap, demand_of,
-    judge::Judge,
-    start_of, unmet_prerequisite,
-    verdict::{Blocker, WorkerVerdict},
-};
+use super::{StartEstimate, apply_attempt_cap, demand_of, judge::Judge, start_of, unmet_prerequisite};
 use crate::placement::{
     demand::{Demand, key_of},
     memory::LeaderMemory,
     planner::reserved::Reservations,
+    verdict::{Blocker, WorkerVerdict},
 };
 
 /// Maximum number of job classes whose blocker is determined by comparing them with all workers.

@@ -12,7 +12,6 @@ use hodei_state::{
     spec::{Constraint, JobSpec},
 };
 
-use super::verdict::{Blocker, Shortage, WorkerVerdict};
 use crate::placement::{
     demand::{Demand, Purpose},
     memory::LeaderMemory,
@@ -21,7 +20,8 @@ use crate::placement::{
         preemption::preempts_for,
         reserved::{Precedence, Reservations},
     },
-    provision::pools,
+    pools,
+    verdict::{Blocker, WorkerVerdict, shortages},
 };
 
 /// Maximum number of jobs listed as holding a worker's capacity.
@@ -343,19 +343,6 @@ impl<'a> Judge<'a> {
         };
         Some((by, self.state.footprint_on(attempt.id.job, &spec, attempt.worker)))
     }
-}
-
-/// The resources of which less is available than needed.
-pub(crate) fn shortages(available: &Capacity, needed: &Capacity) -> Vec<Shortage> {
-    let kinds = [
-        ("slots", u64::from(needed.slots), u64::from(available.slots)),
-        ("cpu_millis", needed.cpu_millis, available.cpu_millis),
-        ("memory_mb", needed.memory_mb, available.memory_mb),
-        ("storage_mb", needed.storage_mb, available.storage_mb),
-        ("gpu", u64::from(needed.gpu), u64::from(available.gpu)),
-    ];
-    let short = kinds.into_iter().filter(|(_, needed, available)| needed > available);
-    short.map(|(resource, needed, available)| Shortage { resource, needed, available }).collect()
 }
 
 fn set_aside_until(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {

@@ -10,12 +10,13 @@ use hodei_state::{
     spec::Constraint,
 };
 
-use super::{
-    Subject,
-    judge::Judge,
+use super::{Subject, judge::Judge};
+use crate::placement::{
+    demand::Demand,
+    planner::reserved::Reservations,
+    pools,
     verdict::{PoolVerdict, Shortage, WorkerVerdict},
 };
-use crate::placement::{demand::Demand, planner::reserved::Reservations, provision::pools};
 
 /// Maximum number of workers that [`fits_nothing`] examines. It runs for every submission, so it must be cheap.
 const MAX_WORKERS: usize = 2_000;

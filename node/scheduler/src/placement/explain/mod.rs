@@ -12,7 +12,6 @@ mod backfill;
 pub mod backlog;
 pub(crate) mod judge;
 pub mod misfit;
-pub mod verdict;
 pub mod waits;
 
 use std::cmp::Reverse;
@@ -32,13 +31,14 @@ use hodei_state::{
     tenancy::Tenant,
 };
 
-use self::{
-    judge::Judge,
-    verdict::{Blocker, PoolVerdict, WorkerVerdict},
-};
+use self::judge::Judge;
 use crate::placement::{
-    demand::Demand, memory::LeaderMemory, order::is_behind_by_share, planner::Context, provision::pools,
-    start_checks::UnfitWorkers,
+    demand::{Demand, UnfitWorkers},
+    memory::LeaderMemory,
+    order::is_behind_by_share,
+    planner::Context,
+    pools,
+    verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
 
 /// The count at which [`Explanation::ahead`] is capped, to bound the cost of an explanation.

@@ -17,14 +17,13 @@ use super::{
     apply_attempt_cap, demand_of, job_blocker,
     judge::Judge,
     misfit::{self, Misfit},
-    verdict::Blocker,
 };
 use crate::placement::{
-    demand::Demand,
+    demand::{Demand, UnfitWorkers},
     memory::LeaderMemory,
     order::is_behind_by_share,
     planner::{preemption::preempts_for, reserved::Reservations},
-    start_checks::UnfitWorkers,
+    verdict::Blocker,
 };
 
 /// Maximum number of worker verdicts per call. Jobs of further classes are omitted.

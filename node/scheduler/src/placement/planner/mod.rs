@@ -38,7 +38,7 @@
 //! the deadlines that are [`due`].
 //!
 //! A job whose secret source is down is skipped with its whole class ([`hodei_state::secret_link`]). While a memory
-//! shortage [caps the attempts](Liveness::cap_attempts), jobs start only as others end.
+//! shortage [caps the attempts](crate::Liveness::cap_attempts), jobs start only as others end.
 //!
 //! # Cost
 //!
@@ -87,16 +87,13 @@ use self::{
 };
 use crate::placement::{
     demand::{Demand, DemandKey},
-    liveness::Liveness,
     memory::LeaderMemory,
     order::{QueueItem, QueueOrder, usage::RecentUsage},
 };
 
-/// Computes a plan. Pass it to [`Liveness::record_plan`]. Call this again when the plan's commands are applied, or when
-/// jobs or workers have changed.
-#[must_use]
-pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
-    let mut planner = Planner::new(Context { state, memory: liveness.memory(), now });
+/// Walks the queue, and returns the decisions.
+pub(crate) fn plan(cx: Context<'_>) -> Plan {
+    let mut planner = Planner::new(cx);
     planner.walk(None);
     planner.finish()
 }

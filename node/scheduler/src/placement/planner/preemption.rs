@@ -32,7 +32,7 @@ use super::{
 use crate::placement::{
     demand::Demand,
     order::{QueueOrder, shares::ShareKey},
-    provision::pools,
+    pools,
 };
 
 /// Maximum number of attempts that one plan considers for preemption.

@@ -10,11 +10,13 @@ use hodei_state::{
     tenancy::Tenancy,
 };
 
-use super::{
-    orders,
-    prediction::{PredictedWorker, predict_worker},
+use crate::placement::{
+    demand::{Demand, Purpose},
+    pools::{
+        orders,
+        prediction::{PredictedWorker, predict_worker},
+    },
 };
-use crate::placement::demand::{Demand, Purpose};
 
 /// The worker that a pool would order for a job, provided that the pool is not full.
 pub(super) struct Offer<'a> {

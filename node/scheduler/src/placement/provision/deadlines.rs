@@ -8,46 +8,21 @@ use hodei_state::{
     command::Command,
     extensions::Extensions,
     ids::{Millis, Now, TokenId},
-    provider::{Failure, Phase, Pool, ProvisionedWorker},
+    provider::{Phase, Pool, ProvisionedWorker},
     providers::is_custom,
     registry::WorkerState,
 };
 
-use super::pools;
-use crate::placement::memory::LeaderMemory;
+use crate::placement::{
+    memory::LeaderMemory,
+    pools::new_workers::{SHORTAGE_TIMEOUT_MS, exited, failed, gpu_deadline, is_unused},
+};
 
-/// How long a new machine may lack something that every job needs, such as disk space, before its order fails.
-pub(super) const SHORTAGE_TIMEOUT_MS: u64 = 10_000;
 /// How long a machine may outlast the lifetime that its agent has reported.
 const LIFETIME_MARGIN_MS: u64 = 120_000;
 
 /// Commands to propose, and when.
 pub(super) type Deadline = (Millis, Vec<Command>);
-
-/// The command for a worker whose agent has exited. If a new worker is still needed but exits before its first job, its
-/// order counts as failed, because a replacement would probably exit too.
-#[must_use]
-pub fn exited(state: &State, provisioned: &ProvisionedWorker, message: String, is_reclaimed: bool) -> Command {
-    let is_new =
-        is_unused(state, provisioned) && state.stamp() < provisioned.active_at.plus(ProvisionedWorker::STEP_TIMEOUT_MS);
-    let is_wanted =
-        || state.pool(&provisioned.pool).is_some_and(|pool| pool.warm > 0) || pools::is_awaited(state, provisioned);
-    if is_new && is_wanted() {
-        return failed(provisioned, format!("it ended before its first job: {message}"));
-    }
-
-    let extensions = Extensions::default().with(Command::TAKEN_AWAY, &());
-    let extensions =
-        if is_reclaimed && extensions.level() <= state.feature_level() { extensions } else { Extensions::default() };
-    Command::WorkerExited { worker: provisioned.id, message, extensions }
-}
-
-/// Whether a worker has enrolled, but has never run a job and has none assigned.
-pub(super) fn is_unused(state: &State, provisioned: &ProvisionedWorker) -> bool {
-    provisioned.phase == Phase::Enrolled
-        && state.never_ran(provisioned)
-        && state.live_attempts(provisioned.id).next().is_none()
-}
 
 /// Whether the worker is still being provisioned, or has not connected yet.
 pub(super) fn is_awaiting_connection(state: &State, provisioned: &ProvisionedWorker) -> bool {
@@ -93,17 +68,6 @@ pub(super) fn failure(
     fails_at(due, format!("the new machine has {} of {} GPUs", worker.capacity.gpu, provisioned.size.gpu))
 }
 
-/// The deadline for a machine that has fewer GPUs than its pool orders for every worker. The GPU driver may load late,
-/// so the machine gets as long as the pool's idle timeout, but at least ten seconds and at most five minutes.
-///
-/// GPUs that only one job has requested have no deadline, because a failed order would delay the pool's other jobs.
-pub(super) fn gpu_deadline(state: &State, provisioned: &ProvisionedWorker) -> Option<Millis> {
-    let pool = state.pool(&provisioned.pool)?;
-    let worker = state.worker(provisioned.id)?;
-    let timeout_ms = pool.idle_ms.clamp(SHORTAGE_TIMEOUT_MS, ProvisionedWorker::STEP_TIMEOUT_MS);
-    state.lacks_gpus(provisioned).then(|| worker.opened_at.plus(timeout_ms))
-}
-
 /// When a worker counts as gone, and the commands that record this. Returns `None` if that time is unknown, or if the
 /// provider can list its machines and so reports this itself.
 pub(super) fn disappearance(state: &State, provisioned: &ProvisionedWorker) -> Option<Deadline> {
@@ -131,11 +95,6 @@ pub(super) fn disappearance(state: &State, provisioned: &ProvisionedWorker) -> O
         exited(state, provisioned, reason.to_string(), is_reclaimed)
     };
     Some((due, vec![ended, Command::WorkerGone { worker: provisioned.id, extensions: Extensions::default() }]))
-}
-
-fn failed(provisioned: &ProvisionedWorker, message: String) -> Command {
-    let phase = Phase::Failed { failure: Failure::StartTimeout, message };
-    Command::WorkerProgress { worker: provisioned.id, phase, engine_id: None, extensions: Extensions::default() }
 }
 
 /// Whether a connected node enforces its own deadline on the worker's current step, so that none is needed here. This

@@ -32,9 +32,10 @@ use super::{
     Provisioner,
     available::{Allocation, AvailableWorker, Offer},
     deadlines::is_awaiting_connection,
-    orders::will_fit,
 };
-use crate::placement::{demand::Demand, order::shares::Shares, planner::preemption::preempts_for};
+use crate::placement::{
+    demand::Demand, memory::Claims, order::shares::Shares, planner::preemption::preempts_for, pools::orders::will_fit,
+};
 
 /// Maximum number of workers of full pools that one call plans to replace.
 const MAX_CLAIMS: usize = 256;
@@ -46,15 +47,6 @@ const MAX_PREEMPTIONS: usize = 16;
 const MIN_SERVICE_MS: u64 = 60_000;
 /// Under fair share, a worker is also not drained before it has served for this multiple of its startup time.
 const MIN_SERVICE_PER_START: u64 = 5;
-
-/// The pools and busy workers that earlier jobs wait for, and that later jobs must leave alone.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Claims {
-    /// The full pools whose next new worker is meant for an earlier job.
-    pools: BTreeSet<String>,
-    /// The busy workers that an earlier job waits for, because no pool can order a worker for that job.
-    workers: BTreeSet<WorkerId>,
-}
 
 /// Tracks which workers of full pools one call plans to replace for waiting jobs.
 pub(super) struct FullPools<'a> {

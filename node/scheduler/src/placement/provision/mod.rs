@@ -4,7 +4,7 @@
 //! Jobs are never tied to workers. [`provision`] walks the queue in the scheduler's order ([`walk`]). Each job counts
 //! on the free capacity of an existing or starting worker, or else orders a new worker, whose spare capacity later jobs
 //! can use. A pool **serves** a job if it offers the job's image, if its workers would meet the job's demand
-//! ([`orders`]), and if one of its providers works ([`pools`]).
+//! ([`super::pools::orders`]), and if one of its providers works ([`super::pools`]).
 //!
 //! The pools that serve a job are ranked by the job's preferences, then by the fewest unneeded GPUs, then by the
 //! smallest size. If the best pool is full, the job uses the next.
@@ -28,9 +28,6 @@
 mod available;
 mod deadlines;
 mod full_pools;
-mod orders;
-pub mod pools;
-pub(crate) mod prediction;
 mod walk;
 
 use std::{borrow::Cow, collections::BTreeSet};
@@ -46,17 +43,11 @@ use hodei_state::{
     tenancy::Tenancy,
 };
 
-pub(crate) use self::walk::WalkProgress;
-use self::{
-    available::AvailableWorker,
-    deadlines::{is_awaiting_connection, is_unused},
-    full_pools::FullPools,
-    pools::{expiry, unwanted, warm},
-    prediction::predict_worker,
-};
+use self::{available::AvailableWorker, deadlines::is_awaiting_connection, full_pools::FullPools};
 use crate::placement::{
-    memory::LeaderMemory,
+    memory::{LeaderMemory, WalkProgress},
     planner::{Plan, reserved::Reservations},
+    pools::{expiry, new_workers::is_unused, prediction::predict_worker, unwanted, warm},
 };
 
 /// Maximum number of workers that one call orders.

@@ -23,30 +23,20 @@ use imbl::OrdSet;
 use super::{
     MAX_ORDERS, PlannedWorker, Provisioner,
     available::{Allocation, AvailableWorker, Offer},
-    full_pools::Claims,
-    pools::{self, next_try, ranked},
 };
 use crate::placement::{
-    demand::Demand,
-    explain::verdict::PoolVerdict,
-    memory::LeaderMemory,
+    demand::{Demand, UnfitWorkers},
+    memory::{LeaderMemory, WalkProgress},
     order::{QueueItem, QueueOrder, shares::Shares},
     planner::{limits::PlannedUsage, reserved::Precedence},
-    start_checks::UnfitWorkers,
+    pools::{self, next_try, ranked},
+    verdict::PoolVerdict,
 };
 
 /// Maximum number of classes that one call examines.
 const MAX_CLASSES: usize = 1_000;
 /// Maximum number of workers that one call examines, summed over all classes.
 const MAX_PROBES: usize = 200_000;
-
-/// The progress of a walk that spans several calls.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct WalkProgress {
-    /// The classes that earlier calls have handled.
-    handled: OrdSet<JobClass>,
-    pub(super) claims: Claims,
-}
 
 /// The search for workers for one class, which all of its jobs share within a call.
 struct ClassSearch<'a> {

@@ -26,7 +26,7 @@ use crate::placement::{
         decisions::Decisions,
         reserved::{Overtaking, Precedence, Reservation, Reservations},
     },
-    provision::pools,
+    pools,
 };
 
 /// Maximum number of workers and attempts that one plan reads for reservations. Beyond it, jobs keep the reservation
@@ -313,6 +313,7 @@ fn bind_arrays(cx: Context<'_>, reservation: &mut Reservation, previous: Option<
         reservation.bound_arrays.extend(arrays);
     }
 }
+
 /// Whether an array has unstarted tasks, but has reached its limit of parallel tasks.
 pub(super) fn is_capped(array: &Array) -> bool {
     array.startable() == 0 && !array.is_exhausted()

@@ -1,6 +1,10 @@
 //! What each pool could do for a job. [`crate::provision()`] chooses pools by these rules, and [`crate::explain`]
 //! reports them to users.
 
+pub(crate) mod new_workers;
+pub(crate) mod orders;
+pub(crate) mod prediction;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -23,15 +27,15 @@ use hodei_state::{
     spec::JobSpec,
 };
 
-pub use super::deadlines::exited;
-use super::{
-    deadlines::{SHORTAGE_TIMEOUT_MS, gpu_deadline, is_unused},
+pub use self::new_workers::exited;
+use self::{
+    new_workers::{SHORTAGE_TIMEOUT_MS, gpu_deadline, is_unused},
     orders::{MachineOrder, is_unconnected, provisioned_by, will_fit},
     prediction::predict_worker,
 };
 use crate::placement::{
     demand::Demand,
-    explain::verdict::{Blocker, PoolVerdict},
+    verdict::{Blocker, PoolVerdict},
 };
 
 /// How many times a pool tries an image before the jobs with that image fail.
@@ -47,7 +51,7 @@ const MAX_WAITING: usize = 1_000;
 
 /// How well a pool's machines suit a job. Ranks are compared field by field, and the lowest is best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct PoolRank {
+pub(crate) struct PoolRank {
     affinity: Reverse<i64>,
     unneeded_gpus: u32,
     /// Cores, memory and storage of the order.
@@ -56,7 +60,7 @@ pub(super) struct PoolRank {
     usual_size: (u64, u64, u32),
 }
 
-pub(super) fn rank(state: &State, pool: &Pool, provider: Option<&str>, demand: &Demand, now: Millis) -> PoolRank {
+pub(crate) fn rank(state: &State, pool: &Pool, provider: Option<&str>, demand: &Demand, now: Millis) -> PoolRank {
     let needed = demand.requested();
     let size = pool.size_for(&needed);
     let usual = with_default_size(pool.size);
@@ -72,7 +76,7 @@ pub(super) fn rank(state: &State, pool: &Pool, provider: Option<&str>, demand: &
 }
 
 /// All pools with their verdicts, in the order in which a job tries them.
-pub(super) fn ranked<'a>(state: &'a State, demand: &Demand, now: Millis) -> Vec<(&'a Pool, PoolVerdict)> {
+pub(crate) fn ranked<'a>(state: &'a State, demand: &Demand, now: Millis) -> Vec<(&'a Pool, PoolVerdict)> {
     let mut pools: Vec<_> = state.pools().map(|pool| (pool, verdict(state, pool, demand, now))).collect();
     pools.sort_by_cached_key(|(pool, verdict)| {
         let provider = match verdict {
@@ -202,7 +206,7 @@ fn sized_by_pool(pool: &Pool, order: Capacity) -> Capacity {
 
 /// When a worker reaches its pool's maximum age, or has lacked a GPU for too long. A missing GPU before the first job
 /// is not handled here, because it fails the order.
-pub(super) fn expiry(state: &State, worker: &ProvisionedWorker) -> Option<Millis> {
+pub(crate) fn expiry(state: &State, worker: &ProvisionedWorker) -> Option<Millis> {
     let max_age_ms = state.pool(&worker.pool)?.max_age_ms();
     let old_at = max_age_ms.and_then(|ms| Some(state.worker(worker.id)?.registered_at.plus(ms)));
     old_at.into_iter().chain(gpu_deadline(state, worker).filter(|_| !is_unused(state, worker))).min()
@@ -259,7 +263,7 @@ fn waiting_demands<'a>(state: &'a State, worker: &'a ProvisionedWorker) -> impl 
 }
 
 /// Whether any waiting job could run on a worker like this one.
-pub(super) fn is_awaited(state: &State, worker: &ProvisionedWorker) -> bool {
+fn is_awaited(state: &State, worker: &ProvisionedWorker) -> bool {
     waiting_demands(state, worker).next().is_some()
 }
 

@@ -213,6 +213,19 @@ pub struct Shortage {
     pub available: u64,
 }
 
+/// The resources of which less is available than needed.
+pub(crate) fn shortages(available: &Capacity, needed: &Capacity) -> Vec<Shortage> {
+    let kinds = [
+        ("slots", u64::from(needed.slots), u64::from(available.slots)),
+        ("cpu_millis", needed.cpu_millis, available.cpu_millis),
+        ("memory_mb", needed.memory_mb, available.memory_mb),
+        ("storage_mb", needed.storage_mb, available.storage_mb),
+        ("gpu", u64::from(needed.gpu), u64::from(available.gpu)),
+    ];
+    let short = kinds.into_iter().filter(|(_, needed, available)| needed > available);
+    short.map(|(resource, needed, available)| Shortage { resource, needed, available }).collect()
+}
+
 /// What a pool could do for a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PoolVerdict {

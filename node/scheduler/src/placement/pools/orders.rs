@@ -21,7 +21,7 @@ use hodei_state::{
 use super::prediction::{PredictedWorker, max_timeout_ms, predict_from_delivery, predict_worker, with_assumed_disk};
 use crate::placement::{
     demand::{Demand, Purpose},
-    explain::{judge::shortages, verdict::PoolVerdict},
+    verdict::{PoolVerdict, shortages},
 };
 
 /// Maximum number of times that an order is enlarged. It is low, because only a provider's last few machines are known.
@@ -221,7 +221,7 @@ fn misfit(
 }
 
 /// Whether a starting worker is expected to be able to run the job.
-pub(super) fn will_fit(state: &State, provisioned: &ProvisionedWorker, demand: &Demand) -> bool {
+pub(crate) fn will_fit(state: &State, provisioned: &ProvisionedWorker, demand: &Demand) -> bool {
     let size = with_default_size(provisioned.size);
     let provider = state.provider(&provisioned.provider);
     let fits = |pool| {
@@ -237,7 +237,7 @@ pub(super) fn will_fit(state: &State, provisioned: &ProvisionedWorker, demand: &
 
 /// Whether earlier workers show that an order will fail a constraint. This concerns constraints that only a running
 /// agent can confirm ([`fit::needs_report`]), and that an order is otherwise assumed to meet.
-pub(super) fn is_ruled_out(
+pub(crate) fn is_ruled_out(
     state: &State,
     pool: &Pool,
     provider: &Provider,
