@@ -204,17 +204,7 @@ impl Query {
     pub fn render(&self, cluster: &Cluster, clock: &Clock) -> Result<String, String> {
         let format = self.format(cluster)?;
         let mut groups = self.groups(cluster, &format);
-
-        // The sort is stable, so applying the keys in reverse makes the first key the most significant.
-        for key in list(&self.parsed, "sort").iter().rev().filter(|key| *key != "#P") {
-            let is_named = |field: &&Field<Value>| key.trim_start_matches(['+', '-']).chars().eq([field.letter]);
-            let field = FIELDS.iter().find(is_named).ok_or_else(|| format!("Invalid sort specification: {key}"))?;
-            let value = |group: &Group| {
-                let text = group.show(field);
-                (text.trim_end_matches('+').parse::<u64>().ok(), text)
-            };
-            groups.sort_by(|a, b| if key.starts_with('-') { value(b).cmp(&value(a)) } else { value(a).cmp(&value(b)) });
-        }
+        self.sort(&mut groups)?;
 
         let mut output = String::new();
         if !self.parsed.has("noheader") {
@@ -227,6 +217,23 @@ impl Query {
             format.line(&mut output, "", |field| group.show(field));
         }
         Ok(output)
+    }
+
+    /// Sorts the lines by the keys of `--sort`. Numbers are compared as numbers.
+    fn sort(&self, groups: &mut [Group<'_>]) -> Result<(), String> {
+        // The sort is stable, so applying the keys in reverse makes the first key the most significant.
+        for key in list(&self.parsed, "sort").iter().rev().filter(|key| *key != "#P") {
+            let is_descending = key.starts_with('-');
+            let is_named = |field: &&Field<Value>| key.trim_start_matches(['+', '-']).chars().eq([field.letter]);
+            let field = FIELDS.iter().find(is_named).ok_or_else(|| format!("Invalid sort specification: {key}"))?;
+
+            let value = |group: &Group| {
+                let text = group.show(field);
+                (text.trim_end_matches('+').parse::<u64>().ok(), text)
+            };
+            groups.sort_by(|a, b| if is_descending { value(b).cmp(&value(a)) } else { value(a).cmp(&value(b)) });
+        }
+        Ok(())
     }
 
     fn format(&self, cluster: &Cluster) -> Result<Format<Value>, String> {
@@ -277,12 +284,11 @@ impl Query {
         }
 
         // Without a partition column, nodes of different partitions may share a line.
-        if !format.columns.iter().any(|column| matches!(column.field.value, Value::Partition(_))) {
-            return self.split(
-                "",
-                nodes().filter(|node| partitions.iter().any(|partition| node.is_in(partition))),
-                format,
-            );
+        let has_partition_column =
+            format.columns.iter().any(|column| matches!(column.field.value, Value::Partition(_)));
+        if !has_partition_column {
+            let selected_nodes = nodes().filter(|node| partitions.iter().any(|partition| node.is_in(partition)));
+            return self.split("", selected_nodes, format);
         }
 
         // Otherwise each partition gets its own lines, and at least one even if it has no nodes.

@@ -166,12 +166,12 @@ impl Query {
         parsed.options.extend(parsed.operands.drain(..).map(|ids| ("jobs", ids)));
         let mut filter = Filter::read(&parsed)?;
         let is_start = parsed.has("start");
-        if filter.states.is_none() && is_start {
-            filter.states = Some(vec![State::Pending]);
-        }
-        filter.states.get_or_insert_with(|| vec![State::Pending, State::Running, State::Completing]);
+        let default_states =
+            if is_start { vec![State::Pending] } else { vec![State::Pending, State::Running, State::Completing] };
+        filter.states.get_or_insert(default_states);
 
-        let format = match parsed.options.iter().rfind(|option| option.0.eq_ignore_ascii_case("format")) {
+        // `--format` takes field letters, and `--Format` takes field names. The last of these options wins.
+        let format = match parsed.options.iter().rfind(|(name, _)| name.eq_ignore_ascii_case("format")) {
             Some(("format", letters)) => Format::parse_letters(&FIELDS, letters),
             Some((_, names)) => Format::parse_names(&FIELDS, names),
             None if is_start => Format::parse_letters(&FIELDS, START_FORMAT),
