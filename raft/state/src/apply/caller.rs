@@ -282,15 +282,15 @@ impl State {
     /// Refuses to start a held job whose owner is revoked. Only administrators may do that, and they skip this check.
     fn check_release(&self, command: &Command) -> Result<(), Refusal> {
         let Command::StartJob(start) = command else { return Ok(()) };
-        let held = self.job(start.job).filter(|job| self.hold(job).is_some());
-        match held.filter(|job| self.feature_level() >= HANDOVER_LEVEL && self.is_revoked(job.owner)) {
-            Some(job) => forbid(format!(
-                "{} is revoked, so only administrators may release job {}",
-                self.display_name(job.owner),
-                job.id
-            )),
-            None => Ok(()),
+        if let Some(job) = self.job(start.job)
+            && self.hold(job).is_some()
+            && self.feature_level() >= HANDOVER_LEVEL
+            && self.is_revoked(job.owner)
+        {
+            let owner = self.display_name(job.owner);
+            return forbid(format!("{owner} is revoked, so only administrators may release job {}", job.id));
         }
+        Ok(())
     }
 
     /// Whether the command changes only the job's memory, as `job retry --memory` does.

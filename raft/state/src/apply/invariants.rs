@@ -101,11 +101,11 @@ fn check_job(state: &State, job: &Job, violations: &mut Violations) {
     violations.check(job.finished_at.is_some() == terminal, || format!("job {id}: finished_at does not fit"));
 
     let attempts: Vec<_> = state.attempts(id).collect();
-    let numbers = attempts.iter().map(|attempt| attempt.id.attempt).eq(1..=job.attempt);
-    violations.check(numbers, || format!("job {id} has not exactly the attempts 1 to {}", job.attempt));
+    let are_numbered_in_order = attempts.iter().map(|attempt| attempt.id.attempt).eq(1..=job.attempt);
+    violations.check(are_numbered_in_order, || format!("job {id} has not exactly the attempts 1 to {}", job.attempt));
     // Fences must grow, so that an external system that remembers the highest fence can refuse every older attempt.
-    let fences = attempts.is_sorted_by(|a, b| a.id.fence <= b.id.fence);
-    violations.check(fences, || format!("fences of job {id} do not grow"));
+    let fences_grow = attempts.is_sorted_by(|a, b| a.id.fence <= b.id.fence);
+    violations.check(fences_grow, || format!("fences of job {id} do not grow"));
 
     // A scheduled or running job has exactly one live attempt, its newest. Other jobs have none.
     let live: Vec<_> = attempts.iter().filter(|attempt| attempt.is_live()).collect();
@@ -113,8 +113,8 @@ fn check_job(state: &State, job: &Job, violations: &mut Violations) {
     let expected = usize::from(placed);
     violations
         .check(live.len() == expected, || format!("job {id} is {:?} with {} live attempts", job.state, live.len()));
-    let newest = live.iter().all(|attempt| attempt.id.attempt == job.attempt);
-    violations.check(newest, || format!("an old attempt of job {id} is live"));
+    let only_newest_is_live = live.iter().all(|attempt| attempt.id.attempt == job.attempt);
+    violations.check(only_newest_is_live, || format!("an old attempt of job {id} is live"));
     if let (JobState::Running | JobState::Scheduled, Some(attempt)) = (job.state, live.first()) {
         let running = job.state == JobState::Running;
         violations.check(attempt.started_at.is_some() == running, || {
@@ -124,8 +124,9 @@ fn check_job(state: &State, job: &Job, violations: &mut Violations) {
 
     // A cancelled job stays pending only if it is an array whose tasks are still ending.
     let has_tasks = state.array(id).is_some_and(|array| array.tasks.active() > 0);
-    let cancelled = job.cancel.is_none() || job.state != JobState::Pending || has_tasks;
-    violations.check(cancelled, || format!("job {id} is pending although it was cancelled"));
+    if job.cancel.is_some() && job.state == JobState::Pending {
+        violations.check(has_tasks, || format!("job {id} is pending although it was cancelled"));
+    }
 
     if let Some(spec) = state.spec(id) {
         let used = [
@@ -191,10 +192,10 @@ fn check_arrays(state: &State, violations: &mut Violations) {
 
     for (id, array) in state.arrays.iter() {
         let counted = counts.get(id).copied().unwrap_or_default();
-        let busy = (array.tasks.waiting, array.tasks.live) == (counted.waiting, counted.live);
-        violations.check(busy, || format!("array {id} has {counted:?}, not {:?}", array.tasks));
-        let limit = array.max_parallel == 0 || array.tasks.active() <= array.max_parallel;
-        violations.check(limit, || format!("array {id} runs too many tasks: {:?}", array.tasks));
+        let counts_match = (array.tasks.waiting, array.tasks.live) == (counted.waiting, counted.live);
+        violations.check(counts_match, || format!("array {id} has {counted:?}, not {:?}", array.tasks));
+        let is_within_limit = array.max_parallel == 0 || array.tasks.active() <= array.max_parallel;
+        violations.check(is_within_limit, || format!("array {id} runs too many tasks: {:?}", array.tasks));
 
         let Some(job) = state.job(*id) else { continue };
         violations.check(job.state.is_terminal() || !array.is_finished(), || {
@@ -202,9 +203,10 @@ fn check_arrays(state: &State, violations: &mut Violations) {
         });
         // An array has one blocker for each unsettled dependency, and one more while none of its tasks may start.
         let options = state.job_options(*id).cloned().unwrap_or_default();
-        let open = options.dependency_state().map_or(0, |dependent| dependent.unsettled);
-        let fits = job.state.is_terminal() || options.blockers == open + u32::from(array.startable() == 0);
-        violations.check(fits, || format!("array {id} does not wait as it should"));
+        let unsettled = options.dependency_state().map_or(0, |dependent| dependent.unsettled);
+        let blockers_match =
+            job.state.is_terminal() || options.blockers == unsettled + u32::from(array.startable() == 0);
+        violations.check(blockers_match, || format!("array {id} does not wait as it should"));
     }
 }
 
@@ -238,13 +240,13 @@ fn check_dependencies(state: &State, violations: &mut Violations) {
     }
 
     for (id, options) in state.job_options.iter() {
-        let waits = state.job(*id).is_some_and(|job| job.state == JobState::Pending);
+        let is_pending = state.job(*id).is_some_and(|job| job.state == JobState::Pending);
         let Some(dependent) = options.dependency_state() else { continue };
         let rows = open.get(id).copied().unwrap_or_default();
-        let waits = waits || options.has_ancestry();
+        let keeps_count = is_pending || options.has_ancestry();
         let has_begun = state.job(*id).is_some_and(|job| job.attempt > 0);
         violations.check(!has_begun || rows == 0, || format!("job {id} has begun before what it needs has ended"));
-        violations.check(!waits || dependent.unsettled == rows, || {
+        violations.check(!keeps_count || dependent.unsettled == rows, || {
             format!("job {id} waits for {}, not {rows} jobs", dependent.unsettled)
         });
     }
@@ -290,21 +292,26 @@ fn check_workers(state: &State, violations: &mut Violations) {
         };
         violations.check(fits, || format!("worker {id} is {:?} with {live} live attempts", worker.state));
 
-        let attached = worker.is_serving() || worker.state == WorkerState::Draining;
-        violations.check(!attached || worker.gateway.is_some(), || format!("worker {id} is ready at no gateway"));
-        let drained = worker.drain.is_none() || !worker.is_serving();
-        violations.check(drained, || format!("worker {id} takes jobs although it is drained"));
-        let gone = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
-        let revoked = state.is_revoked(Caller::Agent(id));
-        violations
-            .check(worker.removed_at.is_none() || (gone && revoked), || format!("worker {id} is not quite removed"));
+        if worker.is_serving() || worker.state == WorkerState::Draining {
+            violations.check(worker.gateway.is_some(), || format!("worker {id} is ready at no gateway"));
+        }
+        if worker.drain.is_some() {
+            violations.check(!worker.is_serving(), || format!("worker {id} takes jobs although it is drained"));
+        }
+        if worker.removed_at.is_some() {
+            let is_closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
+            let is_revoked = state.is_revoked(Caller::Agent(id));
+            violations.check(is_closed && is_revoked, || format!("worker {id} is not quite removed"));
+        }
 
         violations
             .check(worker.success_rate <= Worker::MAX_SUCCESS_RATE, || format!("worker {id} fares better than well"));
         let in_order = worker.flaps.recent.is_sorted_by(|a, b| a.at <= b.at) && worker.flaps.recent.len() <= 16;
         violations.check(in_order, || format!("worker {id}: its flaps are not in order"));
-        let reason = worker.set_aside.is_none_or(|aside| aside.until > aside.since && worker.removed_at.is_none());
-        violations.check(reason, || format!("worker {id} is set aside for no time, or although it is gone"));
+        if let Some(period) = worker.set_aside {
+            let is_valid = period.until > period.since && worker.removed_at.is_none();
+            violations.check(is_valid, || format!("worker {id} is set aside for no time, or although it is gone"));
+        }
         violations
             .check(!worker.past_sessions.contains(&worker.session), || format!("worker {id}: its session is over"));
     }
@@ -373,29 +380,33 @@ fn check_parties(state: &State, violations: &mut Violations) {
         violations.check(id < cluster.next_node_id, || format!("node {id} was not handed out"));
         let revoked = state.is_revoked(Caller::Node(id));
         violations.check(revoked == member.removed_at.is_some(), || format!("node {id}: revoked unlike removed"));
-        let replacement = member.replaced_by.and_then(|id| state.member(id));
-        let taken = replacement
-            .is_some_and(|replacement| replacement.replaces.is_some_and(|(node, _)| node == id) && replacement.id > id);
-        let fits = member.replaced_by.is_none() || (taken && member.removed_at.is_some());
-        violations.check(fits, || format!("node {id} was replaced by {:?}", member.replaced_by));
+        if let Some(new_id) = member.replaced_by {
+            let links_back = state.member(new_id).is_some_and(|replacement| {
+                replacement.replaces.is_some_and(|(node, _)| node == id) && replacement.id > id
+            });
+            let is_removed = member.removed_at.is_some();
+            violations
+                .check(links_back && is_removed, || format!("node {id} was replaced by {:?}", member.replaced_by));
+        }
         let is_compatible = member.removed_at.is_some() || member.feature_level >= cluster.feature_level;
         violations.check(is_compatible, || format!("node {id} cannot read what the cluster writes"));
     }
 
-    let served = state.members().any(|member| member.removed_at.is_none());
-    violations.check(served, || "the cluster has no member".to_string());
-    let administrator = state
+    let has_member = state.members().any(|member| member.removed_at.is_none());
+    violations.check(has_member, || "the cluster has no member".to_string());
+    let has_administrator = state
         .user_identities()
         .any(|identity| matches!(identity.caller, Caller::Admin(_)) && identity.revoked_at.is_none());
-    violations.check(administrator, || "the cluster has no administrator".to_string());
+    violations.check(has_administrator, || "the cluster has no administrator".to_string());
 
     for token in state.tokens() {
-        let used = state.token_uses(token.id).count();
+        let use_rows = state.token_uses(token.id).count();
         // An expired token is deleted in steps, so some of the rows of its uses may already be gone.
-        let all =
-            used == token.used as usize || (token.retained_until() <= state.stamp() && used < token.used as usize);
-        violations.check(all && token.used <= token.uses, || format!("token {} is overused", token.id));
-        let used_up = token.used_up_at.is_some() == (token.used == token.uses);
-        violations.check(used_up, || format!("token {}: used up unlike its uses", token.id));
+        let is_partly_deleted = token.retained_until() <= state.stamp() && use_rows < token.used as usize;
+        let rows_match = use_rows == token.used as usize || is_partly_deleted;
+        violations.check(rows_match && token.used <= token.uses, || format!("token {} is overused", token.id));
+        let is_used_up = token.used == token.uses;
+        violations
+            .check(token.used_up_at.is_some() == is_used_up, || format!("token {}: used up unlike its uses", token.id));
     }
 }

@@ -213,12 +213,15 @@ impl State {
             }
 
             // Decide whether the array gives up on its remaining tasks.
-            if array.max_fails > 0 {
-                array.stopped |= array.tasks.failed >= array.max_fails;
+            let gives_up = if array.max_fails > 0 {
+                array.tasks.failed >= array.max_fails
             } else {
                 // If the task has failed because its program declined the workers that it ran on, the other tasks would
                 // fail too. That does not hold with `max_fails`: a user who sets it expects the tasks to differ.
-                array.stopped |= after == JobState::Failed && reason().is_some_and(Reason::is_declined_by_process);
+                after == JobState::Failed && reason().is_some_and(Reason::is_declined_by_process)
+            };
+            if gives_up {
+                array.stopped = true;
             }
         }
 

@@ -148,32 +148,32 @@ impl State {
             options.dependency_state().filter(|state| matches!(state.when, RunWhen::Failure | RunWhen::Always))?;
 
         // Failures among the handler's own upstream jobs come first.
-        let direct = self.dependencies(handler).filter_map(|id| self.failure_of(self.job(id)?));
+        let upstream_failures = self.dependencies(handler).filter_map(|id| self.failure_of(self.job(id)?));
 
         // If the handler is in a pipeline file and a failure has reached it, add the pipeline's other failures.
-        let searched_pipeline = options
-            .pipeline
-            .filter(|_| dependencies.failed.is_some() && self.pipeline_progress(options.pipeline).is_some());
-        let others = searched_pipeline
+        let has_file = self.pipeline_progress(options.pipeline).is_some();
+        let searched_pipeline = if has_file && dependencies.failed.is_some() { options.pipeline } else { None };
+        let other_failures = searched_pipeline
             .into_iter()
             .flat_map(|pipeline| self.pipeline_jobs(pipeline, None).take(MAX_SEARCHED))
             // Skip jobs that were cancelled before they ran, because they may be downstream of the handler.
             .filter(|other| other.state != JobState::Cancelled || other.started_at.is_some())
             .filter_map(|other| self.failure_of(other));
 
+        let all_failures = dependencies.failed.into_iter().chain(upstream_failures).chain(other_failures);
         let mut seen = BTreeSet::new();
-        let failed_ids = dependencies.failed.into_iter().chain(direct).chain(others).filter(|id| seen.insert(*id));
-        let mut failed: Vec<_> = failed_ids.filter_map(|id| self.job(id)).take(max).collect();
+        let distinct_failures = all_failures.filter(|id| seen.insert(*id));
+        let mut failed_jobs: Vec<_> = distinct_failures.filter_map(|id| self.job(id)).take(max).collect();
 
         // If the pipeline was cancelled without a failure, report the cancelled jobs.
-        if failed.is_empty()
+        if failed_jobs.is_empty()
             && let Some(pipeline) = options.pipeline.and_then(|id| self.pipeline(id))
             && pipeline.state == PipelineState::Cancelled
         {
             let jobs = self.pipeline_jobs(pipeline.id, None).take(MAX_SEARCHED);
-            failed.extend(jobs.filter(|job| job.cancel.is_some()).take(max));
+            failed_jobs.extend(jobs.filter(|job| job.cancel.is_some()).take(max));
         }
-        Some(failed)
+        Some(failed_jobs)
     }
 
     fn dependency_rows(&self, first: JobId) -> impl Iterator<Item = (JobId, &Dependency)> {

@@ -139,9 +139,15 @@ impl State {
     pub fn outputs(&self, job: JobId, after: Option<u32>) -> impl Iterator<Item = OutputRef> {
         // Determine the range of task numbers to read. A task's outputs are stored under its array, and those of a
         // single job under the number 0. `start` is `None` if `after` leaves nothing to read.
-        let (owner, first, last) = self.task(job).map_or((job, 0, u32::MAX), |(array, number)| (array, number, number));
+        let (owner, first, last) = match self.task(job) {
+            Some((array, number)) => (array, number, number),
+            None => (job, 0, u32::MAX),
+        };
         let is_array = self.outputs.get(&owner).is_some_and(|outputs| outputs.is_array);
-        let start = after.map_or(Some(first), |after| after.checked_add(1).map(|next| next.max(first)));
+        let start = match after {
+            Some(after) => after.checked_add(1).map(|next| next.max(first)),
+            None => Some(first),
+        };
         let start = start.filter(|start| *start <= last);
 
         // Open a cursor over the output rows of the owner, and one for each array that it retries, newest first. The
@@ -159,8 +165,8 @@ impl State {
                 let &(&(_, number), _) = cursor.peek()?;
                 Some((number, cursor))
             });
-            let (_, lowest) = heads.min_by_key(|(number, _)| *number)?;
-            let (&(owner, number), row) = lowest.next()?;
+            let (_, next_cursor) = heads.min_by_key(|(number, _)| *number)?;
+            let (&(run, number), row) = next_cursor.next()?;
 
             // A task that was rerun because its outputs were lost appears in several runs. Skip the older rows.
             for cursor in &mut cursors {
@@ -168,7 +174,7 @@ impl State {
             }
 
             let bundle = self.bundle(&row.digest)?.info;
-            Some(OutputRef { task: is_array.then_some(number), owner, bundle, has_succeeded: row.has_succeeded })
+            Some(OutputRef { task: is_array.then_some(number), owner: run, bundle, has_succeeded: row.has_succeeded })
         })
     }
 
@@ -208,7 +214,7 @@ impl State {
         }
 
         // Fast path: look up the bundle's producer, and check whether the job consumes its outputs. Most bundles have a
-        // single producer, so two references suffice: a possible upload, and that producer.
+        // single producer. Only an upload sorts before that producer, so reading two of the bundle's uses suffices.
         let index = &self.indexes.files;
         let is_direct_input = |bundle_use| match bundle_use {
             BundleUse::Output { owner, .. } => {
@@ -220,8 +226,8 @@ impl State {
             return true;
         }
 
-        // Otherwise check each input. It includes all outputs of the job that it names, and the outputs of the
-        // successful tasks of the arrays that this job retries.
+        // Otherwise check each input. An input includes all outputs of its upstream job, and the outputs of the
+        // successful tasks of the arrays that the upstream job retries.
         self.inputs(job).any(|input| {
             let failed = BundleUse::Output { owner: input.job, has_succeeded: false };
             let succeeded = self.lineage(input.job).map(|owner| BundleUse::Output { owner, has_succeeded: true });

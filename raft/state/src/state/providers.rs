@@ -181,7 +181,8 @@ impl State {
         // the count.
         let mut deliveries = provider.deliveries();
         let index = deliveries.iter().position(|delivery| delivery.is_for(&provisioned.pool, provisioned.size));
-        let unused_tries = match index.map(|index| deliveries.remove(index)) {
+        let previous_delivery = index.map(|index| deliveries.remove(index));
+        let unused_tries = match previous_delivery {
             // This machine was already on order when the previous one arrived, so both count as one try.
             Some(last) if provisioned.ordered_at <= last.at => last.unused_tries,
             Some(last) => last.unused_tries.saturating_add(1),
@@ -297,18 +298,18 @@ pub fn image_failures<'a>(
     image: Option<&str>,
     now: Millis,
 ) -> Vec<(&'a ProvisionedWorker, Failure, &'a String)> {
-    let of_image = || {
+    let workers_of_image = || {
         state
             .provisioned_workers()
             .filter(|provisioned| provisioned.pool == pool && provisioned.image.as_deref() == image)
     };
-    let mut failed: Vec<_> = of_image()
+    let mut failures: Vec<_> = workers_of_image()
         .filter_map(|provisioned| match &provisioned.phase {
             Phase::Failed { failure, message } if failure.is_image_related() => Some((provisioned, *failure, message)),
             _ => None,
         })
         .collect();
-    failed.sort_by_key(|(provisioned, ..)| Reverse(provisioned.active_at));
+    failures.sort_by_key(|(provisioned, ..)| Reverse(provisioned.active_at));
 
     // Keep the failures that still count. A custom provider's machine may take longer than the window to fail, which
     // would hide a series of failures. So an expired failure also counts if a retry was ordered within its window.
@@ -316,20 +317,23 @@ pub fn image_failures<'a>(
     // `order_times` holds the order times of possible retries: the machines that are still starting, and those whose
     // failure counts. Failures are visited newest first, so a retry is added before the failure that caused it is
     // checked.
-    let mut order_times: Vec<_> =
-        of_image().filter(|provisioned| provisioned.is_starting()).map(|provisioned| provisioned.ordered_at).collect();
-    failed.retain(|(provisioned, ..)| {
-        let window = provisioned.active_at..provisioned.active_at.plus(IMAGE_FAILURE_WINDOW_MS);
+    let mut order_times: Vec<_> = workers_of_image()
+        .filter(|provisioned| provisioned.is_starting())
+        .map(|provisioned| provisioned.ordered_at)
+        .collect();
+    let mut recent_failures = Vec::new();
+    for (provisioned, failure, message) in failures {
+        let failed_at = provisioned.active_at;
+        let window = failed_at..failed_at.plus(IMAGE_FAILURE_WINDOW_MS);
         let was_retried = || is_custom(state, provisioned) && order_times.iter().any(|at| window.contains(at));
-        let counts = window.end > now || was_retried();
-        if counts {
+        if now < window.end || was_retried() {
             order_times.push(provisioned.ordered_at);
+            recent_failures.push((provisioned, failure, message));
         }
-        counts
-    });
+    }
 
-    failed.reverse();
-    failed
+    recent_failures.reverse();
+    recent_failures
 }
 
 /// Whether the row of a deleted worker must be kept, because it is still among the [`image_failures`].

@@ -231,7 +231,8 @@ impl State {
         // If the dropped run was started and has no recorded result yet, keep tracking it in a row of its own.
         let mut outcomes = schedule.settled_outcomes();
         outcomes.missed_since.remove(&oldest.at);
-        if outcomes.ends.remove(&oldest.at).is_none() && oldest.is_started() {
+        let has_result = outcomes.ends.remove(&oldest.at).is_some();
+        if oldest.is_started() && !has_result {
             self.open_runs.put(
                 (key, oldest.at),
                 OpenRun { run: oldest, extensions: Extensions::default() },

@@ -284,29 +284,28 @@ impl State {
                 continue;
             }
 
-            match owner {
-                OutputOwner::Job(job) if self.may_read_job(viewer, job) => return true,
-                OutputOwner::Run(run) if self.may_read(viewer, || Some(self.pipeline(run)?.ownership())) => {
-                    return true;
-                }
-                OutputOwner::Job(job) => {
-                    if let Some((run, _)) = self.outputs.get(&job).and_then(|outputs| outputs.run.as_ref()) {
-                        to_visit.push(OutputOwner::Run(*run));
-                    }
-                }
-                OutputOwner::Run(_) => {}
+            let is_readable = match owner {
+                OutputOwner::Job(id) => self.may_read_job(viewer, id),
+                OutputOwner::Run(run) => self.may_read(viewer, || Some(self.pipeline(run)?.ownership())),
+            };
+            if is_readable {
+                return true;
+            }
+            if let OutputOwner::Job(id) = owner
+                && let Some((run, _)) = self.outputs.get(&id).and_then(|outputs| outputs.run.as_ref())
+            {
+                to_visit.push(OutputOwner::Run(*run));
             }
 
             // A readable job that uses the outputs as inputs grants access, if the user who owns that job may still read
             // them. A retry inherits the outputs, so it is searched too.
             for consumer in self.indexes.files.consumers_of(owner) {
                 match consumer {
-                    OutputConsumer::Input(dependent)
-                        if self.may_read_job(viewer, dependent) && self.check_inputs(dependent).is_ok() =>
-                    {
-                        return true;
+                    OutputConsumer::Input(dependent) => {
+                        if self.may_read_job(viewer, dependent) && self.check_inputs(dependent).is_ok() {
+                            return true;
+                        }
                     }
-                    OutputConsumer::Input(_) => {}
                     OutputConsumer::Retry(retry) => to_visit.push(retry),
                 }
             }

@@ -231,18 +231,18 @@ impl State {
         let was_live = old_if_live.is_some();
         let was_running = old_if_live.is_some_and(|old| old.started_at.is_some());
 
-        // Count the attempt against its job's limits when it begins, and release them when it ends. For any other
-        // change, `spec` and `needed` are `None`, which avoids decoding the spec.
+        // Count the attempt against its job's limits when it begins, and stop counting it when it ends. For any other
+        // change, `spec` and `footprint` are `None`, which avoids decoding the spec.
         let begins_or_ends = was_live != attempt.is_live();
         let spec = if begins_or_ends { self.spec(job_id) } else { None };
-        let needed = spec.as_ref().map(|spec| self.footprint_on(job_id, spec, attempt.worker));
-        if let Some((needed, job)) = needed.zip(self.jobs.get(&job_id)) {
+        let footprint = spec.as_ref().map(|spec| self.footprint_on(job_id, spec, attempt.worker));
+        if let (Some(footprint), Some(job)) = (footprint, self.jobs.get(&job_id)) {
             let change = if attempt.is_live() { Change::Add } else { Change::Remove };
             let options = self.job_options.get(&job_id);
             let groups = groups_of(job.owner, options);
             let gang = options.and_then(JobOptions::gang);
-            self.indexes.groups.count(groups, &needed, gang, change);
-            if needed.memory_mb == 0 {
+            self.indexes.groups.count(groups, &footprint, gang, change);
+            if footprint.memory_mb == 0 {
                 self.count_slot_memory(job_id, attempt.worker, change);
             }
         }
@@ -252,7 +252,7 @@ impl State {
             self.start_meter(&attempt);
         }
 
-        self.indexes.set_attempt(&attempt, self.job_options.get(&job_id), || spec.zip(needed));
+        self.indexes.set_attempt(&attempt, self.job_options.get(&job_id), || spec.zip(footprint));
         if !attempt.is_live() {
             self.uploading.remove(&key, &mut self.dirty);
         }

@@ -255,27 +255,28 @@ impl State {
         // Meters pause during gaps in the log, such as outages, so add the gaps through which the attempt ran. Without
         // a measured run time, skip a gap if the result arrived just after it: the process may have exited at any time
         // during that gap.
-        let is_late = |gap_end: Millis| end.by == EndedBy::Result && end.at < gap_end.plus(AFTER_GAP_MS);
-        let mut added = clock.days(ran.clone(), |period, until| match measured_ms {
+        let result_follows_gap = |gap_end: Millis| end.by == EndedBy::Result && end.at < gap_end.plus(AFTER_GAP_MS);
+        let mut charges = clock.days(ran.clone(), |period, until| match measured_ms {
             Some(_) => period.is_gap,
-            None => period.is_outage(until, lease_ms) && !is_late(until),
+            None => period.is_outage(until, lease_ms) && !result_follows_gap(until),
         });
 
         // Outside of gaps, add the parts of `ran` before and after `settled`. Refund the part of `settled` that lies
         // after the real end.
-        let metered = |stamps| clock.days(stamps, |period, _| !period.is_gap);
-        let mut refunded = Vec::new();
+        let time_outside_gaps = |stamps| clock.days(stamps, |period, _| !period.is_gap);
+        let mut refunds = Vec::new();
         if settled.is_empty() {
-            added.extend(metered(ran));
+            charges.extend(time_outside_gaps(ran));
         } else {
-            added.extend([ran.start..settled.start, settled.end..ran.end].into_iter().flat_map(metered));
-            refunded = metered(ran.end..settled.end);
+            charges.extend(time_outside_gaps(ran.start..settled.start));
+            charges.extend(time_outside_gaps(settled.end..ran.end));
+            refunds = time_outside_gaps(ran.end..settled.end);
         }
 
-        for (day, ms) in added {
+        for (day, ms) in charges {
             self.charge(day, account.clone(), rate.times(ms));
         }
-        for (day, ms) in refunded {
+        for (day, ms) in refunds {
             self.refund(day, account.clone(), rate.times(ms));
         }
     }
@@ -298,7 +299,8 @@ impl State {
     fn meter_of(&self, attempt: &Attempt, spec: &JobSpec) -> Option<(Subaccount, Amounts, Range<Millis>)> {
         let started_at = attempt.started_at?;
         let settled = self.usage_clock().map_or(started_at, |clock| clock.settled.max(started_at));
-        // Usage counts slots as jobs, and an exclusive attempt is one job.
+        // Usage reports the number of slots as the number of jobs. So count one slot, even if the attempt is exclusive
+        // and occupies all slots of its worker.
         let held = Capacity { slots: 1, ..self.footprint_on(attempt.id.job, spec, attempt.worker) };
         Some((self.account(attempt)?, Amounts::rate(&held), started_at..settled))
     }

@@ -30,7 +30,8 @@ const FREE_DECLINES_LEVEL: u32 = 3;
 const KEEP_FAILURE_LEVEL: u32 = 4;
 /// How many provisioned machines may end soon after starting a job before the job fails. `max_attempts` overrides this.
 const MAX_ENDED_MACHINES: usize = 10;
-/// A job fails once it has hit the time limit of this many cloud functions, after using at least half of it each time.
+/// A job fails once this many of its attempts have been cut off on cloud functions, each after running for at least
+/// half of the function's time limit.
 const MAX_OUTLASTED_MACHINES: usize = 3;
 
 /// Details that an agent may report with the result of an attempt.
@@ -54,7 +55,7 @@ struct Ending<'a> {
     retry_cold: bool,
 }
 
-/// The consequences for a job whose provisioned machines keep ending while it runs.
+/// The backoff or failure of a job whose provisioned machines keep shutting down while it runs.
 #[derive(Default)]
 struct RequeuePenalty {
     /// The message with which the job fails, if too many machines have ended.
@@ -102,7 +103,7 @@ impl State {
             lost_since: (reflects_on_worker && went_silent).then_some(attempt.assigned_at),
         };
 
-        // If a provisioned machine has ended under the job, both its pool and the job may have to back off.
+        // If a provisioned machine has shut down while the job ran, both the pool and the job may have to back off.
         let mut penalty = RequeuePenalty::default();
         if by != EndedBy::Declined && !is_cancelled {
             let is_drained = eviction == Some(Eviction::Drained);
@@ -132,14 +133,14 @@ impl State {
         }
 
         // Write the rows and emit the events.
-        let end = EndReason::from(&reason);
-        let ended = AttemptEnd { at: self.stamp(), by, reason, log, next };
-        self.stop_meter(&attempt, &ended, &spec, details.ran_ms);
-        self.put_attempt(Attempt { end: Some(ended), ..attempt });
+        let event_end = EndReason::from(&reason);
+        let end = AttemptEnd { at: self.stamp(), by, reason, log, next };
+        self.stop_meter(&attempt, &end, &spec, details.ran_ms);
+        self.put_attempt(Attempt { end: Some(end), ..attempt });
         let set_aside = self.release_capacity(worker, id, effect);
         let state = job.state;
         self.update_job(job);
-        self.emit_attempt_end(id, worker, by, state, end);
+        self.emit_attempt_end(id, worker, by, state, event_end);
         self.emit_set_aside(worker, set_aside);
 
         if let Some(gang) = gang {
@@ -195,7 +196,8 @@ impl State {
         check(jobs.len() <= MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
         let mut outcome = Outcome::Unchanged;
         for id in jobs {
-            let Some(((job, attempt, end), spec)) = self.declined(*id).zip(self.spec(*id)) else { continue };
+            let Some((job, attempt, end)) = self.declined(*id) else { continue };
+            let Some(spec) = self.spec(*id) else { continue };
             outcome = Outcome::Done;
             if let Some(gang) = self.gang_of(*id) {
                 self.fail_declined_round(gang);
@@ -274,8 +276,8 @@ impl State {
     /// The end of a job's backoff after it has lost its machine `times` times.
     ///
     /// The backoff starts after the pool's own backoff, so that the next machine goes to other jobs. Jobs that shared
-    /// the machine return one by one, in the opposite order each time. A job that kills machines then kills some while
-    /// it runs alone, and so reaches the maximum before the innocent jobs do.
+    /// the machine are requeued one by one, in the opposite order each time. If one of these jobs kills its machines,
+    /// it then sometimes does so while it runs alone, and so reaches [`MAX_ENDED_MACHINES`] before the other jobs do.
     fn staggered_backoff_end(&self, attempt: &Attempt, provisioned: &ProvisionedWorker, times: u32) -> Option<Millis> {
         let backoff_ms = Defect::FinishedNothing.backoff_ms(times)?;
         let pool_errors = self
@@ -410,7 +412,7 @@ impl State {
         let worker = self.worker(worker)?;
         let spec = self.spec(attempt.job)?;
 
-        // A change of capacity that had to wait for an exclusive job takes effect now.
+        // If the agent reported a new capacity while an exclusive job ran, that capacity takes effect now.
         let used = worker.used.minus(&self.footprint_on(attempt.job, &spec, worker.id));
         let capacity = worker.next_capacity().unwrap_or(worker.capacity);
         let mut worker = Worker { capacity, used, ..worker.clone() };
@@ -419,10 +421,12 @@ impl State {
         if let Some(succeeded) = effect.succeeded {
             worker.record_result(succeeded);
         }
-        let lost_since = effect.lost_since.filter(|_| worker.removed_at.is_none());
-        let now = self.stamp();
-        let policy = self.set_aside_policy();
-        let set_aside = lost_since.and_then(|began| worker.record_loss(Loss::Attempt, began, now, policy));
+        let mut set_aside = None;
+        if let Some(assigned_at) = effect.lost_since
+            && worker.removed_at.is_none()
+        {
+            set_aside = worker.record_loss(Loss::Attempt, assigned_at, self.stamp(), self.set_aside_policy());
+        }
 
         if self.live_attempts(worker.id).next().is_none() {
             worker.state = match worker.state {

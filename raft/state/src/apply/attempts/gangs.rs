@@ -38,9 +38,9 @@ impl State {
         members: &[Assignment],
     ) -> Result {
         let (job, array, spec) = self.waiting_array(id)?;
-        let distinct = members.iter().map(|member| member.session.worker).collect::<BTreeSet<_>>().len();
+        let worker_count = members.iter().map(|member| member.session.worker).collect::<BTreeSet<_>>().len();
         let size = array.tasks.all as usize;
-        let is_whole = array.is_gang() && members.len() == size && distinct == size;
+        let is_whole = array.is_gang() && members.len() == size && worker_count == size;
         check(is_whole, "members", "a worker of its own for each member of a gang")?;
         if array.startable() == 0 || self.open_dependencies(id) > 0 || round != self.next_round(id) {
             return Err(out_of_date("this round is not due"));
@@ -60,8 +60,8 @@ impl State {
         // The members' ids are derived from the gang's. If an unrelated job has one of them, the gang fails.
         let job = job.clone();
         let array = array.clone();
-        if let Some(other) = (0..array.tasks.all).map(|rank| task_id(id, rank)).find(|id| self.collides_with_task(*id))
-        {
+        let mut member_ids = (0..array.tasks.all).map(|rank| task_id(id, rank));
+        if let Some(other) = member_ids.find(|member_id| self.collides_with_task(*member_id)) {
             self.fail_open_task(Array { stopped: true, ..array }, format!("job {other} has the id of a member"));
             return Ok(Outcome::Done);
         }
@@ -73,14 +73,14 @@ impl State {
         for ((rank, member), worker) in (0..).zip(members).zip(workers) {
             // Jobs and uses of secrets are keyed by their log position, so each member needs its own offset. Members
             // take the highest offsets, because the command's other effects count up from 0.
-            let context =
-                Context { offset: context.offset | ((u32::MAX - MAX_MACHINES + rank) << OFFSET_BITS), ..context };
+            let place = u32::MAX - MAX_MACHINES + rank;
+            let member_context = Context { offset: context.offset | (place << OFFSET_BITS), ..context };
             if round == 1 {
-                self.create_task(context, id, rank);
+                self.create_task(member_context, id, rank);
             }
-            let Some(job) = self.job(task_id(id, rank)).cloned() else { continue };
-            self.values.remove(&job.id, &mut self.dirty);
-            self.begin_attempt(context, job, &spec, &tenant, worker, *member);
+            let Some(member_job) = self.job(task_id(id, rank)).cloned() else { continue };
+            self.values.remove(&member_job.id, &mut self.dirty);
+            self.begin_attempt(member_context, member_job, &spec, &tenant, worker, *member);
         }
         Ok(Outcome::Assigned { attempt: AttemptRef { job: task_id(id, 0), attempt: round, fence: context.index } })
     }
@@ -109,27 +109,31 @@ impl State {
     /// Decides what happens to a gang once the attempts of all its members have ended: either all members finish, or
     /// all wait for another round. Does nothing while an attempt is live.
     pub(in crate::apply) fn conclude_round(&mut self, id: JobId) {
-        let Some(gang) = self.job(id).filter(|_| !self.is_round_live(id)).cloned() else { return };
+        let Some(gang) = self.job(id) else { return };
+        if self.is_round_live(id) {
+            return;
+        }
+        let gang = gang.clone();
         let mut round: Vec<Attempt> = self.round(id).cloned().collect();
         self.merge_round_outputs(id, &mut round);
 
         // Sort the member that caused the round to end first, and apply the retry rules to that member. The gang takes
         // over its retry counts and its backoff.
         round.sort_by_key(RoundCause::of);
-        let Some((judged, next)) = self.round_verdict(&round) else { return };
-        let Job { retries, not_before, avoid_worker, .. } = judged;
+        let Some((cause_job, next)) = self.round_verdict(&round) else { return };
+        let Job { retries, not_before, avoid_worker, .. } = cause_job;
         self.update_job(Job { retries, not_before, avoid_worker, ..gang });
 
         // Apply the same decision to every member.
         for attempt in round {
             let (Some(job), Some(end)) = (self.job(attempt.id.job), attempt.end.clone()) else { continue };
-            let is_cause = job.id == judged.id;
+            let is_cause = job.id == cause_job.id;
             let event_end = EndReason::from(&end.reason);
-            let base = if is_cause { &judged } else { job };
+            let base = if is_cause { &cause_job } else { job };
             let mut job = Job { retries, avoid_worker, not_before: None, ..base.clone() };
-            if judged.state.is_terminal() && !is_cause {
+            if cause_job.state.is_terminal() && !is_cause {
                 // A member succeeds only if its round does, so that no dependent starts on part of a failed gang.
-                let reason = if end.reason.is_success() && judged.state != JobState::Succeeded {
+                let reason = if end.reason.is_success() && cause_job.state != JobState::Succeeded {
                     Reason::Evicted { eviction: Eviction::RoundEnded, exit_code: Some(0), signal: None }
                 } else {
                     end.reason.clone()
@@ -167,16 +171,16 @@ impl State {
         let can_retry = self.may_start_again(&job, &retry);
         let now = self.stamp();
         let has_succeeded = round.iter().flat_map(|attempt| &attempt.end).all(|end| end.reason.is_success());
-        let next = match cause.own_eviction().filter(|_| !has_succeeded) {
-            eviction if RoundCause::of(cause) == RoundCause::Declined => {
-                self.requeue_declined(&mut job, eviction, cause.worker, reason)
-            }
-            Some(eviction) => {
-                let (exit_code, signal) = exit_status_of(reason);
-                let reason = Reason::Evicted { eviction, exit_code, signal };
-                requeue_evicted(&mut job, &retry, eviction, reason, can_retry, now)
-            }
-            None => retry_or_finish(&mut job, &retry, reason.clone(), cause.worker, can_retry, now),
+        let eviction = if has_succeeded { None } else { cause.own_eviction() };
+
+        let next = if RoundCause::of(cause) == RoundCause::Declined {
+            self.requeue_declined(&mut job, eviction, cause.worker, reason)
+        } else if let Some(eviction) = eviction {
+            let (exit_code, signal) = exit_status_of(reason);
+            let reason = Reason::Evicted { eviction, exit_code, signal };
+            requeue_evicted(&mut job, &retry, eviction, reason, can_retry, now)
+        } else {
+            retry_or_finish(&mut job, &retry, reason.clone(), cause.worker, can_retry, now)
         };
         Some((job, next))
     }

@@ -173,8 +173,8 @@ impl State {
             return Err(Refusal::StaleSession { session: on.session });
         }
 
-        let spent = self.provisioned_worker(on.worker).is_some_and(|provisioned| !provisioned.takes_jobs());
-        if spent || !worker.takes_jobs() || self.is_revoked(Caller::Agent(on.worker)) {
+        let is_used_up = self.provisioned_worker(on.worker).is_some_and(|provisioned| !provisioned.takes_jobs());
+        if is_used_up || !worker.takes_jobs() || self.is_revoked(Caller::Agent(on.worker)) {
             return Err(out_of_date("the worker takes no jobs"));
         }
         // This check needs no feature level: below `TEAMS_LEVEL`, no worker is restricted to an owner or team.
@@ -203,7 +203,7 @@ impl State {
         let (Some(victim), Some(spec)) = (self.job(id.job), self.spec(id.job)) else {
             return Err(Refusal::UnknownJob { job: id.job });
         };
-        let (Some(job), Some(preempting_spec)) = (self.job(for_job), self.spec(for_job)) else {
+        let (Some(preempting_job), Some(preempting_spec)) = (self.job(for_job), self.spec(for_job)) else {
             return Err(Refusal::UnknownJob { job: for_job });
         };
 
@@ -213,7 +213,7 @@ impl State {
         if self.has_process_ended(id.job, id.attempt) {
             return Err(out_of_date("its processes have ended"));
         }
-        if job.state != JobState::Pending || self.hold(job).is_some() {
+        if preempting_job.state != JobState::Pending || self.hold(preempting_job).is_some() {
             return Err(out_of_date("the preempting job is not pending"));
         }
         if preempting_spec.priority <= spec.priority {
@@ -224,11 +224,10 @@ impl State {
         }
 
         let attempt = Attempt { eviction: Some(Eviction::Preempted { for_job }), ..attempt.clone() };
-        let AttemptRef { job, attempt: number, .. } = id;
-        let preempted = Event::JobPreempted { job, attempt: number, worker: attempt.worker, for_job };
+        let event = Event::JobPreempted { job: id.job, attempt: id.attempt, worker: attempt.worker, for_job };
         self.put_attempt(attempt);
-        self.end_round_of(job);
-        self.emit(&preempted);
+        self.end_round_of(id.job);
+        self.emit(&event);
         Ok(Outcome::Done)
     }
 

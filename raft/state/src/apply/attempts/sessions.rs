@@ -48,9 +48,9 @@ impl State {
         // Refuse a session that has ended. A repeated request for the current session changes nothing.
         let known = self.worker(id);
         if let Some(worker) = known {
-            let closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
-            let over = worker.past_sessions.contains(&session) || (worker.session == session && closed);
-            if over {
+            let is_closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
+            let has_ended = worker.past_sessions.contains(&session) || (worker.session == session && is_closed);
+            if has_ended {
                 return Err(Refusal::StaleSession { session });
             }
             if worker.session == session {
@@ -61,9 +61,10 @@ impl State {
         // Replace the session. If the old one was lost, that counts towards setting the worker aside as unreliable.
         let lost_since = known.filter(|worker| self.is_session_lost(worker, open)).map(|worker| worker.opened_at);
         let mut worker = self.worker_for_new_session(known, open);
-        let now = self.stamp();
-        let policy = self.set_aside_policy();
-        let set_aside = lost_since.and_then(|began| worker.record_loss(Loss::Session, began, now, policy));
+        let mut set_aside = None;
+        if let Some(opened_at) = lost_since {
+            set_aside = worker.record_loss(Loss::Session, opened_at, self.stamp(), self.set_aside_policy());
+        }
         self.put_worker(worker);
         self.record_delivery(id);
         self.emit(&Event::WorkerRegistered { worker: id, session });
@@ -119,16 +120,19 @@ impl State {
         let mut past_sessions = known.map_or_else(Vec::new, |worker| worker.past_sessions.clone());
         // The state may not know the previous session that the agent names: its `OpenSession` may be lost or still on
         // its way. Record it as over, so that a late `OpenSession` does not replace this session.
-        for over in known.map(|worker| worker.session).into_iter().chain(open.previous) {
-            if over != open.on.session && !past_sessions.contains(&over) {
-                past_sessions.push(over);
+        let replaced_session = known.map(|worker| worker.session);
+        for session in replaced_session.into_iter().chain(open.previous) {
+            if session != open.on.session && !past_sessions.contains(&session) {
+                past_sessions.push(session);
             }
         }
         past_sessions.drain(..past_sessions.len().saturating_sub(PAST_SESSIONS));
 
-        // An exclusive job occupies the worker's whole capacity, so a change takes effect only after that job.
-        let held_whole = known.filter(|worker| self.is_held_exclusively(worker.id));
-        let capacity = held_whole.map_or(info.capacity, |worker| worker.capacity);
+        // An exclusive job occupies the worker's whole capacity, so a new capacity takes effect only after that job.
+        let capacity = match known {
+            Some(worker) if self.is_held_exclusively(worker.id) => worker.capacity,
+            _ => info.capacity,
+        };
         Worker {
             id: open.on.worker,
             state: WorkerState::Connecting,
@@ -342,7 +346,7 @@ impl State {
         };
         let mut attempt = attempt.clone();
 
-        let cancelled = self.job(id.job).is_some_and(|job| job.cancel.is_some());
+        let is_cancelled = self.job(id.job).is_some_and(|job| job.cancel.is_some());
         let reason = match *reason {
             // The agent stopped the attempt because it is shutting down. An earlier eviction takes precedence.
             Reason::Evicted { eviction: Eviction::Drained, exit_code, signal }
@@ -350,13 +354,12 @@ impl State {
             {
                 Reason::Evicted { eviction: attempt.own_eviction().unwrap_or(Eviction::Drained), exit_code, signal }
             }
-            // A lost worker is recorded as such, even if the gang's round had already ended.
-            Reason::WorkerLost { .. } if attempt.eviction == Some(Eviction::RoundEnded) => reason_to_record(
-                reason,
-                cancelled,
-                self.pending_eviction(&Attempt { eviction: None, ..attempt.clone() }),
-            )?,
-            _ => reason_to_record(reason, cancelled, self.pending_eviction(&attempt))?,
+            // Ignore the eviction that ended the gang's round, so that the loss of the worker is still recorded.
+            Reason::WorkerLost { .. } if attempt.eviction == Some(Eviction::RoundEnded) => {
+                let drain_eviction = self.pending_eviction(&Attempt { eviction: None, ..attempt.clone() });
+                reason_to_record(reason, is_cancelled, drain_eviction)?
+            }
+            _ => reason_to_record(reason, is_cancelled, self.pending_eviction(&attempt))?,
         };
 
         let part = self.updated_part_if_any(id, part)?;
@@ -391,32 +394,33 @@ impl State {
         }
 
         let usage = extensions.get(JobFinished::USAGE)?;
-        let reported = extensions.get(JobFinished::OUTPUTS)?;
-        let (reason, outputs) = self.verify_outputs(attempt.job, reason, reported);
-        let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
+        let reported_outputs = extensions.get(JobFinished::OUTPUTS)?;
+        let (reason, outputs) = self.verify_outputs(attempt.job, reason, reported_outputs);
+        let is_first_report = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
+        let reports_only_values = usage.is_none() && reported_outputs.is_none();
         let details = RunDetails {
             retry_cold: extensions.has(JobFinished::RETRY_COLD),
             ran_ms: extensions.get(JobFinished::RAN_MS)?,
         };
         let outcome = self.job_result(*attempt, *by, &reason, *log, *part, details)?;
+        if !is_first_report {
+            return Ok(outcome);
+        }
 
-        // Store what the attempt has reported, unless the report is a repetition. Empty values are stored only if there
-        // is neither usage nor outputs, because then the values are the only reason why this command was sent.
-        let has_values = (usage.is_none() && reported.is_none()) || !values.is_empty();
-        if let Some(usage) = usage.filter(|_| was_live) {
+        if let Some(usage) = usage {
             self.put_usage(attempt.job, attempt.attempt, usage);
         }
-        let is_member = self.gang_of(attempt.job).is_some();
-        let ends_job = was_live && (is_member || self.job(attempt.job).is_some_and(|job| job.state.is_terminal()));
-        if ends_job && has_values {
-            self.put_values(attempt.job, values.clone());
-        }
-        if let Some(digest) = outputs.filter(|_| ends_job) {
-            self.record_outputs(
-                attempt.job,
-                digest,
-                is_member && (reason.is_success() || reason.is_unmatched_output()),
-            );
+
+        let is_gang_member = self.gang_of(attempt.job).is_some();
+        if is_gang_member || self.job(attempt.job).is_some_and(|job| job.state.is_terminal()) {
+            // A report without usage and outputs was sent for its values, so they are stored even if they are empty.
+            if reports_only_values || !values.is_empty() {
+                self.put_values(attempt.job, values.clone());
+            }
+            if let Some(digest) = outputs {
+                let member_succeeded = is_gang_member && (reason.is_success() || reason.is_unmatched_output());
+                self.record_outputs(attempt.job, digest, member_succeeded);
+            }
         }
         Ok(outcome)
     }
@@ -508,16 +512,21 @@ impl State {
                 return Ok(None);
             }
             let worker = self.attempt(id.job, id.attempt).and_then(|attempt| self.worker(attempt.worker));
-            let has_left = worker.and_then(|worker| worker.gateway).is_some_and(|gateway| gateway != place.holder);
-            if has_left && known.holders.contains(&place.holder) {
+            let worker_has_moved =
+                worker.and_then(|worker| worker.gateway).is_some_and(|gateway| gateway != place.holder);
+            if worker_has_moved && known.holders.contains(&place.holder) {
                 return Ok(None);
             }
 
-            let mut known = known.clone();
-            known.holders.retain(|holder| *holder != place.holder);
-            check(known.holders.len() < 16, "part.holder", "at most 16 holders")?;
-            known.holders.insert(if has_left { 0 } else { known.holders.len() }, place.holder);
-            return Ok(Some(known));
+            let mut part = known.clone();
+            part.holders.retain(|holder| *holder != place.holder);
+            check(part.holders.len() < 16, "part.holder", "at most 16 holders")?;
+            if worker_has_moved {
+                part.holders.insert(0, place.holder);
+            } else {
+                part.holders.push(place.holder);
+            }
+            return Ok(Some(part));
         }
 
         // The part is new, and gets the next number.

@@ -13,7 +13,8 @@ use crate::{
 
 /// Maximum number of nodes that are recorded as storing a copy of one bundle.
 const MAX_HOLDERS: usize = 16;
-/// Maximum number of uploaders recorded per bundle. Earlier uploaders keep access to it through their jobs.
+/// Maximum number of uploaders recorded per bundle. An uploader who drops off the list keeps access to the bundle
+/// through the jobs that use it.
 const MAX_UPLOADERS: usize = 64;
 
 impl State {

@@ -127,8 +127,9 @@ impl State {
         ordered_at: Option<Millis>,
     ) -> Result {
         let provider = self.known_provider(name)?;
-        let is_counted = provider.error.as_ref().zip(ordered_at).is_some_and(|(error, at)| at <= error.at);
-        if is_counted || (failed.is_none() && provider.error.is_none()) {
+        let is_same_outage = provider.error.as_ref().zip(ordered_at).is_some_and(|(error, at)| at <= error.at);
+        let stays_healthy = failed.is_none() && provider.error.is_none();
+        if is_same_outage || stays_healthy {
             return Ok(Outcome::Unchanged);
         }
 
@@ -299,8 +300,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records the order for a worker. Only then may its provider create anything. The order's number ensures that a
-    /// proposal does not create two workers if its answer is lost and it is planned again.
+    /// Records the order for a worker. Only then may its provider create anything. Orders are numbered, so that no
+    /// second worker is created if the leader misses the outcome and proposes the order again.
     pub(in crate::apply) fn order_worker(&mut self, context: Context, order: &OrderWorker) -> Result {
         let pool = self.known_pool(&order.pool)?;
         if pool.next_number != order.number {
@@ -381,44 +382,46 @@ impl State {
         let message = extensions.get(ProvisionedWorker::MESSAGE)?;
         let status = message.as_deref().filter(|text| !text.is_empty()).map(|text| truncate(text, MAX_MESSAGE));
         let gone_by = extensions.get(ProvisionedWorker::ENDS_IN)?.map(|ms| self.stamp().plus(ms));
-        let extensions =
+        let row_extensions =
             provisioned.with_message(status.as_ref()).with(ProvisionedWorker::GONE_BY, gone_by.as_ref()).extensions;
         let engine_id = engine_id.cloned().or_else(|| provisioned.engine_id.clone());
 
         let advances = match phase {
             Phase::Enrolled | Phase::Released => return Err(out_of_date("providers do not report this phase")),
             Phase::Failed { .. } => !provisioned.is_retired(),
-            step => provisioned.is_starting() && provisioned.phase.order() < step.order(),
+            _ => provisioned.is_starting() && provisioned.phase.order() < phase.order(),
         };
 
         if !advances {
             // Keep the phase, but store a new message or lifetime: the agent may enroll before the provider has
             // answered.
-            let has_new_details = (message.is_some() && provisioned.is_starting())
-                || (gone_by.is_some() && provisioned.gone_at.is_none());
-            if !has_new_details || provisioned.extensions == extensions {
+            let has_message = message.is_some() && provisioned.is_starting();
+            let has_lifetime = gone_by.is_some() && provisioned.gone_at.is_none();
+            let has_new_details = (has_message || has_lifetime) && provisioned.extensions != row_extensions;
+            if !has_new_details {
                 return Ok(Outcome::Unchanged);
             }
-            let provisioned = ProvisionedWorker { engine_id, extensions, ..provisioned.clone() };
-            self.put_provisioned_worker(provisioned);
+            let row = ProvisionedWorker { engine_id, extensions: row_extensions, ..provisioned.clone() };
+            self.put_provisioned_worker(row);
             return Ok(Outcome::Done);
         }
 
         // Enter the new phase. A worker that has failed must not enroll later, so it loses its token.
-        let phase = match phase {
-            Phase::Failed { failure, message } => {
-                Phase::Failed { failure: *failure, message: truncate(message, MAX_MESSAGE) }
-            }
-            step => step.clone(),
-        };
-        let failure = if let Phase::Failed { failure, .. } = &phase { Some(*failure) } else { None };
         let provisioned = provisioned.clone();
-        if let Phase::Failed { failure, message } = &phase {
-            self.record_unfit(&provisioned, *failure, message);
+        let mut new_phase = phase.clone();
+        if let Phase::Failed { failure, message } = &mut new_phase {
+            *message = truncate(message.as_str(), MAX_MESSAGE);
+            self.record_unfit(&provisioned, *failure, message.as_str());
         }
-        let provisioned = ProvisionedWorker { phase, engine_id, active_at: self.stamp(), extensions, ..provisioned };
-        self.put_provisioned_worker(provisioned);
-        if let Some(failure) = failure {
+        let row = ProvisionedWorker {
+            phase: new_phase,
+            engine_id,
+            active_at: self.stamp(),
+            extensions: row_extensions,
+            ..provisioned
+        };
+        self.put_provisioned_worker(row);
+        if let Phase::Failed { failure, .. } = *phase {
             self.revoke_worker_token(id);
             self.emit(&Event::WorkerProvisioningFailed { worker: id, failure });
         }
@@ -502,18 +505,19 @@ impl State {
     pub(in crate::apply) fn fail_jobs(&mut self, jobs: &[JobId], message: &str, too_late: bool) -> Result {
         check(jobs.len() <= crate::apply::MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
 
-        let mut failed = 0;
+        let mut outcome = Outcome::Unchanged;
         for id in jobs {
-            let waits = |job: &&Job| {
-                if too_late {
-                    self.missed_start_deadline(job)
-                } else {
-                    job.state == JobState::Pending && self.hold(job).is_none() && self.machines(job.id) == 1
-                }
+            let Some(job) = self.job(*id) else { continue };
+            let still_waits = if too_late {
+                self.missed_start_deadline(job)
+            } else {
+                job.state == JobState::Pending && self.hold(job).is_none() && self.machines(job.id) == 1
             };
-            let Some(mut job) = self.job(*id).filter(waits).cloned() else {
+            if !still_waits {
                 continue;
-            };
+            }
+            let mut job = job.clone();
+            outcome = Outcome::Done;
 
             let reason = if too_late {
                 Reason::Timeout { deadline: Deadline::Start }
@@ -522,8 +526,8 @@ impl State {
             };
             let end = EndReason::from(&reason);
             // An array with started tasks only gives up its other tasks, and ends when the started ones have ended.
-            if self.abandon_open_tasks(*id, &reason) {
-                failed += 1;
+            let has_started_tasks = self.abandon_open_tasks(*id, &reason);
+            if has_started_tasks {
                 continue;
             }
 
@@ -532,9 +536,8 @@ impl State {
             let attempt = job.attempt;
             self.update_job(job);
             self.emit(&Event::JobEnded { job: *id, attempt, worker: None, state, end });
-            failed += 1;
         }
-        Ok(if failed == 0 { Outcome::Unchanged } else { Outcome::Done })
+        Ok(outcome)
     }
 
     /// Records activity of a provisioned worker, and adds `assigned` to its job count.

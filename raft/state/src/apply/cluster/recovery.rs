@@ -53,7 +53,8 @@ impl State {
     #[must_use]
     pub fn is_from_before_recovery(&self, attempt: &Attempt) -> bool {
         let recovered = self.recovery_timer();
-        // Equal times are unambiguous, because nothing is assigned for the length of a lease after a recovery.
+        // An attempt with the same stamp as the recovery came before it, because nothing is assigned for the length of
+        // a lease after a recovery.
         recovered.is_some_and(|at| attempt.assigned_at <= at)
     }
 

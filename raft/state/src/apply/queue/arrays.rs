@@ -64,12 +64,12 @@ impl State {
             "fewer entries, because the cluster's storage for entries is full; retry later",
         )?;
 
-        let arrived = ArrivedEntries {
+        let with_batch = ArrivedEntries {
             count: arrived.count + entries.count,
             bytes: arrived.bytes + bytes,
             parts: arrived.parts + 1,
         };
-        let array = Array { entries: Some(arrived), ..array.clone() };
+        let array = Array { entries: Some(with_batch), ..array.clone() };
         self.put_entries(id, entries.clone());
         self.update_array(array);
         Ok(Outcome::Done)

@@ -17,7 +17,7 @@ use crate::state::State;
 
 impl State {
     /// Checks that a new job's uploads exist, and that each job from which it takes inputs will have outputs in time.
-    /// The jobs of a pipeline file are submitted in any order, so there such a job need not exist yet.
+    /// The jobs of a pipeline file are submitted in any order, so their inputs may name jobs that do not exist yet.
     pub(in crate::apply) fn check_files(
         &self,
         files: &JobFiles,
@@ -26,21 +26,21 @@ impl State {
     ) -> Result<(), Refusal> {
         self.check_bundles(&files.bundles)?;
 
-        let is_planned = self.pipeline_progress(pipeline).is_some();
+        let is_from_file = self.pipeline_progress(pipeline).is_some();
         for &Input { job, .. } in &files.inputs {
-            let is_needed = dependencies.is_some_and(|dependencies| dependencies.jobs.binary_search(&job).is_ok());
+            let is_dependency = dependencies.is_some_and(|dependencies| dependencies.jobs.binary_search(&job).is_ok());
             let refuse = |expected: &str| {
                 Err(Refusal::Invalid { field: "inputs".into(), expected: format!("{expected}, unlike {job}") })
             };
             match (self.job(job), self.kept_outputs(job)) {
                 (Some(_), None) if self.task(job).is_some() => return refuse("a whole array or a job that is no task"),
                 (Some(_), None) => return refuse("a job that declares outputs"),
-                (Some(source), Some(_)) if !is_needed && !source.state.is_terminal() => {
+                (Some(source), Some(_)) if !is_dependency && !source.state.is_terminal() => {
                     return refuse("a job that has ended or is a dependency");
                 }
                 (_, Some(_)) => {}
                 (None, None) if self.outputs.contains(&job) => return Err(Refusal::JobRemoved { job }),
-                (None, None) if is_planned && is_needed => {}
+                (None, None) if is_from_file && is_dependency => {}
                 (None, None) => return self.known_job(job).map(drop),
             }
         }

@@ -50,8 +50,9 @@ impl State {
         let idempotency_key = submitted.idempotency_key.clone();
         let mut job = Job { idempotency_key, ..self.pending_job(context, id, submitted.digest) };
         let mut array = tasks.clone().map(|tasks| Array::new(id, tasks));
-        if let Some((array, of)) = array.as_mut().zip(*resumes) {
-            job.retry_of = self.resume_array(array, of).then(|| Box::new(of));
+        if let (Some(array), Some(original)) = (array.as_mut(), *resumes) {
+            let is_resumed = self.resume_array(array, original);
+            job.retry_of = is_resumed.then(|| Box::new(original));
         }
         self.insert_submission(job, Submission { team, ..submission }, array, None);
         Ok(Outcome::Submitted { job: id, existing: false })
@@ -133,24 +134,15 @@ impl State {
 
         // Release the job if it is held. Its spec may change only if it has been held since its submission.
         let hold = self.hold(job);
-        let replaceable = hold.is_some_and(|hold| hold.never_queued);
-        check(spec.is_none() || replaceable, "spec", "no new spec, because the job has already been queued")?;
+        let may_change_spec = hold.is_some_and(|hold| hold.never_queued);
+        check(spec.is_none() || may_change_spec, "spec", "no new spec, because the job has already been queued")?;
         let mut options = JobOptions { start_request: Some(request), ..self.options_or_default(id) };
         // The priority of a new spec replaces any priority that was set for the job since its submission.
-        options.priority = options.priority.filter(|_| spec.is_none());
+        if spec.is_some() {
+            options.priority = None;
+        }
         if hold.is_some() {
-            // A cancelled pipeline starts no more jobs, except those that are marked to run always.
-            if self.feature_level() < ANCESTRY_LEVEL || !options.runs_always() {
-                self.check_not_cancelled(options.pipeline)?;
-            }
-            if let Some(spec) = spec {
-                self.check_secrets(spec, job.owner)?;
-                // The job keeps its owner but runs the caller's code, so the caller needs access to the secrets too.
-                if matches!(context.caller, Caller::User(_)) {
-                    self.check_secret_users(spec, context.caller)?;
-                }
-                self.check_queued_bytes(spec)?;
-            }
+            self.check_releasable(context.caller, job, &options, spec)?;
             options.hold = None;
             options.released = Some(HoldRelease { index: context.index, offset: context.offset, at: self.stamp() });
         }
@@ -166,6 +158,28 @@ impl State {
         Ok(Outcome::Submitted { job: id, existing: true })
     }
 
+    /// Checks that a held job may enter the queue, with its new spec if it gets one.
+    fn check_releasable(
+        &self,
+        caller: Caller,
+        job: &Job,
+        options: &JobOptions,
+        new_spec: Option<&JobSpec>,
+    ) -> Result<()> {
+        // A cancelled pipeline starts no more jobs, except those that are marked to run always.
+        let runs_always = self.feature_level() >= ANCESTRY_LEVEL && options.runs_always();
+        if !runs_always {
+            self.check_not_cancelled(options.pipeline)?;
+        }
+
+        let Some(spec) = new_spec else { return Ok(()) };
+        self.check_secrets(spec, job.owner)?;
+        // The job keeps its owner but runs the caller's code, so the caller needs access to the secrets too.
+        if matches!(caller, Caller::User(_)) {
+            self.check_secret_users(spec, caller)?;
+        }
+        self.check_queued_bytes(spec)
+    }
     /// The job's spec after the changes in a start request; `None` if there are no changes.
     fn changed_spec(&self, start: &StartJob) -> Result<Option<JobSpec>> {
         if start.spec.is_none() && start.constraints.is_empty() {

@@ -20,8 +20,8 @@ impl State {
     /// Sets a limit, or changes it. Running jobs continue.
     pub(in crate::apply) fn put_limit(&mut self, context: Context, put: &PutLimit) -> Result {
         let group = Group::of_limit(&put.name)?;
-        let has_default = self.feature_level() >= EACH_USER_LEVEL;
-        check(has_default || group != Group::EachUser, "name", "user:* only after the upgrade is finalized")?;
+        let supports_user_default = self.feature_level() >= EACH_USER_LEVEL;
+        check(supports_user_default || group != Group::EachUser, "name", "user:* only after the upgrade is finalized")?;
         if let Some(team) = put.name.strip_prefix(team::PREFIX) {
             self.check_team_exists(team)?;
         }
@@ -39,16 +39,21 @@ impl State {
 
         // Merge the changes into the existing resource bounds. A change to `None` removes a bound.
         let mut resources = known.and_then(Limit::resources).unwrap_or_default();
-        resources.retain(|measure, _| !changes.contains_key(measure));
-        resources.extend(changes.iter().filter_map(|(measure, bound)| Some((*measure, (*bound)?))));
+        for (measure, change) in &changes {
+            if let Some(bound) = change {
+                resources.insert(*measure, *bound);
+            } else {
+                resources.remove(measure);
+            }
+        }
         // A named limit cannot bound resources: a whole pipeline may hold it, and its jobs' resources would not count.
         check(!is_named || resources.is_empty(), "name", "queue:NAME, user:NAME or team:NAME to limit resources")?;
 
         // Keep the number of jobs unless the command sets it. A named limit that was never configured allows one job.
-        let before = known.map_or(is_named.then_some(1), |known| known.max_running);
+        let old_max_running = known.map_or(is_named.then_some(1), |known| known.max_running);
         let limit = Limit {
             name: name.clone(),
-            max_running: put.running.unwrap_or(before),
+            max_running: put.running.unwrap_or(old_max_running),
             weight: put.weight.or(known.and_then(|known| known.weight)),
             extensions: Extensions::default(),
         }
@@ -57,8 +62,9 @@ impl State {
         // A user's limit that has only a weight falls back to the bounds of `user:*`. If the user's bounds were removed
         // explicitly, mark the limit as `LIFTED`, so that the user is unlimited instead.
         let lifts_bound = put.running == Some(None) || changes.values().any(Option::is_none);
-        let is_lifted = lifts_bound || known.is_some_and(Limit::replaces_default);
-        let needs_mark = has_default && matches!(group, Group::User(_)) && is_lifted && !limit.replaces_default();
+        let must_replace_default = lifts_bound || known.is_some_and(Limit::replaces_default);
+        let would_fall_back = supports_user_default && matches!(group, Group::User(_)) && !limit.replaces_default();
+        let needs_mark = must_replace_default && would_fall_back;
         let limit = limit.with(Limit::LIFTED, needs_mark.then_some(&()));
 
         if known == Some(&limit) {

@@ -127,9 +127,8 @@ impl State {
     /// The dependencies of a retry: the newest retry of each upstream job of the old job.
     fn retried_dependencies(&self, original: JobId, old: Option<Dependencies>) -> Result<Option<Dependencies>> {
         let options = self.job_options(original).filter(|options| options.has_ancestry());
-        let Some((old, DependencyState { unsettled: open, failed, .. })) =
-            old.zip(options.and_then(JobOptions::dependency_state))
-        else {
+        let dependency_state = options.and_then(JobOptions::dependency_state);
+        let (Some(old), Some(DependencyState { unsettled, failed, .. })) = (old, dependency_state) else {
             // A job from a lower feature level records only the upstream job that caused it to be skipped.
             let failed = self.skipped_for(original).filter(|_| self.feature_level() >= ANCESTRY_LEVEL);
             let failed = failed.map(|failed| self.known_job(failed)).transpose()?;
@@ -141,7 +140,7 @@ impl State {
             match self.known_job(upstream) {
                 Ok(_) => jobs.push(upstream),
                 // The upstream job was removed, but is known to have succeeded.
-                Err(_) if open == 0 && failed.is_none() => {}
+                Err(_) if unsettled == 0 && failed.is_none() => {}
                 Err(_) => return Err(Refusal::JobRemoved { job: upstream }),
             }
         }

@@ -71,51 +71,40 @@ impl State {
         array: Option<Array>,
         priority: Option<i32>,
     ) {
-        let Submission { pipeline, description, hold: is_held, dependencies, queuing, files, .. } = new;
+        let options = self.options_for_new_job(&job, &new, priority);
+        let Submission { hold: is_held, dependencies, queuing, files, .. } = new;
         let mut spec = self.spec_for_new_job(new.job.spec, files.as_ref());
         if new.machines.is_some() {
             gang::exclude_pools(&mut spec);
         }
         let id = job.id;
-        let by = job.owner;
+        let owner = job.owner;
         let array = array.or_else(|| Some(Array::gang(id, new.machines?)));
         let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
-
-        // Collect the job's options.
-        let hold = is_held.then_some(Hold { by, since: self.stamp(), never_queued: true });
-        let options = JobOptions { job: id, pipeline, description, hold, priority, ..JobOptions::default() }
-            .with(JobOptions::CONDITION, new.condition.as_ref())
-            .with(JobOptions::INTERACTIVE, new.interactive.as_ref())
-            .with(JobOptions::WARM, &new.warm)
-            .with(JobOptions::SETUP_TIMEOUT, &new.setup_timeout_ms)
-            .with(JobOptions::MACHINES, &new.machines)
-            .with(JobOptions::CAPTURED, new.has_captured_env.then_some(&()))
-            .with(JobOptions::EXCLUSIVE, new.is_exclusive.then_some(&()))
-            .with(JobOptions::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
-        for undone in new.undoes.iter().flat_map(|undoes| &undoes.jobs) {
-            self.record_dependency(*undone, undone_key(id));
-        }
-        let options = match &new.team {
-            Some(team) => options.with(JobOptions::TEAM, team),
-            None => options.with(JobOptions::CHARGED_TEAM, &self.team_to_charge(by, new.charged_team, pipeline)),
-        };
         let mut options = self.with_queue_options(options, queuing);
 
-        // Record the dependencies, and find the upstream jobs that have not ended. `planned` is the job's pipeline if a
-        // file defines it. `has_ancestry` means that dependencies are transitive and are kept for retries.
-        let planned =
+        // If the job is a rollback, record the jobs that it undoes.
+        for undone_job in new.undoes.iter().flat_map(|undoes| &undoes.jobs) {
+            self.record_dependency(*undone_job, undone_key(id));
+        }
+
+        // With `has_ancestry`, dependencies are transitive and are recorded for retries. A pipeline file is such a
+        // record already.
+        let file_pipeline =
             options.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.progress().is_some());
-        let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
-        let is_planned = planned.is_some();
-        if has_ancestry && !is_planned {
+        let has_ancestry = file_pipeline.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
+        let is_from_file = file_pipeline.is_some();
+        if has_ancestry && !is_from_file {
             for upstream in dependencies.iter().flat_map(|dependencies| &dependencies.jobs) {
                 self.record_dependency(*upstream, id);
             }
         }
-        let waiting = dependencies.map(|dependencies| self.resolve_dependencies(options.pipeline, dependencies));
-        if let Some((dependent, _)) = &waiting {
-            options =
-                JobOptions { blockers: dependent.unsettled, ..options }.with(JobOptions::DEPENDENCY_STATE, dependent);
+
+        // Each upstream job that has not ended keeps the job out of the queue.
+        let resolution = dependencies.map(|dependencies| self.resolve_dependencies(options.pipeline, dependencies));
+        if let Some((dependency_state, _)) = &resolution {
+            options.blockers = dependency_state.unsettled;
+            options = options.with(JobOptions::DEPENDENCY_STATE, dependency_state);
             if has_ancestry {
                 options = options.with(JobOptions::ANCESTRY, &());
             }
@@ -129,21 +118,43 @@ impl State {
             self.attach_files(id, files, spec.name.as_deref());
         }
         if is_held {
-            self.emit(&Event::JobHeld { job: id, by });
-        } else if !is_planned {
+            self.emit(&Event::JobHeld { job: id, by: owner });
+        } else if !is_from_file {
             self.record_pipeline_job_start(id);
         }
 
         // Wait for the upstream jobs that have not ended. If there are none, decide now whether the job runs.
-        let Some((dependent, open)) = waiting else { return };
-        for upstream in open {
+        let Some((dependency_state, unfinished_upstreams)) = resolution else { return };
+        for upstream in unfinished_upstreams {
             self.put_dependency(upstream, id);
         }
-        if dependent.unsettled == 0
-            && let Some(reason) = self.skip_reason(id, &dependent, has_ancestry)
+        if dependency_state.unsettled == 0
+            && let Some(reason) = self.skip_reason(id, &dependency_state, has_ancestry)
         {
             self.skip_job(id, reason);
         }
+    }
+
+    /// The options of a new job, without its queue options and its dependencies.
+    fn options_for_new_job(&self, job: &Job, new: &Submission, priority: Option<i32>) -> JobOptions {
+        let pipeline = new.pipeline;
+        let description = new.description.clone();
+        let hold = new.hold.then_some(Hold { by: job.owner, since: self.stamp(), never_queued: true });
+        let options = JobOptions { job: job.id, pipeline, description, hold, priority, ..JobOptions::default() }
+            .with(JobOptions::CONDITION, new.condition.as_ref())
+            .with(JobOptions::INTERACTIVE, new.interactive.as_ref())
+            .with(JobOptions::WARM, &new.warm)
+            .with(JobOptions::SETUP_TIMEOUT, &new.setup_timeout_ms)
+            .with(JobOptions::MACHINES, &new.machines)
+            .with(JobOptions::CAPTURED, new.has_captured_env.then_some(&()))
+            .with(JobOptions::EXCLUSIVE, new.is_exclusive.then_some(&()))
+            .with(JobOptions::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
+
+        if let Some(team) = &new.team {
+            return options.with(JobOptions::TEAM, team);
+        }
+        let charged_team = self.team_to_charge(job.owner, new.charged_team.clone(), pipeline);
+        options.with(JobOptions::CHARGED_TEAM, &charged_team)
     }
 
     /// Adds the storage and the agent version that a new job's files require to its spec.
@@ -163,38 +174,41 @@ impl State {
         dependencies: Dependencies,
     ) -> (DependencyState, Vec<JobId>) {
         let Dependencies { jobs, after_rest, when, comparisons, allow_failure, uses_values } = dependencies;
-        let planned = pipeline.filter(|_| self.pipeline_progress(pipeline).is_some());
+        let file_pipeline = pipeline.filter(|_| self.pipeline_progress(pipeline).is_some());
 
-        // `open` collects the upstream jobs that have not ended, and `failed` is the first failure among the others.
-        let mut open = Vec::new();
-        let mut failed = None;
-        let rest_of_pipeline = planned.filter(|_| after_rest).map(rest_barrier);
+        let mut unfinished_upstreams = Vec::new();
+        let mut first_failure = None;
+        let rest_of_pipeline = file_pipeline.filter(|_| after_rest).map(rest_barrier);
         for upstream in jobs.into_iter().chain(rest_of_pipeline) {
             match self.upstream_result(upstream) {
-                None => open.push(upstream),
-                Some(end) => failed = failed.or(end),
+                None => unfinished_upstreams.push(upstream),
+                Some(failure) => first_failure = first_failure.or(failure),
             }
         }
+
         // No job of a pipeline file may run before the pipeline has started. So a job with nothing else to wait for
         // depends on a pseudo job that ends at that start.
-        if let Some(pipeline) = planned.filter(|_| open.is_empty()) {
-            open.push(start_barrier(pipeline));
+        if let Some(pipeline) = file_pipeline
+            && unfinished_upstreams.is_empty()
+        {
+            unfinished_upstreams.push(start_barrier(pipeline));
         }
 
-        let dependent = DependencyState {
-            unsettled: u32::try_from(open.len()).unwrap_or(u32::MAX),
-            failed,
+        let dependency_state = DependencyState {
+            unsettled: u32::try_from(unfinished_upstreams.len()).unwrap_or(u32::MAX),
+            failed: first_failure,
             after_rest,
             when,
             comparisons,
             allow_failure,
             uses_values,
         };
-        (dependent, open)
+        (dependency_state, unfinished_upstreams)
     }
 
     /// Whether dependencies on finished jobs remain to be resolved, or pipelines to be admitted to their limits. Every
-    /// command does some of this work, but none may come, so the leader then proposes `SettleDependencies`.
+    /// command does some of this work, but an idle cluster gets no commands, so the leader proposes
+    /// `SettleDependencies` while this is true.
     pub fn is_unsettled(&self) -> bool {
         !self.indexes.settling.is_empty() || self.next_admission().is_some()
     }
@@ -228,26 +242,28 @@ impl State {
     /// `failed` is the failed job that the upstream job passes on, if any. `place` orders the jobs that one command
     /// queues.
     fn settle_dependency(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {
-        let waits = self.job(id).is_some_and(|job| job.state == JobState::Pending);
-        let Some(options) = self.job_options(id).filter(|options| waits || options.has_ancestry()).cloned() else {
+        let is_pending = self.job(id).is_some_and(|job| job.state == JobState::Pending);
+        // With ancestry, a job keeps counting its upstream jobs even after it has been cancelled.
+        let Some(options) = self.job_options(id).filter(|options| is_pending || options.has_ancestry()).cloned() else {
             return;
         };
-        let Some(mut dependent) = options.dependency_state() else { return };
+        let Some(mut dependencies) = options.dependency_state() else { return };
 
-        let before = dependent.unsettled;
-        dependent.unsettled = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
-        dependent.failed = dependent.failed.or(failed);
-        let blockers = options.blockers.saturating_sub(before - dependent.unsettled);
-        let options = JobOptions { blockers, ..options }.with(JobOptions::DEPENDENCY_STATE, &dependent);
+        let old_unsettled = dependencies.unsettled;
+        dependencies.unsettled =
+            if crate::armed!("bug::first-need-releases") { 0 } else { old_unsettled.saturating_sub(1) };
+        dependencies.failed = dependencies.failed.or(failed);
+        let blockers = options.blockers.saturating_sub(old_unsettled - dependencies.unsettled);
+        let options = JobOptions { blockers, ..options }.with(JobOptions::DEPENDENCY_STATE, &dependencies);
 
-        if !waits || dependent.unsettled > 0 {
+        if !is_pending || dependencies.unsettled > 0 {
             self.update_job_options(options, None);
             // A job that was cancelled while it waited releases its own dependents only once all of its upstream jobs
             // have ended. That may be the case now.
             return self.mark_for_settling(id);
         }
 
-        if let Some(reason) = self.skip_reason(id, &dependent, options.has_ancestry()) {
+        if let Some(reason) = self.skip_reason(id, &dependencies, options.has_ancestry()) {
             if options.has_ancestry() {
                 self.update_job_options(options, None);
             }
@@ -303,11 +319,12 @@ impl State {
         let id = start.pipeline;
         self.check_not_cancelled(Some(id))?;
         let Some(pipeline) = self.pipeline(id).cloned() else { return Err(Refusal::UnknownPipeline { pipeline: id }) };
-        let planned = pipeline.progress();
-        check(planned.is_some(), "pipeline", "a pipeline with a file")?;
+        let progress = pipeline.progress();
+        check(progress.is_some(), "pipeline", "a pipeline with a file")?;
         validate::stored_body(&start.file, "file")?;
-        let planned = planned.unwrap_or_default();
-        if planned.started {
+
+        let progress = progress.unwrap_or_default();
+        if progress.started {
             return Ok(Outcome::Unchanged);
         }
         let submitted = pipeline.jobs.all;
@@ -317,11 +334,11 @@ impl State {
 
         self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), extensions: start.extensions.clone() });
         let now = self.stamp();
-        let is_retry = pipeline.has_ancestry() && planned.retry_of.is_some();
+        let is_retry = pipeline.has_ancestry() && progress.retry_of.is_some();
         let group = pipeline.replace_group();
         let pipeline =
             Pipeline { state: PipelineState::Active, started_at: Some(now), updated_at: now, ..pipeline.clone() };
-        self.put_pipeline(pipeline.with(Pipeline::PROGRESS, &PipelineProgress { started: true, ..planned }));
+        self.put_pipeline(pipeline.with(Pipeline::PROGRESS, &PipelineProgress { started: true, ..progress }));
         if is_retry {
             self.reopen_run(id.0);
         }

@@ -29,22 +29,22 @@ impl State {
     pub(in crate::apply) fn create_pipeline(&mut self, context: Context, create: &CreatePipeline) -> Result {
         validate::pipeline(create)?;
         if let Some(known) = self.known_creation(context.caller, create) {
-            let same = known.owner == context.caller && known.digest == create.digest;
             let pipeline = known.id;
-            return if same && known.removed_at.is_some() && self.feature_level() >= KEYS_LEVEL {
-                Err(Refusal::PipelineRemoved { pipeline })
-            } else if same {
-                Ok(Outcome::PipelineCreated { pipeline, existing: true })
-            } else {
-                Err(Refusal::PipelineMismatch { pipeline })
-            };
+            if known.owner != context.caller || known.digest != create.digest {
+                return Err(Refusal::PipelineMismatch { pipeline });
+            }
+            if known.removed_at.is_some() && self.feature_level() >= KEYS_LEVEL {
+                return Err(Refusal::PipelineRemoved { pipeline });
+            }
+            return Ok(Outcome::PipelineCreated { pipeline, existing: true });
         }
 
         self.check_id(JobId(create.pipeline.0))?;
-        // `planned` is `Some` if a file defines the pipeline, and then contains the pipeline that this one retries, if
-        // any. `has_ancestry` means that the dependencies between its jobs are transitive.
-        let planned = self.level_3_field(&create.extensions, CreatePipeline::PLANNED)?;
-        let retry_of = planned.flatten();
+        let planned_field = self.level_3_field(&create.extensions, CreatePipeline::PLANNED)?;
+        let has_file = planned_field.is_some();
+        let retry_of = planned_field.flatten();
+
+        // With ancestry, the dependencies between the pipeline's jobs are transitive.
         let has_ancestry = create.extensions.has(CreatePipeline::ANCESTRY);
         if has_ancestry {
             // If the original already has a retry, return that one, so that two requests do not retry a pipeline twice.
@@ -53,30 +53,31 @@ impl State {
                 return Ok(Outcome::PipelineCreated { pipeline: retry.id, existing: true });
             }
             // No job may have one of the pseudo job ids that are derived from the pipeline's id.
-            let is_free = [start_barrier, rest_barrier].iter().all(|part| self.job(part(create.pipeline)).is_none());
-            check(is_free, "id", "a new UUIDv7")?;
+            let barriers = [start_barrier(create.pipeline), rest_barrier(create.pipeline)];
+            check(barriers.iter().all(|barrier| self.job(*barrier).is_none()), "id", "a new UUIDv7")?;
         }
-        let resumed = retry_of.filter(|_| has_ancestry);
-        self.check_pipeline_outputs(create.pipeline, resumed)?;
+        let inherits_outputs_of = retry_of.filter(|_| has_ancestry);
+        self.check_pipeline_outputs(create.pipeline, inherits_outputs_of)?;
 
         // Validate the options.
         let limits = create.extensions.get(CreatePipeline::LIMITS)?.unwrap_or_default();
-        let is_planned_with_ancestry = has_ancestry && planned.is_some();
-        check(limits.is_empty() || is_planned_with_ancestry, "limits", "a pipeline with a file")?;
+        let has_file_and_ancestry = has_file && has_ancestry;
+        check(limits.is_empty() || has_file_and_ancestry, "limits", "a pipeline with a file")?;
         QueueOptions { limits: limits.clone(), ..QueueOptions::default() }.check()?;
         let job_limits = create.extensions.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
         check_job_limits(&job_limits)?;
         check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
         let labels = create.extensions.get(CreatePipeline::LABELS)?;
         let replace = create.extensions.get(CreatePipeline::REPLACE)?;
-        check(replace.is_none() || is_planned_with_ancestry, "replace", "a pipeline with a file")?;
+        check(replace.is_none() || has_file_and_ancestry, "replace", "a pipeline with a file")?;
 
         let retried_team = retry_of.and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
         let team = self.checked_team(create.extensions.get(CreatePipeline::TEAM)?, retried_team)?;
-        let charged =
+        let charged_team =
             self.team_to_charge(context.caller, create.extensions.get(CreatePipeline::CHARGED_TEAM)?, retry_of);
 
-        let shares_dependencies = is_planned_with_ancestry && self.feature_level() >= SHARED_DEPENDENCIES_LEVEL;
+        let shares_dependencies = has_file_and_ancestry && self.feature_level() >= SHARED_DEPENDENCIES_LEVEL;
+        let progress = has_file.then(|| PipelineProgress { retry_of, ..PipelineProgress::default() });
         let mut pipeline = self
             .new_pipeline_row(context, create)
             .with(Pipeline::ANCESTRY, has_ancestry.then_some(&()))
@@ -84,18 +85,15 @@ impl State {
             .with(Pipeline::ROLLBACK_RULES, create.extensions.has(CreatePipeline::ROLLBACK_RULES).then_some(&()))
             .with(Pipeline::LABELS, &labels)
             .with(Pipeline::REPLACE, &replace)
-            .with(Pipeline::CHARGED_TEAM, &charged.filter(|_| team.is_none()))
-            .with(
-                Pipeline::PROGRESS,
-                &planned.map(|retry_of| PipelineProgress { retry_of, ..PipelineProgress::default() }),
-            )
+            .with(Pipeline::CHARGED_TEAM, &charged_team.filter(|_| team.is_none()))
+            .with(Pipeline::PROGRESS, &progress)
             .with(Pipeline::TEAM, &team);
         if !limits.is_empty() {
             pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &job_limits);
         }
 
         self.put_pipeline(pipeline);
-        self.inherit_pipeline_outputs(create.pipeline, resumed);
+        self.inherit_pipeline_outputs(create.pipeline, inherits_outputs_of);
         self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
         Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })
     }
@@ -142,24 +140,24 @@ impl State {
     ) -> Result {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let pipeline = self.known_pipeline(id)?;
-        let state_changes = pipeline.state != PipelineState::Cancelled;
+        let is_first_request = pipeline.state != PipelineState::Cancelled;
         if pipeline.is_complete() && self.feature_level() >= ANCESTRY_LEVEL {
             return Ok(Outcome::Unchanged);
         }
 
-        if state_changes {
+        if is_first_request {
             let now = self.stamp();
-            let spares = !all && pipeline.has_rollback_rules() && self.is_handling_failure(pipeline);
+            let spares_handlers = !all && pipeline.has_rollback_rules() && self.is_handling_failure(pipeline);
             let pipeline =
                 Pipeline { state: PipelineState::Cancelled, updated_at: now, ended_at: Some(now), ..pipeline.clone() };
-            if spares {
+            if spares_handlers {
                 self.spare_due_handlers(id);
             }
             let is_abandoned = pipeline.is_abandoned();
             self.put_pipeline(pipeline);
             if is_abandoned {
                 // The pipeline was never submitted completely, so some upstream jobs may never exist. Let the jobs that
-                // have ended release their dependents without waiting for those.
+                // have ended release their dependents without waiting for the missing jobs.
                 let jobs: Vec<JobId> = self.pipeline_jobs(id, None).map(|job| job.id).collect();
                 for job in jobs {
                     self.mark_for_settling(job);
@@ -172,7 +170,7 @@ impl State {
         for job in &jobs {
             self.cancel_job(context, *job, reason)?;
         }
-        Ok(if state_changes || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
+        Ok(if is_first_request || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
     }
 
     /// Cancels a pipeline that a newer one replaces, unless it is rolling back. Failure handlers that an earlier
@@ -251,13 +249,13 @@ impl State {
     pub(in crate::apply) fn remove_pipelines(&mut self, context: Context, pipelines: &[PipelineId]) -> Result {
         check(pipelines.len() <= MAX_REMOVALS, "pipelines", "at most 1,000 at once")?;
 
-        let mut changed = false;
-        let mut removed = 0;
+        let mut has_changed = false;
+        let mut removed_jobs = 0;
         for id in pipelines {
             let Some(pipeline) = self.pipelines.get(id).filter(|pipeline| pipeline.all_jobs_ended()).cloned() else {
                 continue;
             };
-            if removed >= MAX_REMOVALS {
+            if removed_jobs >= MAX_REMOVALS {
                 break;
             }
             // An already removed pipeline keeps its row as a tombstone until its idempotency key expires.
@@ -265,39 +263,46 @@ impl State {
                 continue;
             }
 
-            changed = true;
+            has_changed = true;
             let keeps_key = self.keeps_key(&pipeline);
-            let jobs: Vec<JobId> =
-                self.pipeline_jobs(*id, None).take(MAX_REMOVALS - removed).map(|job| job.id).collect();
-            for job in jobs {
-                let (count, is_gone) = self.remove_with_tasks(job, MAX_REMOVALS - removed);
-                removed += count;
-                if !is_gone || removed >= MAX_REMOVALS {
-                    break;
-                }
-            }
+            removed_jobs += self.remove_jobs_of_pipeline(*id, MAX_REMOVALS - removed_jobs);
 
             // Delete the row, or only mark it as removed if jobs are left or its idempotency key must be remembered.
-            let Some(rest) = self.pipelines.get(id).cloned() else { continue };
-            if rest.jobs.all == 0 && !keeps_key {
+            let Some(row) = self.pipelines.get(id).cloned() else { continue };
+            if row.jobs.all == 0 && !keeps_key {
                 self.delete_pipeline(*id);
             } else {
-                let removed_at = rest.removed_at.or(Some(self.stamp()));
-                self.put_pipeline(Pipeline { removed_at, ..rest });
+                let removed_at = row.removed_at.or(Some(self.stamp()));
+                self.put_pipeline(Pipeline { removed_at, ..row });
             }
             self.mark_if_orphan(OutputOwner::Run(*id));
         }
 
-        if !changed {
+        if !has_changed {
             return Ok(Outcome::Unchanged);
         }
-        let jobs = u32::try_from(removed).unwrap_or(u32::MAX);
+        let jobs = u32::try_from(removed_jobs).unwrap_or(u32::MAX);
         if jobs > 0 {
             self.emit(&Event::JobsRemoved { jobs, by: context.caller });
         }
         Ok(Outcome::Removed { jobs })
     }
 
+    /// Removes a pipeline's jobs and their tasks, until `limit` is reached or a job must stay. Returns the number of
+    /// removed jobs.
+    fn remove_jobs_of_pipeline(&mut self, id: PipelineId, limit: usize) -> usize {
+        let jobs: Vec<JobId> = self.pipeline_jobs(id, None).take(limit).map(|job| job.id).collect();
+
+        let mut total = 0;
+        for job in jobs {
+            let (count, is_gone) = self.remove_with_tasks(job, limit - total);
+            total += count;
+            if !is_gone || total >= limit {
+                break;
+            }
+        }
+        total
+    }
     /// Whether the row of a removed pipeline stays, so that its idempotency key cannot create a second pipeline.
     fn keeps_key(&self, pipeline: &Pipeline) -> bool {
         let until = pipeline.removed_at.unwrap_or(self.stamp()).plus(IDEMPOTENCY_KEY_TTL_MS);

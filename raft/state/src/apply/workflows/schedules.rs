@@ -60,14 +60,15 @@ impl State {
             }
             // Replacing a schedule does not restart the period within which a successful run is expected.
             let since = schedule.expectation().map_or(now, |expected| expected.since);
-            schedule
-                .extensions
-                .set(Schedule::EXPECTATION, &within_ms.map(|within_ms| Expectation { within_ms, since }));
+            let expectation = within_ms.map(|within_ms| Expectation { within_ms, since });
+            schedule.extensions.set(Schedule::EXPECTATION, &expectation);
         }
 
-        // If the schedule was transferred from another user, replacing it counts as the new owner's review.
-        let transferred = schedule.is_transferred().then_some(false);
-        self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &transferred));
+        // A schedule that was transferred from another user waits for its new owner's review. Replacing the schedule
+        // counts as that review, so clear the flag.
+        let cleared_flag = schedule.is_transferred().then_some(false);
+        self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &cleared_flag));
+
         let dialect = put.extensions.has(PutSchedule::CURRENT_DIALECT).then_some(());
         let work = ScheduledWork::new(put.work.clone(), &bundles).with(ScheduledWork::CURRENT_DIALECT, &dialect);
         self.write_work(&put.name, work);
@@ -124,8 +125,11 @@ impl State {
 
         let now = self.wall_clock(&pause.extensions, PauseSchedule::NOW)?;
         if is_tracked {
-            check(pause.paused || !self.is_revoked(schedule.owner), "name", "a schedule whose owner is not revoked")?;
-            if !pause.paused && schedule.is_transferred() {
+            let resumes = !pause.paused;
+            if resumes {
+                check(!self.is_revoked(schedule.owner), "name", "a schedule whose owner is not revoked")?;
+            }
+            if resumes && schedule.is_transferred() {
                 check(self.feature_level() >= HANDOVER_LEVEL, "name", "a schedule that its new owner has put")?;
                 check(context.caller == schedule.owner, "name", "a schedule that its new owner has resumed")?;
                 schedule.extensions.set(Schedule::TRANSFERRED, &false);
@@ -134,11 +138,14 @@ impl State {
             schedule.restart_expectation(now);
         }
 
-        self.write_schedule(if pause.paused {
-            Schedule { paused: Some(context.caller), ..schedule }
+        if pause.paused {
+            schedule.paused = Some(context.caller);
         } else {
-            Schedule { paused: None, next: pause.next, since: now, ..schedule }
-        });
+            schedule.paused = None;
+            schedule.next = pause.next;
+            schedule.since = now;
+        }
+        self.write_schedule(schedule);
         self.emit(&Event::SchedulePaused { name: pause.name.clone(), paused: pause.paused, by: context.caller });
         Ok(Outcome::Done)
     }

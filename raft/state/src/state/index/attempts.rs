@@ -103,15 +103,17 @@ impl Indexes {
         self.set_ended_log(attempt);
 
         // Take the attempt's existing index entry, or create one for a new live attempt.
-        let old = self.live.get(&key).copied();
-        let live = match old {
-            None if attempt.is_live() => spec().map(|spec| LiveAttempt::new(attempt, &spec, options)),
-            old => old,
-        };
-        self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));
+        let mut entry = self.live.get(&key).copied();
+        let was_live = entry.is_some();
+        if !was_live && attempt.is_live() {
+            entry = spec().map(|spec_and_footprint| LiveAttempt::new(attempt, &spec_and_footprint, options));
+        }
+        self.set_preemption(attempt, key, entry.and_then(|live| live.preemptible));
 
         // Update the entry, or remove it if the attempt has ended.
-        if let Some(mut live) = live.filter(|_| attempt.is_live()) {
+        if let Some(mut live) = entry
+            && attempt.is_live()
+        {
             live.session = attempt.session;
             live.started_at = attempt.started_at;
             live.assigned_at = attempt.assigned_at;
@@ -122,7 +124,6 @@ impl Indexes {
             self.live.remove(&key);
         }
 
-        let was_live = old.is_some();
         match (was_live, attempt.is_live()) {
             (false, true) => self.counts.live_attempts += 1,
             (true, false) => self.counts.live_attempts = self.counts.live_attempts.saturating_sub(1),

@@ -120,7 +120,11 @@ impl Groups {
         change: Change,
     ) {
         // A gang counts as one job, from its first live member to its last.
-        let jobs = u32::from(gang.is_none_or(|gang| self.count_member(gang, change)));
+        let counts_as_job = match gang {
+            Some(gang) => self.count_member(gang, change),
+            None => true,
+        };
+        let jobs = u32::from(counts_as_job);
 
         // Count the attempt in each group, and then for the combination of its queue, user and team.
         let mut payer_groups = Vec::new();
@@ -132,7 +136,8 @@ impl Groups {
         }
         self.count_payer(Payer::of(payer_groups.iter().copied()), needed, change);
 
-        // Jobs without a memory request are counted apart, because their amount depends on the current limits.
+        // Jobs without a memory request are counted separately, because the memory that they count as depends on the
+        // current limits.
         if needed.memory_mb == 0 {
             let old = self.without_memory.remove(&payer_groups).unwrap_or_default();
             let new = change.apply(old, jobs);

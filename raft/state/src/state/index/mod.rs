@@ -85,8 +85,8 @@ pub struct Indexes {
     pub ports: OrdSet<(u16, JobId)>,
     /// Gangs with a pending member, which waits for the other members to end or for the gang to start again.
     pub paused_gangs: OrdSet<JobId>,
-    /// The jobs of ended tasks. The flag is `true` for unsuccessful tasks, so successful ones sort first, and then by
-    /// end time.
+    /// The jobs of ended tasks: first the successful ones, then the others, each by end time. The flag is `true` for
+    /// an unsuccessful task.
     pub ended_tasks: OrdSet<(bool, Millis, JobId)>,
     /// The total size of the entries of all arrays.
     pub entry_bytes: u64,
@@ -528,8 +528,8 @@ fn index_of(job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Mill
         (JobState::Scheduled | JobState::Running, _) => None,
         // Retention removes these jobs together with their pipeline or array.
         (_, _) if options.is_some_and(|options| options.pipeline.is_some() || options.is_task()) => None,
-        // Keep this ended job away from retention: its dependents need its row to wait for its unfinished upstream
-        // jobs.
+        // This job has ended before its upstream jobs. Its dependents wait for those jobs through its row, so retention
+        // must not remove it yet.
         (_, _) if options.is_some_and(JobOptions::has_open_ancestors) => None,
         (_, _) => Some(JobIndex::Finished(job.finished_at.unwrap_or_default())),
     }
