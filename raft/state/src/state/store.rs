@@ -410,8 +410,8 @@ impl State {
         let id = pipeline.id;
 
         let has_just_ended = pipeline.has_ended() && !self.pipelines.get(&id).is_some_and(Pipeline::has_ended);
-        if has_just_ended && !self.ending.contains(&id) {
-            self.ending.push(id);
+        if has_just_ended && !self.just_ended_pipelines.contains(&id) {
+            self.just_ended_pipelines.push(id);
         }
 
         self.pipelines.put(id, pipeline, &mut self.dirty);

@@ -236,7 +236,7 @@ impl State {
     }
 
     pub(in crate::apply) fn emit_pipeline_ends(&mut self) {
-        for id in std::mem::take(&mut self.ending) {
+        for id in std::mem::take(&mut self.just_ended_pipelines) {
             let emits_ends = self.feature_level() >= SCHEDULED_PIPELINES_LEVEL;
             if let Some(pipeline) = self.pipeline(id).filter(|pipeline| emits_ends && pipeline.has_ended()) {
                 self.emit(&Event::PipelineEnded { pipeline: id, result: self.pipeline_result(pipeline) });

@@ -109,7 +109,7 @@ macro_rules! rows {
             pub(crate) indexes: Indexes,
             pub(crate) dirty: Dirty,
             /// The pipelines that the current command has ended. Their events are emitted after their jobs' events.
-            pub(crate) ending: Vec<PipelineId>,
+            pub(crate) just_ended_pipelines: Vec<PipelineId>,
         }
 
         impl State {
