@@ -51,7 +51,8 @@ command_fields! {
     SubmitWithOptions in SubmitWithOptions(command) => command.extensions, SubmitWithOptions {
         /// The job is an array of these tasks.
         1, level 3, pub TASKS: TaskSet, named("array");
-        /// The job's dependencies. Refusals of malformed commands contain the names of these constants, so they stay.
+        /// The job's dependencies. Do not rename this or the other constants: their names appear in the refusals of
+        /// malformed commands.
         2, level 3, pub NEEDS: Dependencies, named("depends_on");
         /// When the job may start.
         3, level 3, pub QUEUING: QueueOptions, named("queue");

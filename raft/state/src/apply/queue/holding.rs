@@ -180,6 +180,7 @@ impl State {
         }
         self.check_queued_bytes(spec)
     }
+
     /// The job's spec after the changes in a start request; `None` if there are no changes.
     fn changed_spec(&self, start: &StartJob) -> Result<Option<JobSpec>> {
         if start.spec.is_none() && start.constraints.is_empty() {

@@ -45,14 +45,16 @@ impl State {
         let parent = create.extensions.get(CreateKey::PARENT)?;
         // If the request was made with another API key, check that key again: it may have been revoked since the node
         // authenticated the request.
-        let is_valid = |id| self.api_key(id).is_some_and(|parent| parent.owner == owner && parent.revoked_at.is_none());
-        if !parent.is_none_or(is_valid) {
+        let is_valid = |key: &ApiKey| key.owner == owner && key.revoked_at.is_none();
+        if let Some(parent_id) = parent
+            && !self.api_key(parent_id).is_some_and(is_valid)
+        {
             return Err(Refusal::Forbidden { reason: "this API key was revoked".to_owned() });
         }
 
         let now = self.stamp();
-        let valid = self.api_keys().filter(|key| key.owner == owner && self.check_key_use(key, now).is_ok());
-        check(valid.count() < MAX_KEYS, "key", "at most 100 keys per user; revoke one first")?;
+        let usable_keys = self.api_keys().filter(|key| key.owner == owner && self.check_key_use(key, now).is_ok());
+        check(usable_keys.count() < MAX_KEYS, "key", "at most 100 keys per user; revoke one first")?;
 
         let expires_at = now.plus(create.ttl_ms);
         let key = ApiKey {

@@ -153,9 +153,12 @@ impl State {
         worker: WorkerId,
     ) -> Vec<(String, u64)> {
         // If this check fails, the gateway withholds all secrets from the attempt, so there is nothing to record.
-        let is_withholding = self.feature_level() >= WITHHOLDING_LEVEL;
-        let check = if is_withholding { Self::check_secret_recipient } else { Self::check_secret_users };
-        if check(self, spec, job.owner).is_err() {
+        let access_check = if self.feature_level() >= WITHHOLDING_LEVEL {
+            self.check_secret_recipient(spec, job.owner)
+        } else {
+            self.check_secret_users(spec, job.owner)
+        };
+        if access_check.is_err() {
             return Vec::new();
         }
 

@@ -160,12 +160,21 @@ impl State {
             self.templates.put(name_key(&template.name), template.with(Template::OWNER, &new), &mut self.dirty);
         }
 
-        // Record `to` as the successor of `from`, and of every user whose successor was `from`.
-        let inherited = self.profiles.iter().filter_map(|(user, profile)| Some((*user, profile.successor?)));
-        let inherited = inherited.filter(|(_, (successor, _))| *successor == from).map(|(user, (_, at))| (user, at));
-        for (user, at) in inherited.chain([(from, self.stamp())]).collect::<Vec<_>>() {
-            let earlier = self.profiles.get(&user).and_then(|profile| profile.successor);
-            self.record_access_loss(earlier.map_or(from, |(successor, _)| successor));
+        // Record `to` as the successor of `from`, and of every user whose successor was `from`. Those users keep the
+        // time of their own transfer.
+        let mut transfers = Vec::new();
+        for (user, profile) in self.profiles.iter() {
+            if let Some((successor, at)) = profile.successor
+                && successor == from
+            {
+                transfers.push((*user, at));
+            }
+        }
+        transfers.push((from, self.stamp()));
+
+        for (user, at) in transfers {
+            let old_successor = self.profiles.get(&user).and_then(|profile| profile.successor);
+            self.record_access_loss(old_successor.map_or(from, |(successor, _)| successor));
             self.change_profile(user, |profile| profile.successor = Some((to, at)));
         }
         Ok(Outcome::Done)

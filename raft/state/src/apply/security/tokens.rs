@@ -75,7 +75,7 @@ impl State {
             return self.create_token(context, create);
         }
 
-        let mut replaced = None;
+        let mut revoke_keys_of = None;
         match *binding {
             TokenBinding::Team(ref team) => {
                 check(create.role == Role::Agent, "role", "agent, because the token has a team")?;
@@ -86,18 +86,20 @@ impl State {
                 let role = if matches!(party, Caller::Admin(_)) { Role::Admin } else { Role::User };
                 check(create.role == role, "role", &format!("{}, the role of the user", role.as_str()))?;
                 check(create.uses == 1, "uses", "1, because the token is for one user")?;
-                replaced = Some(party).filter(|party| replace && *party != context.caller);
+                if replace && party != context.caller {
+                    revoke_keys_of = Some(party);
+                }
             }
         }
 
-        let created = self.create_token(context, create)?;
+        let outcome = self.create_token(context, create)?;
         if let Some(token) = self.token(create.token).cloned() {
             self.put_token(token.with(Token::BINDING, binding));
         }
-        if let Some(party) = replaced {
+        if let Some(party) = revoke_keys_of {
             self.revoke_user_keys(context, party, create.token)?;
         }
-        Ok(created)
+        Ok(outcome)
     }
 
     pub(in crate::apply) fn revoke_token(&mut self, context: Context, id: TokenId) -> Result {
@@ -123,21 +125,21 @@ impl State {
     /// Enrolls a node, agent or user with a token, and records the request's nonce, its key and the issued id. A
     /// repeated request gets the same answer, because the first answer may have been lost. This works even after the
     /// token is used up or has expired, until the token is deleted ([`Token::RETENTION_MS`]).
-    pub(in crate::apply) fn use_token(&mut self, context: Context, used: &UseToken) -> Result {
+    pub(in crate::apply) fn use_token(&mut self, context: Context, request: &UseToken) -> Result {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.id;
-        let token = self.indexes.token_secrets.get(&used.secret).and_then(|id| self.token(*id));
+        let token = self.indexes.token_secrets.get(&request.secret).and_then(|id| self.token(*id));
         let token = token.ok_or(Refusal::TokenUnknown)?.clone();
         if token.revoked_at.is_some() {
             return Err(Refusal::TokenRevoked);
         }
-        if token.role != used.role {
+        if token.role != request.role {
             return Err(Refusal::TokenRole);
         }
 
-        if let Some(before) = self.token_uses.get(&(token.id, used.nonce))
+        if let Some(earlier_use) = self.token_uses.get(&(token.id, request.nonce))
             && !crate::armed!("bug::nonce-ignored")
         {
-            return self.repeat_use(before, used, cluster);
+            return self.repeat_use(earlier_use, request, cluster);
         }
 
         if token.expires_at <= self.stamp() {
@@ -146,17 +148,17 @@ impl State {
         if token.used >= token.uses && !crate::armed!("bug::token-uses-unchecked") {
             return Err(Refusal::TokenUsed);
         }
-        self.check_key(used.key)?;
+        self.check_key(request.key)?;
 
-        let issued = self.issue_identity(context, &token, used)?;
-        self.put_token_use(&token, TokenUse { nonce: used.nonce, key: used.key, issued });
-        let used = token.used.saturating_add(1);
-        let used_up_at = (used >= token.uses).then(|| self.stamp());
+        let issued = self.issue_identity(context, &token, request)?;
+        self.put_token_use(&token, TokenUse { nonce: request.nonce, key: request.key, issued });
+        let use_count = token.used.saturating_add(1);
+        let used_up_at = (use_count >= token.uses).then(|| self.stamp());
         self.emit(&Event::TokenUsed { token: token.id, issued });
         if let Caller::Node(node) = issued {
             self.emit(&Event::NodeJoined { node });
         }
-        self.put_token(Token { used, used_up_at, ..token });
+        self.put_token(Token { used: use_count, used_up_at, ..token });
         if let Caller::Agent(worker) = issued {
             self.record_worker_enrollment(worker);
         }
@@ -190,35 +192,35 @@ impl State {
 
     /// Creates the identity that a token grants, and returns it. A token for an existing user only adds a key to that
     /// user.
-    fn issue_identity(&mut self, context: Context, token: &Token, used: &UseToken) -> Result<Caller> {
+    fn issue_identity(&mut self, context: Context, token: &Token, request: &UseToken) -> Result<Caller> {
         let team = match token.binding() {
             Some(TokenBinding::User { user, replace }) => {
                 let party = self.key_holder(user, replace)?;
-                check(!self.is_key_known(used.key), "csr_der", "a request for a new key")?;
+                check(!self.is_key_known(request.key), "csr_der", "a request for a new key")?;
                 if replace {
                     self.revoke_user_keys(context, party, token.id)?;
                 }
-                self.add_user_key(party, used.key);
+                self.add_user_key(party, request.key);
                 return Ok(party);
             }
             Some(TokenBinding::Team(team)) => Some(team),
             None => None,
         };
 
-        let user = || self.user_of_token(token.id).map_or(UserId(used.id), |named| named.id);
+        let user = || self.user_of_token(token.id).map_or(UserId(request.id), |named| named.id);
         let party = match token.role {
-            Role::Node => return self.issue_node(used).map(Caller::Node),
+            Role::Node => return self.issue_node(request).map(Caller::Node),
             // A provisioned worker has the same id as its token, and cannot choose another.
             Role::Agent if self.provisioned_worker(WorkerId(token.id.0)).is_some() => {
                 Caller::Agent(WorkerId(token.id.0))
             }
-            Role::Agent => Caller::Agent(WorkerId(used.id)),
+            Role::Agent => Caller::Agent(WorkerId(request.id)),
             Role::User => Caller::User(user()),
             Role::Admin => Caller::Admin(user()),
         };
 
-        check(used.id != 0 && self.identity(party).is_none(), "id", "an id that is not already in use")?;
-        self.put_identity(Identity::new(party, used.key, self.stamp()).with(Identity::TEAM, &team));
+        check(request.id != 0 && self.identity(party).is_none(), "id", "an id that is not already in use")?;
+        self.put_identity(Identity::new(party, request.key, self.stamp()).with(Identity::TEAM, &team));
         Ok(party)
     }
 

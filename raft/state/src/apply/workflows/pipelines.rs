@@ -303,6 +303,7 @@ impl State {
         }
         total
     }
+
     /// Whether the row of a removed pipeline stays, so that its idempotency key cannot create a second pipeline.
     fn keeps_key(&self, pipeline: &Pipeline) -> bool {
         let until = pipeline.removed_at.unwrap_or(self.stamp()).plus(IDEMPOTENCY_KEY_TTL_MS);

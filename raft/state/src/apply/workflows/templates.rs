@@ -28,20 +28,21 @@ impl State {
         let newest = self.templates.get(&name_key(&put.name)).map_or(0, |template| template.newest);
         let has_capacity = || self.templates.len() < MAX_TEMPLATES || self.templates().count() < MAX_TEMPLATES;
         check(self.template(&put.name).is_some() || has_capacity(), "name", "at most 10,000 templates")?;
-        let known = self.template(&put.name).map(|template| ("template", template.team()));
-        let team = self.checked_team(put.extensions.get(PutTemplate::TEAM)?, known)?;
+        let fixed_team = self.template(&put.name).map(|template| ("template", template.team()));
+        let team = self.checked_team(put.extensions.get(PutTemplate::TEAM)?, fixed_team)?;
 
         // An unchanged file adds no version, unless the caller's runs would ignore the newest version because of its
         // author. An administrator can thus approve a user's file by putting it again.
         let last = self.template_versions(&put.name).next_back();
-        let is_followed =
+        let caller_runs_newest =
             || self.version_for(context.caller, &put.name, None).is_some_and(|file| file.version == newest);
         let dialect = put.extensions.get(PutTemplate::CURRENT_DIALECT)?;
         if let Some(last) = last.filter(|last| last.digest == put.digest).cloned()
-            && (self.feature_level() < TRACKING_LEVEL || is_followed())
+            && (self.feature_level() < TRACKING_LEVEL || caller_runs_newest())
         {
-            // Record it if the same file has now been validated with the current syntax.
-            if let Some(template) = self.template(&put.name).filter(|_| dialect > last.current_dialect()).cloned() {
+            // If the same file has now been validated with the current syntax, mark the stored version accordingly.
+            let gains_dialect = dialect > last.current_dialect();
+            if gains_dialect && let Some(template) = self.template(&put.name).cloned() {
                 self.write_template(template, last.with(TemplateVersion::CURRENT_DIALECT, &dialect));
             }
             return Ok(Outcome::TemplatePut { version: newest, existing: true });
@@ -61,9 +62,10 @@ impl State {
         if self.feature_level() >= ACCESS_LEVEL {
             // If the owner has left the template's team, the caller becomes the owner, so that the old owner cannot
             // read later versions.
-            let stays = |owner: &Caller| team.as_ref().is_none_or(|team| self.is_in_team((*owner).into(), team));
-            extensions = extensions
-                .with(Template::OWNER, &self.template_owner(&put.name).filter(stays).unwrap_or(context.caller));
+            let is_still_in_team =
+                |owner: &Caller| team.as_ref().is_none_or(|team| self.is_in_team((*owner).into(), team));
+            let owner = self.template_owner(&put.name).filter(is_still_in_team).unwrap_or(context.caller);
+            extensions = extensions.with(Template::OWNER, &owner);
         }
 
         self.write_template(

@@ -224,9 +224,9 @@ impl Worker {
     /// The highest value of [`Worker::success_rate`], and the value of a new worker.
     pub const MAX_SUCCESS_RATE: u16 = 1_000;
 
-    /// Updates [`Worker::success_rate`] when an attempt ends. About the last twenty attempts matter. Only exit code 0
-    /// counts as a success. Do not call this for attempts whose end says nothing about the worker: those that were
-    /// cancelled or evicted.
+    /// Updates [`Worker::success_rate`] when an attempt ends. The average reflects roughly the last twenty attempts.
+    /// Only exit code 0 counts as a success. Do not call this for cancelled or evicted attempts, because their end says
+    /// nothing about the worker.
     pub(crate) fn record_result(&mut self, succeeded: bool) {
         let kept = u32::from(self.success_rate.min(Self::MAX_SUCCESS_RATE)) * 7;
         // Round towards the newest result, so that the average can reach 0 and 1,000 again.

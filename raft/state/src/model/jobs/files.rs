@@ -44,8 +44,8 @@ pub const UPLOAD_TTL_MS: u64 = 24 * 3_600_000;
 /// Maximum number of uploads per job or schedule.
 pub const MAX_BUNDLES: usize = 8;
 pub const MAX_INPUTS: usize = 1_000;
-/// Maximum total size of a job's output patterns, in bytes. The same limit applies to the pattern and the destination
-/// folder of each input together.
+/// Maximum total size of a job's output patterns, in bytes. It also limits the combined size of an input's pattern and
+/// destination folder.
 pub const MAX_PATTERN_BYTES: usize = 2_048;
 /// Maximum number of bundles in each list of [`Command::PlaceBundles`](crate::command::Command::PlaceBundles).
 pub const MAX_PLACED: usize = 1_000;

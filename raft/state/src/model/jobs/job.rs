@@ -134,7 +134,7 @@ pub struct Attempt {
     pub worker: WorkerId,
     /// The agent process that owns the attempt.
     pub session: SessionId,
-    /// Sequence of the heartbeat on which the attempt's first lease is based.
+    /// The sequence number of the heartbeat on which the attempt's first lease is based.
     pub heartbeat: u64,
     /// Why the scheduler chose this worker.
     pub choice: Choice,
@@ -425,7 +425,7 @@ pub enum StartFailure {
 /// The totals and checksum that an attempt's complete log must match.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEnd {
-    /// Sequence of the last entry; 0 if there was no output.
+    /// The sequence number of the last entry; 0 if there was no output.
     pub last_sequence: u64,
     /// Number of entries that contain output.
     pub lines: u64,
@@ -443,7 +443,7 @@ pub struct LogPart {
     pub job: JobId,
     pub attempt: u32,
     pub number: u32,
-    /// Sequence of the first log entry in this part.
+    /// The sequence number of the first log entry in this part.
     pub first_sequence: u64,
     /// Nodes that hold at least some of this part, in the order in which the agent connected to them. The agent resends
     /// the whole part after each change of node, so the last node ends up with the most complete copy.

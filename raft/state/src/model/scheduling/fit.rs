@@ -197,21 +197,21 @@ pub fn holds(constraint: &Constraint, worker: &Worker) -> bool {
         Some(actual) if is_architecture => is_same_architecture(actual, expected),
         actual => actual == Some(expected),
     };
-    let listed = || value.split(',').any(|item| equals(item.trim()));
-    let ordered =
+    let is_listed = || value.split(',').any(|item| equals(item.trim()));
+    let ordering =
         || actual.filter(|actual| is_comparable(actual) && is_comparable(value)).map(|actual| compare(actual, value));
 
     match operator.as_str() {
         "=" => equals(value),
         "!=" => !equals(value),
-        "in" => listed(),
-        "not_in" => !listed(),
+        "in" => is_listed(),
+        "not_in" => !is_listed(),
         "exists" => actual.is_some(),
         "not_exists" => actual.is_none(),
-        "<" => ordered().is_some_and(Ordering::is_lt),
-        "<=" => ordered().is_some_and(Ordering::is_le),
-        ">" => ordered().is_some_and(Ordering::is_gt),
-        ">=" => ordered().is_some_and(Ordering::is_ge),
+        "<" => ordering().is_some_and(Ordering::is_lt),
+        "<=" => ordering().is_some_and(Ordering::is_le),
+        ">" => ordering().is_some_and(Ordering::is_gt),
+        ">=" => ordering().is_some_and(Ordering::is_ge),
         _ => false,
     }
 }

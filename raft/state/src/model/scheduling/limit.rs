@@ -87,8 +87,8 @@ impl Group {
     }
 }
 
-/// A quantity that a limit can cap, and for which usage is recorded. A job that waits for several of them reserves them
-/// in the order of the variants, scarcest first.
+/// A quantity that a limit can cap, and for which usage is recorded. The variants are ordered scarcest first. A job
+/// that waits for several measures reserves them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Measure {
     Gpus,
@@ -102,8 +102,8 @@ pub enum Measure {
 impl Measure {
     pub const ALL: [Self; 4] = [Self::Gpus, Self::Memory, Self::Cpu, Self::Jobs];
 
-    /// The amount that one attempt counts. An attempt that requests no CPU counts as one core, because it still uses
-    /// CPU.
+    /// The amount of this measure that one attempt counts against a limit. An attempt that requests no CPU counts as
+    /// one core, because it still uses CPU.
     pub fn of(self, needed: &Capacity) -> u64 {
         match self {
             Self::Gpus => needed.gpu.into(),

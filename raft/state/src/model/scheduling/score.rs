@@ -100,12 +100,12 @@ impl WeightsChange {
 /// The policy that decides whether a job may start on capacity that is reserved for a job ahead of it in the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backfill {
-    /// If estimated run times or timeouts show that the earlier job is not delayed.
+    /// The job may start if estimated run times or timeouts show that it does not delay the earlier job.
     #[default]
     Estimates,
-    /// Only if timeouts prove that the earlier job is not delayed.
+    /// The job may start only if timeouts prove that it does not delay the earlier job.
     Timeouts,
-    /// Never.
+    /// No job may start on capacity that is reserved for another job.
     Off,
 }
 

@@ -12,8 +12,8 @@ use crate::model::{
 };
 
 const LIFETIME_LABEL: &str = "hodei.lifetime";
-/// The time allowed for a job to reach its worker and start. The agent rejects a job whose timeout exceeds the lifetime
-/// that remains on arrival.
+/// The time allowed for a job to reach its worker and start. This margin is needed because the agent rejects a job
+/// whose timeout exceeds the worker's remaining lifetime when the job arrives.
 const START_MARGIN_MS: u64 = 2_000;
 const VERSION_ATTRIBUTE: &str = "label.hodei.agent";
 const AT_LEAST: &str = ">=";

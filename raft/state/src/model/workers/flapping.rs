@@ -155,7 +155,8 @@ impl Flaps {
         (began, now): (Millis, Millis),
         policy: SetAsidePolicy,
     ) -> Option<SetAside> {
-        // Losses with one cause count once. Whatever was already running at the last flap was lost with it.
+        // Losses with the same cause count once. A session or attempt that began before the last flap is taken to have
+        // been lost in that flap.
         let is_part_of_last_flap = self.recent.last().is_some_and(|newest| began < newest.at);
         if policy.flaps == 0 || is_part_of_last_flap {
             return None;
@@ -170,7 +171,8 @@ impl Flaps {
             return None;
         }
 
-        // `streak` doubles the length of each new period. It restarts if the worker has been stable for long enough.
+        // `streak` counts consecutive periods, each twice as long as the one before. The count restarts if the worker
+        // has been stable for long enough.
         if current.is_none() {
             let was_stable = now > self.last_span_end.plus(policy.longest_ms);
             self.streak = if was_stable { 1 } else { self.streak.saturating_add(1) };

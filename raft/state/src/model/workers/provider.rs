@@ -165,7 +165,7 @@ impl Failure {
     }
 }
 
-/// The extension fields of a pool as a command carries them, before their values are checked to decode.
+/// The extension fields of a pool as a command carries them. Unlike those of a row, their values may be malformed.
 pub type PoolFields = Extensions<Pool>;
 
 /// The size, image and number of the workers to provision.

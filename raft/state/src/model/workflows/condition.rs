@@ -31,7 +31,8 @@ pub enum Condition<J = JobId> {
         /// The job that writes the value. `None`: the job ran in an earlier run, and `default` has its value.
         job: Option<J>,
         key: String,
-        /// Used if the job wrote no such value. Without it, the dependent job fails.
+        /// The value to test if the upstream job wrote none under this key. Without a default, the dependent job
+        /// fails in that case.
         default: Option<String>,
         /// What the value is compared with.
         test: Predicate,

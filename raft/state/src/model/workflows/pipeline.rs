@@ -90,8 +90,9 @@ row_fields!(JobOptions {
     9, level 5, pub SETUP_TIMEOUT: u64 => setup_timeout;
     /// Set for a gang: its number of members. Copied to the members.
     10, level 5, pub MACHINES: u32 => machines;
-    /// The job has [variables from its submitter's environment](crate::spec::Execution::captured). They are listed in
-    /// the job's body, but `apply` cannot read a body that is stored as a file. Tasks use their array's flag.
+    /// The job has [variables from its submitter's environment](crate::spec::Execution::captured). The job's body lists
+    /// them, but `apply` needs this flag because it cannot read a body that is stored as a file. Tasks use their
+    /// array's flag.
     11, level 6, pub CAPTURED: ();
     /// The team that a job without [`Self::TEAM`] is charged to. That team gets no access to the job. Copied to tasks.
     12, level 6, pub CHARGED_TEAM: String => only_charged_team;
