@@ -95,7 +95,8 @@ fn scan(file: &File, size: u64, mut progress: Progress, index: &Index) -> io::Re
         if !can_continue {
             break;
         }
-        read_len = if at == 0 { read_len.saturating_mul(4) } else { READ_CHUNK_BYTES };
+        let is_frame_larger_than_buffer = at == 0;
+        read_len = if is_frame_larger_than_buffer { read_len.saturating_mul(4) } else { READ_CHUNK_BYTES };
     }
     Ok(progress)
 }

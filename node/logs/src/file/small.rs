@@ -117,16 +117,19 @@ impl LogFile {
 /// Makes the small ones among these logs durable with one sync. Blocking; only the sync thread calls this.
 pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, pack_files: &PackFiles<LogKey>) {
     let mut written = Vec::new();
-    let record = |log: &'a Arc<LogFile>| {
-        let small = log.small.lock();
-        let progress = log.progress();
-        if !progress.is_small || progress.failed || progress.len == progress.durable_len {
-            return None;
+    let synced = pack_files.write(|| {
+        let mut records = Vec::new();
+        for log in logs {
+            let small = log.small.lock();
+            let progress = log.progress();
+            let needs_sync = progress.is_small && !progress.failed && progress.len != progress.durable_len;
+            if needs_sync {
+                records.push((log.key, small.frames.clone()));
+                written.push((log, progress));
+            }
         }
-        written.push((log, progress));
-        Some((log.key, small.frames.clone()))
-    };
-    let synced = pack_files.write(|| logs.filter_map(record).collect());
+        records
+    });
     if let Err(error) = &synced {
         tracing::error!(%error, logs = written.len(), "cannot write small logs");
     }
