@@ -96,7 +96,7 @@ impl ArchivedJob {
             last_attempt: if request.follow { newest } else { attempt.min(newest) },
             from_sequence: request.from_sequence,
             since_ms: request.since_ms,
-            last: (request.tail > 0).then(|| TailBuffer::new(request.tail)),
+            tail: (request.tail > 0).then(|| TailBuffer::new(request.tail)),
             line_matcher: LineMatcher::new(filter),
             tally: Tally::default(),
             ready: VecDeque::new(),
@@ -117,7 +117,7 @@ struct Replay {
     last_attempt: u32,
     from_sequence: u64,
     since_ms: i64,
-    last: Option<TailBuffer>,
+    tail: Option<TailBuffer>,
     line_matcher: LineMatcher,
     tally: Tally,
     ready: VecDeque<Kind>,
@@ -163,10 +163,10 @@ impl Replay {
     }
 
     fn emit(&mut self, lines: Vec<LogBatch>) {
-        match &mut self.last {
-            Some(last) => {
+        match &mut self.tail {
+            Some(tail) => {
                 for batch in lines {
-                    last.push(batch);
+                    tail.push(batch);
                 }
             }
             None => self.ready.extend(lines.into_iter().map(Kind::Batch)),
@@ -181,9 +181,9 @@ impl Replay {
         }
 
         // Flush the lines that the filter and the tail buffer still hold.
-        let unfinished = self.line_matcher.finish();
-        self.emit(unfinished);
-        self.ready.extend(self.last.take().into_iter().flat_map(TailBuffer::take).map(Kind::Batch));
+        let unfinished_lines = self.line_matcher.finish();
+        self.emit(unfinished_lines);
+        self.ready.extend(self.tail.take().into_iter().flat_map(TailBuffer::take).map(Kind::Batch));
 
         let attempt = self.archived.job.attempts.iter().find(|attempt| attempt.number == self.attempt);
         let log = attempt.and_then(|attempt| attempt.log);

@@ -81,8 +81,8 @@ impl Backups {
     /// Copies the state into `work`, encrypts the copy, uploads it and verifies the upload.
     async fn create_in(&self, work: &Path, config: &BackupConfig, store: &Store) -> Result<(BackupName, u64), String> {
         let failed = |error: std::io::Error| format!("cannot write the backup to {}: {error}", work.display());
-        let copy = work.join("state.snap");
-        let sealed = work.join("sealed");
+        let snapshot_path = work.join("state.snap");
+        let sealed_path = work.join("sealed");
         super::remove_unfinished(&self.dir);
         fs::create_dir(work).map_err(failed)?;
 
@@ -90,25 +90,25 @@ impl Backups {
         // Read the CA before copying the state. A restored node starts with the CA in its files and catches up with
         // the state, so the files must not be newer than the state.
         let ca = self.cas.current();
-        let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
-        let manifest = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
+        let state_copy = self.handle.copy_to(snapshot_path.clone()).await.map_err(failed)?;
+        let manifest = Manifest::of(&state_copy.state, taken_at).ok_or("the cluster is not founded yet")?;
         let cluster = self.cluster.to_string();
         let recovered_at = Millis(manifest.recovered_at_ms);
         let name = BackupName { recovered_at, taken_at: Millis(taken_at.0 / 1_000 * 1_000), cluster };
 
         let dir = self.dir.clone();
         let recipients = config.recipients.clone();
-        let into = sealed.clone();
+        let into = sealed_path.clone();
         let sealing = hodei_raft::os::run_at_low_priority(move || {
             let recipients = Recipients::parse(&recipients)?;
             let keys = [("pki/ca.pem", ca.bundle_pem()), ("pki/ca.key", ca.key_pem())];
-            seal(&into, &recipients, &manifest, &copy, &copied, &dir, &keys)
+            seal(&into, &recipients, &manifest, &snapshot_path, &state_copy, &dir, &keys)
         });
         sealing.await.map_err(|error| error.to_string())??;
 
         hodei_state::failpoint!("backup::before-upload");
         let object = name.to_string();
-        let sent = store.put_file(&object, &sealed).await.map_err(|error| error.to_string())?;
+        let sent = store.put_file(&object, &sealed_path).await.map_err(|error| error.to_string())?;
         if let Err(reason) = store.read_back(&object, sent).await {
             // Try to delete the object, so that it is not mistaken for a valid backup.
             let _ = store.delete(&object).await;
@@ -137,8 +137,8 @@ fn seal(
     into: &Path,
     recipients: &Recipients,
     manifest: &Manifest,
-    copy: &Path,
-    copied: &StateCopy,
+    snapshot_path: &Path,
+    state_copy: &StateCopy,
     dir: &DataDir,
     keys: &[(&str, &str)],
 ) -> Result<(), String> {
@@ -150,8 +150,8 @@ fn seal(
             sealing.add(name, content.as_bytes())?;
         }
         sealing.add(SECRETS_KEY, secrets.as_bytes())?;
-        sealing.add_file("state.snap", copy)?;
-        for payload in &copied.payloads {
+        sealing.add_file("state.snap", snapshot_path)?;
+        for payload in &state_copy.payloads {
             let name = payload.file_name().unwrap_or_default().to_string_lossy();
             sealing.add_file(&format!("payloads/{name}"), payload)?;
         }

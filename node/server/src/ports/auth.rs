@@ -217,7 +217,7 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        // The clone has not been polled ready; the original has. Take the one that is ready.
+        // Tower requires calling the instance on which `poll_ready` has succeeded. So take that, and leave a clone.
         let fresh = self.inner.clone();
         let inner = std::mem::replace(&mut self.inner, fresh);
         let rules = self.rules.clone();
@@ -403,15 +403,15 @@ async fn authorize_http<R: Registry>(
     let Some((_, operation)) = operations::find_route(request.method(), request.uri().path())? else { return Ok(None) };
     let deadline = catch_up_deadline(request);
     let certified = certified(request);
-    let key = bearer::extract_key(request, deadline).await?;
+    let api_key = bearer::extract_key(request, deadline).await?;
     let path = request.uri().path();
 
     // Without an API key, the client certificate decides.
-    let Some(key) = key else {
+    let Some(api_key) = api_key else {
         origin::check_origin(request.headers(), request.uri())?;
         if certified.is_none() {
-            let needed = "an API key is required, as `Authorization: Bearer KEY`, or a client certificate";
-            return Err(error::unauthenticated(needed).into());
+            let message = "an API key is required, as `Authorization: Bearer KEY`, or a client certificate";
+            return Err(error::unauthenticated(message).into());
         }
         let certificate = ClientCertificate::of(request);
         let allowed = authorize_certificate(registry, operation.http_access(), path, certificate, deadline).await;
@@ -419,8 +419,8 @@ async fn authorize_http<R: Registry>(
         return Ok(allowed.map(|allowed| allowed.for_operation(registry, operation)));
     };
 
-    let KeyIdentity { key, caller, scope } =
-        registry.authenticate(&key, deadline).await.inspect_err(|status| log_refusal(path, None, status))?;
+    let KeyIdentity { key: key_id, caller, scope } =
+        registry.authenticate(&api_key, deadline).await.inspect_err(|status| log_refusal(path, None, status))?;
     if let Some(info) = request.extensions().get::<ConnInfo>() {
         info.activity.mark_authenticated();
     }
@@ -428,7 +428,7 @@ async fn authorize_http<R: Registry>(
     // Record the caller before the scope check, so that the audit log can name it in a refusal.
     let peer = Peer { caller, key: [0; 32] };
     request.extensions_mut().insert(peer);
-    request.extensions_mut().insert(key);
+    request.extensions_mut().insert(key_id);
 
     let needed = operation.scope();
     if scope < needed {
@@ -439,7 +439,7 @@ async fn authorize_http<R: Registry>(
 
     let allowed = AuthorizedCaller {
         peer,
-        key: Some(key),
+        key: Some(key_id),
         dates: None,
         scope: Some(scope),
         trust_basis: None,

@@ -46,17 +46,17 @@ async fn sweep(
     history: &mut ListHistory,
 ) -> Result<SweepOutcome, Failure> {
     let began = Instant::now();
-    let listed: Result<_, Failure> = async {
+    let listing: Result<_, Failure> = async {
         let provider = engine.as_deref().map_err(Clone::clone)?;
         let can_list = provisioner.describe(name, provider).await?;
-        let listed = if can_list { provider.list().await? } else { Vec::new() };
-        Ok((provider, listed))
+        let workers = if can_list { provider.list().await? } else { Vec::new() };
+        Ok((provider, workers))
     }
     .await;
-    history.report(provisioner, name, listed.as_ref().err(), began).await;
+    history.report(provisioner, name, listing.as_ref().err(), began).await;
 
-    let (provider, listed) = listed?;
-    if listed.is_empty() {
+    let (provider, workers) = listing?;
+    if workers.is_empty() {
         return Ok(SweepOutcome::Completed);
     }
 
@@ -69,7 +69,7 @@ async fn sweep(
     };
 
     let mut swept = Ok(SweepOutcome::Completed);
-    for entry in listed.into_iter().filter(is_orphan) {
+    for entry in workers.into_iter().filter(is_orphan) {
         tracing::info!(worker = entry.worker, "removing an orphaned worker");
         hodei_state::failpoint!("provision::before-sweep");
         // Continue after a failure, so that one stuck worker does not block the others.

@@ -187,7 +187,7 @@ impl App {
             replica::open_or_replace(&config, &dir, identity, &advertise, start_replica).await?;
         let pki_failure =
             |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", dir.path().display()));
-        let serving = watch::Sender::new(Arc::new(credentials.server_config().map_err(pki_failure)?));
+        let server_tls = watch::Sender::new(Arc::new(credentials.server_config().map_err(pki_failure)?));
         if !identity.log_begun {
             identity.log_begun = true;
             dir.write_identity(&identity)?;
@@ -291,7 +291,7 @@ impl App {
         };
 
         // Serve, and keep the certificates fresh.
-        let mut tasks = app.spawn(ports, http_api, serving.subscribe(), http_tls.subscribe())?;
+        let mut tasks = app.spawn(ports, http_api, server_tls.subscribe(), http_tls.subscribe())?;
         tasks.run(
             "HTTP certificate renewal",
             http_port.run(http_tls, app.ca_tracker.subscribe(), announcer.clone(), app.stop.clone()),
@@ -301,7 +301,7 @@ impl App {
             dir: app.dir.clone(),
             credentials: app.credentials.clone(),
             ca_tracker: app.ca_tracker.clone(),
-            server: serving,
+            server: server_tls,
             client: client_tls,
             warnings: app.peers.warnings.clone(),
             handle: app.handle.clone(),
@@ -343,11 +343,19 @@ impl App {
         let initial_providers = provisioning::initial_providers()?;
         tasks.run("worker provisioning", provisioning::run(provisioner, initial_providers, self.stop.clone()));
 
-        // Accept TLS connections. The HTTP port passes its TLS connections in through `tls_streams`, and HTTP/1.1
-        // connections go out to their server through `http1`.
-        let (http1, connections) = mpsc::channel(64);
-        let (tls_streams, streams) = mpsc::channel(64);
-        let incoming = listener::incoming(grpc, extra_listeners, streams, http1, tls, http_tls, self.stop.clone());
+        // Accept TLS connections, including those that the HTTP port passes on. HTTP/2 connections arrive in
+        // `incoming`, and HTTP/1.1 connections have a channel to their own server.
+        let (http1_sender, http1_receiver) = mpsc::channel(64);
+        let (http_port_sender, http_port_receiver) = mpsc::channel(64);
+        let incoming = listener::incoming(
+            grpc,
+            extra_listeners,
+            http_port_receiver,
+            http1_sender,
+            tls,
+            http_tls,
+            self.stop.clone(),
+        );
 
         // All servers share the same routes and layers.
         let api = http_api(services.clone());
@@ -367,10 +375,10 @@ impl App {
         let service = Measure.layer(drain_layer.layer(auth.layer(routes.clone())));
 
         if let Some(socket) = http {
-            let plain = http::serve(socket, tls_streams, unready, service.clone(), self.stop.clone());
+            let plain = http::serve(socket, http_port_sender, unready, service.clone(), self.stop.clone());
             tasks.spawn("plain HTTP server", async move { plain.await.map_err(|error| error.to_string()) });
         }
-        tasks.run("HTTP/1.1 server", ports::http1::serve(connections, service, self.stop.clone()));
+        tasks.run("HTTP/1.1 server", ports::http1::serve(http1_receiver, service, self.stop.clone()));
         for (name, server, incoming) in [
             (
                 "HTTP/2 server for nodes and agents",

@@ -101,7 +101,7 @@ pub async fn obtain_new_identity(
 
     let (key, mut progress) = begin_or_resume(dir, why)?;
     let mut identity = identity.clone();
-    let mut message = ReplaceRequest {
+    let mut replace_request = ReplaceRequest {
         nonce: base32::decode::<16>(&progress.nonce).ok_or_else(|| damaged(dir))?.to_vec(),
         csr_der: request::create(&key).map_err(certificate_error)?,
         address: address.to_owned(),
@@ -112,7 +112,7 @@ pub async fn obtain_new_identity(
     tracing::error!(node = identity.node_id, why, "quarantined: asking the cluster for a new id");
     let client = Client::new(addresses, tls, REQUEST_TIMEOUT);
     let answer = loop {
-        match client.write(&message).await {
+        match client.write(&replace_request).await {
             Ok(answer) => break answer,
             Err(failure) if [code::UNREACHABLE, code::UNKNOWN].contains(&failure.exit) => {
                 tracing::warn!(why = failure.message, "quarantined: no quorum answers yet; waiting");
@@ -122,7 +122,7 @@ pub async fn obtain_new_identity(
             Err(failure) if failure.code == error::code::FEATURE_LEVEL && identity.level < FEATURE_LEVEL => {
                 identity.level += 1;
                 dir.write_identity(&identity)?;
-                message.feature_level = identity.level;
+                replace_request.feature_level = identity.level;
                 continue;
             }
             Err(failure) => {
@@ -136,12 +136,13 @@ pub async fn obtain_new_identity(
     // Store the CA in use. The new replica knows no member's key, so only that CA can vouch for the other nodes.
     let ca = SigningCa::load(&answer.ca_bundle_pem, &answer.ca_key_pem);
     let ca = ca.map_err(|error| Failure::other(format!("invalid response from the cluster: {error}")))?;
-    let answer = check_response(&identity, &key, &answer)?;
+    let admission = check_response(&identity, &key, &answer)?;
     credentials::write_ca(dir, &ca)?;
+
     // Persist the answer before anything of the old node is changed.
-    progress.answer = Some(answer.clone());
+    progress.answer = Some(admission.clone());
     dir.write_toml(PROGRESS_FILE, &progress)?;
-    adopt_new_identity(dir, &identity, &answer)
+    adopt_new_identity(dir, &identity, &admission)
 }
 
 /// Deletes the files of a replacement in progress.
