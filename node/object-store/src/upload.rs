@@ -87,13 +87,13 @@ pub async fn send(
     len: u64,
     deadline: &Deadline,
 ) -> Result<Checksum, String> {
-    let size = usize::try_from(MIN_PART_BYTES.max(len.div_ceil(MAX_PARTS))).map_err(|error| error.to_string())?;
-    let mut parts = Parts { chunks: chunks.fuse(), rest: Bytes::new(), size, deadline: deadline.clone() };
+    let part_size = usize::try_from(MIN_PART_BYTES.max(len.div_ceil(MAX_PARTS))).map_err(|error| error.to_string())?;
+    let mut parts = Parts { chunks: chunks.fuse(), rest: Bytes::new(), size: part_size, deadline: deadline.clone() };
     let first = parts.next().await?;
 
     // Content that is smaller than one part needs no multipart upload.
     let mut checksum = Checksummer::default();
-    if first.len() < size {
+    if first.len() < part_size {
         checksum.add(&first);
         deadline.extend(first.len() as u64);
         objects.put(path, first.into()).await.map_err(describe_error)?;
@@ -105,12 +105,13 @@ pub async fn send(
     let remaining = stream::try_unfold(parts, |mut parts| async move {
         parts.next().await.map(|part| (!part.is_empty()).then_some((part, parts)))
     });
-    let sending = stream::iter([Ok(first)]).chain(remaining).map_ok(|part| {
+    let part_uploads = stream::iter([Ok(first)]).chain(remaining).map_ok(|part| {
         checksum.add(&part);
-        deadline.extend((size * CONCURRENT_PARTS) as u64);
+        deadline.extend((part_size * CONCURRENT_PARTS) as u64);
         upload.put_part(part.into()).map_err(describe_error)
     });
-    let sent = match sending.try_buffer_unordered(CONCURRENT_PARTS).try_collect().await {
+    let uploaded: Result<(), String> = part_uploads.try_buffer_unordered(CONCURRENT_PARTS).try_collect().await;
+    let sent = match uploaded {
         Ok(()) => upload.complete().await.map_err(describe_error),
         Err(reason) => Err(reason),
     };

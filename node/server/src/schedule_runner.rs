@@ -115,7 +115,7 @@ impl Tasks {
     /// ended, each with its schedule's name.
     async fn step_all(&mut self, handle: &Handle, term: u64, now: WallTime) -> (Duration, Vec<(String, Run)>) {
         let state = handle.view().state;
-        let mut next = None;
+        let mut next_due = None;
         let mut commands = Vec::new();
         let mut live = Vec::new();
 
@@ -127,7 +127,7 @@ impl Tasks {
             let call = Call::new(schedule.owner, Instant::now() + SUBMIT_TIMEOUT);
 
             match step(&state, schedule, &cron, now) {
-                ScheduleStep::Wait(at) => next = next.into_iter().chain(at).min(),
+                ScheduleStep::Wait(at) => next_due = next_due.into_iter().chain(at).min(),
                 ScheduleStep::Propose(command) => commands.push(command),
                 ScheduleStep::Submit(at) => self.spawn(schedule, submit(schedules, call, state.clone(), name, at)),
                 ScheduleStep::Cancel(runs) => self.spawn(schedule, cancel(schedules, call, state.clone(), name, runs)),
@@ -136,14 +136,15 @@ impl Tasks {
 
         // While commands or submissions are under way, check again soon, so that failed ones are retried.
         let is_busy = !commands.is_empty() || !self.running.is_empty();
-        if !commands.is_empty()
-            && let Err(error) = handle.propose_in_term(term, commands, handle.deadline(PROPOSE_TIMEOUT)).await
-        {
-            tracing::debug!(%error, "cannot advance schedules yet");
+        if !commands.is_empty() {
+            let proposed = handle.propose_in_term(term, commands, handle.deadline(PROPOSE_TIMEOUT)).await;
+            if let Err(error) = proposed {
+                tracing::debug!(%error, "cannot advance schedules yet");
+            }
         }
 
         let until_next =
-            next.map_or(CLOCK_INTERVAL, |next: WallTime| Duration::from_millis(next.0.saturating_sub(now.0)));
+            next_due.map_or(CLOCK_INTERVAL, |due: WallTime| Duration::from_millis(due.0.saturating_sub(now.0)));
         let max_wait = if is_busy { RETRY_DELAY } else { CLOCK_INTERVAL };
         (until_next.min(max_wait), live)
     }

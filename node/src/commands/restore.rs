@@ -103,8 +103,8 @@ impl Args {
 
         output::note(format_args!("{source}\n{}", summary(&opened)));
         let address = node.advertised_address(&[], Duration::ZERO).await?;
-        let known = opened.manifest.members.iter().any(|member| member.address.eq_ignore_ascii_case(&address));
-        if !known && !self.as_copy {
+        let is_old_address = opened.manifest.members.iter().any(|member| member.address.eq_ignore_ascii_case(&address));
+        if !is_old_address && !self.as_copy {
             output::note(format_args!(
                 "{address} is not the address of a lost node: agents find the new node only if their --server names it"
             ));
@@ -117,7 +117,8 @@ impl Args {
         }
 
         node.save_settings()?;
-        opened.write(&node.dir, &address, self.as_copy).await.map(|identity| (identity, address))
+        let identity = opened.write(&node.dir, &address, self.as_copy).await?;
+        Ok((identity, address))
     }
 }
 

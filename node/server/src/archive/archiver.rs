@@ -218,15 +218,16 @@ impl<'a> LeaderTerm<'a> {
         let mut jobs = due_jobs(&state, through, now, is_urgent);
         let is_batch_full = jobs.len() == MAX_BATCH_JOBS;
 
-        // Leave out jobs that ended at the current stamp. Another job may still end in the same millisecond, and the
-        // mark could skip it.
+        // Leave out jobs that ended at the state's stamp (the time of the last log entry). A job with a lower id may
+        // still end in the same millisecond, and the archive mark would already be past that job.
         let has_deferred_jobs = jobs.last().is_some_and(|(end, _)| *end >= state.stamp());
         jobs.retain(|(end, _)| *end < state.stamp());
 
         // Write the batch. Now and then, also scan the state for uploaded bundles that are not archived yet.
         let is_scan_due = self.uploads.is_empty() && self.next_upload_scan <= Instant::now();
         if is_scan_due || !jobs.is_empty() || !self.uploads.is_empty() {
-            self.archive.update_ledger(through > START, |_| ()).await?;
+            let has_archived_before = through > START;
+            self.archive.update_ledger(has_archived_before, |_| ()).await?;
             if state.is_private() {
                 self.archive.restrict_access().await?;
             }
@@ -241,7 +242,8 @@ impl<'a> LeaderTerm<'a> {
             self.write_jobs(&batch, &jobs).await?;
         }
 
-        if !is_batch_full || jobs.is_empty() {
+        let has_backlog = is_batch_full && !jobs.is_empty();
+        if !has_backlog {
             self.archive.0.flushes.sleep(POLL_INTERVAL).await;
         }
         if has_deferred_jobs && jobs.is_empty() {
@@ -321,42 +323,43 @@ impl<'a> LeaderTerm<'a> {
         self.write_references(batch, &ids).await?;
         let mut logs = recording::prefetch(batch.hub, &batch.state, &ids).await;
         let writes: Vec<_> = ids.iter().map(|job| batch.write_job(*job, logs.remove(job)).boxed()).collect();
-        let mut written = stream::iter(writes).buffered(PARALLEL_JOBS).boxed();
+        let mut results = stream::iter(writes).buffered(PARALLEL_JOBS).boxed();
 
         // Results arrive in the order of `jobs`, so the mark never passes an unwritten job.
-        // `through` is the last job that has been handled since the mark was advanced.
-        let mut members = MembersByArray::new();
-        let mut bytes = 0;
-        let mut through = None;
+        let mut buffered_tasks = MembersByArray::new();
+        let mut buffered_bytes = 0;
+        let mut next_mark = None;
         let mut losses = 0;
         for position in jobs {
-            match written.next().await {
+            match results.next().await {
                 // A task of an array is buffered until the array's pack is written.
-                Some(Ok(Some((array, member)))) => {
-                    bytes += member.record.len() + member.outputs.as_ref().map_or(0, bytes::Bytes::len);
-                    members.entry(array).or_default().push(member);
+                Some(Ok(Some((array, task)))) => {
+                    buffered_bytes += task.record.len() + task.outputs.as_ref().map_or(0, bytes::Bytes::len);
+                    buffered_tasks.entry(array).or_default().push(task);
                 }
                 // Any other job is in the store now.
                 Some(Ok(None) | Err(Interruption::AlreadyArchived)) | None => {}
+                // Cancel the remaining writes, but keep the progress up to the previous job.
                 Some(Err(interruption)) => {
-                    drop(written);
-                    self.commit(batch, members, through).await?;
+                    drop(results);
+                    self.commit(batch, buffered_tasks, next_mark).await?;
                     return Err(interruption);
                 }
             }
 
-            through = Some(*position);
-            if bytes >= MAX_UNPACKED_BYTES {
-                bytes = 0;
-                losses += self.commit(batch, std::mem::take(&mut members), through.take()).await?;
+            next_mark = Some(*position);
+            if buffered_bytes >= MAX_UNPACKED_BYTES {
+                buffered_bytes = 0;
+                losses += self.commit(batch, std::mem::take(&mut buffered_tasks), next_mark.take()).await?;
             }
         }
 
-        losses += self.commit(batch, members, through).await?;
+        losses += self.commit(batch, buffered_tasks, next_mark).await?;
 
-        // Reset the timer, unless it has expired and this batch has lost data. In that case it stays expired, so that
-        // the next batch does not wait another `UNREADABLE_TIMEOUT` for the same dead nodes.
-        if losses == 0 || !batch.accepts_losses {
+        // If this batch gave up on unreadable data, keep `unreadable_since`. Otherwise the next batch would wait
+        // another `UNREADABLE_TIMEOUT` for the same dead nodes.
+        let gave_up_on_data = batch.accepts_losses && losses > 0;
+        if !gave_up_on_data {
             self.unreadable_since = None;
         }
         Ok(())

@@ -104,10 +104,11 @@ impl Batch<'_> {
 
         // Look up the job's bundles. An array has no outputs of its own: they are stored with its tasks.
         let array_and_number = state.task(id);
+        let is_task = array_and_number.is_some();
         let outputs = state.array(id).is_none().then(|| state.outputs(id, None).next()).flatten();
         let outputs = outputs.filter(|output| output.task != Some(2) || !hodei_state::armed!("bug::task-not-archived"));
-        let uploads = state.job_files(id).map(|files| files.bundles).unwrap_or_default();
-        let uploads = uploads.iter().filter_map(|digest| Some(files::bundle(&state.bundle(digest)?.info))).collect();
+        let digests = state.job_files(id).map(|files| files.bundles).unwrap_or_default();
+        let uploads = digests.iter().filter_map(|digest| Some(files::bundle(&state.bundle(digest)?.info))).collect();
 
         let mut task = Task {
             number: array_and_number.map_or(0, |(_, number)| number),
@@ -121,7 +122,7 @@ impl Batch<'_> {
         // A task's small outputs go into the pack. All other outputs become separate objects.
         let mut packed_outputs = None;
         if let Some(info) = outputs.map(|output| output.bundle) {
-            if array_and_number.is_some() && info.size <= MAX_MEMBER_BYTES as u64 {
+            if is_task && info.size <= MAX_MEMBER_BYTES as u64 {
                 packed_outputs = self.read_small_bundle(info, id).await?;
                 task.is_complete = packed_outputs.is_some();
             } else {
@@ -140,8 +141,8 @@ impl Batch<'_> {
         }
 
         // A record that does not go into a pack is streamed to a separate object.
-        let is_large = record.len() > MAX_MEMBER_BYTES;
-        if is_large || array_and_number.is_none() {
+        let goes_into_pack = is_task && record.len() <= MAX_MEMBER_BYTES;
+        if !goes_into_pack {
             let first = Bytes::from(std::mem::take(&mut record));
             let has_more = !recording.is_finished();
             self.write(&self.archive.keys().job(id), frames(first, &mut recording), has_more).await?;
@@ -198,8 +199,10 @@ impl Batch<'_> {
         let pieces = self.bundles.read(vec![Span::whole(info, None)]).map_err(Interruption::Failed);
         let _permit = self.acquire_permit(info.size > MAX_SMALL_OBJECT_BYTES).await;
         let store = self.archive.store()?;
-        // `?` returns the store's errors. The errors matched below come from reading the bundle on the nodes.
-        let unreadable = match self.upload(&key, pieces.boxed()).await? {
+        let uploaded = self.upload(&key, pieces.boxed()).await?;
+
+        // Errors of the store were returned above. The remaining errors come from reading the bundle on the nodes.
+        let read_error = match uploaded {
             Ok(sent) if sent == expected => {
                 store.read_back(&key, sent).await.map_err(store_error)?;
                 return Ok(true);
@@ -211,7 +214,8 @@ impl Batch<'_> {
             Err(Interruption::Failed(status)) => status,
             Err(other) => return Err(other),
         };
-        self.lose_bundle(info, &unreadable).map(|()| false)
+        self.lose_bundle(info, &read_error)?;
+        Ok(false)
     }
 
     /// Returns whether the archive already has a bundle, and if so renews its marker.

@@ -99,19 +99,24 @@ impl Sweep<'_> {
             let state = (self.state)();
             let (markers, jobs): (Vec<_>, Vec<_>) =
                 objects.iter().partition(|object| object.name.ends_with(MARKER_SUFFIX));
-            let (stale, fresh): (Vec<_>, Vec<_>) = markers.into_iter().partition(|marker| self.is_stale(marker));
-            let used: HashSet<_> = fresh.into_iter().map(|marker| stem(&marker.name)).collect();
+            let (stale_markers, fresh_markers): (Vec<_>, Vec<_>) =
+                markers.into_iter().partition(|marker| self.is_stale(marker));
+            let marked_jobs: HashSet<_> = fresh_markers.into_iter().map(|marker| stem(&marker.name)).collect();
 
             for object in jobs {
                 let name = stem(&object.name);
-                match name.parse() {
-                    Ok(_) if object.modified_ms >= self.cutoff_ms => {}
-                    Ok(id) if used.contains(name) || is_needed(&state, id) => self.spare(id).await?,
-                    Ok(id) => expired.push(id),
-                    Err(_) => {}
+                let Ok(id) = name.parse::<JobId>() else { continue };
+                if object.modified_ms >= self.cutoff_ms {
+                    continue;
+                }
+
+                if marked_jobs.contains(name) || is_needed(&state, id) {
+                    self.spare(id).await?;
+                } else {
+                    expired.push(id);
                 }
             }
-            self.archive.delete(stale.into_iter().map(|marker| marker.name.clone()).collect()).await?;
+            self.archive.delete(stale_markers.into_iter().map(|marker| marker.name.clone()).collect()).await?;
         }
 
         // Delete only after scanning all shards, because sparing an array also spares the arrays that it retried.

@@ -32,8 +32,8 @@ const MAX_FRAME_BYTES: usize = 64 << 20;
 const MAX_LINEAGE: usize = 1_000;
 /// In the cache, a pack weighs its number of tasks, but at least this much.
 const MIN_PACK_WEIGHT: usize = 256;
-/// A job id contains a timestamp. If that is this close to the job's submission, no earlier job can have had the id:
-/// the state would still have that job's tombstone.
+/// A job id contains a timestamp. If the job was submitted within this window of that timestamp, its id is not reused:
+/// the state would still have the tombstone of an earlier job with the same id, and would have rejected the new job.
 const FRESH_ID_WINDOW_MS: u64 = 600_000;
 
 /// A job as it was when it was archived.

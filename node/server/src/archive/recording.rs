@@ -107,8 +107,11 @@ impl<'a> Recording<'a> {
 
         let mut items = Vec::new();
         let mut weight = 0;
-        while let Some(&attempt) = self.attempts.front().filter(|_| weight < FRAME_WEIGHT) {
-            let end = match self.next_event(attempt).await.map(|event| event.kind) {
+        while weight < FRAME_WEIGHT
+            && let Some(&attempt) = self.attempts.front()
+        {
+            let event = self.next_event(attempt).await;
+            let log_end = match event.map(|event| event.kind) {
                 Ok(Some(Kind::Batch(batch))) => {
                     self.tally.add(&batch);
                     weight += record::weight(&batch);
@@ -119,7 +122,10 @@ impl<'a> Recording<'a> {
                 Ok(_) => continue,
                 Err(status) => Err(status),
             };
-            items.push(Item::End(attempt, self.end_attempt(attempt, end).await?));
+
+            // The attempt's log has ended, or cannot be read any further.
+            let end = self.end_attempt(attempt, log_end).await?;
+            items.push(Item::End(attempt, end));
         }
 
         let header = self.header.take();

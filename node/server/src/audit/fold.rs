@@ -29,7 +29,8 @@ impl Fold {
         }
 
         let mut key = (line.actor, line.endpoint, line.result.clone());
-        if self.0.len() >= MAX_CALLERS && !self.0.contains_key(&key) {
+        let has_too_many_callers = self.0.len() >= MAX_CALLERS && !self.0.contains_key(&key);
+        if has_too_many_callers {
             line.actor = Actor::default();
             key.0 = line.actor;
         }

@@ -62,15 +62,17 @@ impl Writer {
                 window_end = Instant::now() + FOLD_WINDOW;
             }
 
-            // Expired files are removed only with the first write of each day.
-            // For every other write, `keep` is `None`.
-            let days = self.days(&lines);
-            let newest = days.keys().next_back().filter(|date| **date > last_date).cloned();
-            let directory = self.directory.clone();
-            let keep = newest.is_some().then_some(self.keep);
-            last_date = newest.unwrap_or(last_date);
-            if !days.is_empty() {
-                let written = spawn_blocking(move || write(&directory, &days, keep)).await;
+            let text_by_date = self.days(&lines);
+            if let Some(newest_date) = text_by_date.keys().next_back() {
+                // Expired files are removed only with the first write of each day.
+                let is_new_day = *newest_date > last_date;
+                let retention = is_new_day.then_some(self.keep);
+                if is_new_day {
+                    last_date.clone_from(newest_date);
+                }
+
+                let directory = self.directory.clone();
+                let written = spawn_blocking(move || write(&directory, &text_by_date, retention)).await;
                 let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
                 // Warn only of the first of several consecutive failures.
                 if last_write_succeeded && let Err(error) = &written {

@@ -90,18 +90,22 @@ fn access_hash(state: &State) -> u64 {
         id[..16].copy_from_slice(&secret.id.0.to_be_bytes());
         (id, None)
     });
-    let all = identities.chain(tokens).chain(keys).chain(secrets);
+    let credentials = identities.chain(tokens).chain(keys).chain(secrets);
 
-    let cas = state.cas().map(|ca| ca.changed_at.0.wrapping_add(ca.state as u64)).fold(0, u64::wrapping_add);
-    let rights = u64::try_from(state.rights_hash() >> 64).unwrap_or_default();
+    let cas_hash = state.cas().map(|ca| ca.changed_at.0.wrapping_add(ca.state as u64)).fold(0, u64::wrapping_add);
+    let rights_hash = u64::try_from(state.rights_hash() >> 64).unwrap_or_default();
 
-    // Fold each row into a `u64`, with a different factor if it is revoked. Summing these makes the hash independent
-    // of the order of the rows.
-    all.fold(cas ^ rights, |sum, (key, revoked_at)| {
-        let first = u64::from_be_bytes(key[..8].try_into().expect("eight bytes"));
-        let last = u64::from_be_bytes(key[8..16].try_into().expect("eight bytes"));
-        sum.wrapping_add((first ^ last.rotate_left(17)).wrapping_mul(revoked_at.map_or(3, |_| 5)))
-    })
+    // A sum does not depend on the order of the rows.
+    let hashes = credentials.map(|(key, revoked_at)| credential_hash(&key[..], revoked_at.is_some()));
+    hashes.fold(cas_hash ^ rights_hash, u64::wrapping_add)
+}
+
+/// Hashes the first 16 bytes of `key`, such that a revocation changes the result.
+fn credential_hash(key: &[u8], is_revoked: bool) -> u64 {
+    let high = u64::from_be_bytes(key[..8].try_into().expect("eight bytes"));
+    let low = u64::from_be_bytes(key[8..16].try_into().expect("eight bytes"));
+    let factor = if is_revoked { 5 } else { 3 };
+    (high ^ low.rotate_left(17)).wrapping_mul(factor)
 }
 
 #[cfg(test)]

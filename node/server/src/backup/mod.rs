@@ -172,8 +172,11 @@ impl Backups {
         let state = self.handle.view().state;
         let recovered_at = state.cluster().and_then(|cluster| cluster.recovered_at).unwrap_or_default();
         let store = self.store(config).await?;
-        if is_leader && !self.write_heartbeat(&store, recovered_at).await? {
-            return Ok(());
+        if is_leader {
+            let is_replaced = !self.write_heartbeat(&store, recovered_at).await?;
+            if is_replaced {
+                return Ok(());
+            }
         }
 
         // List the backups each time, because another node may have created one, or a user may have deleted one.
@@ -186,11 +189,12 @@ impl Backups {
         self.status.lock().newest = newest;
 
         // A follower that has a leader expects to see a recent heartbeat.
-        if !is_leader
-            && self.handle.status().quorum
-            && self.read_heartbeat(&store).await?.is_none_or(|alive| Millis(alive.at_ms).plus(LIVENESS_WINDOW_MS) < now)
-        {
-            return Err("the leader does not write to it; do all nodes share it?".to_owned());
+        if !is_leader && self.handle.status().quorum {
+            let heartbeat = self.read_heartbeat(&store).await?;
+            let is_recent = heartbeat.is_some_and(|heartbeat| now <= Millis(heartbeat.at_ms).plus(LIVENESS_WINDOW_MS));
+            if !is_recent {
+                return Err("the leader does not write to it; do all nodes share it?".to_owned());
+            }
         }
 
         changes.observe(&state, now);

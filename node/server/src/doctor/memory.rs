@@ -15,7 +15,7 @@ use hodei_raft::{ClusterFull, Handle, StorageConfig};
 use hodei_state::ids::{Millis, NodeId};
 use tokio::time::sleep;
 
-use super::{Severity, finding, space};
+use super::{Severity, finding, nodes::node_list, space};
 use crate::members::peers::Peers;
 
 /// How often memory usage is sampled. Submissions can consume about 5 MB in this time.
@@ -42,37 +42,15 @@ enum Resource {
 
 /// Samples this node's memory and disk space forever, and tells `handle` whether the cluster is full.
 pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
-    let me = handle.node_id();
-    let mut is_short = false;
+    let mut is_memory_short = false;
     loop {
-        // Publish this node's shortages.
-        let now = Millis(clock::unix_seconds().unsigned_abs() * 1_000);
-        let usage = read_proc_bytes("/proc/self/status", "RssAnon:").zip(limit());
-        let jobs = handle.inspect(|state| state.estimated_memory_bytes(now));
-        let own = usage.and_then(|(used, limit)| examine(me, used, limit, jobs, is_short));
-        is_short = own.is_some();
-        let disk = logs.is_disk_used_up().then(|| {
-            let problem = "has almost no disk space or inodes left, and stores no long logs and no files";
-            let message = format!("node {me} {problem}{}", space::largest_job(logs));
-            finding("disk_full", Severity::Critical, format!("node/{me}"), message, "df -h; df -i")
-        });
-        peers.warnings.set_shortages(own.into_iter().chain(disk).collect());
+        let memory_shortage = examine_own_memory(handle, is_memory_short);
+        is_memory_short = memory_shortage.is_some();
+        let disk_shortage = examine_own_disk(handle.node_id(), logs);
+        peers.warnings.set_shortages(memory_shortage.into_iter().chain(disk_shortage).collect());
         peers.warnings.set_held_logs(logs.is_disk_short(), logs.held_logs());
 
-        // Decide from all nodes' shortages whether the cluster is full.
-        let short = |code| {
-            peers
-                .warnings
-                .shortages_with_code(me, code)
-                .into_iter()
-                .map(|(node, found)| (node, Severity::of(&found)))
-                .collect()
-        };
-        let answers = |node| node == me || peers.heard_within(node, SILENCE_TIMEOUT);
-        let voters = handle.status().voters;
-        let full = check_cluster_full(&voters, &short("memory"), answers, Resource::Memory)
-            .or_else(|| check_cluster_full(&voters, &short("disk_full"), answers, Resource::DiskSpace));
-
+        let full = assess_shortages(handle, peers);
         if full != handle.full() {
             match &full {
                 Some(ClusterFull { reason, is_critical, .. }) => {
@@ -85,6 +63,35 @@ pub async fn watch(handle: &Handle, peers: &Peers, logs: &Hub) {
 
         sleep(SAMPLE_INTERVAL).await;
     }
+}
+
+fn examine_own_memory(handle: &Handle, was_short: bool) -> Option<Finding> {
+    let now = Millis(clock::unix_seconds().unsigned_abs() * 1_000);
+    let usage = read_proc_bytes("/proc/self/status", "RssAnon:").zip(limit());
+    let job_bytes = handle.inspect(|state| state.estimated_memory_bytes(now));
+    usage.and_then(|(used, limit)| examine(handle.node_id(), used, limit, job_bytes, was_short))
+}
+
+fn examine_own_disk(me: NodeId, logs: &Hub) -> Option<Finding> {
+    logs.is_disk_used_up().then(|| {
+        let problem = "has almost no disk space or inodes left, and stores no long logs and no files";
+        let message = format!("node {me} {problem}{}", space::largest_job(logs));
+        finding("disk_full", Severity::Critical, format!("node/{me}"), message, "df -h; df -i")
+    })
+}
+
+/// Decides from the shortages that all nodes have reported whether the cluster is full.
+fn assess_shortages(handle: &Handle, peers: &Peers) -> Option<ClusterFull> {
+    let me = handle.node_id();
+    let severities = |code| {
+        let shortages = peers.warnings.shortages_with_code(me, code);
+        shortages.into_iter().map(|(node, shortage)| (node, Severity::of(&shortage))).collect()
+    };
+    let answers = |node| node == me || peers.heard_within(node, SILENCE_TIMEOUT);
+
+    let voters = handle.status().voters;
+    check_cluster_full(&voters, &severities("memory"), answers, Resource::Memory)
+        .or_else(|| check_cluster_full(&voters, &severities("disk_full"), answers, Resource::DiskSpace))
 }
 
 /// Reports a node's memory shortage. All amounts are in bytes.
@@ -115,30 +122,30 @@ pub fn examine_cluster(handle: &Handle) -> Option<Finding> {
 /// The cluster is full if some voter is short of `resource`, and the remaining responsive voters are not a majority.
 fn check_cluster_full(
     voters: &[NodeId],
-    short: &BTreeMap<NodeId, Severity>,
+    shortages: &BTreeMap<NodeId, Severity>,
     answers: impl Fn(NodeId) -> bool,
     resource: Resource,
 ) -> Option<ClusterFull> {
     let is_memory_short = resource == Resource::Memory;
     let resource_name = if is_memory_short { "memory" } else { "disk space" };
 
-    // Returns the voters with a shortage of at least this severity and the silent voters, if the rest is no majority.
-    let lacks_majority = |from: Severity| {
-        let (short, others): (Vec<NodeId>, Vec<_>) = voters.iter().partition(|node| short.get(node) >= Some(&from));
-        let (available, silent): (Vec<NodeId>, Vec<_>) = others.into_iter().partition(|node| answers(*node));
-        (!short.is_empty() && available.len() <= voters.len() / 2).then_some((short, silent))
+    // Returns the voters with a shortage and the silent voters, if the remaining voters are not a majority.
+    let unavailable_voters = |min_severity: Severity| {
+        let (short_voters, others): (Vec<NodeId>, Vec<_>) =
+            voters.iter().partition(|node| shortages.get(node) >= Some(&min_severity));
+        let (available, silent_voters): (Vec<NodeId>, Vec<_>) = others.into_iter().partition(|node| answers(*node));
+        let lacks_majority = available.len() <= voters.len() / 2;
+        (lacks_majority && !short_voters.is_empty()).then_some((short_voters, silent_voters))
     };
 
-    let names = |nodes: &[NodeId]| nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ");
-    let reason = match lacks_majority(Severity::Warning)? {
-        (short, silent) if silent.is_empty() => format!("{resource_name} is short on {}", names(&short)),
-        (short, silent) => {
-            format!("{resource_name} is short on {}, and there is no answer from {}", names(&short), names(&silent))
-        }
-    };
+    let (short_voters, silent_voters) = unavailable_voters(Severity::Warning)?;
+    let mut reason = format!("{resource_name} is short on {}", node_list(&short_voters));
+    if !silent_voters.is_empty() {
+        reason = format!("{reason}, and there is no answer from {}", node_list(&silent_voters));
+    }
     Some(ClusterFull {
         reason,
-        is_critical: is_memory_short && lacks_majority(Severity::Critical).is_some(),
+        is_critical: is_memory_short && unavailable_voters(Severity::Critical).is_some(),
         is_memory_short,
     })
 }

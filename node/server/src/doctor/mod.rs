@@ -188,9 +188,9 @@ impl Doctor {
         findings.extend(job_users::examine_root(&view.state));
         // Add each node's local findings. This node's own report may be seconds old, so its `JOBS_READ_KEYS` finding
         // is left out and computed afresh.
-        let own = format!("node/{me}");
-        findings
-            .extend(reported.into_iter().filter(|found| found.code != job_users::JOBS_READ_KEYS || found.about != own));
+        let about_me = format!("node/{me}");
+        let is_recomputed = |finding: &Finding| finding.code == job_users::JOBS_READ_KEYS && finding.about == about_me;
+        findings.extend(reported.into_iter().filter(|finding| !is_recomputed(finding)));
         findings.extend(job_users::examine_keys(&view.state, me, &THIS_MACHINE));
         findings.extend(memory::examine_cluster(&self.handle));
 

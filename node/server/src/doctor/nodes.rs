@@ -40,17 +40,24 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     findings.extend(members().filter_map(|member| down(facts, member)));
     findings.extend(members().filter_map(|member| offline(facts, member)));
 
-    // Report members that do not vote yet, and removed members that still vote. This node counts as joining even if
-    // its own state lacks it, which is so until it has replayed the log up to its enrollment.
-    let unlisted = facts.state.member(facts.me).is_none().then_some(facts.me);
-    let joining = members().map(|member| member.id).chain(unlisted).filter(|node| !facts.voters.contains(node));
-    let joining = joining.map(|node| (node, format!("node {node} has joined, but does not vote yet")));
-    let leaving = facts.voters.iter().filter(|node| !facts.state.is_member(**node)).map(|node| {
-        let message = facts.blocked_removal.clone();
-        (*node, message.unwrap_or_else(|| format!("node {node} is removed, but still has a vote")))
-    });
-    for (node, message) in joining.chain(leaving) {
-        findings.push(finding("members_change", Warning, format!("node/{node}"), message, STATUS_COMMAND));
+    let change = |node: NodeId, message: String| {
+        finding("members_change", Warning, format!("node/{node}"), message, STATUS_COMMAND)
+    };
+
+    // A new node is missing from its own state until it has replayed the log up to its enrollment.
+    let unlisted_self = facts.state.member(facts.me).is_none().then_some(facts.me);
+    for node in members().map(|member| member.id).chain(unlisted_self) {
+        if !facts.voters.contains(&node) {
+            findings.push(change(node, format!("node {node} has joined, but does not vote yet")));
+        }
+    }
+
+    for &node in facts.voters {
+        if !facts.state.is_member(node) {
+            let advice = facts.blocked_removal.clone();
+            let message = advice.unwrap_or_else(|| format!("node {node} is removed, but still has a vote"));
+            findings.push(change(node, message));
+        }
     }
     findings
 }
@@ -73,13 +80,16 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
     let except = if failed.is_empty() { String::new() } else { format!(" (not {})", node_list(&failed)) };
     let working = format!("{healthy_count} of {voters} nodes work{except}");
 
-    // Why the quorum counts as lost; `None` if it does not. If another node reaches a leader, a quorum exists.
-    let reason = match facts.leaderless.filter(|since| *since >= LEADERLESS_GRACE_PERIOD) {
-        _ if facts.is_led_elsewhere => None,
-        Some(since) => Some(format!("no node has led for {} minutes{}", since.as_secs() / 60, silent(facts))),
-        None => (voters > 1 && healthy_count < needed).then(|| working.clone()),
+    let long_leaderless = facts.leaderless.filter(|duration| *duration >= LEADERLESS_GRACE_PERIOD);
+    let no_quorum_reason = if facts.is_led_elsewhere {
+        // Another node reaches a leader, so a quorum exists.
+        None
+    } else if let Some(duration) = long_leaderless {
+        Some(format!("no node has led for {} minutes{}", duration.as_secs() / 60, silent(facts)))
+    } else {
+        (voters > 1 && healthy_count < needed).then(|| working.clone())
     };
-    let lost = reason.map(|reason| {
+    let no_quorum = no_quorum_reason.map(|reason| {
         let message = format!(
             "{reason}: nothing can be changed. Start the nodes that are off; if they are lost, see docs/lost-majority.md"
         );
@@ -92,7 +102,7 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
             format!("{working}: if one more fails, nothing can be changed. Start a node, or let another machine join");
         finding("no_spare", Warning, String::new(), message, START_COMMAND)
     });
-    lost.into_iter().chain(no_spare).collect()
+    no_quorum.into_iter().chain(no_spare).collect()
 }
 
 /// A clause for the `no_quorum` message that names the voters that do not answer. It does not go by health, because

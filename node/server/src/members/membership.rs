@@ -166,11 +166,11 @@ fn next_step(state: &State, raft: &Status, may_wait_for_pair: bool) -> Membershi
         return MembershipStep::Remove(member.id);
     }
 
-    let present: Vec<_> = state.members().filter(|member| member.removed_at.is_none()).collect();
-    if let Some(new) = present.iter().find(|member| !raft.has_member(member.id)) {
+    let members: Vec<_> = state.members().filter(|member| member.removed_at.is_none()).collect();
+    if let Some(new) = members.iter().find(|member| !raft.has_member(member.id)) {
         return MembershipStep::Add(new.id);
     }
-    let learners: Vec<_> = present.iter().filter(|member| raft.learners.contains(&member.id)).collect();
+    let learners: Vec<_> = members.iter().filter(|member| raft.learners.contains(&member.id)).collect();
     if learners.is_empty() {
         return MembershipStep::Idle;
     }
@@ -178,7 +178,9 @@ fn next_step(state: &State, raft: &Status, may_wait_for_pair: bool) -> Membershi
     // Collect the learners that can be promoted. A learner that takes an old member's place gets a step of its own.
     let mut ready = Vec::new();
     for learner in learners.iter().filter(|learner| caught_up(raft, learner.id)) {
-        if let Some(old) = state.predecessor_at_address(learner.id).filter(|_| state.feature_level() >= RETIRE_LEVEL) {
+        if state.feature_level() >= RETIRE_LEVEL
+            && let Some(old) = state.predecessor_at_address(learner.id)
+        {
             // The learner answers at the address of `old`, so `old` has either lost its disk or moved. If it is still
             // alive, it has moved and will announce its new address in a moment.
             if is_alive(raft, old.id) {

@@ -53,22 +53,22 @@ enum LocalAddress {
 
 impl AdvertisedAddress {
     /// Finds the address to advertise. If the machine has several addresses, the routes to `members` decide, and then
-    /// `before`, the node's previous address. If the machine has no address and members run on other machines, this
-    /// returns `before`, or else waits up to `timeout` for an address.
+    /// `previous`, the node's previous address. If the machine has no address and members run on other machines, this
+    /// returns `previous`, or else waits up to `timeout` for an address.
     ///
     /// # Errors
     /// Bad input if the choice between several addresses is ambiguous. Unreachable if the machine has no address.
     pub async fn find(
         &self,
         members: &[String],
-        before: Option<&str>,
+        previous: Option<&str>,
         timeout: Option<Duration>,
     ) -> Result<String, Failure> {
         let &Self::Any { port, v6 } = self else { return Ok(self.configured()) };
 
         let started = Instant::now();
         let mut has_warned = false;
-        let before = before.and_then(|address| address.parse::<SocketAddr>().ok()).map(|address| address.ip());
+        let previous_ip = previous.and_then(|address| address.parse::<SocketAddr>().ok()).map(|address| address.ip());
 
         loop {
             let member_ips = addresses_of(members).await;
@@ -76,35 +76,34 @@ impl AdvertisedAddress {
             let is_single_machine =
                 members.is_empty() || (!member_ips.is_empty() && member_ips.iter().all(IpAddr::is_loopback));
 
-            let ip = match detect(v6, &member_ips) {
-                LocalAddress::One(ip) => ip,
-                LocalAddress::Several(all) => match before.filter(|before| all.contains(before)) {
-                    Some(before) => before,
-                    None => return Err(ambiguous(&all)),
+            let chosen_ip = match detect(v6, &member_ips) {
+                LocalAddress::One(ip) => Some(ip),
+                LocalAddress::Several(candidates) => match previous_ip {
+                    Some(ip) if candidates.contains(&ip) => Some(ip),
+                    _ => return Err(ambiguous(&candidates)),
                 },
                 LocalAddress::Nothing if is_single_machine => {
                     if needs_ipv6(v6) {
                         tracing::warn!("{}", no_address(v6));
                     }
-                    loopback(v6)
+                    Some(loopback(v6))
                 }
-                LocalAddress::Nothing => match before.filter(|before| !before.is_loopback()) {
-                    // The machine will probably get the same address again. If not, `monitor` announces the new one.
-                    Some(before) => before,
-                    None if timeout.is_some_and(|timeout| started.elapsed() >= timeout) => {
-                        return Err(Failure::unreachable(no_address(v6)));
-                    }
-                    None => {
-                        if !has_warned {
-                            tracing::warn!("{}; waiting", no_address(v6));
-                        }
-                        has_warned = true;
-                        sleep(ADDRESS_POLL_INTERVAL).await;
-                        continue;
-                    }
-                },
+                // The machine will probably get the same address again. If not, `monitor` announces the new one.
+                LocalAddress::Nothing => previous_ip.filter(|ip| !ip.is_loopback()),
             };
-            return Ok(SocketAddr::new(ip, port).to_string());
+            if let Some(ip) = chosen_ip {
+                return Ok(SocketAddr::new(ip, port).to_string());
+            }
+
+            // Wait for the machine to get an address.
+            if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
+                return Err(Failure::unreachable(no_address(v6)));
+            }
+            if !has_warned {
+                tracing::warn!("{}; waiting", no_address(v6));
+            }
+            has_warned = true;
+            sleep(ADDRESS_POLL_INTERVAL).await;
         }
     }
 
@@ -118,11 +117,17 @@ impl AdvertisedAddress {
     }
 
     /// Announces a new address whenever the machine loses the advertised one, until `stop`.
-    pub async fn monitor(self, own: Arc<Announcer>, peers: Arc<Peers>, dir: Arc<DataDir>, stop: CancellationToken) {
+    pub async fn monitor(
+        self,
+        announcer: Arc<Announcer>,
+        peers: Arc<Peers>,
+        dir: Arc<DataDir>,
+        stop: CancellationToken,
+    ) {
         let Self::Any { port, v6 } = self else { return stop.cancelled().await };
 
         while stop.run_until_cancelled(sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
-            let advertised = own.announcement().address;
+            let advertised = announcer.announcement().address;
             let advertised_ip = advertised.parse::<SocketAddr>().ok().map(|address| address.ip());
             // Keep the address as long as the machine has it. A loopback address is replaced as soon as possible.
             if advertised_ip.is_some_and(|ip| !ip.is_loopback() && is_local(ip)) {
@@ -136,10 +141,11 @@ impl AdvertisedAddress {
                 continue;
             }
 
-            let own = own.clone();
+            let announcer = announcer.clone();
             let dir = dir.clone();
-            let new = address.clone();
-            match spawn_blocking(move || own.announce_address(&dir, &new, 0)).await {
+            let new_address = address.clone();
+            let announced = spawn_blocking(move || announcer.announce_address(&dir, &new_address, 0)).await;
+            match announced {
                 Ok(Ok(())) => tracing::info!(before = advertised, address, "this node's address has changed"),
                 Ok(Err(failure)) => tracing::warn!(%failure, address, "cannot announce this node's new address"),
                 Err(error) => tracing::error!(%error, "the task that announces this node's new address failed"),
@@ -198,12 +204,12 @@ fn source_address(target: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Chooses the address to advertise from the machine's interfaces, `own`. `v6` says whether IPv6 addresses qualify, and
+/// Chooses the address to advertise from the machine's interfaces. `v6` says whether IPv6 addresses qualify, and
 /// `source_address` returns the address from which the kernel sends to a target.
 fn choose(
     v6: bool,
     members: &[IpAddr],
-    own: &[Interface],
+    interfaces: &[Interface],
     source_address: impl Fn(IpAddr) -> Option<IpAddr>,
 ) -> LocalAddress {
     let is_usable = |ip: &IpAddr| match ip {
@@ -215,17 +221,18 @@ fn choose(
     let members = members.iter().copied().filter(|member| !member.is_loopback());
     let default_route_targets = DEFAULT_ROUTE_TARGETS.iter().filter_map(|address| address.parse().ok());
     // The route to one of the machine's own addresses says nothing about how other machines reach it.
-    let is_own = |ip: &IpAddr| own.iter().any(|own| own.address == *ip);
+    let is_own = |ip: &IpAddr| interfaces.iter().any(|interface| interface.address == *ip);
     let targets = members.filter(|member| !is_own(member)).chain(default_route_targets);
     if let Some(ip) = targets.filter_map(source_address).find(|ip| is_usable(ip)) {
         return LocalAddress::One(ip);
     }
 
     // There is no usable route, so choose among the interfaces.
-    let is_internal = |own: &&Interface| HOST_ONLY_PREFIXES.iter().any(|prefix| own.name.starts_with(prefix));
-    let (internal, external): (Vec<_>, Vec<_>) =
-        own.iter().filter(|own| is_usable(&own.address)).partition(is_internal);
-    let preferred = if external.is_empty() { internal } else { external };
+    let is_host_only =
+        |interface: &&Interface| HOST_ONLY_PREFIXES.iter().any(|prefix| interface.name.starts_with(prefix));
+    let (host_only, external): (Vec<_>, Vec<_>) =
+        interfaces.iter().filter(|interface| is_usable(&interface.address)).partition(is_host_only);
+    let preferred = if external.is_empty() { host_only } else { external };
     let mut candidates: Vec<_> = preferred.iter().map(|interface| interface.address).collect();
     // Prefer IPv4: on most dual-stack machines, the IPv6 addresses change.
     if candidates.iter().any(IpAddr::is_ipv4) {

@@ -68,11 +68,7 @@ impl TwinDetector {
             return self.yield_to_twin(address).await;
         }
 
-        let dir = self.dir.clone();
-        let address = self.myself.address();
-        if let Ok(Err(failure)) = spawn_blocking(move || save_address(&dir, &address)).await {
-            tracing::warn!(%failure, "cannot save this node's address");
-        }
+        self.save_own_address().await;
         self.peers.resume_sending();
 
         // From now on, watch for members that have recorded another process under this node's id.
@@ -91,14 +87,27 @@ impl TwinDetector {
 
             // The other process has exited, or `identity.toml` was restored from an older copy.
             tracing::warn!(address, "other members have a stale address for this node; announcing the current one");
-            let announcer = self.myself.announcer.clone();
-            let dir = self.dir.clone();
-            let current = self.myself.address();
-            if let Ok(Err(failure)) =
-                spawn_blocking(move || announcer.announce_address(&dir, &current, start_counter)).await
-            {
-                tracing::warn!(%failure, "cannot announce this node's address");
-            }
+            self.announce_own_address(start_counter).await;
+        }
+    }
+
+    async fn save_own_address(&self) {
+        let dir = self.dir.clone();
+        let address = self.myself.address();
+        let saved = spawn_blocking(move || save_address(&dir, &address)).await;
+        if let Ok(Err(failure)) = saved {
+            tracing::warn!(%failure, "cannot save this node's address");
+        }
+    }
+
+    /// Announces this node's address with a start counter above `known_counter`, which the other members have recorded.
+    async fn announce_own_address(&self, known_counter: u64) {
+        let announcer = self.myself.announcer.clone();
+        let dir = self.dir.clone();
+        let address = self.myself.address();
+        let announced = spawn_blocking(move || announcer.announce_address(&dir, &address, known_counter)).await;
+        if let Ok(Err(failure)) = announced {
+            tracing::warn!(%failure, "cannot announce this node's address");
         }
     }
 

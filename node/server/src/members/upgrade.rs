@@ -10,6 +10,7 @@ mod record;
 
 use std::{sync::Arc, time::Duration};
 
+use hodei_api_types::upgrade::describe_blocking_nodes;
 use hodei_common::blocking::spawn_blocking;
 use hodei_raft::{Handle, Leadership, Topic};
 use hodei_scheduler::upgrade::{self, ReachableMembers, UnfinalizedUpgrade, UpgradeStep};
@@ -82,26 +83,25 @@ impl Finalizer {
         self.handle.read(deadline).await.map_err(error::read)?;
 
         loop {
-            // `blocker` says what holds up the finalization, for the error at the deadline. Unreachable or outdated
-            // nodes fail the request at once, unless the finalization has already begun.
-            let blocker = match self.step(Trigger::Administrator).await {
-                Err(why) => Some(why),
+            let step = self.step(Trigger::Administrator).await;
+            let blocker = match step {
+                Err(reason) => Some(reason),
                 Ok(UpgradeStep::Idle) => return Ok(self.handle.inspect(hodei_state::State::feature_level)),
-                Ok(UpgradeStep::Wait(pending)) if !pending.begun => {
-                    let why =
-                        hodei_api_types::upgrade::describe_blocking_nodes(&pending.unreachable, &pending.outdated)
-                            .unwrap_or_default();
+                Ok(UpgradeStep::Wait(pending)) if pending.begun => {
+                    describe_blocking_nodes(&pending.unreachable, &pending.outdated)
+                }
+                // The finalization has not begun, so unreachable or outdated nodes fail the request at once.
+                Ok(UpgradeStep::Wait(pending)) => {
+                    let why = describe_blocking_nodes(&pending.unreachable, &pending.outdated).unwrap_or_default();
                     return Err(error::failed_precondition(format!(
                         "the upgrade cannot be finalized yet, because {why}: all nodes have to run the new release"
                     )));
                 }
-                Ok(UpgradeStep::Wait(pending)) => {
-                    hodei_api_types::upgrade::describe_blocking_nodes(&pending.unreachable, &pending.outdated)
-                }
                 Ok(UpgradeStep::Advertise(_) | UpgradeStep::Raise(_)) => None,
             };
 
-            if timeout_at(deadline, tokio::time::sleep(FINALIZE_POLL_INTERVAL)).await.is_err() {
+            let is_past_deadline = timeout_at(deadline, tokio::time::sleep(FINALIZE_POLL_INTERVAL)).await.is_err();
+            if is_past_deadline {
                 let why = blocker.unwrap_or_else(|| "not every node has answered".to_owned());
                 return Err(error::outcome_unknown(format!(
                     "finalization has started and continues in the background: {why}"

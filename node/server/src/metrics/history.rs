@@ -138,16 +138,18 @@ impl Ring {
             _ => {}
         }
 
-        // Encode only the series that have changed. `next` is the index after the last changed series.
+        // Encode only the series that have changed, each with the number of unchanged series before it.
         self.latest.resize(values.len(), Value::default());
         let mut changes = Vec::new();
-        let mut next = 0;
-        for (number, (old, new)) in self.latest.iter_mut().zip(values).enumerate() {
-            let new = Value { number: new.unwrap_or(old.number), is_present: new.is_some() };
-            if *old != new {
-                write(&mut changes, (number - next) as u64, *old, new);
+        let mut skipped = 0;
+        for (old, sampled) in self.latest.iter_mut().zip(values) {
+            let new = Value { number: sampled.unwrap_or(old.number), is_present: sampled.is_some() };
+            if *old == new {
+                skipped += 1;
+            } else {
+                write(&mut changes, skipped, *old, new);
                 *old = new;
-                next = number + 1;
+                skipped = 0;
             }
         }
 
@@ -200,17 +202,18 @@ fn write(out: &mut Vec<u8>, skipped: u64, old: Value, new: Value) {
 
 /// Applies changes encoded by [`write()`].
 fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
-    let mut next = 0;
+    let mut next_index = 0;
     while let Some(head) = read_varint(&mut changes) {
-        // `head` holds the number of unchanged series to skip, and the tag in its low two bits.
-        let at = next + usize::try_from(head >> 2).unwrap_or(usize::MAX);
-        if values.len() <= at {
-            values.resize(at + 1, Value::default());
+        let tag = head & 0b11;
+        let skipped = usize::try_from(head >> 2).unwrap_or(usize::MAX);
+        let index = next_index + skipped;
+        if values.len() <= index {
+            values.resize(index + 1, Value::default());
         }
 
-        let value = &mut values[at];
-        value.is_present = head & 3 != TAG_GONE;
-        match head & 3 {
+        let value = &mut values[index];
+        value.is_present = tag != TAG_GONE;
+        match tag {
             TAG_DELTA => {
                 // The difference is zigzag-encoded.
                 let coded = read_varint(&mut changes).unwrap_or_default();
@@ -225,7 +228,7 @@ fn apply(mut changes: &[u8], values: &mut Vec<Value>) {
             }
             _ => {}
         }
-        next = at + 1;
+        next_index = index + 1;
     }
 }
 

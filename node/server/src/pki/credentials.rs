@@ -77,8 +77,8 @@ impl Credentials {
         let key_ring = Arc::new(key_ring(dir, identity)?);
         let host = advertise.and_then(Host::of);
         let has_new_host = host.as_ref().is_some_and(|host| !host.is_named_by(&leaf));
-        // The chain must follow the cluster's CAs only if there are several. With a single CA, any chain is fine,
-        // because the certificate may have been issued outside of Hodei.
+        // If the CA's chain has several certificates, the node's issuers must match that chain. With a single CA, any
+        // issuers are fine, because the certificate may have been issued outside of Hodei.
         let lineage = ca.lineage();
         let has_outdated_chain = lineage.chain().count() > 1 && !lineage.chain().eq(&issuers);
 

@@ -92,18 +92,16 @@ impl HttpPort {
             }
 
             self.ca = ca.borrow().clone();
-            self.names.extend(Host::of(&announcer.announcement().address).filter(|host| !self.names.contains(host)));
+            if let Some(host) = Host::of(&announcer.announcement().address)
+                && !self.names.contains(&host)
+            {
+                self.names.push(host);
+            }
 
             let port = self.clone();
-            let before = served.clone();
-            let reloading = spawn_blocking(move || {
-                let pair = port.pair()?;
-                let is_changed = before.as_ref() != Some(&pair);
-                let new_config = if is_changed { Some(port.config(&pair)?) } else { None };
-                Ok::<_, Failure>((new_config, pair))
-            });
-
-            match reloading.await.map_err(|error| Failure::other(error.to_string())).flatten() {
+            let previous = served.clone();
+            let reloaded = spawn_blocking(move || port.reload(previous.as_ref())).await;
+            match reloaded.map_err(|error| Failure::other(error.to_string())).flatten() {
                 Ok((new_config, pair)) => {
                     if let Some(new_config) = new_config {
                         config.send_replace(Arc::new(new_config));
@@ -122,6 +120,13 @@ impl HttpPort {
                 Err(_) => {}
             }
         }
+    }
+
+    /// Loads the key and chain, and builds a new TLS configuration if they differ from `previous`. Blocking.
+    fn reload(&self, previous: Option<&PemPair>) -> Result<(Option<ServerConfig>, PemPair), Failure> {
+        let pair = self.pair()?;
+        let new_config = if previous == Some(&pair) { None } else { Some(self.config(&pair)?) };
+        Ok((new_config, pair))
     }
 
     /// The key and chain to serve. Unless the operator has supplied them, this renews the certificate when it is due.

@@ -58,7 +58,7 @@ impl Renewal {
         let mut admin_log = RenewalLog::default();
         let mut members = self.handle.subscribe(Topic::Members);
         // The members' keys that the current client configuration trusts.
-        let mut keys = None;
+        let mut trusted_keys = None;
 
         loop {
             // Also wake up when the members change, so that their keys are trusted or distrusted at once.
@@ -68,13 +68,14 @@ impl Renewal {
                 Ok(()) = members.changed() => false,
             };
 
-            let renewed = self.renew().await;
-            let is_renewed = matches!(renewed, Ok(true));
-            let updated = self.update_client_config(&mut keys, is_renewed);
-            node_log.record("this node's certificate", updated.and(renewed));
+            let renewal = self.renew().await;
+            let is_renewed = matches!(renewal, Ok(true));
+            let config_update = self.update_client_config(&mut trusted_keys, is_renewed);
+            node_log.record("this node's certificate", config_update.and(renewal));
 
             if is_tick || is_renewed {
-                admin_log.record("the certificate in admin/", self.renew_administrator().await);
+                let admin_renewal = self.renew_administrator().await;
+                admin_log.record("the certificate in admin/", admin_renewal);
             }
         }
     }

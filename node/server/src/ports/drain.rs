@@ -78,6 +78,20 @@ struct DrainBody {
     ended: bool,
 }
 
+impl DrainBody {
+    /// Ends the body with `status`: as an error if the body aborts, and otherwise as trailers.
+    fn finish(&mut self, status: Status) -> Result<Frame<bytes::Bytes>, Status> {
+        self.ended = true;
+        if self.aborts {
+            return Err(status);
+        }
+
+        let mut trailers = http::HeaderMap::new();
+        status.add_header(&mut trailers)?;
+        Ok(Frame::trailers(trailers))
+    }
+}
+
 impl HttpBody for DrainBody {
     type Data = bytes::Bytes;
     type Error = Status;
@@ -90,30 +104,22 @@ impl HttpBody for DrainBody {
             return Poll::Ready(None);
         }
 
-        // With `Immediate`, `end` is polled before the inner body. With `WhenIdle`, it is polled only if the inner body
-        // has no frame ready.
-        let mut end = if self.cutoff == Cutoff::Immediate { self.end.as_mut().poll(cx) } else { Poll::Pending };
-        if end.is_pending() {
-            // Frames that are ready go first, so that a response is never cut in two.
-            if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) {
-                return Poll::Ready(frame);
-            }
-            if self.cutoff == Cutoff::WhenIdle {
-                end = self.end.as_mut().poll(cx);
-            }
+        if self.cutoff == Cutoff::Immediate
+            && let Poll::Ready(status) = self.end.as_mut().poll(cx)
+        {
+            return Poll::Ready(Some(self.finish(status)));
         }
 
-        let Poll::Ready(status) = end else { return Poll::Pending };
-        self.ended = true;
-        if self.aborts {
-            return Poll::Ready(Some(Err(status)));
+        // With `WhenIdle`, frames that are ready go first, so that a response is never cut in two.
+        if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) {
+            return Poll::Ready(frame);
         }
-
-        let mut trailers = http::HeaderMap::new();
-        match status.add_header(&mut trailers) {
-            Ok(()) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
-            Err(status) => Poll::Ready(Some(Err(status))),
+        if self.cutoff == Cutoff::WhenIdle
+            && let Poll::Ready(status) = self.end.as_mut().poll(cx)
+        {
+            return Poll::Ready(Some(self.finish(status)));
         }
+        Poll::Pending
     }
 
     fn is_end_stream(&self) -> bool {

@@ -68,22 +68,16 @@ pub(super) async fn for_workers(
         addresses.push(listeners.open(address).await?);
     }
 
-    // Add the advertised addresses of all members, except those that only work on the member's own machine.
-    let mut others = BTreeSet::new();
-    for member in state.members().filter(|member| member.removed_at.is_none()) {
-        if let Ok(Ok(found)) = timeout(RESOLVE_TIMEOUT, lookup_host(&member.address)).await {
-            others.extend(found.filter(|address| !address.ip().is_loopback() && !address.ip().is_unspecified()));
-        }
-    }
-    others.retain(|other| !addresses.contains(other));
-    addresses.extend(others);
+    let mut member_addresses = resolve_members(state).await;
+    member_addresses.retain(|address| !addresses.contains(address));
+    addresses.extend(member_addresses);
 
     if addresses.is_empty() && machine.is_some() {
         // The nodes listen only on loopback, as with `dev`. Open the port on this machine's external address.
-        let own = AdvertisedAddress::Any { port: listeners.port, v6: false }.find(&[], None, None).await;
-        let own = own.ok().and_then(|own| own.parse::<SocketAddr>().ok()).filter(|own| !own.ip().is_loopback());
-        if let Some(own) = own {
-            addresses.push(listeners.open(own.ip()).await?);
+        let detected = AdvertisedAddress::Any { port: listeners.port, v6: false }.find(&[], None, None).await;
+        let external_ip = detected.ok().and_then(|text| text.parse::<SocketAddr>().ok()).map(|address| address.ip());
+        if let Some(ip) = external_ip.filter(|ip| !ip.is_loopback()) {
+            addresses.push(listeners.open(ip).await?);
         }
     }
 
@@ -105,4 +99,15 @@ pub(super) async fn for_workers(
         return Err(Failure::new(FailureKind::Refused, format!("{message}{on_machine}")));
     }
     Ok(addresses)
+}
+
+/// Resolves the advertised addresses of all members, except those that only work on the member's own machine.
+async fn resolve_members(state: &State) -> BTreeSet<SocketAddr> {
+    let mut addresses = BTreeSet::new();
+    for member in state.members().filter(|member| member.removed_at.is_none()) {
+        if let Ok(Ok(found)) = timeout(RESOLVE_TIMEOUT, lookup_host(&member.address)).await {
+            addresses.extend(found.filter(|address| !address.ip().is_loopback() && !address.ip().is_unspecified()));
+        }
+    }
+    addresses
 }

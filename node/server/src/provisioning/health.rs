@@ -98,19 +98,18 @@ impl ListHistory {
         }
 
         let state = provisioner.handle.view().state;
+        let has_succeeded = failure.is_none();
         // Keep the error while a worker awaits removal, because a failing removal may be its cause.
-        if failure.is_none()
-            && state.provisioned_workers().any(|provisioned| {
-                provisioned.provider == name && provisioned.is_retired() && provisioned.gone_at.is_none()
-            })
-        {
+        let awaits_removal =
+            |worker: &ProvisionedWorker| worker.provider == name && worker.is_retired() && worker.gone_at.is_none();
+        if has_succeeded && state.provisioned_workers().any(awaits_removal) {
             return;
         }
 
         let error = state.provider(name).and_then(|provider| provider.error.clone());
-        // A built-in engine is checked more thoroughly at its registration than by listing its workers. So its first
-        // successful listing must not clear the error from that check: treat it like a later listing.
-        if failure.is_none() && state.provider(name).is_some_and(|provider| !provider.is_custom()) {
+        // Normally, the first successful listing clears the error. But a built-in engine's error may come from the more
+        // thorough check at its registration. To keep that error, pretend that an earlier listing has succeeded.
+        if has_succeeded && state.provider(name).is_some_and(|provider| !provider.is_custom()) {
             self.has_failed.get_or_insert(false);
         }
         drop(state);

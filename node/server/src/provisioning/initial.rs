@@ -192,8 +192,8 @@ impl InitialProvider {
             commands.push(Command::PutSecret(Box::new(put)));
         }
 
-        let known = Settings { plain: settings.clone(), ..Settings::default() };
-        let is_local = Kind::named(self.kind).is_some_and(|kind| (kind.is_local)(&known));
+        let plain_settings = Settings { plain: settings.clone(), ..Settings::default() };
+        let is_local = Kind::named(self.kind).is_some_and(|kind| (kind.is_local)(&plain_settings));
         let provider = put_provider(v1::RegisterProviderRequest {
             name: name.to_owned(),
             kind: self.kind.to_owned(),
@@ -216,7 +216,8 @@ impl InitialProvider {
         }
 
         for command in commands {
-            if let Outcome::Refused(refusal) = provisioner.commit(command).await {
+            let outcome = provisioner.commit(command).await;
+            if let Outcome::Refused(refusal) = outcome {
                 tracing::warn!(provider = name, %refusal, "cannot register the provider yet");
                 return false;
             }

@@ -49,12 +49,12 @@ pub(super) async fn run(provisioner: Provisioner, id: WorkerId, engine: EngineRe
     let lifecycle = Lifecycle { provisioner: &provisioner, engine: &engine, id, note: provisioner.notes.begin(id) };
     let is_custom = lifecycle.provider().is_ok_and(|provider| provider.kind() == "custom");
 
-    let mut polls = POLL_BACKOFF;
-    let mut removals =
-        Backoff::new(RETRY_DELAY, if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF });
-    let mut watch = None;
+    let max_removal_delay = if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF };
+    let mut removal_backoff = Backoff::new(RETRY_DELAY, max_removal_delay);
+    let mut poll_backoff = POLL_BACKOFF;
+    let mut poll_state = None;
     let mut has_removal_failed = false;
-    let mut may_upload = true;
+    let mut has_awaited_uploads = false;
 
     loop {
         changes.borrow_and_update();
@@ -67,36 +67,35 @@ pub(super) async fn run(provisioner: Provisioner, id: WorkerId, engine: EngineRe
 
         // The phase `Created` has two meanings. If `create` has returned, the machine waits in the engine's queue and
         // only needs polling. Otherwise `create` was interrupted, and must run again.
-        let is_queued = provisioned.phase == Phase::Created && (provisioned.engine_id.is_some() || watch.is_some());
+        let has_create_returned = provisioned.engine_id.is_some() || poll_state.is_some();
+        let is_queued = provisioned.phase == Phase::Created && has_create_returned;
         let pause = match &provisioned.phase {
             Phase::Ordered | Phase::Pulling | Phase::Created if !is_queued => {
                 lifecycle.create(state, &provisioned, &mut changes).await;
-                watch = Some(PollState::new(is_custom));
+                poll_state = Some(PollState::new(is_custom));
                 Duration::ZERO
             }
             // This provider cannot be asked about its workers, so wait until the leader marks the worker as gone.
             _ if state.provider(&provisioned.provider).is_some_and(|provider| !provider.can_list()) => {
                 drop(state);
-                polls.next_delay()
+                poll_backoff.next_delay()
             }
             Phase::Failed { .. } | Phase::Released => {
                 drop(state);
                 // Before the first try to remove the worker, let its agent finish uploading logs.
-                if mem::take(&mut may_upload)
-                    && let Ok(provider) = lifecycle.provider()
-                {
+                if !has_awaited_uploads && let Ok(provider) = lifecycle.provider() {
                     uploads::await_agent(&provisioner.handle, id, provider).await;
                 }
+                has_awaited_uploads = true;
                 lifecycle.remove(&provisioned, &mut has_removal_failed).await;
-                removals.next_delay()
+                removal_backoff.next_delay()
             }
             _ => {
                 // A poll may be rate-limited, and must not keep an old state in memory while it waits.
                 drop(state);
-                lifecycle
-                    .poll(&provisioned, watch.get_or_insert_with(|| PollState::new(is_custom)), &mut changes)
-                    .await;
-                polls.next_delay()
+                let poll_state = poll_state.get_or_insert_with(|| PollState::new(is_custom));
+                lifecycle.poll(&provisioned, poll_state, &mut changes).await;
+                poll_backoff.next_delay()
             }
         };
 
@@ -397,12 +396,13 @@ impl Lifecycle<'_> {
             if let Err(failure) = &stopped {
                 tracing::warn!(worker = %self.id, %failure, "cannot stop a worker; destroying it");
             }
-            // Refresh `observed`. `stop` may return before the agent has exited.
-            match provider.status(&worker).await? {
-                Some(now) if now.phase == EnginePhase::Running && stopped.is_ok() => {
-                    observed = self.await_exit(provider).await.unwrap_or(now);
+            let refreshed = provider.status(&worker).await?;
+            if let Some(refreshed) = refreshed {
+                observed = refreshed;
+                // `stop` may return before the agent has exited.
+                if stopped.is_ok() && observed.phase == EnginePhase::Running {
+                    observed = self.await_exit(provider).await.unwrap_or(observed);
                 }
-                now => observed = now.unwrap_or(observed),
             }
         }
 
@@ -431,9 +431,15 @@ impl Lifecycle<'_> {
                 .worker(self.id)
                 .is_some_and(|worker| worker.state == WorkerState::Terminated && worker.removed_at.is_none())
         };
-        let closed = async { while !self.provisioner.handle.inspect(has_closed) && changes.changed().await.is_ok() {} };
+        let session_closed = async {
+            while !self.provisioner.handle.inspect(has_closed) {
+                if changes.changed().await.is_err() {
+                    break;
+                }
+            }
+        };
 
-        let ended = async {
+        let ended_on_engine = async {
             loop {
                 match provider.poll(&worker).await {
                     Ok(Some(PolledWorker { observed, is_lost, .. }))
@@ -449,8 +455,8 @@ impl Lifecycle<'_> {
 
         tokio::select! {
             biased;
-            () = closed => None,
-            observed = timeout(EXIT_TIMEOUT, ended) => observed.ok().flatten(),
+            () = session_closed => None,
+            observed = timeout(EXIT_TIMEOUT, ended_on_engine) => observed.ok().flatten(),
         }
     }
 

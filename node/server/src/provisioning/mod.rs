@@ -151,18 +151,8 @@ impl Tasks {
         }
 
         // Abort obsolete tasks. Forget finished ones, so that they restart below.
-        self.workers.retain(|id, (_, task)| {
-            if !wanted.contains_key(id) {
-                task.abort();
-            }
-            wanted.contains_key(id) && !task.is_finished()
-        });
-        self.sweeps.retain(|name, task| {
-            if !built.contains_key(name.as_str()) {
-                task.abort();
-            }
-            built.contains_key(name.as_str()) && !task.is_finished()
-        });
+        self.workers.retain(|id, (_, task)| keep_or_abort(task, wanted.contains_key(id)));
+        self.sweeps.retain(|name, task| keep_or_abort(task, built.contains_key(name.as_str())));
 
         // Start the missing tasks: one sweep for each provider, and one lifecycle for each worker.
         for (name, engine) in &built {
@@ -190,6 +180,14 @@ impl Tasks {
             name != provider
         });
     }
+}
+
+/// Aborts a task unless it is wanted. Returns whether the task is wanted and still runs.
+fn keep_or_abort(task: &AbortHandle, is_wanted: bool) -> bool {
+    if !is_wanted {
+        task.abort();
+    }
+    is_wanted && !task.is_finished()
 }
 
 impl Provisioner {

@@ -7,8 +7,8 @@ use hodei_state::registry::Capacity;
 const MIN_FREE_CPU_MILLIS: u64 = 500;
 const MIN_FREE_MEMORY_BYTES: u64 = 1 << 30;
 
-/// Fits a worker's `ordered` size to the engine's machine. `requested` is what the worker's jobs and pool ask for. CPU
-/// or memory that they do not ask for is ordered with a default amount, which is reduced if the machine has less.
+/// Fits a worker's `ordered` size to the engine's machine. `requested` is what the worker's jobs and pool ask for. If
+/// they ask for no CPU or no memory, `ordered` has a default amount. Only such a default may shrink to fit the machine.
 ///
 /// # Errors
 /// If the machine is too small.

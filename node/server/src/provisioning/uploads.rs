@@ -81,24 +81,25 @@ fn session(state: &State, id: WorkerId) -> Session {
 /// Waits until the agent of a released worker has exited or stays disconnected, for at most [`time_left`].
 pub(super) async fn await_agent(handle: &Handle, id: WorkerId, provider: &dyn Provider) {
     let mut changes = handle.subscribe(Topic::Worker(id));
-    let current = || handle.inspect(|state| session(state, id));
+    let current_session = || handle.inspect(|state| session(state, id));
 
-    let left = async {
+    let agent_gone = async {
         loop {
-            let before = current();
+            let before = current_session();
             if before == Session::Closed {
                 return;
             }
 
-            let changed = async {
-                while current() == before {
+            // This yields `None` if the replica has stopped.
+            let session_changed = async {
+                while current_session() == before {
                     changes.changed().await.ok()?;
                 }
                 Some(())
             };
             // A disconnected agent has `STALL_TIMEOUT` to reconnect, unless the engine reports the worker's end first.
             tokio::select! {
-                Some(()) = changed => {}
+                Some(()) = session_changed => {}
                 _ = timeout(STALL_TIMEOUT, has_ended(provider, id)), if before == Session::Disconnected => return,
                 else => return,
             }
@@ -106,7 +107,11 @@ pub(super) async fn await_agent(handle: &Handle, id: WorkerId, provider: &dyn Pr
     };
 
     let time_left = handle.inspect(|state| time_left(state, id));
-    if !time_left.is_zero() && timeout(time_left, left).await.is_err() {
+    if time_left.is_zero() {
+        return;
+    }
+    let waited = timeout(time_left, agent_gone).await;
+    if waited.is_err() {
         tracing::warn!(worker = %id, "a released worker has not finished its uploads in time");
     }
 }

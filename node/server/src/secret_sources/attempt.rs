@@ -56,24 +56,25 @@ impl Sources {
         end_by: Instant,
     ) -> Result<Vec<(SecretId, Secret)>, FailedRead> {
         let Some(first) = groups.pop() else { return Ok(Vec::new()) };
-        let others = groups.iter().map(|group| group.link.reference.clone()).collect();
-        let SourceValues { value, others } = self.read_reference(recipient, &first, others, end_by).await?;
+        let other_references = groups.iter().map(|group| group.link.reference.clone()).collect();
+        let SourceValues { value, others: other_values } =
+            self.read_reference(recipient, &first, other_references, end_by).await?;
 
         // Read separately the references that the source did not return along with the first.
         let mut values = vec![(&first, value)];
-        let mut left_out = Vec::new();
+        let mut omitted_groups = Vec::new();
         let mut reads = Vec::new();
-        for next in &groups {
-            if let Some(value) = others.get(&next.link.reference) {
-                values.push((next, value.clone()));
+        for group in &groups {
+            if let Some(value) = other_values.get(&group.link.reference) {
+                values.push((group, value.clone()));
             } else {
-                left_out.push(next);
-                reads.push(self.read_reference(recipient, next, Vec::new(), end_by));
+                omitted_groups.push(group);
+                reads.push(self.read_reference(recipient, group, Vec::new(), end_by));
             }
         }
 
-        let read = try_join_all(reads).await?;
-        values.extend(left_out.into_iter().zip(read.into_iter().map(|read| read.value)));
+        let responses = try_join_all(reads).await?;
+        values.extend(omitted_groups.into_iter().zip(responses.into_iter().map(|response| response.value)));
         Ok(values
             .iter()
             .flat_map(|(group, value)| group.secrets.iter().map(|secret| (*secret, value.clone())))
@@ -109,11 +110,13 @@ impl Sources {
                 SourceError::Unavailable(_) if Instant::now() + RETRY_DELAY < deadline.start_by => {
                     sleep(RETRY_DELAY).await;
                     // Give up only if the source was down on all nodes both before and after the delay.
-                    if !was_down || self.candidates(link).is_ok() {
+                    let is_still_down = was_down && self.candidates(link).is_err();
+                    if !is_still_down {
                         continue;
                     }
                 }
-                // The throttling persists. Flag the reference, so that further jobs wait in the queue, not on workers.
+                // The throttling persists. Dropping an unfinished guard marks the reference as failing, so that further
+                // jobs wait in the queue, not on workers.
                 SourceError::Busy(_) => drop(SuspectGuard::new(self, link.source.clone(), link.reference.clone())),
                 SourceError::Refused(_) | SourceError::Unavailable(_) => {}
             }

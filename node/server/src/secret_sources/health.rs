@@ -71,24 +71,9 @@ impl Sources {
         let mut errors = BTreeMap::new();
         loop {
             secrets.borrow_and_update();
-            let named: BTreeSet<String> =
-                self.0.handle.inspect(|state: &State| state.secret_links().map(|link| link.source.clone()).collect());
-            let checks: Vec<_> = named.into_iter().map(|source| self.check(source)).collect();
-            let mut checked: BTreeMap<String, String> =
-                stream::iter(checks).buffer_unordered(MAX_CALLS).collect().await;
-            let failing = self.check_suspects(&checked).await;
-            add_references(&mut checked, &failing);
-
-            // Log only the changes since the previous check.
-            for (source, error) in &checked {
-                let worked_before = errors.get(source).is_none_or(String::is_empty);
-                if worked_before && !error.is_empty() {
-                    tracing::warn!(source, error, "a secret source does not work");
-                } else if !worked_before && error.is_empty() {
-                    tracing::info!(source, "a secret source works again");
-                }
-            }
-            errors = checked;
+            let new_errors = self.check_all().await;
+            log_changes(&errors, &new_errors);
+            errors = new_errors;
             self.0.warnings.set_secret_source_errors(errors.clone());
 
             let interval = if errors.values().all(String::is_empty) { CHECK_INTERVAL } else { FAILING_CHECK_INTERVAL };
@@ -100,6 +85,18 @@ impl Sources {
                 changed = secrets.changed() => if changed.is_err() { return },
             }
         }
+    }
+
+    /// Checks each source that a secret links to, and each reference whose read has failed. Returns their errors.
+    async fn check_all(&self) -> BTreeMap<String, String> {
+        let sources: BTreeSet<String> =
+            self.0.handle.inspect(|state: &State| state.secret_links().map(|link| link.source.clone()).collect());
+        let checks: Vec<_> = sources.into_iter().map(|source| self.check(source)).collect();
+        let mut errors: BTreeMap<String, String> = stream::iter(checks).buffer_unordered(MAX_CALLS).collect().await;
+
+        let failing_references = self.check_suspects(&errors).await;
+        add_references(&mut errors, &failing_references);
+        errors
     }
 
     /// Returns the source's name and its error, which is empty if the source works.
@@ -151,6 +148,18 @@ impl Sources {
     }
 }
 
+/// Logs the sources that have begun to fail, and those that work again.
+fn log_changes(old_errors: &BTreeMap<String, String>, new_errors: &BTreeMap<String, String>) {
+    for (source, error) in new_errors {
+        let worked_before = old_errors.get(source).is_none_or(String::is_empty);
+        if worked_before && !error.is_empty() {
+            tracing::warn!(source, error, "a secret source does not work");
+        } else if !worked_before && error.is_empty() {
+            tracing::info!(source, "a secret source works again");
+        }
+    }
+}
+
 /// Adds the `failing` references, keyed by [`reference_key`], to the `errors` of the sources. A source with
 /// [`MAX_SUSPECTS`] failing references gets one error for the whole source instead.
 fn add_references(errors: &mut BTreeMap<String, String>, failing: &[(String, String)]) {
@@ -176,8 +185,8 @@ pub fn health(warnings: &Warnings, me: NodeId) -> BTreeMap<String, BTreeMap<Node
     with_sources(&warnings.secret_sources(me))
 }
 
-/// Fills the gaps in the nodes' reports. Nodes report a reference only if it fails. For every other node, the reference
-/// gets that node's result for the whole source.
+/// Fills the gaps in the nodes' reports. A node reports a reference only if reading it fails there. If a node does not
+/// report a reference, that node's result for the whole source is used for the reference.
 fn with_sources(reports: &BTreeMap<String, Errors>) -> BTreeMap<String, Errors> {
     let complete = |(key, own): (&String, &Errors)| {
         let mut errors = key.split_once(' ').and_then(|(source, _)| reports.get(source)).cloned().unwrap_or_default();

@@ -44,7 +44,8 @@ pub async fn run(handle: &Handle, key_ring: &KeyRing, term: u64) {
 
         hodei_state::failpoint!("reseal::before-propose");
         let outcomes = handle.propose_in_term(term, commands, handle.deadline(PROPOSE_TIMEOUT)).await;
-        if !outcomes.as_ref().is_ok_and(|outcomes| outcomes.contains(&Outcome::Done)) {
+        let has_progressed = outcomes.as_ref().is_ok_and(|outcomes| outcomes.contains(&Outcome::Done));
+        if !has_progressed {
             tracing::debug!(?outcomes, "resealing made no progress");
             sleep(RETRY_DELAY).await;
         }

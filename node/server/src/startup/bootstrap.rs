@@ -134,10 +134,7 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
         return Err(Failure::bad_input("--bootstrap needs --peer with the addresses of all nodes").into());
     };
 
-    let path = files.join("token");
-    let token = fs::read_to_string(&path);
-    let token = token.map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", path.display())))?;
-    let token: Token = token.parse().map_err(|error| Failure::bad_input(format!("{}: {error}", path.display())))?;
+    let token = read_token(&files.join("token"))?;
 
     let own_address = node.advertised_address(peers, JOIN_TIMEOUT).await?;
     let mut others: Vec<_> = peers.iter().filter(|peer| !peer.eq_ignore_ascii_case(&own_address)).cloned().collect();
@@ -145,8 +142,8 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
     others.dedup();
 
     let plan = files.read_toml::<Plan>("cluster.toml")?;
-    let time_left = plan.as_ref().map_or(0, |plan| plan.expires_at.saturating_sub(clock::unix_seconds()));
-    let time_left = Duration::from_secs(u64::try_from(time_left).unwrap_or(0));
+    let seconds_left = plan.as_ref().map_or(0, |plan| plan.expires_at.saturating_sub(clock::unix_seconds()));
+    let time_left = Duration::from_secs(u64::try_from(seconds_left).unwrap_or(0));
     let is_founder = first.eq_ignore_ascii_case(&own_address);
     node.save_settings()?;
     // The responder stops when this function returns. After that, the node's real server answers on the socket.
@@ -157,7 +154,7 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
         match agreement::discover(&others, first, &token, time_left).await {
             Ok(Discovery::Cluster) => {}
             Ok(Discovery::NoCluster) => return Ok(found_cluster(node, &files)?),
-            // The files have expired, so founding fails with an error that explains this.
+            // The files have expired. Call `found_cluster` only for its error, which explains the expiry.
             Err(_) if time_left.is_zero() => return Ok(found_cluster(node, &files)?),
             Err(failure) => return Err(failure.into()),
         }
@@ -167,11 +164,11 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
     tracing::info!(nodes = others.join(","), "joining");
     let started = Instant::now();
     loop {
-        let EnrollmentError { mut failure, keep_files } =
-            match prepare::join(&node.dir, &others, &token, &own_address, JOIN_TIMEOUT).await {
-                Ok(identity) => return Ok(identity),
-                Err(refused) => refused,
-            };
+        let joined = prepare::join(&node.dir, &others, &token, &own_address, JOIN_TIMEOUT).await;
+        let EnrollmentError { mut failure, keep_files } = match joined {
+            Ok(identity) => return Ok(identity),
+            Err(refused) => refused,
+        };
 
         let is_unreachable = failure.exit == failure::code::UNREACHABLE;
         if is_unreachable && !is_founder {
@@ -183,6 +180,12 @@ pub async fn found_or_join(node: &Node, from: &Path) -> Result<Identity, Enrollm
         }
         tracing::warn!("{failure}; retrying");
     }
+}
+
+fn read_token(path: &Path) -> Result<Token, Failure> {
+    let content = fs::read_to_string(path)
+        .map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", path.display())))?;
+    content.parse::<Token>().map_err(|error| Failure::bad_input(format!("{}: {error}", path.display())))
 }
 
 /// Starts a responder that tells the founder, `first`, that this node has no cluster yet. Returns `None` if some

@@ -67,14 +67,13 @@ pub fn check(dir: &DataDir, identity: &Identity) -> Result<(), String> {
             log.display(),
             me.node_id
         )),
-        Ok(None)
-            if dir
-                .read_toml::<OwnerRecord>(RECORD_FILE)
-                .is_ok_and(|record| may_lack_owner_file(record.as_ref(), &me, identity)) =>
-        {
-            Ok(())
+        Ok(None) => {
+            let record = dir.read_toml::<OwnerRecord>(RECORD_FILE);
+            if record.is_ok_and(|record| may_lack_owner_file(record.as_ref(), &me, identity)) {
+                return Ok(());
+            }
+            refuse(format!("{} is missing: the log may be another node's", dir.join(OWNER_FILE).display()))
         }
-        Ok(None) => refuse(format!("{} is missing: the log may be another node's", dir.join(OWNER_FILE).display())),
         Err(failure) => refuse(format!("{failure}: the log may be another node's")),
     }
 }

@@ -76,8 +76,8 @@ impl Source {
         };
 
         // Normalize `from` to a URL. A file that is not part of a store's layout is used directly.
-        let local = from.strip_prefix("file://").or_else(|| (!from.contains("://")).then_some(from));
-        let from = match local {
+        let local_path = from.strip_prefix("file://").or_else(|| (!from.contains("://")).then_some(from));
+        let url = match local_path {
             Some(path) => {
                 let path = std::path::absolute(path).map_err(|error| Failure::bad_input(format!("{path}: {error}")))?;
                 let address = format!("file://{}", path.display());
@@ -89,20 +89,27 @@ impl Source {
             None => from.trim_end_matches('/').to_owned(),
         };
 
-        // Open the store. The configured settings apply only to a store of the same kind.
-        let (to, wanted) = split_url(&from).map_or((from, None), |(to, name)| (to, Some(name)));
-        let configured = configured.cloned().filter(|place| place.to.starts_with("s3://") == to.starts_with("s3://"));
-        let mut place = StoreConfig { to: to.clone(), ..configured.unwrap_or_default() };
+        // The URL names either one backup or a whole store.
+        let (store_url, named_backup) = match split_url(&url) {
+            Some((store_url, name)) => (store_url, Some(name)),
+            None => (url, None),
+        };
+
+        // The configured settings apply only if both stores are buckets, or both are directories.
+        let is_bucket = store_url.starts_with("s3://");
+        let defaults = configured.filter(|place| place.to.starts_with("s3://") == is_bucket).cloned();
+        let mut place = StoreConfig { to: store_url.clone(), ..defaults.unwrap_or_default() };
         place.settings.extend(settings);
         let store = Store::open(&place).map_err(Failure::bad_input)?;
+
         let backups = list_backups(&store).await?;
-        let name = match wanted {
-            Some(wanted) => wanted,
-            None => newest_plausible(&store, &backups, &to).await?,
+        let name = match named_backup {
+            Some(name) => name,
+            None => newest_plausible(&store, &backups, &store_url).await?,
         };
 
         let older = backups.iter().rev().find(|other| other.cluster == name.cluster && **other < name);
-        let older = older.map(|older| format!("{to}/{older}"));
+        let older = older.map(|older| format!("{store_url}/{older}"));
         Ok(Self::Object { store, name, older })
     }
 
@@ -363,29 +370,19 @@ impl OpenedBackup {
         let cluster_id = copy.unwrap_or_else(|| self.cluster());
 
         let admin = prepare::new_admin(dir, &self.ca, cluster_id)?;
-        let backup = RestoreOptions { taken_at: Millis(self.manifest.taken_at_ms), replace, admin, copy };
+        let options = RestoreOptions { taken_at: Millis(self.manifest.taken_at_ms), replace, admin, copy };
 
         // Write the replica, which assigns the new node's id.
         let replica = self.replica;
-        let into = dir.join(RECOVERING);
-        let opened = self.directory;
-        let restoring = into.clone();
-        let written = spawn_blocking(move || replica.write_restored(&restoring, &backup, now())).await;
+        let staging_dir = dir.join(RECOVERING);
+        let written = spawn_blocking(move || replica.write_restored(&staging_dir, &options, now())).await;
         let node_id = written
             .map_err(|error| Failure::other(error.to_string()))?
             .map_err(|error| Failure::other(error.to_string()))?;
         let chain = self.ca.issue(credentials::node_subject(cluster_id, node_id), &key);
         let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
 
-        let move_payloads = || -> io::Result<()> {
-            let payloads = opened.join("payloads");
-            if payloads.exists() {
-                fs::rename(payloads, into.join("payloads"))?;
-            }
-            fs::remove_dir_all(&opened)?;
-            durable::sync_directory(&into)
-        };
-        move_payloads().map_err(|error| dir.not_writable(&error))?;
+        move_payloads(&self.directory, &dir.join(RECOVERING)).map_err(|error| dir.not_writable(&error))?;
 
         hodei_state::failpoint!("restore::before-keys");
         dir.write("pki/ca.key", self.ca.key_pem().as_bytes(), durable::SECRET)?;
@@ -402,6 +399,16 @@ impl OpenedBackup {
         dir.write_identity(&identity)?;
         Ok(identity)
     }
+}
+
+/// Moves the payloads of a decrypted backup to the new replica, and deletes the other decrypted files.
+fn move_payloads(decrypted_dir: &Path, staging_dir: &Path) -> io::Result<()> {
+    let payloads = decrypted_dir.join("payloads");
+    if payloads.exists() {
+        fs::rename(payloads, staging_dir.join("payloads"))?;
+    }
+    fs::remove_dir_all(decrypted_dir)?;
+    durable::sync_directory(staging_dir)
 }
 
 #[cfg(test)]

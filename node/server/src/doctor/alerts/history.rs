@@ -48,6 +48,14 @@ impl Entry {
     fn new(finding: Finding, since: Instant) -> Self {
         Self { finding, since, is_gone: false, delivered: None, is_outdated: false }
     }
+
+    /// Records whether the finding is gone. A change restarts the debounce period.
+    fn set_gone(&mut self, is_gone: bool, now: Instant) {
+        if is_gone != self.is_gone {
+            self.is_gone = is_gone;
+            self.since = now;
+        }
+    }
 }
 
 fn key(finding: &Finding) -> Key {
@@ -94,22 +102,18 @@ impl AlertHistory {
         }
 
         self.entries.retain(|key, entry| {
-            let is_gone = !present.contains_key(key);
-            if is_gone != entry.is_gone {
-                entry.is_gone = is_gone;
-                entry.since = now;
-            }
-            if !is_gone {
+            entry.set_gone(!present.contains_key(key), now);
+            if !entry.is_gone {
                 return true;
             }
 
-            // Keep an absent finding only if its alert was delivered and so needs an `ended` event. While the finding
-            // is not known to be resolved, restart its debounce period, which postpones that event.
             match explain(&entry.finding) {
                 Absence::Resolved => {}
+                // The problem may still exist, so postpone the `ended` event by restarting the debounce period.
                 Absence::Unknown => entry.since = entry.since.max(now),
                 Absence::Obsolete => return false,
             }
+            // Only an alert that was delivered needs an `ended` event.
             entry.delivered.is_some()
         });
     }

@@ -208,16 +208,17 @@ impl HelloSender {
         self.peers.sync_addresses(&view.state, &raft);
         self.peers.check_health(&view.state, &raft);
 
-        let own = self.myself.command();
-        if is_newer_than_state(&view.state, &own) {
+        let own_hello = self.myself.command();
+        if is_newer_than_state(&view.state, &own_hello) {
             // If the queue is full, the next tick retries.
-            let _ = self.inbox.try_send(own);
+            let _ = self.inbox.try_send(own_hello);
         }
 
         let members: Vec<_> = self.peers.book().borrow().entries().map(|(node, ..)| Recipient::Member(node)).collect();
         for to in members.into_iter().chain(self.seeds.iter().cloned().map(Recipient::Seed)) {
             let Some(channel) = self.channel(&to) else { continue };
-            if in_flight.insert(to.clone()) {
+            let was_idle = in_flight.insert(to.clone());
+            if was_idle {
                 let request = self.myself.request(&self.peers, view.position.index);
                 let peers = self.peers.clone();
                 let sent_at = Instant::now();

@@ -29,16 +29,18 @@ pub fn combine(query: &Query, parts: impl IntoIterator<Item = MetricPart>) -> Va
         }
     }
 
+    merged.into_iter().map(|(labels, parts)| (labels, step_values(query, &parts, &is_covered))).collect()
+}
+
+/// The value of each time step for one set of labels.
+fn step_values(query: &Query, parts_by_step: &BTreeMap<usize, MetricPart>, is_covered: &[bool]) -> Vec<Option<f64>> {
     let sums_increases = query.aggregation == Aggregation::Sum && query.metric.kind != Kind::Gauge;
-    let values = |steps: BTreeMap<usize, MetricPart>| {
-        let value = |(step, &is_covered): (usize, &bool)| match steps.get(&step) {
-            Some(part) => query.value(part),
-            // If other series have samples in this step, this series' increase is zero rather than unknown.
-            None => (is_covered && sums_increases).then_some(0.0),
-        };
-        is_covered.iter().enumerate().map(value).collect()
+    let value = |step: usize| match parts_by_step.get(&step) {
+        Some(part) => query.value(part),
+        // If other series have samples in this step, this series' increase is zero rather than unknown.
+        None => (is_covered[step] && sums_increases).then_some(0.0),
     };
-    merged.into_iter().map(|(labels, steps)| (labels, values(steps))).collect()
+    (0..is_covered.len()).map(value).collect()
 }
 
 fn merge(total: &mut MetricPart, part: MetricPart) {

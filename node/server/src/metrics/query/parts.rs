@@ -70,37 +70,39 @@ pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> 
     let keeps_values = query.aggregation == Aggregation::Percentile;
 
     let mut steps: Vec<StepParts> = Vec::new();
-    let mut last = None;
-    history.replay(|at, values| {
-        // The number of the sample's time step; `None` outside of the query's time range.
-        let number = at.and_then(|at| query.step(at));
-        // A sample covers the time since the previous sample, unless there is a gap.
-        let since = at.zip(last).map(|(at, last)| at - last).filter(|since| *since <= MAX_SAMPLE_GAP_MS);
-        let span_ms = since.unwrap_or(ms(SAMPLE_INTERVAL)).unsigned_abs();
-        last = at.or(last);
+    let mut previous_ms = None;
+    history.replay(|at_ms, values| {
+        let span_ms = sample_span_ms(at_ms, previous_ms);
+        previous_ms = at_ms.or(previous_ms);
 
-        // Times only grow, so the sample belongs to the last step or begins a new one.
-        if let Some(number) = number.filter(|number| steps.last().is_none_or(|step| step.number != *number)) {
-            steps.push(StepParts { number, covered_ms: 0, parts: vec![None; groups.len()] });
-        }
-        let mut step = steps.last_mut().filter(|_| number.is_some());
-        if let Some(step) = &mut step {
-            step.covered_ms += span_ms;
-        }
-
-        // Samples outside of the range still update `previous`, from which the next increase is computed.
-        for series in &mut selected {
-            let value = values.get(series.at).copied().unwrap_or_default();
-            if value.is_present
-                && let Some(step) = &mut step
-            {
-                series.add(step.parts[series.group].get_or_insert_default(), value.number, span_ms, keeps_values);
+        if let Some(number) = at_ms.and_then(|at_ms| query.step(at_ms)) {
+            // Times only grow, so the sample belongs to the last step or begins a new step.
+            if steps.last().is_none_or(|step| step.number != number) {
+                steps.push(StepParts { number, covered_ms: 0, parts: vec![None; groups.len()] });
             }
-            series.previous = value.number;
+            let step = steps.last_mut().expect("the sample's step was added above");
+
+            step.covered_ms += span_ms;
+            for series in &selected {
+                if let Some(value) = values.get(series.at).filter(|value| value.is_present) {
+                    series.add(step.parts[series.group].get_or_insert_default(), value.number, span_ms, keeps_values);
+                }
+            }
+        }
+
+        // Even a sample outside of the query's time range is the baseline for the next increase.
+        for series in &mut selected {
+            series.previous = values.get(series.at).map_or(0.0, |value| value.number);
         }
     });
 
     steps.into_iter().flat_map(|step| step.finish(&groups)).collect()
+}
+
+/// The time that a sample covers: the time since the previous sample or, after a gap, one sample interval.
+fn sample_span_ms(at_ms: Option<i64>, previous_ms: Option<i64>) -> u64 {
+    let elapsed_ms = at_ms.zip(previous_ms).map(|(at_ms, previous_ms)| at_ms - previous_ms);
+    elapsed_ms.filter(|elapsed_ms| *elapsed_ms <= MAX_SAMPLE_GAP_MS).unwrap_or(ms(SAMPLE_INTERVAL)).unsigned_abs()
 }
 
 /// Selects a series if it matches the query, and adds its group to `groups` if that is new.

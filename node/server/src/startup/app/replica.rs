@@ -35,7 +35,7 @@ pub(super) async fn open_or_replace(
 ) -> Result<OpenReplica, Failure> {
     recovery::resume(dir)?;
     let mut identity = replacement::resume(dir, identity)?;
-    let mut replaced = false;
+    let mut was_replaced = false;
 
     loop {
         let credentials = Credentials::load(dir, &identity, Some(advertise))?;
@@ -44,23 +44,27 @@ pub(super) async fn open_or_replace(
         let client_tls = watch::Sender::new(tls.clone());
         let founding = credentials.key_ring.founding();
 
-        let reason = match open(&config.raft, dir, &mut identity, founding, client_tls.subscribe(), start).await {
-            Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.has_keys_for(state)) => {
-                let path = dir.join(SECRETS_KEY);
-                return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
-            }
+        // Replace the replica at most once per start: if a fresh replica also loses data, replacing it again will not
+        // help. A founder whose cluster has not committed its first command has no other node to ask for a new id.
+        let may_replace = !was_replaced && identity.founder.is_none();
+
+        let opened = open(&config.raft, dir, &mut identity, founding, client_tls.subscribe(), start).await;
+        let reason = match opened {
             Ok((peers, handle)) => {
+                let has_keys = handle.inspect(|state| credentials.key_ring.has_keys_for(state));
+                if !has_keys {
+                    let path = dir.join(SECRETS_KEY);
+                    return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
+                }
                 return Ok(OpenReplica { identity, credentials, client_tls, peers, handle });
             }
-            // Replace the replica at most once per start: if the new one is lost too, the next one would be as well. A
-            // founder whose cluster has not committed its first command has nobody to ask for a new id.
-            Err(OpenError::Lost(reason)) if !replaced && identity.founder.is_none() => reason,
+            Err(OpenError::Lost(reason)) if may_replace => reason,
             Err(OpenError::Lost(reason)) => return Err(Failure::other(reason)),
             Err(OpenError::Failed(failure)) => return Err(failure),
         };
 
         identity = replacement::obtain_new_identity(dir, &identity, tls, &config.peers, advertise, &reason).await?;
-        replaced = true;
+        was_replaced = true;
     }
 }
 

@@ -87,17 +87,21 @@ pub async fn discover(
     let tls = NodeVerifier::pinned(token.ca_hash).client_config(None).map(Arc::new);
     let tls = tls.map_err(|error| Failure::other(error.to_string()))?;
     let started = Instant::now();
+    // When a majority began to confirm that no cluster exists.
     let mut majority_since = None;
     let mut reminded_at = None::<Instant>;
 
     loop {
         let answers = join_all(others.iter().map(|other| probe(other, first, &tls))).await;
-        // How long a majority has been confirming that no cluster exists. Losing the majority resets this.
-        let waited = majority_since.map_or(Duration::ZERO, |since: Instant| since.elapsed());
-        if let Some(discovery) = evaluate(&answers, waited) {
+        let majority_duration = majority_since.map_or(Duration::ZERO, |since: Instant| since.elapsed());
+        if let Some(discovery) = evaluate(&answers, majority_duration) {
             return Ok(discovery);
         }
-        majority_since = is_majority(&answers).then(|| majority_since.unwrap_or_else(Instant::now));
+        if is_majority(&answers) {
+            majority_since.get_or_insert_with(Instant::now);
+        } else {
+            majority_since = None;
+        }
 
         let silent = others.iter().zip(&answers).filter(|(_, answer)| **answer == ProbeResult::Silent);
         let silent = silent.map(|(other, _)| other.as_str()).collect::<Vec<_>>().join(", ");
