@@ -14,7 +14,7 @@ use std::{
 };
 
 use hodei_proto::v1::{LeaseExtended, WorkerHeartbeat};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::lease::{LeaseTable, NotAdmitted};
 use crate::{
@@ -241,18 +241,7 @@ fn enforce_leases(shared: &Shared) {
             state.table.lost().filter_map(|key| Some((key, Arc::clone(state.trees.get(&key)?)))).collect();
 
         if to_kill.is_empty() {
-            match state.table.next_deadline() {
-                Some(deadline) => {
-                    let now = BootTime::now();
-                    let wait = deadline.until(now).min(CLOCK_POLL_INTERVAL);
-                    state.next_check = now.plus(wait);
-                    shared.changed.wait_for(&mut state, wait);
-                }
-                None => {
-                    state.next_check = BootTime::MAX;
-                    shared.changed.wait(&mut state);
-                }
-            }
+            wait_for_next_deadline(&shared.changed, &mut state);
             continue;
         }
 
@@ -264,5 +253,22 @@ fn enforce_leases(shared: &Shared) {
         }
         thread::sleep(KILL_RETRY_DELAY);
         state = shared.state.lock();
+    }
+}
+
+/// Sleeps until the next lease deadline, but for at most [`CLOCK_POLL_INTERVAL`]. Without a deadline, there is no time
+/// limit. A notification of `changed` ends the sleep early.
+fn wait_for_next_deadline(changed: &Condvar, state: &mut MutexGuard<'_, State>) {
+    match state.table.next_deadline() {
+        Some(deadline) => {
+            let now = BootTime::now();
+            let wait = deadline.until(now).min(CLOCK_POLL_INTERVAL);
+            state.next_check = now.plus(wait);
+            changed.wait_for(state, wait);
+        }
+        None => {
+            state.next_check = BootTime::MAX;
+            changed.wait(state);
+        }
     }
 }

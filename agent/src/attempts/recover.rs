@@ -423,8 +423,8 @@ fn recover_ended(
     let key = intent.key();
     let _span = key.span().entered();
 
-    // Track whether the disk shows no sign that the attempt ever ran. The absence of a result means nothing if the
-    // journal is damaged or is a copy, in which case it names no previous session.
+    // `left_no_trace` stays true as long as nothing on disk suggests that the attempt ever ran. This requires a
+    // complete journal. A journal that is damaged or is a copy may lack a result, and it names no previous session.
     let journal_is_complete = dir.journal().previous_session().is_some();
     let mut left_no_trace = journal_is_complete && !record.exists();
 
@@ -451,9 +451,12 @@ fn recover_ended(
     }
 
     // Any other report becomes the attempt's result.
-    let rebuilt =
-        report.and_then(|report| report.map(|report| result_from_report(dir, unfinished, &report)).transpose());
-    match rebuilt {
+    let stored_result = match report {
+        Ok(Some(report)) => result_from_report(dir, unfinished, &report).map(Some),
+        Ok(None) => Ok(None),
+        Err(error) => Err(error),
+    };
+    match stored_result {
         Ok(Some(result)) => {
             intent.remove_cgroups();
             let awaits_outputs = dir.journal().awaits_outputs(key);
@@ -476,8 +479,8 @@ fn recover_ended(
     }
     let are_gone = watchdog_is_alive || kill_orphans(intent, watchdog, record, timeout);
 
-    // A watchdog writes a report for each job before it starts the next one. So if it has moved on and this attempt
-    // left no trace, the attempt never started.
+    // A watchdog writes a report for each job before it starts the next job. So if the watchdog's latest job is a
+    // different attempt, and this attempt left no trace, then this attempt never started.
     if left_no_trace && (watchdog_is_alive || never_started(intent, watchdog, record)) {
         return Ok(as_declined(key, intent.slot(), NEVER_STARTED));
     }
@@ -505,7 +508,8 @@ fn result_from_report(
     // secrets, so it accepts the values only if the job had none, or if the watchdog has checked the values.
     let private = dir.work().join(unfinished.intent.private_dir());
     let is_free_of_secrets = !unfinished.intent.options.has_secrets || final_report.values_checked;
-    let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
+    let mask = is_free_of_secrets.then(Mask::default);
+    let values = notes::Values::read(&private, mask.as_ref());
 
     let mut result =
         JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };
@@ -515,9 +519,14 @@ fn result_from_report(
 
     let has_outputs = unfinished.intent.outputs.is_some() && Outputs::are_kept_after(result.reason.as_ref());
     outcome::add_values(values, &mut result);
-    let write = if has_outputs { Journal::write_preliminary_result } else { Journal::write_result };
 
-    dir.journal().sync(write(dir.journal(), key, &result, None)?)?;
+    let journal = dir.journal();
+    let unsynced = if has_outputs {
+        journal.write_preliminary_result(key, &result, None)?
+    } else {
+        journal.write_result(key, &result, None)?
+    };
+    journal.sync(unsynced)?;
     Ok(result)
 }
 

@@ -92,23 +92,26 @@ impl CgroupRoot {
 
         for entry in entries.flatten() {
             let name = entry.file_name();
-            let Some(attempt) =
-                name.to_str().and_then(|name| name.strip_prefix(NAME_PREFIX)).filter(|_| name != AGENT_LEAF_CGROUP)
-            else {
+            if name == AGENT_LEAF_CGROUP {
                 continue;
-            };
+            }
+            let Some(attempt) = name.to_str().and_then(|name| name.strip_prefix(NAME_PREFIX)) else { continue };
 
             // After the prefix comes a dash, and then the attempt's fence or the number of the slot's group.
             let is_unstarted =
                 unstarted.iter().any(|prefix| attempt.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('-')));
             let created = entry.metadata().and_then(|meta| meta.modified()).ok();
             let is_old = created.zip(now).is_some_and(|(created, now)| created + ABANDONED_GROUP_AGE < now);
+            if !is_unstarted && !is_old {
+                continue;
+            }
 
             let group = Cgroup::at(entry.path());
             // A frozen group of an abandoned slot holds an idle warm process. Its watchdog and guardian are gone, so
             // it must be killed here.
-            let is_emptied = is_unstarted && group.is_frozen() && group.kill_until_empty();
-            if is_emptied || ((is_unstarted || is_old) && group.is_empty() == Some(true)) {
+            let holds_warm_process = is_unstarted && group.is_frozen();
+            let is_emptied = holds_warm_process && group.kill_until_empty();
+            if is_emptied || group.is_empty() == Some(true) {
                 group.remove();
             }
         }

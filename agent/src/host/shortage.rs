@@ -179,13 +179,20 @@ impl ShortageMonitor {
 
         // Find the resources that are short, and describe each.
         let mut state = self.state.lock();
-        let low = gauges.iter().filter(|gauge| gauge.is_short(state.short.contains(gauge.resource)));
-        let (mut short, mut descriptions): (BTreeSet<_>, Vec<_>) =
-            low.map(|gauge| (gauge.resource, gauge.text(&self.dir))).unzip();
+        let mut short = BTreeSet::new();
+        let mut descriptions = Vec::new();
+        for gauge in &gauges {
+            let was_short = state.short.contains(gauge.resource);
+            if gauge.is_short(was_short) {
+                short.insert(gauge.resource);
+                descriptions.push(gauge.text(&self.dir));
+            }
+        }
         if let Some(error) = write_error {
             short.insert(WRITABLE);
             descriptions.push(format!("{WRITABLE}: {}: {error}", self.dir.display()));
         }
+
         let text = descriptions.join("; ");
         let has_changed = state.text.is_empty() != text.is_empty();
         let is_disk_usable = ![DISK, INODES, WRITABLE].iter().any(|resource| short.contains(resource));
@@ -259,27 +266,52 @@ fn try_to_write(dir: &Path) -> io::Result<()> {
 
 /// Measures the resources of this machine. Omits those that cannot be read.
 fn gauges(dir: &Path) -> Vec<Gauge> {
-    let gauge = |resource, (free, total): (u64, u64), floor, floor_divisor| Gauge {
-        resource,
-        free,
-        total,
-        floor,
-        floor_divisor,
-        in_mib: false,
-    };
-    let in_mib = |gauge: Gauge| Gauge { in_mib: true, ..gauge };
-
     let disk = statvfs(dir).ok();
     let space = disk.map(|disk| (disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()));
     // Some file systems do not count inodes.
     let inodes = disk.map(|disk| (disk.files_available(), disk.files())).filter(|(_, total)| *total > 0);
 
     let gauges = [
-        space.map(|space| in_mib(gauge(DISK, space, 100 << 20, 20))),
-        inodes.map(|inodes| gauge(INODES, inodes, 1_000, 20)),
-        descriptors().map(|descriptors| gauge("file descriptors", descriptors, 200, 5)),
-        process_ids().map(|ids| gauge("process ids", ids, 200, 20)),
-        metrics::free_memory().map(|memory| in_mib(gauge("memory", memory, 64 << 20, 20))),
+        space.map(|(free, total)| Gauge {
+            resource: DISK,
+            free,
+            total,
+            floor: 100 << 20,
+            floor_divisor: 20,
+            in_mib: true,
+        }),
+        inodes.map(|(free, total)| Gauge {
+            resource: INODES,
+            free,
+            total,
+            floor: 1_000,
+            floor_divisor: 20,
+            in_mib: false,
+        }),
+        descriptors().map(|(free, total)| Gauge {
+            resource: "file descriptors",
+            free,
+            total,
+            floor: 200,
+            floor_divisor: 5,
+            in_mib: false,
+        }),
+        process_ids().map(|(free, total)| Gauge {
+            resource: "process ids",
+            free,
+            total,
+            floor: 200,
+            floor_divisor: 20,
+            in_mib: false,
+        }),
+        metrics::free_memory().map(|(free, total)| Gauge {
+            resource: "memory",
+            free,
+            total,
+            floor: 64 << 20,
+            floor_divisor: 20,
+            in_mib: true,
+        }),
     ];
     gauges.into_iter().flatten().collect()
 }

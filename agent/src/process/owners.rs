@@ -192,19 +192,13 @@ impl Owners {
         // Probe linearly from the owner's hash. Claim a uid with a symlink, unless the machine already uses that id.
         for uid in (first..end).chain(start..first).take(MAX_PROBES) {
             let link = self.table.join(uid.to_string());
-            if fs::symlink_metadata(&link).is_err() {
-                if users::by_id(uid.into())?.is_some() || Group::from_gid(uid.into())?.is_some() {
+            let is_unclaimed = fs::symlink_metadata(&link).is_err();
+            if is_unclaimed {
+                let is_used_by_machine = users::by_id(uid.into())?.is_some() || Group::from_gid(uid.into())?.is_some();
+                if is_used_by_machine {
                     continue;
                 }
-
-                hodei_common::durable::create_directory(&self.table)?;
-                // Another thread may have created the link first.
-                if let Err(error) = symlink(owner, &link)
-                    && fs::symlink_metadata(&link).is_err()
-                {
-                    return Err(error);
-                }
-                disk::sync_dir(&self.table)?;
+                self.claim_uid(&link, owner)?;
             }
 
             if fs::read_link(&link)?.as_os_str() == owner {
@@ -212,6 +206,17 @@ impl Owners {
             }
         }
         Err(io::Error::other("no uid is free"))
+    }
+
+    /// Durably creates the symlink that assigns a uid to `owner`. Also succeeds if another thread has created the link
+    /// first, so the caller must check which owner the link names.
+    fn claim_uid(&self, link: &Path, owner: &str) -> io::Result<()> {
+        hodei_common::durable::create_directory(&self.table)?;
+        let created = symlink(owner, link);
+        if created.is_err() && fs::symlink_metadata(link).is_err() {
+            return created;
+        }
+        disk::sync_dir(&self.table)
     }
 }
 

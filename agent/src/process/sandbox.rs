@@ -140,7 +140,8 @@ impl Sandbox {
 
         // Mount private directories over `/tmp` and the like, then restore the paths below them that the job needs.
         let exposures = resolve_visible(&layout)?;
-        let (covered, mut stores) = cover(scratch, |dir| exposures.iter().any(|(path, _)| path == dir))?;
+        let stays_visible = |dir: &PathBuf| exposures.iter().any(|(path, _)| path == dir);
+        let (covered, mut stores) = cover(scratch, stays_visible)?;
         uncover(exposures, &covered)?;
 
         // Hide other users' processes. `hidepid=invisible` would exempt the members of group 0.
@@ -194,8 +195,9 @@ pub fn covers(path: &Path) -> bool {
 /// Runs `program --version` in a sandbox, as a job of a generated account would run. Blocking.
 pub fn self_test(program: &Program, owners: &Owners, work: &Path) -> Result<(), String> {
     let account = owners.test_account();
-    let is_closed = |dir: &&Path| !as_user(Some(&account.ids), || lookup::may_enter(dir, None)).unwrap_or(true);
-    if let Some(closed) = work.ancestors().filter(is_closed).last() {
+    let may_enter = |dir: &Path| as_user(Some(&account.ids), || lookup::may_enter(dir, None)).unwrap_or(true);
+    let topmost_closed_dir = work.ancestors().filter(|dir| !may_enter(dir)).last();
+    if let Some(closed) = topmost_closed_dir {
         return Err(format!("jobs cannot reach their directories; run `chmod o+x {}`", closed.display()));
     }
 
@@ -215,7 +217,9 @@ pub fn self_test(program: &Program, owners: &Owners, work: &Path) -> Result<(), 
         let spawned = image.spawn(&options).map_err(|error| io::Error::other(error.message))?;
         reap(spawned.pid).map(drop)
     };
-    run().and(job_dir::remove(&scratch)).map_err(|error| error.to_string())
+    let test_result = run();
+    let cleanup_result = job_dir::remove(&scratch);
+    test_result.and(cleanup_result).map_err(|error| error.to_string())
 }
 
 /// Mounts the account's [`mirrors`] over the top-level directories in `names`.
@@ -261,8 +265,9 @@ fn resolve_visible(layout: &Layout) -> Result<Vec<(PathBuf, Exposure)>, StartErr
 fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBuf>, Vec<TempStore>), StartError> {
     let mut temporary = Vec::new();
     // Open the sources before mounting anything, because a mount may hide the scratch directory.
-    for (name, target) in TEMP_DIRS.iter().flat_map(fs::canonicalize).filter(|target| !stays(target)).enumerate() {
-        let source = scratch.join(name.to_string());
+    let targets = TEMP_DIRS.iter().flat_map(fs::canonicalize).filter(|target| !stays(target));
+    for (index, target) in targets.enumerate() {
+        let source = scratch.join(index.to_string());
         disk::create_dir(&source, 0o1777).map_err(failed("scratch directory"))?;
         temporary.push((open(&source)?, target));
     }

@@ -62,10 +62,14 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     // Admit the attempt to the roster, unless it is already known.
     crate::failpoint!("agent::before-admit");
     let requested = ResourceRequest::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
-    let request = requested.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
-    let request = request.with_inputs(run.spec.as_ref().is_some_and(files::has_inputs));
+    let has_secrets = run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty());
+    let has_inputs = run.spec.as_ref().is_some_and(files::has_inputs);
     let warm = run.spec.as_ref().and_then(|spec| warm::hash(spec, run.owner.as_ref()));
-    let request = ResourceRequest { warm, memory_limit_mb: run.memory_limit_mb, ..request };
+    let request = ResourceRequest {
+        warm,
+        memory_limit_mb: run.memory_limit_mb,
+        ..requested.with_secrets(has_secrets).with_inputs(has_inputs)
+    };
     let Admission::New(attempt) = shared.roster.admit(key, request) else { return };
     let Some(mut spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");
@@ -77,7 +81,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
         return shared.roster.decline(key, "the worker ends before the job's timeout would pass");
     }
 
-    // Start its lease.
+    // Start the attempt's lease.
     let lost_after = duration_or(run.lost_after_ms, DEFAULT_LEASE_DURATION);
     if let Err(reason) = shared.leases.admit(key, run.heartbeat, lost_after) {
         return shared.roster.decline(key, reason.to_string());
@@ -91,7 +95,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
         shared.dir.journal().write_waiting(key);
     }
 
-    // Hand it to the executor.
+    // Hand the attempt to the executor.
     let executor = Arc::clone(&shared.executor);
     executor.files.nodes.takes_small_outputs.store(run.takes_small_outputs, Ordering::Relaxed);
     for bundle in run.bundles {

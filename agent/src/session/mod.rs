@@ -200,10 +200,11 @@ impl<D: Dial> Session<D> {
                 return FatalError::bad_input("no server to connect to");
             };
 
-            // At level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
+            // The span has level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
             let span = tracing::error_span!("session", worker = %self.shared.executor.settings.worker_id, %server);
             let end = self.stream(&server, dialed.take(), &mut history).instrument(span.clone()).await;
-            if self.connected.lock().take().is_some() {
+            let was_connected = self.connected.lock().take().is_some();
+            if was_connected {
                 *self.disconnected_at.lock() = Instant::now();
             }
 
@@ -295,11 +296,11 @@ impl<D: Dial> Session<D> {
     async fn stream(&self, server: &str, dialed: Option<Channel>, history: &mut StreamHistory) -> StreamEnd {
         let timeouts = self.link_timeouts();
         let started_at = Instant::now();
-        let dialed = match dialed {
+        let dial_result = match dialed {
             Some(channel) => Ok(channel),
             None => self.dial(server).await,
         };
-        let channel = match dialed {
+        let channel = match dial_result {
             Ok(channel) => channel,
             Err(error) => {
                 self.record_if_timed_out(started_at, timeouts.connect);

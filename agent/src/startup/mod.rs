@@ -78,18 +78,18 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
     })?;
 
     let worker_id = identity.worker_id.clone();
-    let gpus = config.gpus.clone();
-    let gpus = spawn_blocking(move || gpus.resolve())
+    let gpu_setting = config.gpus.clone();
+    let initial_gpus = spawn_blocking(move || gpu_setting.resolve())
         .await
         .map_err(|error| FatalError::other(format!("cannot detect GPUs: {error}")))?;
-    let (found_gpus, gpus) = watch::channel(gpus);
+    let (gpu_sender, gpus) = watch::channel(initial_gpus);
 
     // The dialer picks up each renewed certificate through this channel.
-    let (renewed, tls) = watch::channel(tls::client_config(identity.clone())?);
-    let dialer = tls::TlsDialer::new(tls);
+    let (tls_sender, tls_receiver) = watch::channel(tls::client_config(identity.clone())?);
+    let dialer = tls::TlsDialer::new(tls_receiver);
     let issued = IssueTime::of(&identity.certificate);
     let removed_cas = dialer.removed_cas();
-    let renewal = Renewal::new(Arc::clone(&dir), servers.clone(), &identity, removed_cas, renewed, issued.clone());
+    let renewal = Renewal::new(Arc::clone(&dir), servers.clone(), &identity, removed_cas, tls_sender, issued.clone());
 
     let options = Options {
         worker_id,
@@ -115,7 +115,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
 
     tokio::select! {
         ended = serve(dir, dialer, options, shutdown) => ended,
-        never = config.gpus.watch(found_gpus) => match never {},
+        never = config.gpus.watch(gpu_sender) => match never {},
         () = renewal.run() => unreachable!("it never ends"),
     }
 }

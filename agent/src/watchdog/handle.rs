@@ -121,7 +121,9 @@ impl WatchdogHandle {
         drop(command);
         let guardian = ChildGuardian(spawned);
 
-        match socket.receive_within(WATCHDOG_START_TIMEOUT).map(|received| received.and_then(parse_report)) {
+        let first_report =
+            socket.receive_within(WATCHDOG_START_TIMEOUT).map(|received| received.and_then(parse_report));
+        match first_report {
             Ok(Some((_, Report::Ready { pid }, _))) => {
                 Ok(Self::new(Arc::new(socket), pid.cast_signed(), Some(guardian)))
             }

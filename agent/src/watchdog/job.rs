@@ -35,7 +35,7 @@ pub struct Job {
     pub output: Arc<Output>,
     /// The protocol on the job's socket. Set only if the job's process is warm, or must report the end of its setup.
     pub dialogue: Option<Dialogue>,
-    /// The cgroups that limit its resources.
+    /// The cgroups that limit the job's resources.
     pub limits: Vec<Cgroup>,
     /// Counts the job's processes that the kernel has killed because memory had run out.
     pub oom_kills: OomKills,
@@ -60,8 +60,8 @@ pub struct KeptOutput {
 }
 
 impl KeptOutput {
-    /// Checks the values that a job with secrets has written. Returns false if they are refused, or if the job had no
-    /// secrets.
+    /// Checks that the [`Values`] that a job has written contain none of its secrets. Returns true if the values are
+    /// accepted. Returns false if they are rejected, and for a job without secrets, whose values are not checked here.
     #[must_use]
     pub fn check_values(&self) -> bool {
         let Some(private) = &self.private else { return false };

@@ -29,7 +29,7 @@ pub struct Launch {
     pub cgroup: Option<PathBuf>,
     /// Additional cgroups, which limit the job's resources.
     pub limits: Vec<PathBuf>,
-    /// Whether no other job runs in the same container at the same time.
+    /// Whether this job is the only job that runs in the agent's container.
     pub is_alone: bool,
     /// Until when the process may run, unless the lease is extended.
     pub deadline: BootTime,

@@ -242,7 +242,8 @@ impl Watchdog {
         // Freezing takes microseconds. The timeout of poll(2) is too coarse for that, so use the timer.
         let is_freezing = dialogue.and_then(Dialogue::next_check).is_some();
         let timeout = if is_freezing { None } else { report_timeout };
-        // A poll timeout means that a job has just started. The agent, the listener and the timer are then left out.
+        // Only a job that has just started has a poll timeout. Until its start is reported, the watchdog does not poll
+        // the agent, the listener or the timer.
         let polls_everything = timeout.is_none();
         if polls_everything {
             self.timer.fire_by(self.next_wakeup())?;
@@ -371,14 +372,19 @@ impl Watchdog {
             Order::Evict => self.evict(),
             // The job is about to start, so there is no need to withdraw it.
             Order::Withdraw if matches!(self.phase, Phase::Idle) && self.queue.is_next(&attempt) => {}
-            // The other orders apply to a queued job or to the current one. Late orders for earlier jobs are ignored.
-            order => match self.queue.apply(&attempt, &order) {
-                OrderEffect::Removed => self.report(&attempt, &Report::NotStarted(StartError::withdrawn())),
-                OrderEffect::NotQueued if attempt == self.attempt || crate::armed!("bug::late-order-obeyed") => {
-                    self.apply_order(order, BootTime::now());
-                }
-                OrderEffect::NotQueued | OrderEffect::StillQueued => {}
-            },
+            order => self.route_order(&attempt, order),
+        }
+    }
+
+    /// Applies an order to a queued job or to the current job. Ignores a late order for an earlier job.
+    fn route_order(&mut self, attempt: &str, order: Order) {
+        let effect = self.queue.apply(attempt, &order);
+        match effect {
+            OrderEffect::Removed => self.report(attempt, &Report::NotStarted(StartError::withdrawn())),
+            OrderEffect::NotQueued if attempt == self.attempt || crate::armed!("bug::late-order-obeyed") => {
+                self.apply_order(order, BootTime::now());
+            }
+            OrderEffect::NotQueued | OrderEffect::StillQueued => {}
         }
     }
 
@@ -432,7 +438,8 @@ impl Watchdog {
             if !queued.launch.reuses_process() {
                 self.evict();
             }
-            if !self.is_closed && self.frozen.is_none() && !tree::no_child_is_left() {
+            let has_stray_child = !self.is_closed && self.frozen.is_none() && !tree::no_child_is_left();
+            if has_stray_child {
                 log_error(format_args!("found a child process that belongs to no job; the guardian will kill it"));
                 self.is_closed = true;
             }
@@ -487,14 +494,15 @@ impl Watchdog {
 
         // The output buffers include the strings to mask, so a job with secrets needs new ones.
         let has_secrets = !launch.masked.is_empty();
-        let memory = match self.memory.take().filter(|_| !has_secrets) {
-            Some(memory) => memory,
+        let spare_buffers = self.memory.take().filter(|_| !has_secrets);
+        let buffers = match spare_buffers {
+            Some(buffers) => buffers,
             None => OutputBuffers::new(&launch.masked)
                 .map_err(|error| StartError::shortage("cannot create memory for the output", &error))?,
         };
 
         let private = has_secrets.then_some(launch.private);
-        let job = Job::start(launch.image, options, memory, private, dialogue, BootTime::now())?;
+        let job = Job::start(launch.image, options, buffers, private, dialogue, BootTime::now())?;
         crate::failpoint!("watchdog::after-spawn");
 
         let timeout = launch.setup_timeout.or(launch.timeout);
@@ -608,7 +616,10 @@ impl Watchdog {
     /// sets the next phase.
     fn check_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         let has_ended = job.tree.main_has_ended();
-        let has_answered = job.dialogue.as_mut().is_some_and(|dialogue| dialogue.read_lines(&mut termination, now));
+        let has_answered = match &mut job.dialogue {
+            Some(dialogue) => dialogue.read_lines(&mut termination, now),
+            None => false,
+        };
 
         // The job may have ended because the machine is shutting down. The watchdog then gets SIGTERM too, perhaps
         // a moment later, and the job must be requeued.
@@ -635,7 +646,8 @@ impl Watchdog {
         {
             let expects_more_jobs = !self.is_closed && !self.has_lost_agent && self.agent.is_some();
             let may_stay = expects_more_jobs && !job.oom_kills.hit_job(ExitStatus::default());
-            if dialogue.try_to_keep(&job.tree, may_stay, &mut termination, now) {
+            let is_frozen = dialogue.try_to_keep(&job.tree, may_stay, &mut termination, now);
+            if is_frozen {
                 let end = dialogue.end_frozen(&job.tree);
                 let idle_until = now.plus(dialogue.idle_timeout());
                 let ended = self.ended_attempt(&mut job, end, termination.deadline());
@@ -683,7 +695,7 @@ impl Watchdog {
             job.tree.terminate();
         }
 
-        // The check for a due signal may have found that the grace period is over.
+        // Call `has_killed` again, because `due_signal` above may just have found that the grace period is over.
         if is_finished || termination.has_killed() {
             return self.kill_remaining(job, termination.cause().clone(), termination.deadline(), now);
         }

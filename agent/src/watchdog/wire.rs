@@ -119,7 +119,7 @@ pub struct JobEnd {
     /// Whether the kernel has killed a process of the job because memory had run out.
     pub out_of_memory: bool,
     pub usage: Usage,
-    /// Whether its cgroup [was killed](crate::host::cgroup::Cgroup::was_killed).
+    /// Whether the job's cgroup [was killed](crate::host::cgroup::Cgroup::was_killed).
     #[serde(default)]
     pub group_killed: bool,
     /// How long other processes ran after a SIGTERM from outside had ended the main process.

@@ -113,9 +113,9 @@ struct SupervisedJob {
     intent: Intent,
     supervisor: Supervisor,
     orders: OrderSender,
-    /// Whether the cgroup cannot be used for another job, because it may have limits or was killed.
+    /// Whether the job's cgroup must not be reused, because the cgroup may have limits or was killed.
     cgroup_is_dirty: bool,
-    /// Whether the job's private directory is gone.
+    /// Whether the job's files have been removed from its private directory.
     cleared: bool,
     /// Whether the job's warm process is frozen, and can be reused.
     is_frozen: bool,
@@ -165,10 +165,12 @@ impl Executor {
         reports: &mut Reports,
         output: Option<Output>,
     ) -> Result<(), StartAborted> {
-        // Wait for the job to end. Two side tasks run meanwhile, and never return. The first uploads the outputs if
-        // the job fails and is kept for inspection. The second connects a Slurm batch job's other ranks to rank 0.
         let mut reader = output.map(|output| self.start_reader(attempt, &job, output, Spool::Recovered));
         attempt.set_orders(Some(job.orders.clone()));
+
+        // Wait for the job to end. Two side tasks run meanwhile, and never return:
+        // - `upload_if_kept` uploads the outputs if the job fails and is kept for inspection.
+        // - `round::attach` connects this rank of a Slurm batch job to rank 0.
         let mut packed = None;
         let must_link = job.intent.options.batch == Some(Role::Holder);
         let mut outcome = tokio::select! {
@@ -202,8 +204,9 @@ impl Executor {
         }
 
         // No outcome means that the watchdog has died, possibly before it started the job.
-        let all_exited = outcome.is_some() || self.clean_up_orphans(&job).await;
-        if outcome.is_none() && reader.is_none() && self.never_started(&job).await {
+        let watchdog_died = outcome.is_none();
+        let all_exited = if watchdog_died { self.clean_up_orphans(&job).await } else { true };
+        if watchdog_died && reader.is_none() && self.never_started(&job).await {
             return self.abort_start(attempt, job, SlotAction::Close).await;
         }
 
@@ -231,9 +234,11 @@ impl Executor {
         reader: Option<Reader>,
         packed: Option<PackedOutputs>,
     ) {
+        let was_start_reported = reader.is_some();
+
         // Clear the private directory before the rest of the log is written, because the job's files may fill the disk.
         let mut values = Values::default();
-        if reader.is_some() && job.intent.outputs.is_none() {
+        if was_start_reported && job.intent.outputs.is_none() {
             let mask = attempt.mask().cloned();
             (values, job) = blocking(move || (job.take_values_and_clear(mask.as_ref()), job)).await;
         }
@@ -244,7 +249,7 @@ impl Executor {
         let usage = outcome
             .as_ref()
             .and_then(|outcome| outcome::usage(outcome, attempt.peak_memory_kib()))
-            .filter(|usage| reader.is_some() || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
+            .filter(|usage| was_start_reported || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
         let CapturedLog { end: log, short } = match reader {
             Some(reader) => reader.drain().await,
             None => CapturedLog::default(),
@@ -441,7 +446,9 @@ impl Executor {
     ) {
         crate::failpoint!("agent::before-result");
         let deadline = Instant::now() + DISK_RETRY_TIMEOUT;
-        while let Err(error) = self.persist_result(attempt, &mut result, short.clone(), &mut job).await {
+        loop {
+            let persisted = self.persist_result(attempt, &mut result, short.clone(), &mut job).await;
+            let Err(error) = persisted else { break };
             if Instant::now() >= deadline {
                 tracing::error!(%error, "cannot write the result to disk; reporting it anyway");
                 break;
@@ -500,15 +507,8 @@ impl Executor {
         }
         crate::failpoint!("agent::after-result");
 
-        // Reuse a warm process only if the result is the exit code that the process reported. With any other result,
-        // the job may run again elsewhere, so the frozen process must never resume.
-        let Some(mut job) = job.take() else { return Ok(()) };
-        job.is_frozen &= result.reason.as_ref().is_some_and(|reason| reason.kind == "exited");
-        if job.cgroup_is_dirty && !job.is_frozen {
-            // Removing a cgroup is slow.
-            blocking(move || job.release()).await;
-        } else {
-            job.release();
+        if let Some(job) = job.take() {
+            job.release_after_result(result).await;
         }
         Ok(())
     }
@@ -694,6 +694,20 @@ impl SupervisedJob {
         self.cleared = true;
     }
 
+    /// Releases a job whose `result` is on disk, and decides whether its warm process is kept.
+    async fn release_after_result(mut self, result: &JobResult) {
+        // Reuse a warm process only if the result is the exit code that the process reported. With any other result,
+        // the job may run again elsewhere, so the frozen process must never resume.
+        self.is_frozen &= result.reason.as_ref().is_some_and(|reason| reason.kind == "exited");
+
+        if self.cgroup_is_dirty && !self.is_frozen {
+            // Removing a cgroup is slow.
+            blocking(move || self.release()).await;
+        } else {
+            self.release();
+        }
+    }
+
     /// Lets the watchdog forget the attempt, and frees the workspace for the next job. The outcome must be recorded
     /// first.
     fn release(mut self) {
@@ -732,8 +746,12 @@ impl SupervisedJob {
     /// saves the job's outcome on disk for that process.
     fn abandon(self) {
         match self.supervisor {
-            Supervisor::Own(slot, _) if slot.abandon() => shut_down_in_background(slot),
-            Supervisor::Own(..) => {}
+            Supervisor::Own(slot, _) => {
+                let must_shut_down = slot.abandon();
+                if must_shut_down {
+                    shut_down_in_background(slot);
+                }
+            }
             Supervisor::Inherited(watchdog) => watchdog.shut_down(),
         }
     }

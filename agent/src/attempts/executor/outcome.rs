@@ -20,32 +20,24 @@ use crate::{
 /// Builds the [`Reason`] for the end of an attempt that ran. It always includes the process's exit code or signal.
 #[must_use]
 pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
-    let reason = Reason { exit_code: status.code(), signal: status.signal(), ..Reason::default() };
-    let (kind, message, deadline) = match cause {
-        Cause::Exited if out_of_memory && was_killed(status) => ("out_of_memory", String::new(), ""),
+    let of_kind = |kind: &str| Reason { kind: kind.to_owned(), ..Reason::default() };
+    let reason = match cause {
+        Cause::Exited if out_of_memory && was_killed(status) => of_kind("out_of_memory"),
         // Only a child process was killed, and the job continued. The exit code decides the result, but users should
         // see the OOM kill.
         Cause::Exited if out_of_memory && status.code().is_some() => {
-            let cause = "out_of_memory".to_owned();
-            return Reason { kind: "exited".to_owned(), cause, ..reason };
+            Reason { cause: "out_of_memory".to_owned(), ..of_kind("exited") }
         }
-        Cause::Exited if status.signal().is_some() => ("signaled", String::new(), ""),
-        Cause::Exited => ("exited", String::new(), ""),
-        Cause::Cancelled(message) => ("cancelled", message, ""),
-        Cause::Timeout => ("timeout", String::new(), "timeout"),
-        Cause::HandedBack => {
-            return Reason {
-                cause: "stopped".to_owned(),
-                exit_code: reason.exit_code,
-                signal: reason.signal,
-                ..lost("the agent was stopped")
-            };
-        }
-        Cause::LeaseLost => ("worker_lost", "the lease was lost".to_owned(), ""),
-        Cause::GuardianDied => ("worker_lost", "the guardian of its watchdog died".to_owned(), ""),
+        Cause::Exited if status.signal().is_some() => of_kind("signaled"),
+        Cause::Exited => of_kind("exited"),
+        Cause::Cancelled(message) => Reason { message, ..of_kind("cancelled") },
+        Cause::Timeout => Reason { deadline: "timeout".to_owned(), ..of_kind("timeout") },
+        Cause::HandedBack => Reason { cause: "stopped".to_owned(), ..lost("the agent was stopped") },
+        Cause::LeaseLost => lost("the lease was lost"),
+        Cause::GuardianDied => lost("the guardian of its watchdog died"),
     };
 
-    Reason { kind: kind.to_owned(), message, deadline: deadline.to_owned(), ..reason }
+    Reason { exit_code: status.code(), signal: status.signal(), ..reason }
 }
 
 #[must_use]

@@ -90,7 +90,7 @@ pub struct JobSettings {
     pub owners: Option<Owners>,
     /// The environment and working directory that jobs inherit from the agent's container.
     pub container: Option<Container>,
-    /// Whether no other job runs in the agent's container at the same time.
+    /// Whether each job is the only job that runs in the agent's container.
     pub is_alone: bool,
     /// The memory that the worker offers, in MiB.
     pub memory_mb: u64,
@@ -115,7 +115,7 @@ pub struct Allocation {
     pub slot: Arc<Slot>,
     /// The workspace, which only this attempt uses.
     pub workspace: Workspace,
-    /// The cgroups that limit its resources.
+    /// The cgroups that limit the attempt's resources.
     limits: Vec<Cgroup>,
 }
 
@@ -123,7 +123,7 @@ pub struct Allocation {
 pub struct PreparedAttempt {
     pub allocation: Allocation,
     pub intent: Intent,
-    /// An error says why the process cannot be started.
+    /// How far the preparation has got, or the error that prevents the start of the process.
     pub ready: Result<Readiness, StartError>,
 }
 
@@ -268,7 +268,7 @@ impl Plan {
         crate::failpoint!("agent::after-intent");
         let deadline = leases.deadline(self.key).ok_or_else(StartError::lease_expired)?;
 
-        let ms = |value: u64| (value > 0).then(|| Duration::from_millis(value));
+        let duration_if_set = |ms: u64| (ms > 0).then(|| Duration::from_millis(ms));
         let dir = |group: &Cgroup| group.dir().to_owned();
         let sandbox = allocation.workspace.sandbox.as_ref().map(|sandbox| &sandbox.handle);
         let warm_state = allocation.workspace.warm_state.as_ref();
@@ -278,11 +278,11 @@ impl Plan {
             limits: allocation.limits.iter().map(dir).collect(),
             is_alone: self.settings.is_alone,
             deadline,
-            timeout: ms(self.job.spec.timeout_ms),
+            timeout: duration_if_set(self.job.spec.timeout_ms),
             setup_timeout: self.setup_timeout(),
             warm: warm_state
                 .map(|warm_state| WarmOptions { is_reused: warm_state.is_reused, idle_timeout: warm::IDLE_TIMEOUT }),
-            grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
+            grace: duration_if_set(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
             masked: ready.masked,
             private: self.dirs.private.clone(),
             is_isolated: sandbox.is_some(),
@@ -492,7 +492,9 @@ impl Plan {
 
         let (program, arguments): (_, io::Result<Vec<CString>>) = match kind {
             Some(Kind::Shell(shell)) if !shell.cmd.is_empty() => {
-                (find(&shell.cmd, path)?, [&shell.cmd].into_iter().chain(&shell.args).map(c_string).collect())
+                let program = find(&shell.cmd, path)?;
+                let arguments = [&shell.cmd].into_iter().chain(&shell.args);
+                (program, arguments.map(c_string).collect())
             }
             Some(Kind::Script(script)) if self.attempt_options().batch.is_some() => {
                 slurm::main_process(&self.write_script(&script.content, ids)?)
@@ -502,12 +504,15 @@ impl Plan {
                 let file = self.write_script(script::file(script, &text), ids)?;
 
                 // The program is the interpreter in the script's `#!` line, and the script file is its last argument.
-                let words = script::interpreter(&text);
-                let program = words.first().ok_or_else(|| StartError::not_found("the script names no interpreter"))?;
-                let (program, words) = match (find(program, ""), script::without_env(&words)) {
-                    // The image has no `env`, so search PATH for the interpreter directly.
-                    (Err(_), Some(rest)) => (find(&rest[0], path)?, rest),
-                    (program, _) => (program?, &words[..]),
+                let shebang = script::interpreter(&text);
+                let interpreter =
+                    shebang.first().ok_or_else(|| StartError::not_found("the script names no interpreter"))?;
+                let empty_path = "";
+                let (program, words) = match (find(interpreter, empty_path), script::without_env(&shebang)) {
+                    (Ok(program), _) => (program, &shebang[..]),
+                    // The line starts with `env`, which the image lacks. Search PATH for the next word instead.
+                    (Err(_), Some(after_env)) => (find(&after_env[0], path)?, after_env),
+                    (Err(error), None) => return Err(error),
                 };
                 (program, words.iter().map(c_string).chain([c_string(&file)]).collect())
             }

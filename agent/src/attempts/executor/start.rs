@@ -202,22 +202,24 @@ impl Executor {
         user: Option<Account>,
         unsynced: Option<UnsyncedRecord>,
     ) -> Result<ProcessSpec, StartError> {
-        // Only a warm process has these: the number of uploads that stay unpacked, and the files that it keeps.
-        let retained = workspace.warm_state.as_ref().map_or(0, |_| warm::retained_uploads(&plan.job.spec).len());
+        // A warm process keeps two things between attempts: its first uploads, and files of its own.
+        let retained_count = workspace.warm_state.as_ref().map_or(0, |_| warm::retained_uploads(&plan.job.spec).len());
         let kept = workspace.warm_state.as_ref().map(|warm_state| warm_state.kept.clone()).unwrap_or_default();
 
-        // A warm process keeps its first uploads across attempts. Unpack them once, and take a snapshot to restore
-        // later.
+        // Unpack the retained uploads only once. Then take a snapshot, to which the directory is reset after each
+        // attempt.
         if let Some(warm_state) = &mut workspace.warm_state
             && warm_state.unpacked.is_none()
-            && retained > 0
+            && retained_count > 0
         {
-            self.fetch_inputs(attempt, plan, 0..retained, user.as_ref(), &kept).await?;
+            self.fetch_inputs(attempt, plan, 0..retained_count, user.as_ref(), &kept).await?;
             let plan = plan.clone();
             let kept = kept.clone();
             warm_state.unpacked = blocking(move || warm::snapshot(&plan.dirs.private, &plan.job.spec, &kept)).await;
         }
-        self.fetch_inputs(attempt, plan, retained..usize::MAX, user.as_ref(), &kept).await?;
+
+        let remaining_bundles = retained_count..usize::MAX;
+        self.fetch_inputs(attempt, plan, remaining_bundles, user.as_ref(), &kept).await?;
 
         let plan = plan.clone();
         let dir = Arc::clone(&self.dir);
@@ -247,7 +249,8 @@ impl Executor {
         let roster = Arc::clone(&self.roster);
 
         blocking(move || {
-            let (prepared, written) = match warm.admit(&attempt, plan.identity(), &roster, &slots)? {
+            let warm_slot = warm.admit(&attempt, plan.identity(), &roster, &slots)?;
+            let (prepared, written) = match warm_slot {
                 Some(allocation) => plan.prepare_warm(allocation, dir.journal())?,
                 None => plan.prepare(lane, dir.journal(), &slots)?,
             };

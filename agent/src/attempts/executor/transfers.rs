@@ -248,7 +248,7 @@ impl Executor {
                     }
                     Err(error) => Some(missing(error.to_string())),
                 },
-                reason = self.watch_upload(attempt, private) => Some(reason),
+                abort_reason = self.watch_upload(attempt, private) => Some(abort_reason),
             }
         } else {
             Some(outcome::lost("the machine was restarted before the outputs were uploaded"))
@@ -262,7 +262,9 @@ impl Executor {
             }
             None => {}
         }
-        Some(remark).filter(|remark| !remark.is_empty() && !attempt.is_released())
+
+        let should_append = !remark.is_empty() && !attempt.is_released();
+        should_append.then_some(remark)
     }
 
     /// Packs and uploads the outputs, skipping the steps that were done while the job was kept for inspection.
@@ -340,7 +342,8 @@ impl Executor {
                 };
             }
 
-            if report_at.take_if(|at| *at <= Instant::now()).is_some() {
+            if report_at.is_some_and(|at| at <= Instant::now()) {
+                report_at = None;
                 attempt.mark_upload_slow();
                 self.roster.mark_changed(attempt);
             }

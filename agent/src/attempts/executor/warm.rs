@@ -120,7 +120,7 @@ impl Identity {
 pub struct WarmState {
     /// Whether the process already exists from an earlier attempt.
     pub is_reused: bool,
-    /// The cgroups that limit its resources.
+    /// The cgroups that limit the process's resources.
     pub limits: Vec<Cgroup>,
     /// The digests of the [`retained_uploads`], and a snapshot of the private directory with only those unpacked.
     pub unpacked: Option<(Vec<String>, Snapshot)>,
@@ -244,9 +244,8 @@ fn reuse(
     loop {
         let is_match = |process: &WarmProcess| process.identity == *identity && process.slot.takes_jobs();
         let candidates = || processes.iter().enumerate().rev().filter(|(_, process)| is_match(process));
-        if let Some((index, workspace)) =
-            candidates().find_map(|(index, process)| Some((index, process.slot.take_idle()?)))
-        {
+        let idle_process = candidates().find_map(|(index, process)| Some((index, process.slot.take_idle()?)));
+        if let Some((index, workspace)) = idle_process {
             // Move the process to the end, as the most recently used.
             let process = processes.remove(index);
             let slot = Arc::clone(&process.slot);
@@ -280,18 +279,7 @@ fn evict_for(processes: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roste
             || processes.iter().any(|process| process.attempt == other.key)
     });
 
-    loop {
-        // Evict one process per iteration: first those on the attempt's GPUs, then the least recently used.
-        let mut idle = processes.iter().enumerate().filter(|(_, process)| !process.is_among(&running));
-        let running_requests = running.iter().map(|other| other.request);
-        let idle_requests = idle.clone().map(|(_, process)| process.idle_request());
-        let fits = roster.could_hold_all(running_requests.chain(idle_requests));
-
-        let has_gpu = |process: &WarmProcess| process.identity.gpus.iter().any(|gpu| attempt.gpus().contains(gpu));
-        let gpu_holder = idle.clone().find(|(_, process)| has_gpu(process));
-        let least_recently_used = if fits { None } else { idle.next() };
-        let Some((index, _)) = gpu_holder.or(least_recently_used) else { return };
-
+    while let Some(index) = next_to_evict(processes, &running, attempt, roster) {
         let slot = processes.remove(index).slot;
         slot.evict();
         let must_shut_down = slot.close();
@@ -301,6 +289,24 @@ fn evict_for(processes: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roste
     }
 }
 
+/// The index of the idle process to evict next. Processes on the attempt's GPUs come first. After those comes the least
+/// recently used process, as long as the idle processes do not fit beside the `running` attempts.
+fn next_to_evict(
+    processes: &[WarmProcess],
+    running: &[Arc<Attempt>],
+    attempt: &Attempt,
+    roster: &Roster,
+) -> Option<usize> {
+    let is_idle = |process: &WarmProcess| !process.is_among(running);
+    let running_requests = running.iter().map(|other| other.request);
+    let idle_requests = processes.iter().filter(|process| is_idle(process)).map(WarmProcess::idle_request);
+    let all_fit = roster.could_hold_all(running_requests.chain(idle_requests));
+
+    let has_gpu = |process: &WarmProcess| process.identity.gpus.iter().any(|gpu| attempt.gpus().contains(gpu));
+    let gpu_holder = processes.iter().position(|process| is_idle(process) && has_gpu(process));
+    let least_recently_used = if all_fit { None } else { processes.iter().position(is_idle) };
+    gpu_holder.or(least_recently_used)
+}
 impl WarmProcess {
     fn is_among(&self, attempts: &[Arc<Attempt>]) -> bool {
         attempts.iter().any(|attempt| attempt.key == self.attempt)

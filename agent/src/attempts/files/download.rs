@@ -75,18 +75,20 @@ async fn resume(
         // Write and hash the chunk on a blocking thread.
         let bundles = Arc::clone(bundles);
         let scratch = Arc::clone(scratch);
-        let mut next = position.clone();
+        let mut new_position = position.clone();
         let write = move || {
-            scratch.file().write_all_at(&data, next.start + next.offset)?;
-            let checked = next.advance(&data, &bundles);
-            std::io::Result::Ok((checked, next))
+            scratch.file().write_all_at(&data, new_position.start + new_position.offset)?;
+            let digest_check = new_position.advance(&data, &bundles);
+            std::io::Result::Ok((new_position, digest_check))
         };
-        let checked;
-        (checked, *position) = match blocking(write).await {
-            Ok(written) => written,
+        match blocking(write).await {
+            Ok((new_position, digest_check)) => {
+                // Keep the position even if a digest is wrong: it then points to the start of the damaged bundle.
+                *position = new_position;
+                digest_check?;
+            }
             Err(error) => return Ok(Err(error.into())),
-        };
-        checked?;
+        }
 
         crate::failpoint!("inputs::chunk-received");
         let received = position.start + position.offset;

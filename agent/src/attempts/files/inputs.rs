@@ -164,16 +164,19 @@ impl Fetch<'_> {
         let mut damaged: Option<Arc<ScratchFile>> = None;
         loop {
             let obtain = async {
-                let mut file = entry.file.lock().await;
-                if let (Some(cached), Some(damaged)) = (&*file, &damaged)
+                let mut cached_file = entry.file.lock().await;
+                if let (Some(cached), Some(damaged)) = (&*cached_file, &damaged)
                     && Arc::ptr_eq(damaged, cached)
                 {
-                    *file = None;
+                    *cached_file = None;
                 }
-                match &*file {
-                    Some(file) => Ok(Arc::clone(file)),
-                    None => Ok(Arc::clone(file.insert(self.download(&placed).await?))),
+                if let Some(file) = &*cached_file {
+                    return Ok(Arc::clone(file));
                 }
+
+                let downloaded = self.download(&placed).await?;
+                *cached_file = Some(Arc::clone(&downloaded));
+                Ok(downloaded)
             };
             let file = self.unless_stopped(obtain).await?;
 
@@ -250,7 +253,8 @@ impl Fetch<'_> {
             }
             result
         };
-        self.matched.extend(blocking(unpack).await?.matched);
+        let output = blocking(unpack).await?;
+        self.matched.extend(output.matched);
         Ok(())
     }
 

@@ -144,13 +144,17 @@ async fn run(
         };
         let status = match ended {
             Some(status) => status,
-            None => hang_up(&mut child, leader, input.is_some() && terminal.is_none()).await,
+            None => {
+                let is_input_pipe_open = input.is_some() && terminal.is_none();
+                hang_up(&mut child, leader, is_input_pipe_open).await
+            }
         };
         exited.cancel();
         status
     };
 
-    let [mut output, mut errors] = [output, errors].map(|from| from.map(|from| Output::new(from, &exited)));
+    let mut output = output.map(|source| Output::new(source, &exited));
+    let mut errors = errors.map(|source| Output::new(source, &exited));
     let (status, (), ()) = tokio::join!(
         waiting,
         forward_output(&mut output, outputs, Kind::Stdout),

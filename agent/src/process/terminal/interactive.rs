@@ -160,12 +160,15 @@ async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<Ex
             }
         }
     };
+
+    // SIGTERM may reach this process a moment after it has ended the program.
     let is_terminated = is_terminated || timeout(SIGNAL_DELAY, terminate.recv()).await.is_ok();
 
     // If piped input was lost, kill the job's session, which this process leads. The pipe is still open, so no process
     // mistakes the truncated input for complete.
     let is_still_running = child.id().is_some();
-    if screen.is_none() && server.input.is_some() && is_still_running {
+    let is_input_pipe_open = screen.is_none() && server.input.is_some();
+    if is_input_pipe_open && is_still_running {
         sessions::kill_session(Pid::this().as_raw());
     }
 
@@ -183,7 +186,8 @@ async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<Ex
     let ((), drained) = tokio::join!(ending, draining);
     drained?;
 
-    if !status.success() && !is_terminated && !settings.keep.is_zero() {
+    let failed_by_itself = !status.success() && !is_terminated;
+    if failed_by_itself && !settings.keep.is_zero() {
         let remaining = settings.timeout.map(|timeout| timeout.saturating_sub(started_at.elapsed() + TIMEOUT_MARGIN));
         let keep = remaining.map_or(settings.keep, |remaining| remaining.min(settings.keep));
         keep_for_inspection(&settings.private, &job, status, keep, &mut terminate).await;

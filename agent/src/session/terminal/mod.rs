@@ -66,11 +66,11 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
         Err(status) => return tracing::warn!(%status, "the node rejected the terminal stream"),
     };
 
-    let result = match AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key)) {
+    let attempt = AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key));
+    let is_permitted = allowed || order.attach;
+    let result = match attempt {
         Some(attempt) if order.measure => measure(attempt, &outputs).await,
-        _ if !allowed && !order.attach => {
-            Err(io::Error::other("this worker does not permit `job exec` or `job forward`"))
-        }
+        _ if !is_permitted => Err(io::Error::other("this worker does not permit `job exec` or `job forward`")),
         None => Err(job_has_ended()),
         Some(attempt) if order.attach => attach(&attempt, &mut inputs, &outputs).await,
         Some(attempt) => match order.port {

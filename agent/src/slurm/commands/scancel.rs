@@ -25,17 +25,22 @@ pub async fn run(mut call: Call) -> Outcome {
         && jobs.iter().all(|job| means_this_job(job) && !is_array(job))
         && queries::named_jobs(&call).filter(|id| id.contains('_')).all(|id| call.job.has_id(id));
 
-    if let Some((signal, receivers)) = request.signal.filter(|_| is_only_this_job) {
-        return call.member.ask(Request::Signal(signal as i32, receivers)).await.map(|_| 0);
+    if is_only_this_job && let Some((signal, receivers)) = request.signal {
+        call.member.ask(Request::Signal(signal as i32, receivers)).await?;
+        return Ok(0);
     }
-    if request.signal.is_some() || !jobs.iter().any(means_this_job) {
+    let cancels_this_job = request.signal.is_none() && jobs.iter().any(means_this_job);
+    if !cancels_this_job {
         return call.delegate();
     }
 
     // This job is to be cancelled. Cancel any other jobs first, while this command still runs.
     let outcome = match call.hodei_node_command() {
         _ if is_only_this_job => Ok(0),
-        Some(mut command) => Ok(u8::from(!command.status()?.success())),
+        Some(mut command) => {
+            let has_failed = !command.status()?.success();
+            Ok(u8::from(has_failed))
+        }
         None => {
             // Record the failure now, because the cancellation below kills this command before it returns.
             call.directory.record_refusal(&format!("scancel: error: {}", call.missing_hodei_node_error()))?;

@@ -41,8 +41,8 @@ pub fn prepare(
 
     // Hide the commands of a real Slurm from bash.
     let file = directory.0.join("bash-env");
-    let of_slurm = SYSTEM_DIRECTORIES.iter().flat_map(|directory| COMMANDS.map(|name| format!("{directory}/{name}")));
-    let ignored: Vec<_> = of_slurm.filter(|program| Path::new(program).exists()).collect();
+    let slurm_programs = SYSTEM_DIRECTORIES.iter().flat_map(|bin| COMMANDS.map(|name| format!("{bin}/{name}")));
+    let ignored: Vec<_> = slurm_programs.filter(|program| Path::new(program).exists()).collect();
     fs::write(&file, format!("EXECIGNORE={}\n{BASH_ENV}", ignored.join(":")))?;
 
     if logs_in {
@@ -53,11 +53,11 @@ pub fn prepare(
 
     // Make bash read `bash-env`, and save the user's own `BASH_ENV` for that file to restore. Skip this for `bash -p`:
     // it ignores `BASH_ENV`, so nothing would restore the variable before the script's children inherit it.
-    if is_bash
-        && !interpreter.contains(&"-p")
-        && let Some(own) = variables.0.insert("BASH_ENV".into(), file.into())
-    {
-        variables.0.insert("HODEI_BASH_ENV".into(), own);
+    if is_bash && !interpreter.contains(&"-p") {
+        let previous_value = variables.0.insert("BASH_ENV".into(), file.into());
+        if let Some(value) = previous_value {
+            variables.0.insert("HODEI_BASH_ENV".into(), value);
+        }
     }
     Ok(Vec::new())
 }

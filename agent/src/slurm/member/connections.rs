@@ -107,9 +107,12 @@ async fn serve_command(stream: UnixStream, client: ClientId, wakes: Wakes) {
         }
     };
     let writing = async {
-        while let Some(reply) = replies.recv().await
-            && to_command.send(reply).await.is_ok()
-        {}
+        while let Some(reply) = replies.recv().await {
+            let send_result = to_command.send(reply).await;
+            if send_result.is_err() {
+                break;
+            }
+        }
     };
     tokio::select! {
         () = reading => {}

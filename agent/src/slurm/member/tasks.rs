@@ -161,16 +161,15 @@ async fn follow(
     let takes_input = !feeds.is_empty();
     let mut copies: FuturesUnordered<_> = tasks.iter_mut().flat_map(|task| router.copies(start, task)).collect();
 
-    // `is_signalled`: `srun` has sent a fatal signal. `is_terminated`: the whole job is being stopped.
     let mut is_input_unacknowledged = false;
-    let mut is_signalled = false;
-    let mut is_terminated = false;
+    let mut has_sent_fatal_signal = false;
+    let mut is_job_stopping = false;
     while !copies.is_empty() || tasks.iter().any(|task| !task.has_exited) {
         tokio::select! {
             Some(control) = controls.recv() => match control {
-                Control::Terminate if is_terminated => {}
+                Control::Terminate if is_job_stopping => {}
                 Control::Terminate => {
-                    is_terminated = true;
+                    is_job_stopping = true;
                     for task in tasks.iter() {
                         task.leader.terminate();
                     }
@@ -182,7 +181,8 @@ async fn follow(
                     }
                 }
                 Control::Order(Frame { message: Order::Signal(signal), .. }) => {
-                    is_signalled |= send_signal(tasks, signal);
+                    let is_fatal = send_signal(tasks, signal);
+                    has_sent_fatal_signal |= is_fatal;
                 }
                 Control::Order(Frame { message, .. }) => router.handle_order(&message),
             },
@@ -196,14 +196,14 @@ async fn follow(
         }
 
         // After a fatal signal, do not wait for background processes to close the output.
-        if is_signalled && tasks.iter().all(|task| task.has_exited) {
+        if has_sent_fatal_signal && tasks.iter().all(|task| task.has_exited) {
             router.abandoned.cancel();
         }
     }
 
     // If the job is being stopped, let the tasks' child processes use the grace period too. The loop needs no timeout,
     // because this whole process exits when that period ends.
-    while is_terminated && !tasks.iter().all(|task| sessions::is_empty(task.leader.pid())) {
+    while is_job_stopping && !tasks.iter().all(|task| sessions::is_empty(task.leader.pid())) {
         sleep(STRAY_POLL_INTERVAL).await;
     }
     Ok(())

@@ -223,20 +223,27 @@ fn gpus(options: &ParsedArgs, variables: &Variables, job: &Job, shape: &Demand) 
     // Precedence: `--gpus-per-task`, then the options per machine, then the job's GPUs per task.
     let inherited = variables.text("SLURM_GPUS_PER_TASK").and_then(|value| values::gpus(value).ok());
     let per_task = |gpus| if gpus == 0 { Gpus::Shared } else { Gpus::PerTask(gpus) };
-    let gpus = number("gpus-per-task")?.map(per_task).or(per_machine).or(inherited.map(|(_, gpus)| per_task(gpus)));
-    let gpus = gpus.unwrap_or_default();
+    let explicit_per_task = number("gpus-per-task")?.map(per_task);
+    let inherited_per_task = inherited.map(|(_, number)| per_task(number));
+    let requested = explicit_per_task.or(per_machine).or(inherited_per_task).unwrap_or_default();
 
-    // Apply `--gpu-bind`, which decides which of the step's GPUs each task sees.
+    apply_gpu_binding(options, job, shape, requested)
+}
+
+/// Applies `--gpu-bind`, which decides which of the step's `gpus` each task sees.
+fn apply_gpu_binding(options: &ParsedArgs, job: &Job, shape: &Demand, gpus: Gpus) -> Result<Gpus, Failure> {
     let has_choice = shape.tasks > 1 && job.machines.iter().any(|machine| !machine.gpus.is_empty());
     let max_tasks = shape.tasks_per_machine.unwrap_or(shape.tasks.div_ceil(shape.machines));
-    match (options.get("gpu-bind").map(|binding| binding.trim_start_matches("verbose,")), gpus) {
+    let binding = options.get("gpu-bind").map(|binding| binding.trim_start_matches("verbose,"));
+
+    match (binding, gpus) {
         (Some("none"), Gpus::PerTask(each)) => Ok(Gpus::PerMachine(each * max_tasks)),
         (None | Some("none" | "closest" | "verbose"), _) | (_, Gpus::PerTask(_)) => Ok(gpus),
         _ if !has_choice => Ok(gpus),
         (Some("single:1"), _) => Ok(Gpus::PerTask(1)),
         (Some(binding), _) => {
-            let gpus = binding.strip_prefix("per_task:").and_then(|gpus| count(gpus).ok());
-            gpus.map(Gpus::PerTask).ok_or_else(|| Failure::Refused(format!("--gpu-bind={binding}")))
+            let per_task = binding.strip_prefix("per_task:").and_then(|number| count(number).ok());
+            per_task.map(Gpus::PerTask).ok_or_else(|| Failure::Refused(format!("--gpu-bind={binding}")))
         }
     }
 }

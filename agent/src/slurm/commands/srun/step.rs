@@ -109,12 +109,11 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
         return Err(format!("unexpected {reply:?}").into());
     };
 
-    // Two queues decouple the loops below: `orders` feeds `unsent` with messages for the tasks, and `print_queue` feeds
-    // `unwritten` with their output.
+    // Two queues decouple the loops below. One holds the orders for the tasks, and the other their output.
     let (mut to_member, mut from_member) = member.0.split();
-    let (requests, mut unsent) = unbounded_channel();
-    let orders = Orders(requests);
-    let (print_queue, unwritten) = unbounded_channel();
+    let (order_sender, mut unsent_orders) = unbounded_channel();
+    let orders = Orders(order_sender);
+    let (print_queue, unwritten_output) = unbounded_channel();
     let machines = Machines::new(parts.iter().map(|part| (part.rank, true)).collect());
     let mut step = StepMonitor {
         id,
@@ -146,7 +145,7 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
         Ok::<_, Failure>(step.finish())
     };
     let sending = async {
-        while let Some(request) = unsent.recv().await {
+        while let Some(request) = unsent_orders.recv().await {
             // Ignore a failure: reading the replies detects that the member is gone.
             let _ = to_member.send(request).await;
         }
@@ -154,7 +153,7 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     };
 
     tokio::select! {
-        ended = async { tokio::try_join!(monitoring, write(unwritten, lines, &orders)) } => {
+        ended = async { tokio::try_join!(monitoring, write(unwritten_output, lines, &orders)) } => {
             ended.map(|(exit_code, is_complete)| exit_code.max(u8::from(!is_complete)))
         }
         never = sending => match never {},
@@ -311,11 +310,11 @@ async fn write(
             PrintItem::Output { rank, task, stream, data } => (rank, task, stream, data),
         };
 
-        let lines = line_buffers.entry((task, stream)).or_insert_with(|| new_lines(task)).push(&data);
-        if !lines.is_empty()
-            && !closed.contains(&stream)
-            && let Err(error) = write_atomically(stream, lines).await
-        {
+        let line_buffer = line_buffers.entry((task, stream)).or_insert_with(|| new_lines(task));
+        let lines = line_buffer.push(&data);
+        let should_write = !lines.is_empty() && !closed.contains(&stream);
+        let write_result = if should_write { write_atomically(stream, lines).await } else { Ok(()) };
+        if let Err(error) = write_result {
             if error.kind() == io::ErrorKind::BrokenPipe {
                 closed.insert(stream);
                 orders.send(Order::CloseOutput(stream), Bytes::new());
