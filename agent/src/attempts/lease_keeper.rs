@@ -262,7 +262,7 @@ fn wait_for_next_deadline(changed: &Condvar, state: &mut MutexGuard<'_, State>) 
     match state.table.next_deadline() {
         Some(deadline) => {
             let now = BootTime::now();
-            let wait = deadline.until(now).min(CLOCK_POLL_INTERVAL);
+            let wait = deadline.duration_since(now).min(CLOCK_POLL_INTERVAL);
             state.next_check = now.plus(wait);
             changed.wait_for(state, wait);
         }

@@ -114,8 +114,8 @@ pub struct Roster {
 struct Inner {
     attempts: BTreeMap<AttemptKey, Arc<Attempt>>,
     /// Recently removed attempts, with the reason if they were declined, or `None` if they ended normally.
-    settled: BTreeMap<AttemptKey, Option<Decline>>,
-    settled_order: VecDeque<AttemptKey>,
+    recently_removed: BTreeMap<AttemptKey, Option<Decline>>,
+    removal_order: VecDeque<AttemptKey>,
     /// The attempts that may have a message to send.
     ready: VecDeque<AttemptKey>,
     /// The declines that are still to be sent.
@@ -181,7 +181,7 @@ impl Roster {
         }
 
         // Never start an attempt again that has ended or was declined.
-        if let Some(decline) = inner.settled.get(&key)
+        if let Some(decline) = inner.recently_removed.get(&key)
             && !crate::armed!("bug::started-twice")
         {
             if decline.is_none() {
@@ -235,7 +235,7 @@ impl Roster {
     #[must_use]
     pub fn declined(&self) -> Vec<AttemptKey> {
         let inner = self.inner.lock();
-        inner.settled.iter().filter(|(_, decline)| decline.is_some()).map(|(key, _)| *key).collect()
+        inner.recently_removed.iter().filter(|(_, decline)| decline.is_some()).map(|(key, _)| *key).collect()
     }
 
     /// Declines `key` if it still waits for free capacity. Returns whether it did.
@@ -257,7 +257,7 @@ impl Roster {
     /// Declines an attempt that is not in the roster. If it was declined before, the earlier reason is sent again. If
     /// it has already run, nothing happens.
     pub fn decline_unseen(&self, key: AttemptKey, reason: impl Into<Decline>) {
-        let previous = self.inner.lock().settled.get(&key).cloned();
+        let previous = self.inner.lock().recently_removed.get(&key).cloned();
         match previous {
             Some(None) => {}
             Some(Some(known)) => self.decline(key, known),
@@ -413,7 +413,7 @@ impl Roster {
         let mut inner = self.inner.lock();
         if let Some(key) = inner.declines.pop_front() {
             let Decline { reason, is_shortage: lacks, no_capacity: no_room } =
-                inner.settled.get(&key).cloned().flatten().unwrap_or_default();
+                inner.recently_removed.get(&key).cloned().flatten().unwrap_or_default();
             let kind = Kind::JobDeclined(JobDeclined { attempt: Some(key.to_wire()), reason, lacks, no_room });
             return Outgoing::Message(WorkerMessage { kind: Some(kind) });
         }
@@ -573,14 +573,14 @@ impl Inner {
     }
 
     fn settle(&mut self, key: AttemptKey, declined: Option<Decline>) {
-        if self.settled.insert(key, declined).is_none() {
-            self.settled_order.push_back(key);
+        if self.recently_removed.insert(key, declined).is_none() {
+            self.removal_order.push_back(key);
         }
 
-        if self.settled_order.len() > MAX_REMEMBERED
-            && let Some(oldest) = self.settled_order.pop_front()
+        if self.removal_order.len() > MAX_REMEMBERED
+            && let Some(oldest) = self.removal_order.pop_front()
         {
-            self.settled.remove(&oldest);
+            self.recently_removed.remove(&oldest);
         }
     }
 }

@@ -126,7 +126,7 @@ async fn hand_back(roster: &Roster, drain_timeout: Duration, end: BootTime) {
     tracing::warn!("drain timed out: the remaining jobs are stopped and handed back");
     // Split the time until the agent must exit: at most half for the jobs' grace period, a quarter for delivering their
     // results, and the rest for unregistering.
-    let remaining = end.until(BootTime::now());
+    let remaining = end.duration_since(BootTime::now());
     let within = MAX_GRACE_PERIOD.min(remaining / 2);
     for attempt in roster.all() {
         attempt.stop(StopRequest::HandBack { within });

@@ -25,10 +25,10 @@ impl BootTime {
         Self(self.0.saturating_add(by))
     }
 
-    /// How long until this moment; zero once it has passed.
+    /// The time from `earlier` to this moment; zero if `earlier` is in fact later.
     #[must_use]
-    pub fn until(self, now: Self) -> Duration {
-        self.0.saturating_sub(now.0)
+    pub fn duration_since(self, earlier: Self) -> Duration {
+        self.0.saturating_sub(earlier.0)
     }
 }
 
@@ -74,7 +74,7 @@ fn ahead_ms() -> i64 {
 /// every second.
 pub async fn sleep_until(moment: BootTime) {
     loop {
-        let left = moment.until(BootTime::now());
+        let left = moment.duration_since(BootTime::now());
         if left.is_zero() {
             return;
         }

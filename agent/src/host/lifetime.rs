@@ -39,7 +39,7 @@ impl Lifetime {
     /// How long jobs may still run.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.evict_at.until(BootTime::now())
+        self.evict_at.duration_since(BootTime::now())
     }
 }
 

@@ -137,7 +137,7 @@ impl Job {
         }
 
         let (status, usage) = self.tree.main_exit().unwrap_or_default();
-        let outlived_by = self.signalled_at.map(|at| BootTime::now().until(at));
+        let outlived_by = self.signalled_at.map(|at| BootTime::now().duration_since(at));
         JobEnd { cause, status, usage, outlived_by, ..JobEnd::default() }
     }
 
@@ -162,7 +162,7 @@ impl Job {
     /// reported. Using the timer instead would cause a needless wake-up after each short job.
     #[must_use]
     pub fn report_timeout(&self, next: BootTime) -> Option<PollTimeout> {
-        let remaining = self.report_at?.min(next).until(BootTime::now()) + Duration::from_millis(1);
+        let remaining = self.report_at?.min(next).duration_since(BootTime::now()) + Duration::from_millis(1);
         remaining.try_into().ok()
     }
 

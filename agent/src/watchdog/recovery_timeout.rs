@@ -33,7 +33,7 @@ impl RecoveryTimeout {
 
     /// Shortens the time limit for a running job, which is killed at `deadline` unless its lease is extended.
     pub fn limit_to_lease(&self, deadline: BootTime) {
-        self.limit(deadline.until(BootTime::now()), Instant::now());
+        self.limit(deadline.duration_since(BootTime::now()), Instant::now());
     }
 
     fn limit(&self, lease: Duration, now: Instant) {

@@ -147,7 +147,7 @@ struct Watchdog {
     current_job: CurrentJob,
     groups: CgroupCache,
     /// Output buffers that the last job did not use, kept for the next one.
-    memory: Option<OutputBuffers>,
+    spare_buffers: Option<OutputBuffers>,
     /// The full name of the current or the last attempt.
     attempt: String,
     phase: Phase,
@@ -183,7 +183,7 @@ impl Watchdog {
             oom_score,
             current_job,
             groups: CgroupCache::default(),
-            memory: None,
+            spare_buffers: None,
             attempt: String::new(),
             phase: Phase::Idle,
             frozen: None,
@@ -494,7 +494,7 @@ impl Watchdog {
 
         // The output buffers include the strings to mask, so a job with secrets needs new ones.
         let has_secrets = !launch.masked.is_empty();
-        let spare_buffers = self.memory.take().filter(|_| !has_secrets);
+        let spare_buffers = self.spare_buffers.take().filter(|_| !has_secrets);
         let buffers = match spare_buffers {
             Some(buffers) => buffers,
             None => OutputBuffers::new(&launch.masked)
@@ -624,7 +624,7 @@ impl Watchdog {
         // The job may have ended because the machine is shutting down. The watchdog then gets SIGTERM too, perhaps
         // a moment later, and the job must be requeued.
         if has_ended || has_answered {
-            self.signals.await_sigterm(now.until(job.started_at), termination.next_due());
+            self.signals.await_sigterm(now.duration_since(job.started_at), termination.next_due());
         }
         if self.signals.has_sigterm {
             termination.hand_back(MAX_GRACE_PERIOD, now);
@@ -751,14 +751,14 @@ impl Watchdog {
 
         let ended = self.ended_attempt(&mut job, end, lease_deadline);
         if job.is_unreported() {
-            self.memory = job.into_unused_memory();
+            self.spare_buffers = job.into_unused_memory();
         }
         self.report_end(ended);
     }
 
     /// Passes the job's output to the agent if there is any, and returns the attempt to report.
     fn ended_attempt(&mut self, job: &mut Job, mut end: JobEnd, lease_deadline: BootTime) -> EndedAttempt {
-        end.ran_ms = BootTime::now().until(job.started_at).as_millis().try_into().ok();
+        end.ran_ms = BootTime::now().duration_since(job.started_at).as_millis().try_into().ok();
         if job.has_output() {
             self.report_start(job);
         }

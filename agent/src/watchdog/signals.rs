@@ -56,7 +56,7 @@ impl Signals {
         loop {
             while self.read() {}
 
-            let remaining = default_deadline.max(self.expected_until).min(limit).until(BootTime::now());
+            let remaining = default_deadline.max(self.expected_until).min(limit).duration_since(BootTime::now());
             let remaining = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::ZERO);
             if self.has_sigterm || remaining == PollTimeout::ZERO {
                 return;

@@ -93,7 +93,7 @@ impl Attempts {
 
     /// For how long the leader has not answered.
     pub fn silence(&self, now: BootTime) -> Duration {
-        now.until(self.answered_at)
+        now.duration_since(self.answered_at)
     }
 
     /// When [`Attempts::next`] has a message at the latest.

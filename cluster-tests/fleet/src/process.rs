@@ -136,7 +136,7 @@ impl Launcher {
 /// Ends when the lease does, unless the process has exited.
 async fn watchdog(shared: Rc<Shared>, deadline: watch::Receiver<BootTime>) {
     loop {
-        let left = deadline.borrow().until(BootTime::now());
+        let left = deadline.borrow().duration_since(BootTime::now());
         if left.is_zero() {
             break;
         }

@@ -64,7 +64,7 @@ impl Report {
             sum.expired += tally.expired;
             sum.stopped += tally.stopped;
             sum.declined += tally.declined;
-            let age = now.until(tally.extended_at.unwrap_or(now));
+            let age = now.duration_since(tally.extended_at.unwrap_or(now));
             sum.extension_age_ms = sum.extension_age_ms.max(age.as_millis());
         }
         Self { max_extension_age_ms: self.max_extension_age_ms.max(sum.extension_age_ms), ..sum }

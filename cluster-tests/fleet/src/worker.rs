@@ -192,7 +192,7 @@ impl Worker {
             if self.attempts.shortest_lease().is_some_and(|lease| self.attempts.silence(now) > longest.min(lease / 2)) {
                 return Err("the leader does not answer heartbeats through this node".into());
             }
-            let pause = self.attempts.due(now).until(now);
+            let pause = self.attempts.due(now).duration_since(now);
             let room = async {
                 if !pause.is_zero() {
                     sleep(pause).await;

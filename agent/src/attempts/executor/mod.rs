@@ -116,7 +116,7 @@ struct SupervisedJob {
     /// Whether the job's cgroup must not be reused, because the cgroup may have limits or was killed.
     cgroup_is_dirty: bool,
     /// Whether the job's files have been removed from its private directory.
-    cleared: bool,
+    is_cleared: bool,
     /// Whether the job's warm process is frozen, and can be reused.
     is_frozen: bool,
 }
@@ -145,7 +145,7 @@ impl Executor {
             supervisor: Supervisor::Inherited(watchdog),
             orders,
             cgroup_is_dirty: true,
-            cleared: false,
+            is_cleared: false,
             is_frozen: false,
         };
 
@@ -483,7 +483,7 @@ impl Executor {
     ) -> io::Result<()> {
         // Keep slow work off the disk queue that short jobs share. A job may have left many files to remove if it has
         // inputs, or if it ran long enough to get a record directory.
-        let needs_clearing = job.as_ref().is_some_and(|job| !job.cleared);
+        let needs_clearing = job.as_ref().is_some_and(|job| !job.is_cleared);
         let may_take_long = (attempt.has_record() || attempt.request.has_inputs) && needs_clearing;
         let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
 
@@ -598,7 +598,7 @@ fn write_result_and_clear(
     }
 
     if let Some(job) = job
-        && !job.cleared
+        && !job.is_cleared
     {
         if written.is_err() {
             // Remove the directory itself, or the next agent process would pack the empty folder as the outputs.
@@ -663,7 +663,7 @@ impl SupervisedJob {
 
     /// Returns the [`Values`] that the job has written for later jobs, and clears its private directory. Blocking.
     fn take_values_and_clear(&mut self, mask: Option<&Mask>) -> Values {
-        let values = if self.cleared { Values::default() } else { self.values(mask) };
+        let values = if self.is_cleared { Values::default() } else { self.values(mask) };
         self.clear();
         values
     }
@@ -678,20 +678,20 @@ impl SupervisedJob {
     fn clear(&mut self) {
         let private = &self.dirs.private;
         let is_kept = match &mut self.supervisor {
-            Supervisor::Own(_, workspace) if !self.cleared => workspace.clear(private),
+            Supervisor::Own(_, workspace) if !self.is_cleared => workspace.clear(private),
             Supervisor::Own(..) => true,
             Supervisor::Inherited(_) => {
                 if let Some(slot) = self.intent.slot() {
                     discard(&job_dir::work_dir_of(private).join(scratch_name(slot)));
                 }
-                self.cleared
+                self.is_cleared
             }
         };
 
         if !is_kept {
             discard(private);
         }
-        self.cleared = true;
+        self.is_cleared = true;
     }
 
     /// Releases a job whose `result` is on disk, and decides whether its warm process is kept.

@@ -155,7 +155,7 @@ impl Executor {
             supervisor,
             orders,
             cgroup_is_dirty,
-            cleared: false,
+            is_cleared: false,
             is_frozen: false,
         };
         self.supervise(attempt, job, &mut reports, None).await

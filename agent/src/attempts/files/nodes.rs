@@ -69,9 +69,9 @@ pub struct RetryState<'a> {
     pub attempt: &'a Attempt,
     /// The [`Route::generation`] of the last call.
     generation: u64,
-    furthest: u64,
+    furthest_position: u64,
     /// The used part of the [`RETRY_BUDGET`].
-    spent: u32,
+    spent_budget: u32,
     /// When the transfer started, or last made progress.
     advanced_at: Instant,
     backoff: Backoff,
@@ -104,8 +104,8 @@ impl Nodes {
             nodes: self,
             attempt,
             generation: 0,
-            furthest: 0,
-            spent: 0,
+            furthest_position: 0,
+            spent_budget: 0,
             advanced_at: Instant::now(),
             backoff: RECONNECT_BACKOFF,
         }
@@ -170,9 +170,9 @@ impl RetryState<'_> {
 
     /// Records the transfer's position. New progress resets the retry budget and the backoff.
     pub fn record_progress(&mut self, position: u64) {
-        if position > self.furthest {
-            self.furthest = position;
-            self.spent = 0;
+        if position > self.furthest_position {
+            self.furthest_position = position;
+            self.spent_budget = 0;
             self.backoff = RECONNECT_BACKOFF;
             self.advanced_at = Instant::now();
         }
@@ -196,12 +196,12 @@ impl RetryState<'_> {
             // reset, including the part that failures of other nodes have used.
             let is_cancelled = matches!(*self.attempt.stop_requests().borrow(), StopRequest::Cancel { .. });
             let limit = if is_cancelled { CANCELLED_NO_SPACE_TIMEOUT } else { NO_SPACE_TIMEOUT };
-            self.spent = if self.advanced_at.elapsed() < limit { 0 } else { RETRY_BUDGET };
+            self.spent_budget = if self.advanced_at.elapsed() < limit { 0 } else { RETRY_BUDGET };
         } else {
-            self.spent += cost(status);
+            self.spent_budget += cost(status);
         }
 
-        if self.spent >= RETRY_BUDGET {
+        if self.spent_budget >= RETRY_BUDGET {
             let message = message.to_owned();
             return Err(match code {
                 _ if is_too_large => TransferError::TooLarge(message),
