@@ -1,0 +1,329 @@
+//! Finishes an attempt: builds its result, writes the result to disk and reports it, or declines the attempt.
+
+use std::{io, os::unix::process::ExitStatusExt as _, sync::Arc, time::Duration};
+
+use hodei_proto::v1::{JobResult, LogBatch, LogEnd, Reason};
+use nix::libc::SIGTERM;
+use tokio::time::{Instant, sleep};
+
+use super::{Executor, SupervisedJob, Supervisor, outcome, reader::Reader, transfers::PreliminaryResult};
+use crate::{
+    attempts::{attempt::Attempt, files::outputs::PackedOutputs, roster::Decline},
+    host::blocking_queue::blocking,
+    log::{capture::CapturedLog, mask::Mask},
+    process::{notes::Values, start_error::StartError},
+    store::{
+        data_dir::{DataDir, discard},
+        journal::UnsyncedRecord,
+        key::AttemptKey,
+    },
+    watchdog::{
+        final_report::AttemptOutcome,
+        termination::SIGTERM_WINDOW,
+        wire::{Cause, JobEnd},
+    },
+};
+
+/// The delay before a failed write of a result is retried.
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long writing a result is retried. After that, the agent reports the result without having it on disk.
+const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A job that ends at once reports its resource usage only if it has used at least this much CPU time.
+const MIN_REPORTED_CPU_MS: u64 = 20;
+
+impl Executor {
+    /// Builds and reports the result of an attempt that has no running processes left. `outcome` is `None` if the
+    /// watchdog has died. `reader` is `None` if the watchdog never reported the start, as for a very short job without
+    /// output. `packed` holds the output files if they were packed earlier.
+    pub(super) async fn complete(
+        &self,
+        attempt: &Arc<Attempt>,
+        mut job: SupervisedJob,
+        outcome: Option<AttemptOutcome>,
+        reader: Option<Reader>,
+        packed: Option<PackedOutputs>,
+    ) {
+        let was_start_reported = reader.is_some();
+
+        // Clear the private directory before the rest of the log is written, because the job's files may fill the disk.
+        let mut values = Values::default();
+        if was_start_reported && job.intent.outputs.is_none() {
+            let mask = attempt.mask().cloned();
+            (values, job) = blocking(move || (job.take_values_and_clear(mask.as_ref()), job)).await;
+        }
+        attempt.mark_processes_gone();
+        self.roster.assign_lanes();
+
+        // Omit the usage of very short jobs: it is meaningless, and storing it would slow them down by 5%.
+        let usage = outcome
+            .as_ref()
+            .and_then(|outcome| outcome::usage(outcome, attempt.peak_memory_kib()))
+            .filter(|usage| was_start_reported || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
+        let CapturedLog { end: log, short } = match reader {
+            Some(reader) => reader.drain().await,
+            None => CapturedLog::default(),
+        };
+
+        let (reason, end) = match outcome {
+            Some(AttemptOutcome::Ended(end)) => {
+                job.cgroup_is_dirty |= end.group_killed;
+                let is_adopted = matches!(job.supervisor, Supervisor::Inherited(_));
+                (self.final_reason(end.clone(), is_adopted).await, Some(end))
+            }
+            Some(AttemptOutcome::NotStarted(error)) => {
+                let unfit = false;
+                return self.report_not_started(attempt, error, unfit, Some(job)).await;
+            }
+            None => (outcome::lost("its watchdog died, and its remaining processes were killed"), None),
+        };
+
+        let wire = Some(attempt.wire.clone());
+        let reason = Some(reason);
+        let mut result = JobResult { attempt: wire, reason, log: Some(log), usage, ..JobResult::default() };
+        if let Some(end) = end {
+            outcome::add_end(&end, &job.intent.options, &mut result);
+        }
+        outcome::add_values(values, &mut result);
+
+        if job.intent.outputs.is_some() {
+            Box::pin(self.keep_outputs(attempt, PreliminaryResult { result, short }, job, packed)).await;
+        } else {
+            self.conclude(attempt, result, short, Some(job)).await;
+        }
+    }
+
+    /// Declines an attempt that never had a process, or reports the error as its result. `unfit` says that the job
+    /// might start on another machine.
+    pub(super) async fn report_not_started(
+        &self,
+        attempt: &Arc<Attempt>,
+        error: StartError,
+        unfit: bool,
+        job: Option<SupervisedJob>,
+    ) {
+        if let Some(declined) = Decline::of(&error) {
+            if declined.is_shortage {
+                self.shortage.record_start_failure(&error.message);
+            }
+            blocking(move || {
+                if let Some(job) = job {
+                    job.release();
+                }
+            })
+            .await;
+            return self.decline(attempt, declined).await;
+        }
+
+        self.leases.mark_ended(attempt.key);
+        let reason = Some(outcome::could_not_start(error));
+        let wire = Some(attempt.wire.clone());
+        let log = Some(LogEnd::default());
+        let result = JobResult { attempt: wire, reason, log, unfit, ..JobResult::default() };
+        self.conclude(attempt, result, None, job).await;
+    }
+
+    /// Abandons an attempt that may still have processes. No result is reported, so its lease expires.
+    pub(super) async fn give_up(&self, attempt: &Arc<Attempt>, job: SupervisedJob, reader: Option<Reader>) {
+        if let Some(reader) = reader
+            && let Some(short) = reader.drain().await.short
+        {
+            attempt.log.publish_short(short);
+        }
+        blocking(move || job.abandon()).await;
+
+        tracing::error!("some processes may still run; letting the lease expire");
+        self.leases.mark_ended(attempt.key);
+        attempt.mark_abandoned();
+        self.roster.assign_lanes();
+        self.roster.mark_changed(attempt);
+    }
+
+    /// Finishes an attempt. `short` is its whole log, if that is small enough to be stored with the result.
+    ///
+    /// The order of the steps matters:
+    ///
+    /// 1. Write the result to disk. Until then, the job's empty cgroups are how the next agent process could tell that
+    ///    the job has ended.
+    /// 2. Release the slot and the cgroups.
+    /// 3. Report the result. The acknowledgement deletes the attempt's intent, which is the record of its cgroups.
+    ///
+    /// If the result cannot be written to disk, the agent reports it anyway, because the job would never end otherwise.
+    /// If the agent then dies before the cluster has the result, the lease expires.
+    pub(super) async fn conclude(
+        &self,
+        attempt: &Arc<Attempt>,
+        mut result: JobResult,
+        short: Option<LogBatch>,
+        mut job: Option<SupervisedJob>,
+    ) {
+        crate::failpoint!("agent::before-result");
+        let deadline = Instant::now() + DISK_RETRY_TIMEOUT;
+        loop {
+            let persisted = self.persist_result(attempt, &mut result, short.clone(), &mut job).await;
+            let Err(error) = persisted else { break };
+            if Instant::now() >= deadline {
+                tracing::error!(%error, "cannot write the result to disk; reporting it anyway");
+                break;
+            }
+            tracing::error!(%error, "cannot write the result to disk; retrying");
+            sleep(DISK_RETRY_DELAY).await;
+        }
+
+        if let Some(short) = short {
+            attempt.log.publish_short(short);
+        }
+        let held_lane = attempt.mark_ended(result);
+        if held_lane {
+            self.roster.assign_lanes();
+        }
+        self.roster.mark_changed(attempt);
+
+        // `job` is still set if the result could not be written. Leave its cleanup to the next agent process.
+        if let Some(job) = job {
+            blocking(move || job.abandon()).await;
+        }
+    }
+
+    /// Adds the job's values to its result, writes the result durably, and releases the job's slot. On error, `result`
+    /// and `job` are left in place for a retry.
+    async fn persist_result(
+        &self,
+        attempt: &Attempt,
+        result: &mut JobResult,
+        short: Option<LogBatch>,
+        job: &mut Option<SupervisedJob>,
+    ) -> io::Result<()> {
+        // Keep slow work off the disk queue that short jobs share. A job may have left many files to remove if it has
+        // inputs, or if it ran long enough to get a record directory.
+        let needs_clearing = job.as_ref().is_some_and(|job| !job.is_cleared);
+        let may_take_long = (attempt.has_record() || attempt.request.has_inputs) && needs_clearing;
+        let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
+
+        // Move the result and the job to another thread for the write, and take them back afterwards.
+        let key = attempt.key;
+        let dir = Arc::clone(&self.dir);
+        let mask = attempt.mask().cloned();
+        let mut moved_result = std::mem::take(result);
+        let mut moved_job = job.take();
+        let write = move || {
+            let unsynced =
+                write_result_and_clear(&dir, key, &mut moved_result, short.as_ref(), moved_job.as_mut(), mask.as_ref());
+            (unsynced, moved_result, moved_job)
+        };
+        let unsynced;
+        (unsynced, *result, *job) =
+            if may_take_long || is_warm { blocking(write).await } else { self.disk_queue.run(write).await };
+
+        if let Some(written) = unsynced? {
+            self.dir.journal().synced(written).await?;
+        }
+        crate::failpoint!("agent::after-result");
+
+        if let Some(job) = job.take() {
+            job.release_after_result(result).await;
+        }
+        Ok(())
+    }
+
+    /// Records a resource shortage that the periodic measurements have missed, so that the agent takes no jobs for a
+    /// while. Returns the matching decline.
+    pub(super) fn report_shortage(&self, message: &str) -> Decline {
+        self.shortage.record_start_failure(message);
+        Decline::shortage(message)
+    }
+
+    /// Declines an attempt whose resources are already released.
+    pub(super) async fn decline(&self, attempt: &Attempt, decline: Decline) {
+        if attempt.has_record() {
+            let record = self.dir.attempt_dirs(attempt.key).record;
+            blocking(move || discard(&record)).await;
+        }
+
+        self.dir.journal().forget(attempt.key);
+        self.leases.forget(attempt.key);
+        self.roster.decline(attempt.key, decline);
+    }
+
+    /// The reason to report for a job that has just ended. Waits briefly if the job died of SIGTERM or was handed back.
+    ///
+    /// A batch system or a machine shutdown sends SIGTERM to every process, in any order:
+    ///
+    /// - If the watchdog gets it first, the watchdog hands the job back.
+    /// - If the job dies first, the agent's own SIGTERM shows that the job did not fail by itself.
+    /// - If the watchdog gets it but the agent does not, the machine is not shutting down. The job itself may have sent
+    ///   the signal, so the attempt counts as lost and uses a retry.
+    async fn final_reason(&self, end: JobEnd, is_adopted: bool) -> Reason {
+        let status = end.status();
+        let out_of_memory = end.out_of_memory;
+        let by_sigterm = status.signal() == Some(SIGTERM) || status.code() == Some(128 + SIGTERM);
+
+        let was_interrupted = match end.cause {
+            Cause::Exited => {
+                by_sigterm && self.shutdown.was_requested_within(end.outlived_by.unwrap_or_default()).await
+            }
+            Cause::HandedBack => true,
+            _ => false,
+        };
+        if !was_interrupted {
+            return outcome::reason(end.cause, status, out_of_memory);
+        }
+
+        // Wait for the drain to be announced. Below feature level 4, a result that arrives earlier costs the job a
+        // retry.
+        let until = Instant::now() + SIGTERM_WINDOW;
+        while !self.roster.is_draining() && Instant::now() < until {
+            sleep(DRAIN_POLL_INTERVAL).await;
+        }
+
+        // An adopted job may have been handed back by the previous agent.
+        if is_adopted || self.roster.is_draining() || self.shutdown.is_requested() {
+            return outcome::reason(Cause::HandedBack, status, out_of_memory);
+        }
+        Reason { exit_code: status.code(), signal: status.signal(), ..outcome::lost("its watchdog got SIGTERM") }
+    }
+}
+
+/// Writes a result to the journal, and clears the job's private directory. Returns the record if the caller must still
+/// wait for its sync. Blocking.
+fn write_result_and_clear(
+    dir: &DataDir,
+    key: AttemptKey,
+    result: &mut JobResult,
+    short: Option<&LogBatch>,
+    mut job: Option<&mut SupervisedJob>,
+    mask: Option<&Mask>,
+) -> io::Result<Option<UnsyncedRecord>> {
+    // Clear the directory first, because its files may fill the disk. Output files must stay until after the write:
+    // without a result, the next agent process would pack them again.
+    if let Some(job) = &mut job
+        && job.intent.outputs.is_none()
+    {
+        outcome::add_values(job.take_values_and_clear(mask), result);
+    }
+    let written = dir.reserve().retry_when_full(|| dir.journal().write_result(key, result, short.cloned()));
+
+    // A warm process can take its next attempt only once this result is synced. Start the sync now, so that it runs
+    // while the directory is being cleared.
+    let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
+    if is_warm {
+        dir.journal().sync_soon();
+    }
+
+    if let Some(job) = job
+        && !job.is_cleared
+    {
+        if written.is_err() {
+            // Remove the directory itself, or the next agent process would pack the empty folder as the outputs.
+            discard(&job.dirs.private);
+        }
+        job.clear();
+    }
+
+    let written = written?;
+    if is_warm {
+        dir.journal().sync(written)?;
+        return Ok(None);
+    }
+    Ok(Some(written))
+}

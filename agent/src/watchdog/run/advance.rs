@@ -1,0 +1,205 @@
+//! Moves the current job from one [`Phase`] to the next, until the attempt has ended.
+
+use std::process::ExitStatus;
+
+use super::{KilledJob, Phase, Watchdog};
+use crate::{
+    host::{cgroup::Cgroup, clock::BootTime},
+    watchdog::{
+        ends::EndedAttempt,
+        final_report::AttemptOutcome,
+        job::Job,
+        silence::SilenceDetector,
+        termination::{DueSignal, MAX_GRACE_PERIOD, Termination},
+        tree::POLL_BACKOFF,
+        wire::{Cause, JobEnd},
+    },
+};
+
+impl Watchdog {
+    /// Replies to a new agent's pending `Order::Adopt`, and advances the job's [`Phase`].
+    pub(super) fn advance(&mut self, now: BootTime) {
+        if self.adoption_deadline.is_some_and(|until| now >= until || self.ends.are_reports_written()) {
+            self.adoption_deadline = None;
+            self.answer_adoption();
+        }
+
+        match std::mem::replace(&mut self.phase, Phase::Idle) {
+            Phase::Running(job, termination) => self.check_running(job, termination, now),
+            Phase::Lingering(job, termination, silence) => self.check_lingering(job, termination, silence, now),
+            Phase::Stopping(job, termination) => self.check_stopping(job, termination, now),
+            Phase::Ending(killed) => self.check_killed(killed, now),
+            Phase::Idle => {
+                self.check_frozen(now);
+                self.ends.sync(now);
+            }
+        }
+    }
+
+    /// Kills the frozen process if it has been idle for too long, has exited, or was thawed from outside. A thawed
+    /// process would run without a lease.
+    pub(super) fn check_frozen(&mut self, now: BootTime) {
+        if let Some((job, until)) = &mut self.frozen
+            && (now >= *until || job.tree.main_has_ended() || job.tree.main_was_continued())
+        {
+            self.evict();
+        }
+    }
+
+    /// Advances a job in [`Phase::Running`]: handles the exit of its main process, sends due signals, and freezes a
+    /// warm process that has finished its attempt. The caller has taken the job out of `self.phase`, and this function
+    /// sets the next phase.
+    fn check_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
+        let has_ended = job.tree.main_has_ended();
+        let has_answered = match &mut job.dialogue {
+            Some(dialogue) => dialogue.read_lines(&mut termination, now),
+            None => false,
+        };
+
+        // The job may have ended because the machine is shutting down. The watchdog then gets SIGTERM too, perhaps
+        // a moment later, and the job must be requeued.
+        if has_ended || has_answered {
+            self.signals.await_sigterm(now.duration_since(job.started_at), termination.next_due());
+        }
+        if self.signals.has_sigterm {
+            termination.hand_back(MAX_GRACE_PERIOD, now);
+        }
+
+        if has_ended {
+            return self.handle_main_exit(job, termination, now);
+        }
+
+        match termination.due_signal(now) {
+            Some(DueSignal::Terminate) => job.tree.terminate(),
+            Some(DueSignal::Kill) => job.tree.kill(),
+            None => {}
+        }
+
+        // The attempt of a warm process ends when the process has reported an exit code and is frozen.
+        if let Some(dialogue) = &mut job.dialogue
+            && dialogue.has_answered()
+        {
+            let expects_more_jobs = !self.is_closed && !self.has_lost_agent && self.agent.is_some();
+            let may_stay = expects_more_jobs && !job.oom_kills.hit_job(ExitStatus::default());
+            let is_frozen = dialogue.try_to_keep(&job.tree, may_stay, &mut termination, now);
+            if is_frozen {
+                let end = dialogue.end_frozen(&job.tree);
+                let idle_until = now.plus(dialogue.idle_timeout());
+                let ended = self.ended_attempt(&mut job, end, termination.deadline());
+                self.frozen = Some((job, idle_until));
+                return self.report_end(ended);
+            }
+        }
+
+        if job.report_at.is_some_and(|at| now >= at) {
+            self.report_start(&mut job);
+        }
+        self.phase = Phase::Running(job, termination);
+    }
+
+    /// Decides how long the job's other processes may run, now that its main process has exited.
+    fn handle_main_exit(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
+        crate::failpoint!("watchdog::before-reap");
+        if *termination.cause() != Cause::Exited {
+            return self.check_stopping(job, termination, now);
+        }
+
+        if job.tree.has_only_main() {
+            // No process is left that could fork, so there is nothing to kill.
+            let end = job.reap(Cause::Exited);
+            return self.finish_job(job, end, termination.deadline());
+        }
+
+        // A SIGTERM from outside gives the other processes a grace period too.
+        if job.tree.main_ended_by_sigterm() {
+            job.signalled_at = Some(now);
+            termination.begin_grace(MAX_GRACE_PERIOD, now);
+            return self.check_stopping(job, termination, now);
+        }
+
+        self.report_start(&mut job);
+        let silence = SilenceDetector::new(&job.output, now);
+        self.check_lingering(job, termination, silence, now);
+    }
+
+    /// Advances a stopped job whose main process has exited. Its other processes get SIGKILL only at the end of the
+    /// grace period or of the lease, because a shell dies of SIGTERM at once while its child may write a checkpoint.
+    fn check_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
+        let is_finished = termination.has_killed() || job.tree.has_only_main();
+        if !is_finished && termination.due_signal(now) == Some(DueSignal::Terminate) {
+            job.tree.terminate();
+        }
+
+        // Call `has_killed` again, because `due_signal` above may just have found that the grace period is over.
+        if is_finished || termination.has_killed() {
+            return self.kill_remaining(job, termination.cause().clone(), termination.deadline(), now);
+        }
+
+        job.tree.terminate_strays();
+        self.report_start(&mut job);
+        self.phase = Phase::Stopping(job, termination);
+    }
+
+    /// Lets the remaining processes run while they write output. One of them may be a filter that still has to write
+    /// the last lines, which often contain the error message.
+    fn check_lingering(
+        &mut self,
+        job: Box<Job>,
+        mut termination: Termination,
+        mut silence: SilenceDetector,
+        now: BootTime,
+    ) {
+        let must_kill = termination.due_signal(now).is_some() || silence.has_expired(&job.output, now);
+        if must_kill || job.tree.has_only_main() {
+            return self.kill_remaining(job, Cause::Exited, termination.deadline(), now);
+        }
+        self.phase = Phase::Lingering(job, termination, silence);
+    }
+
+    fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, lease_deadline: BootTime, now: BootTime) {
+        job.tree.kill();
+        let end = job.reap(cause);
+        self.check_killed(KilledJob { job, end, lease_deadline, backoff: POLL_BACKOFF, check_at: now }, now);
+    }
+
+    /// Kills the remaining processes until none is left.
+    fn check_killed(&mut self, mut killed: KilledJob, now: BootTime) {
+        if killed.job.tree.is_empty() {
+            return self.finish_job(killed.job, killed.end, killed.lease_deadline);
+        }
+
+        killed.job.tree.kill();
+        if now >= killed.check_at {
+            killed.check_at = now.plus(killed.backoff.next_delay());
+        }
+        self.phase = Phase::Ending(killed);
+    }
+
+    /// Reports the end of a job that has no processes left.
+    fn finish_job(&mut self, mut job: Box<Job>, mut end: JobEnd, lease_deadline: BootTime) {
+        end.usage = end.usage.plus(job.tree.orphan_usage());
+        if let Some(dialogue) = &job.dialogue {
+            dialogue.adjust_end(&mut end);
+        }
+        end.out_of_memory = job.oom_kills.hit_job(end.status());
+        end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
+
+        let ended = self.ended_attempt(&mut job, end, lease_deadline);
+        if job.is_unreported() {
+            self.spare_buffers = job.into_unused_memory();
+        }
+        self.report_end(ended);
+    }
+
+    /// Passes the job's output to the agent if there is any, and returns the attempt to report.
+    fn ended_attempt(&mut self, job: &mut Job, mut end: JobEnd, lease_deadline: BootTime) -> EndedAttempt {
+        end.ran_ms = BootTime::now().duration_since(job.started_at).as_millis().try_into().ok();
+        if job.has_output() {
+            self.report_start(job);
+        }
+
+        let attempt = self.attempt.clone();
+        let outcome = AttemptOutcome::Ended(end);
+        EndedAttempt { attempt, outcome, output: job.kept_output(), groups: job.groups(), lease_deadline }
+    }
+}

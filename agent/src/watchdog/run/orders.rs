@@ -1,0 +1,139 @@
+//! Handles the watchdog's connection to the agent, and carries out the agent's orders.
+
+use std::{io, os::fd::OwnedFd, time::Duration};
+
+use super::{KilledJob, Phase, Watchdog, send_report};
+use crate::{
+    host::{clock::BootTime, socket::ReceivedMessage},
+    process::start_error::StartError,
+    watchdog::{
+        ends::EndedAttempt,
+        final_report::AttemptOutcome,
+        launch::OrderEffect,
+        wire::{Addressed, Order, Report},
+    },
+};
+
+/// How long the reply to [`Order::Adopt`] waits for the final reports of other jobs to be written. After that, the new
+/// agent uses the preliminary reports.
+const FINAL_REPORTS_TIMEOUT: Duration = Duration::from_millis(300);
+
+impl Watchdog {
+    pub(super) fn read_messages(&mut self) {
+        while let Some(agent) = &self.agent {
+            match agent.receive() {
+                Ok(Some(received)) => self.handle_order(received),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Ok(None) | Err(_) => self.handle_agent_disconnect(),
+            }
+        }
+    }
+
+    /// Accepts the connection of a new agent.
+    pub(super) fn accept(&mut self) {
+        if let Ok(successor) = self.listener.accept() {
+            self.handle_agent_disconnect();
+            self.agent = Some(successor);
+        }
+    }
+
+    /// Writes final reports for all ended and queued attempts. The running job is left for the next agent to adopt.
+    pub(super) fn handle_agent_disconnect(&mut self) {
+        // Keep the connection open until this function returns: a new agent interprets EOF as the watchdog's exit.
+        let _connection = self.agent.take();
+        self.has_lost_agent = true;
+        self.evict();
+
+        while let Some(queued) = self.queue.pop() {
+            let groups = queued.groups();
+            let lease_deadline = queued.launch.deadline;
+            let outcome = AttemptOutcome::NotStarted(StartError::withdrawn());
+            self.record_end(EndedAttempt { attempt: queued.attempt, outcome, output: None, groups, lease_deadline });
+        }
+
+        self.ends.write_final_reports();
+    }
+
+    /// Parses and carries out one message from the agent. Unknown messages are ignored.
+    fn handle_order(&mut self, received: ReceivedMessage) {
+        let ReceivedMessage { bytes, descriptors } = received;
+        // The order is JSON. A zero byte and an encoded launch may follow.
+        let end = memchr::memchr(0, &bytes).unwrap_or(bytes.len());
+        let Ok(Addressed { attempt, message }) = serde_json::from_slice::<Addressed<String, Order>>(&bytes[..end])
+        else {
+            return;
+        };
+
+        match message {
+            Order::Launch => self.enqueue(attempt, bytes.get(end + 1..).unwrap_or_default(), descriptors),
+            Order::Adopt => self.adoption_deadline = Some(BootTime::now().plus(FINAL_REPORTS_TIMEOUT)),
+            Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
+            Order::Forget => self.ends.forget(&attempt),
+            Order::Evict => self.evict(),
+            // The job is about to start, so there is no need to withdraw it.
+            Order::Withdraw if matches!(self.phase, Phase::Idle) && self.queue.is_next(&attempt) => {}
+            order => self.route_order(&attempt, order),
+        }
+    }
+
+    /// Applies an order to a queued job or to the current job. Ignores a late order for an earlier job.
+    fn route_order(&mut self, attempt: &str, order: Order) {
+        let effect = self.queue.apply(attempt, &order);
+        match effect {
+            OrderEffect::Removed => self.report(attempt, &Report::NotStarted(StartError::withdrawn())),
+            OrderEffect::NotQueued if attempt == self.attempt || crate::armed!("bug::late-order-obeyed") => {
+                self.apply_order(order, BootTime::now());
+            }
+            OrderEffect::NotQueued | OrderEffect::StillQueued => {}
+        }
+    }
+
+    /// Handles [`Order::Launch`].
+    fn enqueue(&mut self, attempt: String, encoded: &[u8], descriptors: Vec<OwnedFd>) {
+        if let Err(error) = self.queue.add(attempt.clone(), encoded, descriptors) {
+            let outcome = AttemptOutcome::NotStarted(StartError::shortage("cannot read the order to start", &error));
+            self.report_end(EndedAttempt {
+                attempt,
+                outcome,
+                output: None,
+                groups: Vec::new(),
+                lease_deadline: BootTime::now(),
+            });
+        }
+    }
+
+    /// Applies an order to the running job.
+    fn apply_order(&mut self, order: Order, now: BootTime) {
+        if let (Order::Extend(to), Phase::Ending(killed)) = (&order, &mut self.phase) {
+            killed.lease_deadline = killed.lease_deadline.max(*to);
+        }
+
+        let Some(termination) = self.phase.termination() else { return };
+        match order {
+            Order::Extend(to) => termination.extend(to),
+            Order::Terminate { reason, grace_ms } => {
+                termination.cancel(reason, Duration::from_millis(grace_ms), now);
+            }
+            Order::HandBack { within_ms } => termination.hand_back(Duration::from_millis(within_ms), now),
+            Order::Kill(cause) => termination.kill(cause, now),
+            _ => {}
+        }
+    }
+
+    /// Replies to a new agent that wants to adopt the job. If there is no job, the watchdog exits.
+    pub(super) fn answer_adoption(&mut self) {
+        let attempt = self.attempt.clone();
+        let (job, deadline) = match &mut self.phase {
+            Phase::Running(job, termination)
+            | Phase::Stopping(job, termination)
+            | Phase::Lingering(job, termination, _) => (job, termination.deadline()),
+            Phase::Ending(KilledJob { job, lease_deadline, .. }) => (job, *lease_deadline),
+            // The job has just ended. The new agent finds the final report when this process is gone.
+            Phase::Idle => return self.handle_agent_disconnect(),
+        };
+
+        job.report_at = None;
+        let report = Report::Adopted { pid: job.tree.main_pid(), deadline };
+        send_report(&mut self.agent, &attempt, &report, &job.output.descriptors());
+    }
+}
