@@ -52,6 +52,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     result.expect("the runtime outlives its jobs, and blocking work does not panic")
 }
 
+/// Runs queued tasks until the queue is empty.
 fn run_all(tasks: &Arc<Tasks>) {
     /// If a task panics, another thread runs the rest.
     struct ContinueOnPanic<'a>(&'a Arc<Tasks>);
@@ -62,20 +63,22 @@ fn run_all(tasks: &Arc<Tasks>) {
         }
     }
 
-    let next = || {
-        let mut tasks = tasks.lock();
-        let task = tasks.as_mut().and_then(VecDeque::pop_front);
-        if task.is_none() {
-            *tasks = None;
-        }
-        task
-    };
-
     let on_panic = ContinueOnPanic(tasks);
-    while let Some(task) = next() {
+    while let Some(task) = next_task(tasks) {
         task();
     }
+    // No task has panicked, so disarm the guard.
     std::mem::forget(on_panic);
+}
+
+/// Takes the next task. If there is none, records that no thread is draining the queue any more.
+fn next_task(tasks: &Tasks) -> Option<Task> {
+    let mut queue = tasks.lock();
+    let task = queue.as_mut().and_then(VecDeque::pop_front);
+    if task.is_none() {
+        *queue = None;
+    }
+    task
 }
 
 #[cfg(test)]

@@ -189,8 +189,8 @@ impl Mounts {
 
     /// Makes the cgroup `configured` (from `--cgroup`) the parent of the jobs' cgroups. Fails if it does not exist.
     ///
-    /// Without it, the agent's own cgroup has to delegate its controllers to its children. The kernel then lets no
-    /// process join that cgroup, not even a restarted agent.
+    /// Without `--cgroup`, the agent's own cgroup has to delegate its controllers to its children. The kernel then lets
+    /// no process join that cgroup, not even a restarted agent.
     pub fn with_configured(mut self, configured: Option<&str>) -> io::Result<Self> {
         let Some(configured) = configured else { return Ok(self) };
         self.configured = Some(configured.trim_start_matches('/').to_owned());
@@ -242,7 +242,7 @@ impl Mounts {
 
         let (root, mount_point) = self.mount(hierarchy)?;
         let below = path.strip_prefix(root.trim_end_matches('/')).unwrap_or(path).trim_start_matches('/');
-        // If the agent has moved itself into the leaf, use the cgroup that it came from.
+        // If the agent has moved itself into `AGENT_LEAF_CGROUP`, use that cgroup's parent, where the agent started.
         let own = if below == AGENT_LEAF_CGROUP {
             ""
         } else {

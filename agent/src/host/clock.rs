@@ -40,7 +40,7 @@ pub struct ClockJumpDetector {
     ahead_ms: i64,
 }
 
-/// A smaller jump is a normal adjustment of the wall clock.
+/// The smallest jump of the wall clock that indicates a pause of the machine. A smaller jump is a normal adjustment.
 const MIN_JUMP_MS: i64 = 2_000;
 
 impl ClockJumpDetector {

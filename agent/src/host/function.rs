@@ -91,7 +91,8 @@ pub fn orphans() -> Vec<Pid> {
     let Some(invocation) = INVOCATION.get() else { return Vec::new() };
     let mut seen = BTreeSet::from([Pid::this(), invocation.own_pid]);
 
-    // A process may fork and exit during a scan. So an empty result counts only if the scan found no new process.
+    // A process may fork and exit during a scan, so that the scan misses its child. Therefore repeat the scan until it
+    // finds an orphan, or finds only processes that earlier scans have seen.
     loop {
         let mut new: Vec<Pid> = processes().filter(|pid| seen.insert(*pid)).collect();
         let is_complete = new.is_empty();
@@ -121,7 +122,7 @@ pub fn kill_orphans() -> bool {
 
 impl Invocation {
     fn is_orphan(&self, pid: Pid) -> bool {
-        // A process whose first thread has exited looks like a zombie too.
+        // A live process also has the zombie state if only its first thread has exited, so count the threads too.
         let is_dead = || stat_field(pid, STATE_FIELD) == Some('Z') && stat_field(pid, THREADS_FIELD) == Some(1);
         parent(pid).is_some_and(|parent| self.adopters.contains(&parent))
             && start_time(pid.as_raw()).is_some_and(|at| at >= self.started)

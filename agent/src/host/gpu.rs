@@ -126,20 +126,14 @@ async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infall
     loop {
         let root = root.to_owned();
         let known = gpus.borrow().clone();
-        if !may_grow && (known.ids.is_empty() || known.model.is_some()) {
+        let lacks_model = !known.ids.is_empty() && known.model.is_none();
+        let may_change = may_grow || lacks_model;
+        if !may_change {
             return pending().await;
         }
 
         sleep(POLL_INTERVAL).await;
-        let scan = move || {
-            let ids = if may_grow { detect(&root, None) } else { Vec::new() };
-            if ids.len() > known.ids.len() {
-                Gpus { model: model(&root, &ids), ids }
-            } else {
-                Gpus { model: known.model.or_else(|| model(&root, &known.ids)), ids: known.ids }
-            }
-        };
-        let Ok(found) = spawn_blocking(scan).await else { continue };
+        let Ok(found) = spawn_blocking(move || rescan(&root, may_grow, known)).await else { continue };
 
         // Publish a change only after two scans agree. The driver creates the device files one by one, and each
         // published change makes the agent register again.
@@ -150,6 +144,16 @@ async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infall
     }
 }
 
+/// Scans for GPUs once. Returns the detected GPUs if `may_grow` is set and there are more than the `known` ones.
+/// Otherwise returns the `known` GPUs, with their model if the driver reports it by now. Blocking.
+fn rescan(root: &Path, may_grow: bool, known: Gpus) -> Gpus {
+    let ids = if may_grow { detect(root, None) } else { Vec::new() };
+    if ids.len() > known.ids.len() {
+        Gpus { model: model(root, &ids), ids }
+    } else {
+        Gpus { model: known.model.or_else(|| model(root, &known.ids)), ids: known.ids }
+    }
+}
 /// The model of these GPUs; `None` unless the driver reports a model for every one of them.
 fn model(root: &Path, ids: &[String]) -> Option<String> {
     if ids.is_empty() {

@@ -169,7 +169,8 @@ impl ShortageMonitor {
 
     /// Measures all resources and updates the state. Calls `on_change` if a shortage begins or ends. Blocking.
     fn measure(&self) {
-        // Clear the input cache before the disk runs short: `is_short(true)` applies the higher of the two thresholds.
+        // Clear the input cache before disk space runs short. `is_short(true)` gives this early warning, because it
+        // compares the free space with twice the floor.
         let mut gauges = gauges(&self.dir);
         let is_disk_low = gauges.iter().any(|gauge| gauge.resource == DISK && gauge.is_short(true));
         if is_disk_low && (self.clear_cache)() {

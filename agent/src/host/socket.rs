@@ -120,8 +120,8 @@ impl Socket {
             let mut parts = [IoSliceMut::new(&mut buffer)];
             let receive_flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
             let message = match recvmsg::<()>(self.0.as_raw_fd(), &mut parts, Some(&mut space), receive_flags) {
-                // The peer has closed the connection with messages unread. The kernel reports this once, and then still
-                // delivers the messages that the peer has sent.
+                // The peer has closed the connection without reading all of our messages. The kernel reports this
+                // error once, and then still delivers the peer's messages, so read again.
                 Err(Errno::ECONNRESET) => return self.receive(),
                 message => message?,
             };

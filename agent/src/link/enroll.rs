@@ -90,24 +90,7 @@ fn unwritable(pki: &Path, error: &std::io::Error) -> FatalError {
 /// Reads the key and the nonce of an earlier try, or creates them. Both are durable before this returns.
 fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<PendingEnrollment> {
     disk::create_dir(pki, 0o700)?;
-    let key_path = pki.join(KEY);
-    let nonce_path = pki.join(NONCE_FILE);
-
-    let parse_key = |pem: &[u8]| KeyPair::from_pem(std::str::from_utf8(pem).ok()?).ok();
-    let stored_key = disk::read_if_there(&key_path)?.and_then(|pem| parse_key(&pem));
-    let stored_nonce = disk::read_if_there(&nonce_path)?;
-    let (key, nonce) = match stored_key.zip(stored_nonce) {
-        Some(stored) => stored,
-        None => {
-            let key = generate_key().map_err(std::io::Error::other)?;
-            let mut nonce = vec![0; 16];
-            rand::rng().fill_bytes(&mut nonce);
-            disk::write_durably(&key_path, key.serialize_pem().as_bytes())?;
-            disk::write_durably(&nonce_path, &nonce)?;
-            pki.parent().map_or(Ok(()), disk::sync_dir)?;
-            (key, nonce)
-        }
-    };
+    let (key, nonce) = load_or_create_key_and_nonce(pki)?;
 
     let request = EnrollRequest {
         token: token.reveal(),
@@ -121,6 +104,27 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
     Ok(PendingEnrollment { key, request })
 }
 
+fn load_or_create_key_and_nonce(pki: &Path) -> std::io::Result<(KeyPair, Vec<u8>)> {
+    let key_path = pki.join(KEY);
+    let nonce_path = pki.join(NONCE_FILE);
+
+    let parse_key = |pem: &[u8]| KeyPair::from_pem(std::str::from_utf8(pem).ok()?).ok();
+    let stored_key = disk::read_if_there(&key_path)?.and_then(|pem| parse_key(&pem));
+    let stored_nonce = disk::read_if_there(&nonce_path)?;
+    if let (Some(key), Some(nonce)) = (stored_key, stored_nonce) {
+        return Ok((key, nonce));
+    }
+
+    let key = generate_key().map_err(std::io::Error::other)?;
+    let mut nonce = vec![0; 16];
+    rand::rng().fill_bytes(&mut nonce);
+    disk::write_durably(&key_path, key.serialize_pem().as_bytes())?;
+    disk::write_durably(&nonce_path, &nonce)?;
+    if let Some(parent) = pki.parent() {
+        disk::sync_dir(parent)?;
+    }
+    Ok((key, nonce))
+}
 async fn request_with_retries(
     token: &Token,
     request: &EnrollRequest,

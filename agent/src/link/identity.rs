@@ -103,8 +103,8 @@ impl Identity {
     }
 
     /// Rejects a token of another cluster, which indicates a configuration mistake. The token identifies its cluster by
-    /// the hash of a CA. That CA may have been rotated out since, so this also searches the agent's certificate chain,
-    /// which still contains it.
+    /// the hash of a CA. A certificate rotation may have removed that CA from the trusted CAs. So this also searches
+    /// the agent's certificate chain, which still contains the old CA.
     pub fn check_token(&self, text: &str) -> Result<(), FatalError> {
         match text.parse::<Token>() {
             Ok(token) if !self.ca.iter().chain(&self.chain).any(|der| sha256(der) == token.ca_hash) => {

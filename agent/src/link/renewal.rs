@@ -184,7 +184,7 @@ impl Renewal {
         let identity = Identity::from_pem(&ca, &cert, key).map_err(str::to_owned)?;
 
         let renewed = identity.certificate.clone();
-        if (&renewed.uri, renewed.key) != (&self.current.uri, self.current.key) {
+        if renewed.uri != self.current.uri || renewed.key != self.current.key {
             return Err("the node returned another agent's certificate".to_owned());
         }
         if renewed.validity.needs_renewal(now()) && !self.trusts_removed_ca() {

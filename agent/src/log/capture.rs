@@ -140,15 +140,16 @@ impl<F: Fn() + Send> Capture<F> {
     /// Copies the job's stdout and stderr to the spool until both have ended or `give_up` is cancelled, then syncs the
     /// spool. Resumes where an earlier agent process has stopped.
     pub async fn run(mut self, output: Output) -> io::Result<CapturedLog> {
-        let Output { pipes: [out_pipe, err_pipe], buffers: [out_buffer, err_buffer], progress: progress_file, mask } =
+        let Output { pipes: [out_pipe, err_pipe], buffers: [out_file, err_file], progress: progress_file, mask } =
             output;
         let mask = Mask::read(&mask)?;
-        let start = Progress::read(&progress_file)?;
-        let mut batcher = Batcher::resume(&start);
-        let start = if crate::armed!("bug::handed-over-lines-doubled") { Progress::default() } else { start };
+        let progress = Progress::read(&progress_file)?;
+        let mut batcher = Batcher::resume(&progress);
+        let [out_start, err_start] =
+            if crate::armed!("bug::handed-over-lines-doubled") { [0, 0] } else { progress.consumed };
 
-        let out_buffer = StreamBuffer::open(out_pipe, out_buffer, start.consumed[0], self.frozen.clone())?;
-        let err_buffer = StreamBuffer::open(err_pipe, err_buffer, start.consumed[1], self.frozen.clone())?;
+        let out_buffer = StreamBuffer::open(out_pipe, out_file, out_start, self.frozen.clone())?;
+        let err_buffer = StreamBuffer::open(err_pipe, err_file, err_start, self.frozen.clone())?;
         let mut out = Stream { kind: STDOUT, buffer: out_buffer, cutter: self.new_cutter(&mask) };
         let mut err = Stream { kind: STDERR, buffer: err_buffer, cutter: self.new_cutter(&mask) };
         let mut timer = FlushTimer::new(self.has_terminal);
@@ -179,8 +180,9 @@ impl<F: Fn() + Send> Capture<F> {
                 WriteOutcome::Nothing => {}
                 WriteOutcome::Written => {
                     timer.batches_sent(Instant::now());
-                    out.buffer.release_up_to(batcher.progress().consumed[0]);
-                    err.buffer.release_up_to(batcher.progress().consumed[1]);
+                    let [out_consumed, err_consumed] = batcher.progress().consumed;
+                    out.buffer.release_up_to(out_consumed);
+                    err.buffer.release_up_to(err_consumed);
                 }
                 WriteOutcome::Lost => return Ok(self.lose_rest(batcher)),
             }
@@ -255,8 +257,9 @@ impl<F: Fn() + Send> Capture<F> {
         move |entry| if drops { batcher.drop_entry(kind, entry) } else { batcher.push(kind, entry, now) }
     }
 
-    /// Writes the closed batches to the spool, records the progress, and only then offers them for sending. After a
-    /// crash, entries beyond the recorded progress are numbered anew, so no node may have received them.
+    /// Writes the closed batches to the spool, records the progress, and only then offers the batches for sending. The
+    /// order matters: after a crash, the next agent process renumbers all entries beyond the recorded progress, so such
+    /// entries must never have reached a node.
     async fn write(&mut self, batcher: &mut Batcher, progress: &File) -> io::Result<WriteOutcome> {
         let batches = batcher.take_closed();
         if batches.is_empty() {

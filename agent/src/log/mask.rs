@@ -26,9 +26,9 @@ use serde::de::IgnoredAny;
 use super::{split::MAX_ENTRY, stream_buffer::new_memory_file};
 use crate::host::disk;
 
-/// Shorter patterns are not masked.
+/// The minimum length of a pattern that is masked, in bytes.
 pub const MIN_PATTERN_LEN: usize = 4;
-/// Shorter strings inside a JSON secret are not masked.
+/// The minimum length of a string inside a JSON secret that is masked by itself, in bytes.
 const MIN_JSON_STRING_LEN: usize = 8;
 /// The prefix that marks a pattern as derived from a secret, such as its shell-quoted form. A newline is unambiguous,
 /// because no pattern contains one, and agents of earlier releases can still read a list with this prefix.

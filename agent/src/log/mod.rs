@@ -78,7 +78,7 @@ struct Inner {
     last: u64,
     received: u64,
     durable: u64,
-    /// The sequence number to which `cursor` must jump, because the spool is damaged before it.
+    /// The sequence number to which `cursor` must jump in order to skip a damaged part of the spool.
     skip: Option<u64>,
     /// The last sequence according to the job's result. It exceeds `last` only if the end of the spool was lost to a
     /// crash or a full disk.

@@ -36,8 +36,8 @@ pub fn complete(dir: &Path, from: &Progress, rest: [Vec<u8>; 2]) -> io::Result<(
     Ok((index, end))
 }
 
-/// Completes a spool that lacks an unknown amount of output, by appending a gap record without a count. A guess, such
-/// as one line, could hide the loss of hundreds. Idempotent.
+/// Completes a spool that lacks an unknown amount of output, by appending a gap record without a line count. The count
+/// is not guessed, because reporting one lost line could hide the loss of hundreds. Idempotent.
 pub fn complete_with_gap(dir: &Path) -> io::Result<(Index, LogEnd)> {
     let (mut index, last) = spool::recover(dir, u64::MAX)?;
     let (totals, ends_with_gap) = read_totals(&index, last)?;

@@ -105,25 +105,26 @@ impl Accounts {
 /// Looks up the user `requested`, or `default_user` if `requested` is empty. `Ok(None)` means that the job runs as the
 /// agent's own user. Blocking.
 pub(super) fn resolve(requested: &str, default_user: Option<&str>) -> Result<Option<Account>, StartError> {
-    let name = Some(requested).filter(|requested| !requested.is_empty()).or(default_user);
+    let uses_default_user = requested.is_empty();
+    let name = if uses_default_user { default_user } else { Some(requested) };
     let Some(name) = name else { return Ok(None) };
 
     let user = match users::by_name(name) {
         Ok(Some(user)) => user,
-        found if requested.is_empty() => {
+        failure if uses_default_user => {
             // The operator's default user cannot be found. That is a fault of the worker, not of the job.
-            let error = found.err().unwrap_or_else(|| io::Error::other("not known on this machine"));
+            let error = failure.err().unwrap_or_else(|| io::Error::other("not known on this machine"));
             return Err(StartError::shortage(&format!("user {name}"), &error));
         }
         Ok(None) => return Err(StartError::no_account(name)),
         Err(error) => return Err(StartError::other(format!("user {name}: {error}"))),
     };
 
-    let own = geteuid();
-    if user.uid == own {
+    let own_uid = geteuid();
+    if user.uid == own_uid {
         return Ok(None);
     }
-    if !own.is_root() {
+    if !own_uid.is_root() {
         return Err(StartError::not_permitted(format!("user {name}: this agent does not run as root")));
     }
 

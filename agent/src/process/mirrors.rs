@@ -113,8 +113,8 @@ impl Mirrors {
     }
 }
 
-/// The current version of the mirrors' sources. `None` just after a change, because a second change could get the
-/// same ctime.
+/// The current version of the mirrors' sources. Returns `None` if a source has just changed: a second change could
+/// then get the same ctime, and so would not change the version.
 fn version() -> Option<Version> {
     let now = UNIX_EPOCH.elapsed().ok()?.as_secs().cast_signed();
     let version_of = |name: &&str| {
@@ -160,7 +160,8 @@ fn update(root: &Path, names: &[&str], entries: &Entries) -> io::Result<()> {
         // Put the account's line first, because lookups use the first match.
         let content = [format!("{entry}\n").into_bytes(), fs::read(file)?].concat();
         let copy = copy_of(file, root);
-        if !fs::read(&copy).is_ok_and(|found| found == content) {
+        let is_up_to_date = fs::read(&copy).is_ok_and(|existing| existing == content);
+        if !is_up_to_date {
             fs::write(&staged, content)?;
             fs::set_permissions(&staged, Permissions::from_mode(fs::metadata(file)?.mode()))?;
             fs::rename(&staged, copy)?;

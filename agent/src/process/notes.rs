@@ -63,23 +63,23 @@ impl Values {
 
     /// Parses `name=value` lines into `accepted`. The first invalid line or oversized value is recorded in `refusal`.
     fn parse(&mut self, text: &str, mask: &Mask) {
-        let mut last = BTreeMap::new();
+        let mut latest_values = BTreeMap::new();
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
-            match line.split_once('=') {
+            if mask.matches(line.as_bytes()) {
                 // The name may be part of the secret, so the message has only the line number.
-                _ if mask.matches(line.as_bytes()) => self.refuse(format!("line {number} contains a secret")),
-                Some((name, value)) => {
-                    last.insert(name.trim(), value);
-                }
-                None => self.refuse(format!("line {number} is not name=value")),
+                self.refuse(format!("line {number} contains a secret"));
+            } else if let Some((name, value)) = line.split_once('=') {
+                latest_values.insert(name.trim(), value);
+            } else {
+                self.refuse(format!("line {number} is not name=value"));
             }
         }
 
-        let mut bytes = 0;
-        for (name, value) in last {
-            let len = name.len() + value.len() + 2;
-            if bytes + len <= MAX_VALUES_BYTES {
-                bytes += len;
+        let mut total_bytes = 0;
+        for (name, value) in latest_values {
+            let len = name.len() + "=".len() + value.len() + "\n".len();
+            if total_bytes + len <= MAX_VALUES_BYTES {
+                total_bytes += len;
                 self.accepted.insert(name.to_owned(), value.to_owned());
             } else {
                 let name = &name[..name.floor_char_boundary(MAX_NAME_BYTES)];

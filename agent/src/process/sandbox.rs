@@ -60,7 +60,7 @@ const SHARED_MEMORY: &str = "/dev/shm";
 const MESSAGE_QUEUES: &str = "/dev/mqueue";
 /// Each of these files lists the System V objects of the IPC namespace in which it was opened.
 const SYSTEM_V_TABLES: [&str; 3] = ["/proc/sysvipc/shm", "/proc/sysvipc/sem", "/proc/sysvipc/msg"];
-/// An older sandbox is not reused, because a path in its layout may resolve differently by now.
+/// The maximum age at which a sandbox is reused. After that, a path in its layout may resolve differently.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
 /// What a sandbox is built from.
@@ -276,7 +276,8 @@ fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBu
     let mut stores = Vec::new();
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
 
-    // A job can create message queues without this mount, but the agent needs it to count them.
+    // Mount the file system of POSIX message queues, so that the agent can count the queues that a job leaves behind.
+    // The job itself does not need this mount to create queues.
     if Path::new("/proc/sys/fs/mqueue").exists() {
         let target = Some(Path::new(MESSAGE_QUEUES)).filter(|target| target.is_dir()).unwrap_or(scratch);
         mount("mqueue", target, "mqueue", flags, "")?;
@@ -303,28 +304,32 @@ fn uncover(exposures: Vec<(PathBuf, Exposure)>, covered: &[PathBuf]) -> Result<(
     let mut restored: Vec<PathBuf> = Vec::new();
     for (path, exposure) in exposures {
         let is_covered = covered.iter().any(|dir| path.starts_with(dir));
-        if !is_covered || restored.iter().any(|dir| path.starts_with(dir)) {
+        let is_already_visible = restored.iter().any(|dir| path.starts_with(dir));
+        if !is_covered || is_already_visible {
             continue;
         }
 
-        let restore = || match exposure {
-            Exposure::Mount(dir) => {
-                disk::create_dir(&path, 0o755)?;
-                let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
-                Ok(nix::mount::mount(Some(&path_of(&dir)), &path, None::<&str>, flags, None::<&str>)?)
-            }
-            Exposure::Link(real) => {
-                disk::create_dir(path.parent().unwrap_or(&path), 0o755).and_then(|()| symlink(real, &path))
-            }
-        };
-
         // The path comes from the job, so a failure must fail the job and not pause the worker.
-        restore().map_err(|error| StartError::io(&format!("directory {}", path.display()), &error))?;
+        expose(&path, exposure).map_err(|error| StartError::io(&format!("directory {}", path.display()), &error))?;
         restored.push(path);
     }
     Ok(())
 }
 
+/// Makes a directory visible at `path`, with a bind mount or a symlink.
+fn expose(path: &Path, exposure: Exposure) -> io::Result<()> {
+    match exposure {
+        Exposure::Mount(dir) => {
+            disk::create_dir(path, 0o755)?;
+            let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+            Ok(nix::mount::mount(Some(&path_of(&dir)), path, None::<&str>, flags, None::<&str>)?)
+        }
+        Exposure::Link(real) => {
+            disk::create_dir(path.parent().unwrap_or(path), 0o755)?;
+            symlink(real, path)
+        }
+    }
+}
 /// A place where a job can leave files or IPC objects.
 enum TempStore {
     Directory(File),

@@ -97,7 +97,7 @@ pub struct SpawnOptions {
     pub cgroup: Option<Cgroup>,
     /// Additional cgroups, which limit the job's resources.
     pub limits: Vec<PathBuf>,
-    /// Whether no other job runs in the same container at the same time.
+    /// Whether this job is the only job that runs in the agent's container.
     pub is_alone: bool,
     /// `None` means `/dev/null`.
     pub stdin: Option<OwnedFd>,
@@ -198,8 +198,8 @@ impl Image {
                 "{program}: the program or its interpreter does not exist; an isolated job has its own /tmp"
             )),
             (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) => {
-                // If the program exists, its interpreter must be missing. Otherwise either may be, because some file
-                // systems show the program only to the job's own processes.
+                // If the program exists, its interpreter must be missing. If the program is not visible here, it may
+                // still exist, because some file systems show files only to the job's own processes.
                 let is_there = as_user(self.user.as_ref(), || Path::new(&*program).exists()).unwrap_or(false);
                 let missing = if is_there { "its interpreter" } else { "the program or its interpreter" };
                 StartError::not_found(format!("{program}: {missing} does not exist"))
@@ -438,7 +438,7 @@ impl ChildSetup<'_> {
             // watchdog opens them all that way.
             libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
             if let Some(socket) = self.socket {
-                // This overwrites nothing that the child needs: in the watchdog, descriptor 3 is the agent's socket.
+                // This replaces the watchdog's descriptor 3, its socket to the agent, which the child does not need.
                 check(SetupStep::Other, libc::dup2(socket, SOCKET_FD).into())?;
             }
 

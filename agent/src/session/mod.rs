@@ -496,7 +496,8 @@ impl<D: Dial> Session<D> {
     fn check_stream(&self, jumps: &mut ClockJumpDetector) -> Option<StreamEnd> {
         inbound::sweep(&self.shared);
 
-        // Leases may have expired while the machine was paused. The leader's answer to a heartbeat stops such attempts.
+        // A clock jump means that the machine was paused, so leases may have expired unnoticed. Send a heartbeat: the
+        // leader then refuses those leases, which stops their attempts.
         if jumps.has_jumped() {
             self.shared.roster.schedule_heartbeat(HeartbeatTrigger::Requested);
         }
@@ -552,7 +553,7 @@ impl<D: Dial> Session<D> {
             return;
         }
 
-        let changed = {
+        let members_changed = {
             let mut servers = self.servers.lock();
             servers.set_failover(next);
             servers.update_members(&peers)
@@ -560,7 +561,8 @@ impl<D: Dial> Session<D> {
 
         let reported = KnownCluster { peers, recovered_at_ms };
         let mut cluster = self.cluster.lock();
-        if !changed && cluster.recovered_at_ms == recovered_at_ms {
+        let needs_saving = members_changed || cluster.recovered_at_ms != recovered_at_ms;
+        if !needs_saving {
             return;
         }
         cluster.clone_from(&reported);

@@ -15,8 +15,8 @@ use super::{LARGE_CLUSTER_ATTACH_TIMEOUT, Session};
 use crate::link::Dial;
 
 impl<D: Dial> Session<D> {
-    /// Connects to the first of these nodes that answers, and makes it the current one. Never returns if the agent
-    /// stays.
+    /// Connects to the first of these nodes that answers, and makes it the current node. Never returns if the agent
+    /// cannot move to any of them.
     pub(super) async fn move_to(&self, addresses: Vec<String>) -> Channel {
         for address in addresses {
             match self.dial(&address).await {

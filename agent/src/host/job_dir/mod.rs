@@ -219,7 +219,8 @@ pub fn as_user<T>(user: Option<&User>, action: impl FnOnce() -> T) -> io::Result
     let own_gid = setfsgid(user.gid.into());
     let own_uid = setfsuid(user.uid.into());
 
-    // These calls report no errors, but return the previous id. So repeat them to verify that they took effect.
+    // `setfsgid` and `setfsuid` report no errors, and only return the previous id. So call them a second time, and
+    // check that the previous ids are now those of `user`.
     let has_changed = (setfsgid(user.gid.into()), setfsuid(user.uid.into())) == (user.gid.into(), user.uid.into());
     let result = has_changed.then(action);
 

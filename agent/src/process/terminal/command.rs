@@ -62,6 +62,9 @@ const HANGUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The `oom_score_adj` that makes the OOM killer choose the command before the job.
 const MAX_OOM_SCORE: &str = "1000";
 
+/// A pipe or terminal from which the command's output is read.
+type Reader = Box<dyn AsyncRead + Send + Unpin>;
+
 /// Starts the process that runs a command inside `job`. `options` are the job's, with the agent connection as stdin.
 pub fn start(job: &Image, options: SpawnOptions) -> Result<Pid, StartError> {
     let arguments = vec![c"hodei-agent".to_owned(), std::ffi::CString::new(COMMAND).unwrap_or_default()];
@@ -123,13 +126,15 @@ async fn run(
     let mut child = spawn(request, terminal.as_ref())?;
     let leader = Pid::from_raw(child.id().unwrap_or_default().cast_signed());
 
-    let (mut input, output): (Input, Option<Box<dyn AsyncRead + Send + Unpin>>) = match &terminal {
-        Some(terminal) => (Some(Box::new(terminal.file()?)), Some(Box::new(terminal.file()?))),
-        None => {
-            (child.stdin.take().map(|pipe| Box::new(pipe) as _), child.stdout.take().map(|pipe| Box::new(pipe) as _))
-        }
+    let mut input: Input = match &terminal {
+        Some(terminal) => Some(Box::new(terminal.file()?)),
+        None => child.stdin.take().map(|pipe| Box::new(pipe) as _),
     };
-    let errors = child.stderr.take().map(|pipe| Box::new(pipe) as _);
+    let stdout: Option<Reader> = match &terminal {
+        Some(terminal) => Some(Box::new(terminal.file()?)),
+        None => child.stdout.take().map(|pipe| Box::new(pipe) as Reader),
+    };
+    let stderr = child.stderr.take().map(|pipe| Box::new(pipe) as Reader);
 
     // Relay input and output until the command exits. If the client disconnects first, `ended` is `None`, and the
     // command gets SIGHUP.
@@ -153,8 +158,8 @@ async fn run(
         status
     };
 
-    let mut output = output.map(|source| Output::new(source, &exited));
-    let mut errors = errors.map(|source| Output::new(source, &exited));
+    let mut output = stdout.map(|reader| Output::new(reader, &exited));
+    let mut errors = stderr.map(|reader| Output::new(reader, &exited));
     let (status, (), ()) = tokio::join!(
         waiting,
         forward_output(&mut output, outputs, Kind::Stdout),

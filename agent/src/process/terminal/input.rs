@@ -31,7 +31,7 @@ const MAX_UNSHOWN_BYTES: u64 = 256 << 10;
 /// If a client reports no progress for this long, the program may write some more. Masked secrets and gaps in the log
 /// can make the client's count differ from the program's.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// A larger chunk of input is treated as pasted, not typed.
+/// A chunk of input above this size is treated as pasted, not typed.
 const PASTE_THRESHOLD_BYTES: usize = 1 << 10;
 /// How long the terminal keeps a wrong size in order to make the program redraw.
 const REDRAW_DELAY: Duration = Duration::from_millis(100);
@@ -174,7 +174,8 @@ impl<'a> InputServer<'a> {
                 return true;
             }
             (Some(Kind::Size(size)), Some(screen)) => {
-                if self.drawn_for < self.clients {
+                let is_new_client = self.drawn_for < self.clients;
+                if is_new_client {
                     self.drawn_for = self.clients;
                     screen.redraw(size.rows, size.columns).await;
                 }

@@ -161,7 +161,7 @@ async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<Ex
         }
     };
 
-    // SIGTERM may reach this process a moment after it has ended the program.
+    // If SIGTERM has killed the program, this process may see its own SIGTERM a moment later.
     let is_terminated = is_terminated || timeout(SIGNAL_DELAY, terminate.recv()).await.is_ok();
 
     // If piped input was lost, kill the job's session, which this process leads. The pipe is still open, so no process

@@ -47,18 +47,17 @@ pub async fn serve(
     let main = attempt.pid().filter(|_| attempt.phase() == Phase::Running).ok_or_else(job_has_ended)?;
     let number = u16::try_from(wanted.number).map_err(io::Error::other)?;
 
-    // Connect to the job, unless the client only asks whether the job listens.
-    let connecting = spawn_blocking(move || {
-        if wanted.only_check { port::check(main, number).map(|()| None) } else { port::connect(main, number).map(Some) }
-    });
-    let stream = match connecting.await? {
-        Ok(Some(stream)) => stream,
-        Err(error) if wanted.only_check && error.kind() == io::ErrorKind::ConnectionRefused => {
-            return Ok(TerminalEnd { exit_code: 0, message: error.to_string() });
-        }
-        Ok(None) => return Ok(TerminalEnd::default()),
-        Err(error) => return Err(error),
-    };
+    if wanted.only_check {
+        return match spawn_blocking(move || port::check(main, number)).await? {
+            Ok(()) => Ok(TerminalEnd::default()),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                Ok(TerminalEnd { exit_code: 0, message: error.to_string() })
+            }
+            Err(error) => Err(error),
+        };
+    }
+
+    let stream = spawn_blocking(move || port::connect(main, number)).await??;
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
     let mut stream = TcpStream::from_std(stream)?;

@@ -139,7 +139,11 @@ async fn run(
 
     if !is_running() {
         end.message = job_has_ended().to_string();
-    } else if kills.excuse(was_killed) {
+        return Ok(end);
+    }
+
+    let had_oom_kills = kills.excuse(was_killed);
+    if had_oom_kills {
         "a process was killed, because the job's memory had run out".clone_into(&mut end.message);
     }
     Ok(end)
@@ -154,7 +158,8 @@ async fn relay(
     let (mut to_job, mut from_job) = job.split();
     let feeding = async {
         while let Ok(Some(input)) = inputs.message().await {
-            if !send(&mut to_job, input).await {
+            let is_sent = send(&mut to_job, input).await;
+            if !is_sent {
                 // The job no longer reads, but its remaining output must still be relayed.
                 return std::future::pending().await;
             }

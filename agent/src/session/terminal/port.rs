@@ -23,7 +23,7 @@ use crate::host::{
     procfs::{children_of_threads, stat_field},
 };
 
-/// Connecting blocks while the listener's backlog is full.
+/// How long connecting to a job's port may take. It blocks while the listener's backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times ownership is checked. One scan can miss a socket that a server is passing to a new process.
 const MAX_OWNER_CHECKS: usize = 5;

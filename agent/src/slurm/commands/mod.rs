@@ -74,15 +74,7 @@ pub fn main(name: &str, arguments: &[OsString]) -> ExitCode {
         return ExitCode::FAILURE;
     };
 
-    let run = || {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let outcome = runtime.block_on(run(name, arguments, directory.clone()));
-        // Do not wait for blocking threads, because one may be stuck reading stdin.
-        runtime.shutdown_background();
-        outcome
-    };
-
-    let message = match run() {
+    let message = match run_blocking(name, arguments, &directory) {
         Ok(code) => return ExitCode::from(code),
         Err(Failure::Error(message)) => format!("{name}: error: {message}"),
         Err(Failure::Refused(what)) => {
@@ -95,6 +87,13 @@ pub fn main(name: &str, arguments: &[OsString]) -> ExitCode {
     ExitCode::FAILURE
 }
 
+fn run_blocking(name: &str, arguments: &[OsString], directory: &Directory) -> Outcome {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let outcome = runtime.block_on(run(name, arguments, directory.clone()));
+    // Do not wait for blocking threads, because one may be stuck reading stdin.
+    runtime.shutdown_background();
+    outcome
+}
 async fn run(name: &str, arguments: &[OsString], directory: Directory) -> Outcome {
     let mut member = Connection::open(&directory).await?;
     let (job, rank) = member.describe().await?;

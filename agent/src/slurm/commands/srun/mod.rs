@@ -30,7 +30,8 @@ pub(super) async fn run(call: Call) -> Outcome {
         return print("MPI plugin types are...\n\tnone\n");
     }
 
-    let words = call.arguments[call.arguments.len() - options.operands.len()..].to_vec();
+    let command_start = call.arguments.len() - options.operands.len();
+    let words = call.arguments[command_start..].to_vec();
     let name = words.first().ok_or_else(|| "expected a command".to_owned())?;
     if let Some(directory) = options.get("chdir") {
         env::set_current_dir(directory).map_err(|error| format!("--chdir={directory}: {error}"))?;

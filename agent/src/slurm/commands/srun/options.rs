@@ -184,7 +184,8 @@ fn shape(options: &ParsedArgs, variables: &Variables, job: &Job) -> Result<Deman
     if is_nodelist_larger {
         allowed.retain(|rank| required.contains(rank));
     }
-    if machines > allowed.len() as u64 || required.iter().any(|rank| !allowed.contains(rank)) {
+    let is_satisfiable = machines <= allowed.len() as u64 && required.iter().all(|rank| allowed.contains(rank));
+    if !is_satisfiable {
         return Err(
             format!("{machines} nodes requested, but the step may use only {} of this job", allowed.len()).into()
         );

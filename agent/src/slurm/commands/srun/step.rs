@@ -94,8 +94,8 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
         other => other,
     };
     let mut signals = forwarded_signals()?;
-    let mut reply =
-        member.ask(Request::Launch(Box::new((demand, program.clone())))).await.map_err(explain_launch_failure)?;
+    let launch = Request::Launch(Box::new((demand, program.clone())));
+    let mut reply = member.ask(launch).await.map_err(explain_launch_failure)?;
     if reply == Reply::Waiting {
         if !is_quiet {
             print_error("srun: waiting for other steps to free their CPUs, GPUs or memory; --overlap shares them");
@@ -154,7 +154,8 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
 
     tokio::select! {
         ended = async { tokio::try_join!(monitoring, write(unwritten_output, lines, &orders)) } => {
-            ended.map(|(exit_code, is_complete)| exit_code.max(u8::from(!is_complete)))
+            let (exit_code, is_output_complete) = ended?;
+            Ok(if is_output_complete { exit_code } else { exit_code.max(1) })
         }
         never = sending => match never {},
         never = send_input(&orders, &machines), if wants_input => match never {},
