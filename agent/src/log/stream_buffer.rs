@@ -40,13 +40,13 @@ pub struct StreamBuffer {
     pipe: Option<AsyncFd<OwnedFd>>,
     file: File,
     /// How many bytes were moved into the file.
-    moved: u64,
+    bytes_moved: u64,
     /// How many bytes [`StreamBuffer::next`] has returned.
-    read: u64,
+    bytes_read: u64,
     released: u64,
     buffer: Vec<u8>,
     /// Whether the pipe has its final size.
-    is_large: bool,
+    is_pipe_enlarged: bool,
     /// Cancelled when the job's warm process is frozen for reuse. That process never closes the pipe, so the stream
     /// then ends as soon as the pipe is empty.
     frozen: CancellationToken,
@@ -57,25 +57,34 @@ impl StreamBuffer {
     pub fn open(pipe: OwnedFd, file: File, taken: u64, frozen: CancellationToken) -> io::Result<Self> {
         let moved = file.metadata()?.len();
         let pipe = Some(socket::readable(pipe)?);
-        Ok(Self { pipe, file, moved, read: taken.min(moved), released: 0, buffer: Vec::new(), is_large: false, frozen })
+        Ok(Self {
+            pipe,
+            file,
+            bytes_moved: moved,
+            bytes_read: taken.min(moved),
+            released: 0,
+            buffer: Vec::new(),
+            is_pipe_enlarged: false,
+            frozen,
+        })
     }
 
     /// Whether more bytes may come.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.pipe.is_some() || self.read < self.moved
+        self.pipe.is_some() || self.bytes_read < self.bytes_moved
     }
 
     /// The next bytes; `None` at the end of the stream, after which further calls never return. Cancel-safe.
     pub async fn next(&mut self) -> Option<&[u8]> {
         // If all buffered bytes have been read, move more from the pipe into the file.
-        while self.read == self.moved {
+        while self.bytes_read == self.bytes_moved {
             let Some(pipe) = &mut self.pipe else { return std::future::pending().await };
             let filled = tokio::select! {
                 biased;
-                filled = fill(pipe, &self.file, self.moved) => filled,
+                filled = fill(pipe, &self.file, self.bytes_moved) => filled,
                 // A frozen process sends no EOF, so treat an empty pipe as the end.
-                () = self.frozen.cancelled() => match move_into(pipe.get_ref(), &self.file, self.moved) {
+                () = self.frozen.cancelled() => match move_into(pipe.get_ref(), &self.file, self.bytes_moved) {
                     Err(Errno::EAGAIN) => Ok(0),
                     moved => moved.map_err(io::Error::from),
                 },
@@ -87,9 +96,9 @@ impl StreamBuffer {
                     return None;
                 }
                 Ok(moved) => {
-                    self.moved += moved;
-                    if moved >= DEFAULT_PIPE_BYTES && !self.is_large {
-                        self.is_large = true;
+                    self.bytes_moved += moved;
+                    if moved >= DEFAULT_PIPE_BYTES && !self.is_pipe_enlarged {
+                        self.is_pipe_enlarged = true;
                         // A larger pipe needs fewer wakeups. The kernel may refuse if the user has many pipes.
                         let _ = fcntl(pipe.get_ref(), FcntlArg::F_SETPIPE_SZ(LARGE_PIPE_BYTES));
                     }
@@ -102,18 +111,18 @@ impl StreamBuffer {
             }
         }
 
-        let wanted = usize::try_from(self.moved - self.read).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        let wanted = usize::try_from(self.bytes_moved - self.bytes_read).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         // The buffer grows on demand, because most jobs print little.
         self.buffer.resize(wanted.max(self.buffer.len()), 0);
         let chunk = &mut self.buffer[..wanted];
-        if let Err(error) = self.file.read_exact_at(chunk, self.read) {
+        if let Err(error) = self.file.read_exact_at(chunk, self.bytes_read) {
             tracing::error!(%error, "a job's output cannot be read back");
             self.pipe = None;
-            self.read = self.moved;
+            self.bytes_read = self.bytes_moved;
             return None;
         }
 
-        self.read += wanted as u64;
+        self.bytes_read += wanted as u64;
         Some(chunk)
     }
 

@@ -35,8 +35,8 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
         };
     }
 
-    let mut refused = None;
-    let mut doubtful = None;
+    let mut last_refusal = None;
+    let mut doubtful_candidate = None;
     for entry in path.split(':') {
         let found = dir.join(entry).join(name);
         match check(&found) {
@@ -44,15 +44,15 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
             // The agent's PATH may have directories that the user cannot access.
             Err(Unusable::Inaccessible) if user.is_some_and(|user| !may_execute(user, &dir.join(entry))) => {}
             // A second candidate after a doubtful one: leave the choice to the job's process.
-            Ok(()) | Err(Unusable::Inaccessible) if doubtful.is_some() => return Ok(name.into()),
+            Ok(()) | Err(Unusable::Inaccessible) if doubtful_candidate.is_some() => return Ok(name.into()),
             Ok(()) if user.is_none_or(|user| may_execute(user, &found)) => return Ok(found),
-            Ok(()) => doubtful = Some(found),
-            Err(Unusable::Inaccessible) if user.is_some() => doubtful = Some(found),
-            Err(reason) => refused = Some(reason),
+            Ok(()) => doubtful_candidate = Some(found),
+            Err(Unusable::Inaccessible) if user.is_some() => doubtful_candidate = Some(found),
+            Err(reason) => last_refusal = Some(reason),
         }
     }
 
-    doubtful.ok_or_else(|| refused.unwrap_or(Unusable::Missing).into_error(name))
+    doubtful_candidate.ok_or_else(|| last_refusal.unwrap_or(Unusable::Missing).into_error(name))
 }
 
 /// Whether `user` may enter a directory. `None` stands for the agent's user.

@@ -94,14 +94,14 @@ pub struct InputServer<'a> {
     /// The total bytes of input received.
     received: u64,
     /// The number of connections so far.
-    clients: u64,
+    client_count: u64,
     /// The number of the last connection for which the screen was drawn.
-    drawn_for: u64,
+    last_drawn_client: u64,
 }
 
 impl<'a> InputServer<'a> {
     pub fn new(screen: Option<&'a Screen>, input: Input) -> Self {
-        Self { screen, input, pending: Vec::new(), received: 0, clients: 0, drawn_for: 1 }
+        Self { screen, input, pending: Vec::new(), received: 0, client_count: 0, last_drawn_client: 1 }
     }
 
     /// Serves the newest client. Accepts connections only from the uid `agent`. Returns when a client that pipes input
@@ -122,7 +122,7 @@ impl<'a> InputServer<'a> {
                     send_to_client(&mut client, terminal_output::Kind::End(end)).await;
 
                     client = Some(framed(stream));
-                    self.clients += 1;
+                    self.client_count += 1;
                     self.stop_throttling();
                     send_to_client(&mut client, terminal_output::Kind::Taken(self.received)).await;
                 },
@@ -174,9 +174,9 @@ impl<'a> InputServer<'a> {
                 return true;
             }
             (Some(Kind::Size(size)), Some(screen)) => {
-                let is_new_client = self.drawn_for < self.clients;
+                let is_new_client = self.last_drawn_client < self.client_count;
                 if is_new_client {
-                    self.drawn_for = self.clients;
+                    self.last_drawn_client = self.client_count;
                     screen.redraw(size.rows, size.columns).await;
                 }
                 screen.terminal.resize(size.rows, size.columns);
