@@ -108,9 +108,9 @@ async fn count_signals(requests: watch::Sender<u32>, is_allocation: bool) {
         return;
     };
 
-    let terminal_closed = hangup::terminal_closed();
+    let hangup_listener = hangup::terminal_closed();
     let terminal_closed = async {
-        match terminal_closed {
+        match hangup_listener {
             Ok(closed) => closed.await,
             Err(_) => std::future::pending().await,
         }

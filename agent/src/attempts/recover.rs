@@ -45,7 +45,6 @@ use crate::{
     store::{
         data_dir::{DataDir, discard},
         intent::{INTENT, Intent, Outputs, PROCESS},
-        journal::Journal,
         key::AttemptKey,
     },
     watchdog::{

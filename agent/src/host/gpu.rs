@@ -154,6 +154,7 @@ fn rescan(root: &Path, may_grow: bool, known: Gpus) -> Gpus {
         Gpus { model: known.model.or_else(|| model(root, &known.ids)), ids: known.ids }
     }
 }
+
 /// The model of these GPUs; `None` unless the driver reports a model for every one of them.
 fn model(root: &Path, ids: &[String]) -> Option<String> {
     if ids.is_empty() {

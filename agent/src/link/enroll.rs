@@ -125,6 +125,7 @@ fn load_or_create_key_and_nonce(pki: &Path) -> std::io::Result<(KeyPair, Vec<u8>
     }
     Ok((key, nonce))
 }
+
 async fn request_with_retries(
     token: &Token,
     request: &EnrollRequest,

@@ -330,6 +330,7 @@ fn expose(path: &Path, exposure: Exposure) -> io::Result<()> {
         }
     }
 }
+
 /// A place where a job can leave files or IPC objects.
 enum TempStore {
     Directory(File),

@@ -66,16 +66,16 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
     load_token(&mut config)?;
     let dir = open_data_dir(&config, isolates)?;
 
-    let identity = tokio::select! {
+    let enrollment = tokio::select! {
         identity = load_or_enroll(&config, &dir, &servers) => identity,
         () = shutdown.due(&lifetime) => return Ok(()),
     };
-    let identity = identity.inspect_err(|_| {
-        if !dir_existed && !dir.pki().exists() {
-            // The cluster refused the agent: remove the directory that this start has created.
-            let _ = fs::remove_dir_all(&config.data_dir);
-        }
-    })?;
+    let was_refused = enrollment.is_err() && !dir_existed && !dir.pki().exists();
+    if was_refused {
+        // The cluster refused the agent: remove the directory that this start has created.
+        let _ = fs::remove_dir_all(&config.data_dir);
+    }
+    let identity = enrollment?;
 
     let worker_id = identity.worker_id.clone();
     let gpu_setting = config.gpus.clone();

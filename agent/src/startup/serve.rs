@@ -374,8 +374,8 @@ fn registration(
     let kernel =
         |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default().trim().to_owned();
     let (memory_mb, storage_mb) = metrics::capacity(&dir.work());
-    // Name the previous session only if all its processes are accounted for. The cluster then concludes that any of
-    // its attempts that this request does not list never had a process.
+    // Name the previous session only if all its processes are accounted for. The cluster relies on this: if an attempt
+    // of the named session is neither in `adopted` nor in `dead`, the cluster concludes that it never had a process.
     let previous = dir.journal().previous_session().filter(|_| !recovered.may_have_unknown_processes);
 
     RegisterRequest {

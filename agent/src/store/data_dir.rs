@@ -82,9 +82,9 @@ impl DataDir {
         let root = root.canonicalize().map_err(|error| to_exit(&error))?;
         check_is_agent_dir(&root)?;
 
-        let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(root.join("lock"));
-        let lock = lock.map_err(|error| to_exit(&error))?;
-        let lock = match FileLock::exclusive(lock) {
+        let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(root.join("lock"));
+        let lock_file = opened.map_err(|error| to_exit(&error))?;
+        let lock = match FileLock::exclusive(lock_file) {
             Ok(lock) => lock,
             Err(TryLockError::WouldBlock) => {
                 return Err(FatalError::bad_input(format!(
@@ -101,13 +101,7 @@ impl DataDir {
         let journal = Journal::open(&root).map_err(|error| to_exit(&error))?;
         let dir = Self { root, journal, _lock: lock };
         for (subdir, mode) in [(dir.attempts(), 0o700), (dir.work(), 0o711), (dir.slots(), 0o700)] {
-            let existed = subdir.exists();
-            disk::create_dir(&subdir, mode).map_err(|error| to_exit(&error))?;
-            // Correct the mode: the umask may have been too strict, and a mount may be world-writable. If this is not
-            // permitted, `open_to_others` reports a directory that stays writable.
-            if fs::metadata(&subdir).is_ok_and(|meta| is_writable_by_others(&meta) || !existed) {
-                let _ = fs::set_permissions(&subdir, fs::Permissions::from_mode(mode));
-            }
+            create_subdir(&subdir, mode).map_err(|error| to_exit(&error))?;
         }
 
         Ok(dir)
@@ -218,6 +212,19 @@ impl DataDir {
     pub fn save_known_cluster(&self, cluster: &KnownCluster) -> io::Result<()> {
         disk::write_json(&self.root.join("state"), cluster)
     }
+}
+
+/// Creates a subdirectory of the data directory, unless it exists, and corrects its mode if necessary.
+fn create_subdir(subdir: &Path, mode: u32) -> io::Result<()> {
+    let is_new = !subdir.exists();
+    disk::create_dir(subdir, mode)?;
+
+    // The umask may have made a new directory too strict, and an existing mount may be world-writable. If the mode
+    // cannot be changed, `DataDir::open_to_others` later reports a directory that others can still write to.
+    if fs::metadata(subdir).is_ok_and(|meta| is_new || is_writable_by_others(&meta)) {
+        let _ = fs::set_permissions(subdir, fs::Permissions::from_mode(mode));
+    }
+    Ok(())
 }
 
 /// Rejects the directory of a node, and a directory that no agent has used yet but that holds other files.

@@ -138,7 +138,8 @@ impl Journal {
         // The journal has all attempts of its session only if the file is intact and is not a copy.
         let is_intact = damage.is_none() && content.len() >= MIN_FILE_LEN;
         let inode = fs::metadata(&path).ok().map(|file| file.ino());
-        let previous = match parse_record(&content, 0).and_then(|(payload, _)| session_of(payload)) {
+        let session_record = parse_record(&content, 0).and_then(|(payload, _)| session_of(payload));
+        let previous = match session_record {
             Some((session, recorded_inode)) if is_intact && inode == Some(recorded_inode) => Some(session),
             _ => None,
         };
@@ -417,7 +418,8 @@ impl State {
         let end = content.len();
         content.resize(MIN_FILE_LEN.max(end * GROWTH_FACTOR), 0);
 
-        if let Err(error) = file.write_all(&content).and_then(|()| file.sync_all()) {
+        let write_result = file.write_all(&content).and_then(|()| file.sync_all());
+        if let Err(error) = write_result {
             let _ = fs::remove_file(&temporary);
             return Err(error);
         }

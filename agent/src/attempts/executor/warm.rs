@@ -307,6 +307,7 @@ fn next_to_evict(
     let least_recently_used = if all_fit { None } else { processes.iter().position(is_idle) };
     gpu_holder.or(least_recently_used)
 }
+
 impl WarmProcess {
     fn is_among(&self, attempts: &[Arc<Attempt>]) -> bool {
         attempts.iter().any(|attempt| attempt.key == self.attempt)

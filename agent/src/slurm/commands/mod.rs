@@ -94,6 +94,7 @@ fn run_blocking(name: &str, arguments: &[OsString], directory: &Directory) -> Ou
     runtime.shutdown_background();
     outcome
 }
+
 async fn run(name: &str, arguments: &[OsString], directory: Directory) -> Outcome {
     let mut member = Connection::open(&directory).await?;
     let (job, rank) = member.describe().await?;

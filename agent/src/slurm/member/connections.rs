@@ -42,7 +42,8 @@ pub fn listen(allocation: &Allocation, agent_user: u32, wakes: &Wakes) -> io::Re
     let for_commands = wakes.clone();
     spawn_local(async move {
         for client in 0.. {
-            spawn_local(serve_command(accept(&commands).await, client, for_commands.clone()));
+            let stream = accept(&commands).await;
+            spawn_local(serve_command(stream, client, for_commands.clone()));
         }
     });
 

@@ -26,7 +26,8 @@ impl LogCopy {
 
         let (running, ended) = mpsc::channel();
         let follow = move || {
-            // The time of the next check for a full disk. It becomes `None` after a warning, so there is only one.
+            // The time of the next check for a full disk. It becomes `None` after the first warning, so that the
+            // warning is not repeated.
             let mut check_at = Some(Instant::now() + SPACE_CHECK_INTERVAL);
             let mut is_last = false;
             while !is_last {

@@ -185,7 +185,7 @@ impl Member {
             // Rank 0 exits with the script. After a stop, it also waits for the remaining processes.
             Some((script, coordinator)) if is_stopped => Ok(script.is_gone() && !coordinator.has_steps()),
             Some((script, _)) => Ok(script.leader.exit_code().is_some()),
-            // Other ranks exit when the script has. After a stop, they also wait for their tasks.
+            // Other ranks exit once the script has exited. After a stop, they also wait for their tasks.
             None if !self.awaits_peers() => Ok(self.is_script_done && (!is_stopped || self.steps.is_empty())),
             // Rank 0 is still waiting for the other ranks.
             None if self.started_at.elapsed() < JOIN_TIMEOUT => Ok(is_stopped),
@@ -251,7 +251,9 @@ impl Member {
         match wake {
             // The script has not started, so this command comes from `job exec`. Drop its connection to make it fail.
             Wake::Client(..) if self.awaits_peers() => {}
-            Wake::Client(client, outbox, stdin) => drop(self.clients.insert(client, (outbox, stdin))),
+            Wake::Client(client, outbox, stdin) => {
+                self.clients.insert(client, (outbox, stdin));
+            }
 
             Wake::Attached(rank, outbox) => {
                 if let Some(peer) = self.peers.get_mut(&rank) {
@@ -366,8 +368,8 @@ impl Member {
                 spawn_local(tasks::run(Rc::clone(&self.allocation), *start, stdin, controls, events));
             }
             Down::Order(step, message) => {
-                if let Some(step) = self.steps.get(&step) {
-                    let _ = step.send(Control::Order(Frame { message, data }));
+                if let Some(control) = self.steps.get(&step) {
+                    let _ = control.send(Control::Order(Frame { message, data }));
                 }
             }
             Down::SignalScript(signal, receivers) => {
@@ -427,8 +429,10 @@ impl Member {
         // has failed by itself, and otherwise with 1. Without a refusal, `scancel` and `scontrol requeue` override the
         // script's code.
         let script_code = script.leader.exit_code().unwrap_or(128 + Signal::SIGKILL as u8);
-        let (code, reason) = match (coordinator.end_request(), refusal) {
-            (end_request, Some(reason)) if script_code == 0 || end_request.is_some() => (1, Some(reason)),
+        let end_request = coordinator.end_request();
+        let failed_by_itself = script_code != 0 && end_request.is_none();
+        let (code, reason) = match (end_request, refusal) {
+            (_, Some(reason)) if !failed_by_itself => (1, Some(reason)),
             (Some(EndRequest::Cancel), _) => (TERMINATED, None),
             (Some(EndRequest::Requeue), _) => (requeue, None),
             (None, _) if script_code == requeue => {

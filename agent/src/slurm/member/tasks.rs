@@ -103,12 +103,12 @@ pub async fn run(
     events.send(Event::Done, Bytes::new());
 }
 
-/// Starts the step's tasks on this machine. Pushes each to `tasks` at once, so that the caller can kill it even if a
-/// later one fails to start. `stdin` is that of `srun`, if the step's only task inherits it.
+/// Starts the step's tasks on this machine. Pushes each task to `tasks` at once, so that the caller can kill the task
+/// even if a later task fails to start. `srun_stdin` is set if the step's only task inherits the stdin of `srun`.
 fn spawn(
     allocation: &Allocation,
     start: &StartStep,
-    mut stdin: Option<OwnedFd>,
+    mut srun_stdin: Option<OwnedFd>,
     tasks: &mut Vec<Task>,
 ) -> io::Result<()> {
     let program = &start.program;
@@ -119,8 +119,8 @@ fn spawn(
         let variables = allocation.task_variables(start, node, local);
         let path = |pattern: &String| directory.join(output_files::expand(pattern, &variables));
 
-        // Truncating is safe, because no output is copied until all local tasks have started. A file that machines
-        // share was already truncated by `srun`.
+        // Each task may truncate its output files, because no output is written until all local tasks have started.
+        // A file that several machines share is only appended to: `srun` has already truncated it.
         let appends = |pattern| program.appends || (start.parts.len() > 1 && output_files::is_shared(pattern));
         let create = |pattern| output_files::create(&path(pattern), appends(pattern));
         let stdout = program.stdout.as_ref().map(create).transpose()?;
@@ -129,7 +129,7 @@ fn spawn(
             Input::None => Stdio::null(),
             Input::OneTask(reader) if *reader != number => Stdio::null(),
             Input::File(pattern) => output_files::open_input(&path(pattern))?.into(),
-            Input::All | Input::OneTask(_) => stdin.take().map_or_else(Stdio::piped, Stdio::from),
+            Input::All | Input::OneTask(_) => srun_stdin.take().map_or_else(Stdio::piped, Stdio::from),
         };
 
         let mut command = exec::command(&program.inherited, &program.words);
