@@ -85,8 +85,8 @@ pub fn read(path: &Path) -> Result<ClientFile, Failure> {
     }
 }
 
-/// Sets the user's default cluster, unless there is a default that `dev` did not write. `header` is the file's first
-/// line, or empty.
+/// Sets the user's default cluster. An existing default is replaced only if `dev` wrote it. `header` is the file's
+/// first line, or empty.
 pub fn set_default<'a>(header: &'a str, servers: &'a [String], identity: &'a Path) -> BoxFuture<'a, SetDefaultOutcome> {
     Box::pin(async move {
         let Some(path) = path() else {
@@ -96,8 +96,9 @@ pub fn set_default<'a>(header: &'a str, servers: &'a [String], identity: &'a Pat
         // If a running `dev` cluster is the default, `init` and `enroll` may replace it, but another `dev` may not.
         let mut displaced = None;
         if !is_replaceable(&path).await {
-            displaced = dev_of_another_cluster(&path, identity).filter(|_| header != DEV_HEADER);
-            if displaced.is_none() {
+            displaced = dev_of_another_cluster(&path, identity);
+            let is_called_by_dev = header == DEV_HEADER;
+            if displaced.is_none() || is_called_by_dev {
                 return SetDefaultOutcome::AlreadySet;
             }
         }
@@ -105,8 +106,8 @@ pub fn set_default<'a>(header: &'a str, servers: &'a [String], identity: &'a Pat
         let file = ClientFile { servers: servers.to_vec(), identity: Some(identity.to_owned()) };
         match write(&path, header, &file) {
             Ok(text) => {
-                if let Some(ClientFile { servers, identity: Some(identity) }) = displaced {
-                    let variables = exports(&servers, &identity);
+                if let Some(ClientFile { servers: dev_servers, identity: Some(dev_identity) }) = displaced {
+                    let variables = exports(&dev_servers, &dev_identity);
                     output::note(format_args!(
                         "note: your `dev` cluster is no longer the default; use it with: {variables}"
                     ));
@@ -142,7 +143,7 @@ pub fn exports(servers: &[String], identity: &Path) -> String {
     format!("export HODEI_SERVER={} HODEI_IDENTITY={}", servers.join(","), identity.display())
 }
 
-/// Returns the `client.toml` at `path` if `dev` wrote it, and for a different cluster than that of `identity`.
+/// Returns the `client.toml` at `path` if `dev` wrote it and `identity` does not belong to that `dev` cluster.
 fn dev_of_another_cluster(path: &Path, identity: &Path) -> Option<ClientFile> {
     let cluster = |identity: &Path| Some(UserIdentity::read(identity).ok()?.subject().ok()?.cluster);
     let text = fs::read_to_string(path).ok().filter(|text| text.starts_with(DEV_HEADER))?;
@@ -208,7 +209,8 @@ async fn is_replaceable(path: &Path) -> bool {
     }
 }
 
-/// Whether any server answers and belongs to the identity's cluster. Another program may have taken the port.
+/// Whether any server answers and belongs to the identity's cluster. An open port alone is not enough, because another
+/// program may listen on it by now.
 async fn is_reachable(file: &ClientFile) -> bool {
     let Some(identity) = &file.identity else { return false };
     let Ok(tls) = hodei_client::pki::user_files::read_identity(identity) else { return false };

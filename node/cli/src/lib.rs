@@ -96,28 +96,28 @@ impl<C: Subcommand> Cli<C> {
         let command = without_empty_variables(help::arrange(Self::command()), is_empty);
         let args = for_clap(&command, expand_slurm_symlink(std::env::args_os().collect()));
 
-        let parsed = command.try_get_matches_from(args).and_then(|matches| {
-            let cli = Self::from_arg_matches(&matches)?;
-            let has_csv = matches.subcommand_name() == Some("usage")
-                || matches.subcommand_matches("job").and_then(clap::ArgMatches::subcommand_name) == Some("tasks");
-            if cli.global.output == Format::Csv && !has_csv {
-                let failure = exit::Failure::bad_input(
-                    "output: expected table, json or quiet; only `job tasks` and `usage` have csv",
-                );
-                exit::print_failure(&failure, Format::Table);
-                std::process::exit(failure.exit.into());
-            }
-            Ok(cli)
-        });
+        let matches = command.try_get_matches_from(args).unwrap_or_else(|error| Self::exit_with_usage(&error));
+        let cli = Self::from_arg_matches(&matches).unwrap_or_else(|error| Self::exit_with_usage(&error));
 
-        parsed.unwrap_or_else(|error| match usage::failure(&error, &Self::command()) {
-            Some(failure) => {
-                let words = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
-                exit::print_failure(&failure, wanted_format(words));
-                std::process::exit(failure.exit.into())
-            }
-            None => error.exit(),
-        })
+        let supports_csv = matches.subcommand_name() == Some("usage")
+            || matches.subcommand_matches("job").and_then(clap::ArgMatches::subcommand_name) == Some("tasks");
+        if cli.global.output == Format::Csv && !supports_csv {
+            let failure = exit::Failure::bad_input(
+                "output: expected table, json or quiet; only `job tasks` and `usage` have csv",
+            );
+            exit::print_failure(&failure, Format::Table);
+            std::process::exit(failure.exit.into());
+        }
+        cli
+    }
+
+    /// Prints a usage error and exits. clap also returns `--help` and `--version` as errors, and prints those itself.
+    fn exit_with_usage(error: &clap::Error) -> ! {
+        let Some(failure) = usage::failure(error, &Self::command()) else { error.exit() };
+
+        let words = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
+        exit::print_failure(&failure, wanted_format(words));
+        std::process::exit(failure.exit.into())
     }
 }
 
@@ -134,7 +134,8 @@ fn expand_slurm_symlink(mut args: Vec<OsString>) -> Vec<OsString> {
 
 /// Prepares the arguments for clap. Slurm's commands parse their own arguments, and get them unchanged.
 fn for_clap(command: &clap::Command, mut args: Vec<OsString>) -> Vec<OsString> {
-    // A word such as `sbatch` may also be a value. Parse the arguments up to it to see whether it is the command.
+    // A word such as `sbatch` may be the subcommand or the value of a flag. To tell which, parse the arguments up to
+    // and including that word.
     let at = args.iter().position(|arg| slurm::NAMES.iter().any(|name| arg == name));
     let matches = at.and_then(|at| command.clone().try_get_matches_from(&args[..=at]).ok());
     let subcommand = matches.as_ref().and_then(clap::ArgMatches::subcommand_name);

@@ -24,12 +24,7 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
     // clap's text consists of paragraphs. The first is the error message.
     let text = error.render().to_string();
     let mut blocks = text.split("\n\n");
-    let message = one_line(blocks.next().unwrap_or_default());
-    let message = message.strip_prefix("error: ").unwrap_or(&message).to_owned();
-    let message = message.replace("invalid digit found in string", "expected a whole number");
-    let not_utf8 = || not_utf8(std::env::args_os().skip(1), std::env::vars_os());
-    let unreadable = (error.kind() == ErrorKind::InvalidUtf8).then(not_utf8).flatten();
-    let mut lines = vec![unreadable.unwrap_or(message)];
+    let mut lines = vec![error_message(error, blocks.next().unwrap_or_default())];
 
     // Of the other paragraphs, keep only the usage line and the tips.
     lines.extend(hint(error, &text, root));
@@ -49,6 +44,19 @@ pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
         Some(flag) => failure.with_field(flag),
         None => failure,
     })
+}
+
+/// Turns the first paragraph of clap's text into one line, and rewords the messages that would not help a user.
+fn error_message(error: &clap::Error, paragraph: &str) -> String {
+    if error.kind() == ErrorKind::InvalidUtf8
+        && let Some(message) = not_utf8(std::env::args_os().skip(1), std::env::vars_os())
+    {
+        return message;
+    }
+
+    let line = one_line(paragraph);
+    let message = line.strip_prefix("error: ").unwrap_or(&line);
+    message.replace("invalid digit found in string", "expected a whole number")
 }
 
 /// A hint for a user who does not know the commands yet.

@@ -58,8 +58,8 @@ const MIN_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// a definite failure into an unknown outcome.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(500);
 
-/// The head start of the other servers over the one that the client has just abandoned. Without it, a nearby node that
-/// cannot serve would win every connection race against distant nodes that can.
+/// How long to delay connecting to the server that the client has just failed over from. Without this delay, a nearby
+/// node that cannot serve requests would win every connection race against distant nodes that can.
 const RETURN_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum time by which a server's deadline precedes the client's.
@@ -317,7 +317,7 @@ impl Client {
         let deadline = Instant::now() + timeout;
         let mut failures = FailedTries::default();
         let mut tries = 0;
-        // How many servers in a row have refused the request although another one may accept it.
+        // How many servers in a row have answered with `TryError::AskAnother`.
         let mut refused = 0;
 
         loop {
@@ -445,8 +445,8 @@ fn classify_connect_error(server: &str, error: ConnectError) -> TryError {
 enum TryError {
     /// A definite refusal.
     Definite(Failure),
-    /// This server refused, but another one may accept: one of the right cluster, with the right clock or of a newer
-    /// release.
+    /// This server refused, but another server may accept. For example, this server may belong to another cluster, have
+    /// a wrong clock or run an older release.
     AskAnother(Failure),
     /// Another try may help. `sent` says whether this one may have had an effect.
     Retryable { sent: bool, code: Option<String>, reason: String },
@@ -496,7 +496,8 @@ struct FailedTries {
 
 impl FailedTries {
     fn add(&mut self, sent: bool, code: Option<String>, reason: String) {
-        // Keep the latest error, but let no harmless failure hide that of a try which may have had an effect.
+        // Keep the latest error, with one exception: if a try may have had an effect, its error is not replaced by the
+        // error of a try that certainly had none.
         if sent || !self.may_have_had_effect {
             self.last = reason;
             self.code = code;

@@ -127,11 +127,12 @@ pub fn exchange<'a>(
 
         let client = Client::new(addresses.to_vec(), pinned_tls_config(&pin)?, timeout);
         let answer = loop {
-            match with_reminders(client.write(&message)).await {
-                Err(failure) if failure.code == error::code::FEATURE_LEVEL && message.feature_level < FEATURE_LEVEL => {
-                    message.feature_level += 1;
-                }
-                answer => break answer.map_err(enrollment_error)?,
+            let result = with_reminders(client.write(&message)).await;
+            let is_level_rejected = result.as_ref().is_err_and(|failure| failure.code == error::code::FEATURE_LEVEL);
+            if is_level_rejected && message.feature_level < FEATURE_LEVEL {
+                message.feature_level += 1;
+            } else {
+                break result.map_err(enrollment_error)?;
             }
         };
 

@@ -43,7 +43,7 @@ impl Args {
         let client = global.client()?;
         let mut request = ReadAuditRequest {
             since_ms: self.since,
-            // The node would read 0 as "no upper bound".
+            // Raise a given time to at least 1, because the node reads 0 as "no upper bound".
             until_ms: self.until.map_or(0, |until| until.max(1)),
             on: self.on.unwrap_or_default(),
             who: self.who.unwrap_or_default(),
@@ -57,7 +57,8 @@ impl Args {
             request.limit = self.limit.map_or(PAGE_SIZE, |limit| PAGE_SIZE.min(limit - shown));
             let page = client.read(&request).await?;
             let lines = page.lines.iter().map(|line| format!("{}\n", render(&line.into(), global.output)));
-            if !stdio::text_to_reader(&lines.collect::<String>())? {
+            let has_reader = stdio::text_to_reader(&lines.collect::<String>())?;
+            if !has_reader {
                 return Ok(0);
             }
             shown = shown.saturating_add(u32::try_from(page.lines.len()).unwrap_or(u32::MAX));

@@ -108,16 +108,20 @@ impl Args {
         };
         let directory = IdentityDirectory::open(&path)?;
 
-        let admitted = enroll::exchange(&directory.files, FILES, &addresses, &token, "", global.request_timeout).await;
-        let admitted = match admitted {
+        // Only nodes advertise an address.
+        let advertised_address = "";
+        let enrollment =
+            enroll::exchange(&directory.files, FILES, &addresses, &token, advertised_address, global.request_timeout)
+                .await;
+        let admitted = match enrollment {
             Ok(admitted) => admitted,
             Err(refused) => return directory.abort(refused),
         };
         directory.store_certificates(&admitted)?;
 
-        let directory = fs::canonicalize(&path).unwrap_or(path);
+        let identity_path = fs::canonicalize(&path).unwrap_or(path);
         let servers = servers(addresses, &admitted);
-        let default = match client_file::set_default("", &servers, &directory).await {
+        let is_default = match client_file::set_default("", &servers, &identity_path).await {
             SetDefaultOutcome::Set { .. } => true,
             SetDefaultOutcome::AlreadySet => false,
             SetDefaultOutcome::Failed(reason) => {
@@ -125,7 +129,8 @@ impl Args {
                 false
             }
         };
-        output::print(global.output, &Enrolled { subject: admitted.subject, directory, servers, default })?;
+        let enrolled = Enrolled { subject: admitted.subject, directory: identity_path, servers, default: is_default };
+        output::print(global.output, &enrolled)?;
         Ok(0)
     }
 }

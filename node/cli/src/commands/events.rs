@@ -85,7 +85,8 @@ impl Args {
                 StreamItem::Message(answer) => {
                     stream.mark_recovered();
                     for event in &answer.events {
-                        if !output::line_to_reader(&line(event, global.output))? {
+                        let has_reader = output::line_to_reader(&line(event, global.output))?;
+                        if !has_reader {
                             return Ok(0);
                         }
                         resume_after(&mut request, event.position);

@@ -90,18 +90,18 @@ impl BundleReader {
     ) -> Result<Vec<&'a PlacedBundle>, E> {
         let is_small = |placed: &PlacedBundle| size(placed) <= MAX_SMALL_BYTES;
         let mut gone = Vec::new();
-        let is_gone = || self.is_gone.swap(false, Ordering::SeqCst);
+        let take_gone_flag = || self.is_gone.swap(false, Ordering::SeqCst);
 
         // A batch is either one large bundle, or consecutive small ones that share a request.
         for batch in bundles.chunk_by(|a, b| is_small(a) && is_small(b)).flat_map(|run| run.chunks(MAX_RANGES)) {
             let mut rest = batch;
-            // Try the whole batch first. If a bundle is lost, the error does not say which, so the loop below reads the
-            // remaining bundles one by one.
-            if rest.len() > 1
-                && let Err(error) = self.visit_small(&mut rest, visit)
-                && !is_gone()
-            {
-                return Err(error);
+            // Try the whole batch first; `visit_small` removes visited bundles from `rest`. If a bundle is lost, the
+            // error does not say which, so the loop below reads the remaining bundles one by one.
+            if rest.len() > 1 {
+                match self.visit_small(&mut rest, visit) {
+                    Err(_) if take_gone_flag() => {}
+                    result => result?,
+                }
             }
 
             for placed in rest {
@@ -111,7 +111,7 @@ impl BundleReader {
                     visit(placed, &mut LargeBundle { reader: self, placed, position: 0, stream: None })
                 };
                 match visited {
-                    Err(_) if is_gone() => gone.push(placed),
+                    Err(_) if take_gone_flag() => gone.push(placed),
                     visited => visited?,
                 }
             }

@@ -221,7 +221,8 @@ impl Driver<'_> {
         let mut leader = LeaderConnection::default();
         loop {
             for number in unsent.drain(..) {
-                if !self.send(&stream, number) {
+                let is_sent = self.send(&stream, number);
+                if !is_sent {
                     return stream.no_response();
                 }
             }
@@ -229,10 +230,11 @@ impl Driver<'_> {
             // With nothing in flight, the driver can switch to the leader or exit.
             let response_deadline = self.pending.first_key_value().and_then(|(_, oldest)| oldest.response_deadline);
             if response_deadline.is_none() {
-                match leader.connected.take() {
-                    Some((leader, channel)) => return StreamEnd::Leader(leader, channel),
-                    None if self.submissions.is_none() => return StreamEnd::Finished,
-                    None => {}
+                if let Some((new_leader, channel)) = leader.connected.take() {
+                    return StreamEnd::Leader(new_leader, channel);
+                }
+                if self.submissions.is_none() {
+                    return StreamEnd::Finished;
                 }
             }
 
@@ -299,7 +301,8 @@ impl Driver<'_> {
                 TryError::Retryable { sent, code, reason } => {
                     pending_job.response_deadline = None;
                     pending_job.tries.add(sent, code.clone(), reason.clone());
-                    // Whatever happened to this submission, the others in flight may have taken effect.
+                    // Set `sent: true` even if this submission had no effect. The error applies to all submissions in
+                    // flight, and the others may have taken effect.
                     return Err(TryError::Retryable { sent: true, code, reason });
                 }
             },
@@ -316,8 +319,8 @@ impl Driver<'_> {
         Ok(())
     }
 
-    /// Records a failed try for all pending submissions. `sent` says whether those that the server received may have
-    /// taken effect.
+    /// Records a failed try for all pending submissions. `sent` says whether the try may have had an effect. It applies
+    /// only to the submissions that were sent to the current server.
     fn record_failed_try(&mut self, sent: bool, code: Option<&str>, reason: &str) {
         for pending_job in self.pending.values_mut() {
             let sent = pending_job.response_deadline.take().is_some() && sent;

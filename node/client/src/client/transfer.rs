@@ -82,24 +82,16 @@ impl Client {
 
         // `outage_deadline` applies while no node responds, as in a network outage. `answer_deadline` applies once a
         // node has responded with an error.
-        let mut outage_deadline =
-            Instant::now() + if was_answered { self.resume_timeout() } else { self.request_timeout };
+        let outage_timeout = if was_answered { self.resume_timeout() } else { self.request_timeout };
+        let mut outage_deadline = Instant::now() + outage_timeout;
         let mut answer_deadline = Instant::now() + self.request_timeout;
 
-        // `tries` counts the failures since the last progress, and `refusals` the consecutive rejections. `refusal` is
-        // the latest rejection, and `failed` summarizes the other errors.
         let mut tries = 0;
         let mut refusals = 0;
         let mut refusal = None;
         let mut failed = FailedTries::default();
         loop {
-            let (result, has_advanced) = match self.connected(Instant::now() + self.request_timeout).await {
-                Ok((server, channel)) => {
-                    let mut link = Link { server, channel, stall_timeout, has_advanced: false };
-                    (transfer.resume(&mut link).await, link.has_advanced)
-                }
-                Err(error) => (Err(error), false),
-            };
+            let (result, has_advanced) = self.try_transfer(transfer, stall_timeout).await;
             match result {
                 Ok(()) => {
                     self.was_answered.store(true, Ordering::Relaxed);
@@ -132,6 +124,7 @@ impl Client {
             let has_response = refusal.is_some() || failed.code.is_some();
             let give_up_at = if has_response { answer_deadline } else { outage_deadline };
             let all_refused = refusals >= self.server_count();
+            let all_tried = tries >= self.server_count();
             let is_disk_full = refusal
                 .as_ref()
                 .is_some_and(|failure| failure.code == error::code::NO_SPACE && failure.field.is_none());
@@ -139,11 +132,23 @@ impl Client {
                 // The rejections make the leader free disk space, so try another round.
                 refusals = 0;
                 sleep(NO_SPACE_RETRY_DELAY).await;
-            } else if all_refused || (tries >= self.server_count() && Instant::now() >= give_up_at) {
+            } else if all_refused || (all_tried && Instant::now() >= give_up_at) {
                 self.next_server();
                 return Err(refusal.unwrap_or_else(|| failed.failure(RequestKind::Read)));
             }
             self.fail_over(tries).await;
+        }
+    }
+
+    /// Makes one try on the current server. Returns its result, and whether the transfer has made progress.
+    async fn try_transfer(&self, transfer: &mut dyn Transfer, stall_timeout: Duration) -> (Result<(), TryError>, bool) {
+        match self.connected(Instant::now() + self.request_timeout).await {
+            Ok((server, channel)) => {
+                let mut link = Link { server, channel, stall_timeout, has_advanced: false };
+                let result = transfer.resume(&mut link).await;
+                (result, link.has_advanced)
+            }
+            Err(error) => (Err(error), false),
         }
     }
 }

@@ -43,8 +43,8 @@ struct Upload<'a> {
     furthest: BTreeMap<String, UploadOffsets>,
 }
 
-/// The highest offsets that a server has reported as stored, and that were sent to it. Sent bytes count as progress
-/// too, because the server reports its stored offset only at the start of the next try.
+/// How far an upload to one server has got: the highest offset that the server has reported as stored, and the highest
+/// offset sent to it. Sent bytes count as progress too, because the server reports only at the start of the next try.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct UploadOffsets {
     stored: u64,
@@ -73,13 +73,13 @@ impl Upload<'_> {
         let (requests, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
         let first = UploadRequest { bundle: Some(self.bundle.clone()), attempt: None, data };
         requests.try_send(first).expect("the queue is new");
+        // For an inline bundle, this drops the sender and so ends the request stream.
         let requests = (!is_inline).then_some(requests);
 
         // The node responds with the offset at which to continue, unless it has the whole bundle.
         let mut responses = link.start(link.service().upload(ReceiverStream::new(queue))).await?;
-        let Kind::Offset(offset) = self.await_processing(link, answer(link, &mut responses)).await? else {
-            return Ok(());
-        };
+        let first_response = self.await_processing(link, answer(link, &mut responses)).await?;
+        let Kind::Offset(offset) = first_response else { return Ok(()) };
         offsets.stored = offsets.stored.max(offset);
 
         // Send the rest while waiting for the confirmation, because the node may end the call early.

@@ -62,7 +62,7 @@ impl EntryFile {
             text = text.replace('\r', "\n");
         }
 
-        // Count before copying: a short entry takes many times its size in memory.
+        // Count the lines before copying them, because a short line takes many times its length as a `String`.
         let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
         if lines.clone().nth(MAX_TASKS as usize).is_some() {
             return Err("expected at most 1,000,000 tasks".to_owned());

@@ -45,7 +45,8 @@ impl Args {
 
         let mut session = Session::begin(Role::Guest, InputMode { input, tty: true }, Some(Signals::listen()?))?;
 
-        // Replay the last screen of output, which may hold a prompt. Our terminal must not answer old queries in it.
+        // Replay the last screen of output, which may hold a prompt. The output may also hold old terminal queries,
+        // such as for the cursor position. Strip them, so that the local terminal does not answer them.
         let tail = terminal::size().rows.max(1).into();
         let mut follower =
             Follower::new(&client, OutputSelection { job: id.clone(), tail, ..OutputSelection::default() });
@@ -56,7 +57,7 @@ impl Args {
             code = session.wait_until_left() => return Ok(code),
         }
 
-        // Follow the live output. Answers to queries reach the job only if it reads our stdin.
+        // Follow the live output. Keep stripping queries unless the job reads our stdin, where the answers arrive.
         terminal::ignore_queries(!input);
         follower.follow();
         run_session(&client, &id, follow_output(&client, &mut follower, &id), session).await.map(|end| end.exit)

@@ -42,7 +42,7 @@ impl Args {
         let download = Download { to: self.to, inputs: self.files.inputs, patterns };
         let client = global.client()?;
         let downloaded = download.run(&client, &owner).await?;
-        let availability = downloaded.check_gone(&owner);
+        let mut availability = downloaded.check_gone(&owner);
         if downloaded.bundles == 0 && downloaded.unfinished == 0 && availability.is_ok() {
             return Err(Failure::other(self.files.no_files_message(&owner)));
         }
@@ -54,12 +54,10 @@ impl Args {
         }
 
         // Files may be missing because they are gone, a job failed or has not ended, or a pattern matches nothing.
-        let availability = match availability {
-            Ok(()) if downloaded.unsuccessful > 0 => {
-                check_unsuccessful(&client, &owner, &downloaded, download.patterns.is_empty()).await
-            }
-            result => result,
-        };
+        if availability.is_ok() && downloaded.unsuccessful > 0 {
+            let wants_all = download.patterns.is_empty();
+            availability = check_unsuccessful(&client, &owner, &downloaded, wants_all).await;
+        }
         let unmatched: Vec<_> = download
             .patterns
             .iter()

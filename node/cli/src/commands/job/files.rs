@@ -78,8 +78,11 @@ impl Args {
         let mut is_empty = true;
         let mut has_reader = true;
         let mut on_files = |files: &[File]| {
-            let text: String =
-                files.iter().map(|file| format_entry(file, format, std::mem::take(&mut is_empty))).collect();
+            let mut text = String::new();
+            for file in files {
+                text += &format_entry(file, format, is_empty);
+                is_empty = false;
+            }
             has_reader = text_to_reader(&text)?;
             Ok(has_reader)
         };
@@ -91,10 +94,18 @@ impl Args {
             text_to_reader(if is_empty { "[]\n" } else { "\n]\n" })?;
         }
 
-        // The list does not say which pattern matched, so several patterns need one more request each.
+        // Find the patterns that match no file. The list does not say which pattern a file has matched. So if there are
+        // several patterns, ask for each of them separately.
         let mut unmatched = Vec::new();
         for pattern in &patterns {
-            if is_empty || (patterns.len() > 1 && !has_files(&client, request(std::slice::from_ref(pattern))).await?) {
+            let has_match = if is_empty {
+                false
+            } else if patterns.len() == 1 {
+                true
+            } else {
+                has_files(&client, request(std::slice::from_ref(pattern))).await?
+            };
+            if !has_match {
                 unmatched.push(pattern);
             }
         }

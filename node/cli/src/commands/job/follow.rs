@@ -10,7 +10,7 @@ use hodei_api_types::{
     log_entries::{self, GAP, STDERR},
 };
 use hodei_client::resuming::{ResumingStream, StreamItem};
-use hodei_proto::v1::{Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
+use hodei_proto::v1::{AttemptLogEnd, Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
 use tonic::{Code, Status};
 
 use super::{
@@ -126,19 +126,19 @@ impl<'a> Follower<'a> {
     async fn read(&mut self, stream: &mut ResumingStream<'_, SubscribeLogsRequest>) -> Result<StreamEnd, Failure> {
         loop {
             // Keep output buffered only while more output is immediately available.
-            let event = match stream.try_next() {
-                Some(event) => event,
+            let item = match stream.try_next() {
+                Some(item) => item,
                 None => {
                     self.sinks.flush().await?;
                     stream.next(|| self.request()).await?
                 }
             };
-            let is_output = matches!(event, StreamItem::Message(LogEvent { kind: Some(Kind::Batch(_)) }));
+            let is_output = matches!(item, StreamItem::Message(LogEvent { kind: Some(Kind::Batch(_)) }));
             if !is_output || self.sinks.are_full() {
                 self.sinks.flush().await?;
             }
 
-            let event = match event {
+            let event = match item {
                 StreamItem::Message(LogEvent { kind: Some(kind) }) => kind,
                 StreamItem::Message(LogEvent { kind: None }) => continue,
                 StreamItem::End if self.selection.follow => {
@@ -153,23 +153,9 @@ impl<'a> Follower<'a> {
             match event {
                 Kind::Batch(batch) => self.print(&batch).await?,
                 Kind::AttemptEnd(end) => {
-                    let number = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
-                    let is_unreachable = self.completeness.attempt_end(&format!("attempt {number}"), &end);
-
-                    // If part of this log is on nodes that do not answer, retry it. Do so only if `end.log` shows that
-                    // the attempt has a log: a lost attempt may have written nothing.
-                    if is_unreachable && self.selection.follow && end.log.is_some() {
-                        if self.attempt > 0 && self.attempt != number {
-                            self.move_to_attempt(number);
-                        }
+                    let must_retry = self.finish_attempt(&end);
+                    if must_retry {
                         return Ok(StreamEnd::OutputUnreachable);
-                    }
-
-                    // Set the position from which a reconnect resumes.
-                    if self.selection.follow {
-                        self.move_to_attempt(number + 1);
-                    } else if self.attempt != number {
-                        self.move_to_attempt(number);
                     }
                 }
                 Kind::Notice(notice) => self.completeness.notice("", &notice),
@@ -179,6 +165,29 @@ impl<'a> Follower<'a> {
                 }
             }
         }
+    }
+
+    /// Handles the end of an attempt's log, and sets the position from which a reconnect resumes. Returns whether the
+    /// log must be requested again, because a part of it is on nodes that do not answer.
+    fn finish_attempt(&mut self, end: &AttemptLogEnd) -> bool {
+        let number = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
+        let is_unreachable = self.completeness.attempt_end(&format!("attempt {number}"), end);
+
+        // Retry only if the attempt is known to have a log: a lost attempt may have written nothing.
+        if is_unreachable && self.selection.follow && end.log.is_some() {
+            let is_at_other_attempt = self.attempt > 0 && self.attempt != number;
+            if is_at_other_attempt {
+                self.move_to_attempt(number);
+            }
+            return true;
+        }
+
+        if self.selection.follow {
+            self.move_to_attempt(number + 1);
+        } else if self.attempt != number {
+            self.move_to_attempt(number);
+        }
+        false
     }
 
     /// Sets the position to the start of an attempt's log.

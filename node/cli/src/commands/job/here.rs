@@ -41,8 +41,8 @@ const SESSION_VARIABLES: &str = "SHELL TERM* COLORTERM LS_COLORS LESS* PAGER EDI
 const MAX_LISTED_VARIABLES: usize = 8;
 /// The default umask of a service, which jobs inherit from the agent.
 const DEFAULT_UMASK: u32 = 0o022;
-/// Shell code that makes reads from stdin fail, by opening it write-only. /dev/null could still be read through
-/// /dev/stdin, so the write-only file /proc/self/clear_refs is used if available.
+/// Shell code that makes reads from stdin fail, by opening stdin write-only. If stdin is /dev/null, a program can still
+/// reopen it for reading as /dev/stdin. So the code prefers /proc/self/clear_refs, a file that can never be read.
 const MAKE_STDIN_UNREADABLE: &str =
     "exec 0>/dev/null; test ! -w /proc/self/clear_refs || exec 0>/proc/self/clear_refs; ";
 
@@ -109,8 +109,8 @@ impl Environment {
         }
     }
 
-    /// Warns about withheld variables. Names those that `command` uses, and those that the user seems to have set,
-    /// since a program may read them. `advice` says how to send them.
+    /// Warns about withheld variables. The warnings name the variables that `command` expands. They also name the
+    /// variables that the user seems to have set, because the program may read them. `advice` says how to send them.
     pub fn print_warnings(&self, command: &str, advice: &str) {
         if self.is_exposed {
             output::warn(&[format!(
@@ -184,10 +184,12 @@ pub fn umask() -> u32 {
 /// wrapper is `bash -p`, because `sh` would drop exported functions.
 pub fn wrap(command: Command, lacks_input: bool) -> Command {
     let mask = umask();
-    let setup = format!("umask {mask:03o}; {}", if lacks_input { MAKE_STDIN_UNREADABLE } else { "" });
+    if mask == DEFAULT_UMASK && !lacks_input {
+        return command;
+    }
 
+    let setup = format!("umask {mask:03o}; {}", if lacks_input { MAKE_STDIN_UNREADABLE } else { "" });
     match command {
-        _ if mask == DEFAULT_UMASK && !lacks_input => command,
         Command::Shell(Shell { cmd, args }) => {
             // If the worker lacks the program, writing to $HODEI_DECLINE makes that worker decline the job.
             let decline = r#"type -P -- "$0" > /dev/null || echo "$0: command not found" > "$HODEI_DECLINE""#;
@@ -197,19 +199,22 @@ pub fn wrap(command: Command, lacks_input: bool) -> Command {
                 args: [vec!["-pc".to_owned(), start, cmd], args].concat(),
             })
         }
-        Command::Script(Script { interpreter, content }) => {
-            let first_line = content.strip_prefix("#!").and_then(|rest| rest.lines().next());
-            Command::Script(match interpreter.as_deref().or(first_line) {
-                None => Script { interpreter: None, content: format!("{setup}{content}") },
-                Some(interpreter) => {
-                    // The interpreter line is split at spaces, so spaces within an argument are written with $IFS.
-                    let setup = setup.replace(' ', "${IFS::1}");
-                    let start = format!(r#"/bin/bash -pc eval${{IFS}}"{setup}";exec${{IFS}}"$@" bash {interpreter}"#);
-                    Script { interpreter: Some(start), content }
-                }
-            })
-        }
+        Command::Script(script) => Command::Script(wrap_script(script, &setup)),
     }
+}
+
+/// Makes the shell code `setup` run before a script.
+fn wrap_script(Script { interpreter, content }: Script, setup: &str) -> Script {
+    let shebang = content.strip_prefix("#!").and_then(|rest| rest.lines().next());
+    let Some(interpreter) = interpreter.as_deref().or(shebang) else {
+        return Script { interpreter: None, content: format!("{setup}{content}") };
+    };
+
+    // The script may be in any language, so bash runs `setup` and then executes the script's own interpreter. The
+    // interpreter line is split at spaces, so spaces within an argument are written with $IFS.
+    let setup = setup.replace(' ', "${IFS::1}");
+    let wrapper = format!(r#"/bin/bash -pc eval${{IFS}}"{setup}";exec${{IFS}}"$@" bash {interpreter}"#);
+    Script { interpreter: Some(wrapper), content }
 }
 
 /// Whether stdin is neither a terminal nor /dev/null.

@@ -87,15 +87,15 @@ impl Args {
         let client = global.client()?;
         let is_json = global.output == Format::Json;
         let is_plain = self.grep.is_none() && self.stream.is_none() && !self.timestamps && !is_json;
-        let [job] = &self.jobs[..] else { return self.show_merged(&client, is_json).await };
+        let [job_argument] = &self.jobs[..] else { return self.show_merged(&client, is_json).await };
         if !is_plain || self.label.is_some() || self.pipeline.is_some() {
             return self.show_merged(&client, is_json).await;
         }
 
         // Resolve the job only once: after a reconnect, `last` or a name may refer to another job.
-        let named = task_of(job, self.task);
-        let job = if self.follow { get_with_retries(&client, &named).await } else { get(&client, &named, false).await };
-        let job = job?;
+        let name = task_of(job_argument, self.task);
+        let job =
+            if self.follow { get_with_retries(&client, &name).await? } else { get(&client, &name, false).await? };
         if job.array.is_some() {
             return self.show_merged(&client, is_json).await;
         }
@@ -120,7 +120,7 @@ impl Args {
         drop(window);
 
         let note = match &followed {
-            FollowEnd::Ended(job) if self.follow => show::end_note(job.reason.as_ref()),
+            FollowEnd::Ended(ended_job) if self.follow => show::end_note(ended_job.reason.as_ref()),
             _ => attempt_note(&job, self.attempt),
         };
         if let Some(note) = note {
@@ -128,7 +128,7 @@ impl Args {
         }
 
         match followed {
-            FollowEnd::Ended(job) if self.follow => Ok(exit_code(&job)),
+            FollowEnd::Ended(ended_job) if self.follow => Ok(exit_code(&ended_job)),
             FollowEnd::Ended(_) | FollowEnd::Printed => Ok(0),
             FollowEnd::PartlyUnreachable => Ok(code::UNREACHABLE),
         }
@@ -158,14 +158,16 @@ impl Args {
         // The lines of a single job need no prefix, and only a single job accepts --attempt.
         let is_bare =
             matches!(&jobs[..], [job] if job.array.is_none()) && wanted.label.is_empty() && wanted.pipeline.is_empty();
-        match (self.attempt, jobs.first()) {
-            (Some(_), _) if !is_bare => {
+        if let Some(attempt) = self.attempt {
+            if !is_bare {
                 return Err(Failure::bad_input("attempt: expected one job or task").with_field("attempt"));
             }
-            (Some(attempt), Some(job)) if attempt > job.attempt && (!self.follow || has_ended(job)) => {
+
+            let job = &jobs[0];
+            let can_wait_for_attempt = self.follow && !has_ended(job);
+            if attempt > job.attempt && !can_wait_for_attempt {
                 return Err(no_such_attempt(job, attempt));
             }
-            _ => {}
         }
 
         let logs = MergedLogs { request: wanted, is_bare, timestamps: self.timestamps, is_json };

@@ -76,7 +76,8 @@ impl MergedLogs {
             match stream.next(|| message.clone()).await? {
                 StreamItem::Message(log) => {
                     stream.mark_recovered();
-                    // Request everything after a reconnect: a new tail could skip lines that were not printed yet.
+                    // Drop `--tail` from the request for later reconnects. The node would count the tail from the log's
+                    // new end, and could skip lines that were not printed yet.
                     message.tail = 0;
                     self.print(&mut printers, &mut completeness, log)?;
                 }
@@ -185,29 +186,34 @@ impl JobPrinter {
 
     /// Formats the pending line of `stream`, if any, and moves it to `texts`, the output for stdout and stderr.
     fn end_line(&mut self, stream: usize, texts: &mut [Vec<u8>; 2]) {
-        let PartialLine { bytes: line, started_at_ms } = &self.unfinished[stream];
-        if line.is_empty() {
+        let PartialLine { bytes, started_at_ms } = &self.unfinished[stream];
+        if bytes.is_empty() {
             return;
         }
 
-        let line = line.strip_suffix(b"\n").unwrap_or(line);
+        let line = bytes.strip_suffix(b"\n").unwrap_or(bytes);
+        // JSON objects go to stdout, even for lines from stderr.
         let text = &mut texts[if self.is_json { 0 } else { stream }];
         if self.is_json {
-            let stream = ["stdout", "stderr"][stream];
+            let stream_name = ["stdout", "stderr"][stream];
             let object = json!({
                 "job_id": self.job_id,
                 "name": self.name,
                 "attempt": self.attempt,
                 "timestamp": timestamp_text(*started_at_ms),
-                "stream": stream,
+                "stream": stream_name,
                 "line": String::from_utf8_lossy(line),
             });
             text.extend_from_slice(object.to_string().as_bytes());
         } else {
-            let time = self.timestamps.then(|| timestamp_text(*started_at_ms)).flatten().map(|time| format!("{time} "));
-            for part in [time.unwrap_or_default().as_bytes(), self.prefix.as_bytes(), line] {
-                text.extend_from_slice(part);
+            if self.timestamps
+                && let Some(time) = timestamp_text(*started_at_ms)
+            {
+                text.extend_from_slice(time.as_bytes());
+                text.push(b' ');
             }
+            text.extend_from_slice(self.prefix.as_bytes());
+            text.extend_from_slice(line);
         }
         text.push(b'\n');
 

@@ -299,17 +299,7 @@ impl Options {
         }
         file.check().map_err(|bad| bad_file(&bad, bad.to_string()))?;
 
-        // With --here, forward a redirected stdin if the job can take it. Otherwise make the job's reads from it fail.
-        let has_own_stdin = file.warm.is_some() || file.secrets.iter().any(|secret| secret.env.is_none());
-        let forwards_stdin =
-            has_input && stdin == Stdin::Sendable && !has_own_stdin && !here::may_run_repeatedly(&file);
-        if has_input && !forwards_stdin {
-            here::check_unsent_input()?;
-        }
-        if is_here {
-            let lacks_input = has_input && !forwards_stdin && !has_own_stdin;
-            file.command = file.command.take().map(|command| here::wrap(command, lacks_input));
-        }
+        let forwards_stdin = if is_here { prepare_here(&mut file, stdin, has_input)? } else { false };
 
         let idempotency_key = file.idempotency_key.take().unwrap_or_default();
         let id = Uuid::now_v7().to_string();
@@ -400,6 +390,21 @@ impl Options {
         }
         Ok(file)
     }
+}
+
+/// Wraps the command of a job with `--here`, and returns whether stdin is forwarded to the job. `has_input` says
+/// whether stdin is redirected. If such input cannot be forwarded, the wrapper makes the job's reads from stdin fail.
+fn prepare_here(file: &mut JobFile, stdin: Stdin, has_input: bool) -> Result<bool, Failure> {
+    let has_own_stdin = file.warm.is_some() || file.secrets.iter().any(|secret| secret.env.is_none());
+    let can_forward = stdin == Stdin::Sendable && !has_own_stdin && !here::may_run_repeatedly(file);
+    let has_unsent_input = has_input && !can_forward;
+    if has_unsent_input {
+        here::check_unsent_input()?;
+    }
+
+    let lacks_input = has_unsent_input && !has_own_stdin;
+    file.command = file.command.take().map(|command| here::wrap(command, lacks_input));
+    Ok(has_input && can_forward)
 }
 
 /// Replaces the tasks of a job file's array with those of `--array` or `--entries`, and keeps its other settings.

@@ -53,8 +53,8 @@ impl Args {
         // Also note which jobs have dependencies (with their submission times), and which are Slurm batch jobs.
         let dependents = &Mutex::new(BTreeMap::new());
         let batch_jobs = &Mutex::new(BTreeSet::new());
-        let find = |job: String| async move {
-            let job = get(client, &job, false).await?;
+        let find = |name: String| async move {
+            let job = get(client, &name, false).await?;
             if job.has_dependencies {
                 dependents.lock().await.insert(job.id.clone(), job.submitted_at_ms);
             }
@@ -66,17 +66,23 @@ impl Args {
         let ids = jobs.resolve(find).await?;
 
         // A retried job depends on the newest retries of its upstream jobs, so those retries must be created first.
-        // So jobs without dependencies come first, and run concurrently under the read lock of `order`. Dependents
-        // follow oldest first, one at a time under the write lock. The lock is FIFO, which preserves this order.
+        // Sort the jobs without dependencies to the front, followed by the dependents, oldest first.
         let dependents = &*dependents.lock().await;
-        let order = &RwLock::new(());
-        let ids = ids.sorted_by_key(|id| dependents.get(id).map(|submitted| (*submitted, id.clone())));
+        let ids = ids.sorted_by_key(|id| dependents.get(id).map(|submitted_at| (*submitted_at, id.clone())));
 
-        let memory_mb = self.memory.map(|size| size.0);
+        // `run_each` works concurrently, so a FIFO lock enforces that order. Jobs without dependencies share the lock,
+        // and each dependent holds it alone.
+        let order = &RwLock::new(());
+        let memory_mb = self.memory.map(|Size(mb)| mb);
         let retry_one = |original: String| async move {
             // A Slurm job number is derived from the job's id, so choose an id whose number is not taken.
             let needs_number = batch_jobs.lock().await.contains(&original);
-            let id = if needs_number { unused_id(client).await?.0 } else { Uuid::now_v7().to_string() };
+            let id = if needs_number {
+                let (id, _number) = unused_id(client).await?;
+                id
+            } else {
+                Uuid::now_v7().to_string()
+            };
 
             if dependents.contains_key(&original) {
                 let _exclusive = order.write().await;

@@ -78,7 +78,8 @@ impl Args {
         if mode.tty {
             terminal::check()?;
         }
-        if mode.input && self.file.as_ref().is_some_and(|file| file.as_os_str() == "-") {
+        let reads_file_from_stdin = self.file.as_ref().is_some_and(|file| file.as_os_str() == "-");
+        if mode.input && reads_file_from_stdin {
             return Err(
                 Failure::bad_input("--file: expected a path, because --interactive needs stdin").with_field("--file")
             );
@@ -87,7 +88,7 @@ impl Args {
         let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
         output::warn(ignored_directives_warning(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
-        if mode == InputMode::NONE && self.file.is_none_or(|file| file.as_os_str() != "-") {
+        if mode == InputMode::NONE && !reads_file_from_stdin {
             self.options.stdin = Stdin::Sendable;
         }
 
@@ -172,15 +173,8 @@ pub async fn submit_and_follow(
 
     // Arrays and gangs show the merged output of their tasks, and take no input.
     let end = if has_tasks {
-        let tasks = async {
-            let ended = tokio::select! {
-                ended = array::follow_tasks(client, &answer.id, notes == Notes::Minimal) => ended?,
-                never = print_pending_reason(client, &answer.id).then(|()| pending()), if is_gang => return never,
-            };
-            super::failed_tasks::report(client, &ended).await;
-            Ok(FollowEnd::Ended(Box::new(ended)))
-        };
-        run_session(client, &answer.id, tasks, Session::begin(Role::Owner, InputMode::NONE, Some(signals))?).await?
+        let following = follow_array(client, &answer.id, is_gang, notes);
+        run_session(client, &answer.id, following, Session::begin(Role::Owner, InputMode::NONE, Some(signals))?).await?
     } else {
         let selection = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
         let mut follower = Follower::new(client, selection);
@@ -188,6 +182,19 @@ pub async fn submit_and_follow(
         run_session(client, &answer.id, following, Session::begin(Role::Owner, mode, Some(signals))?).await?
     };
     Ok((Some(answer.id), end))
+}
+
+/// Prints the output of an array or a gang until it ends, and then lists its failed tasks. If a gang stays pending,
+/// also prints the reason.
+async fn follow_array(client: &Client, id: &str, is_gang: bool, notes: Notes) -> Result<FollowEnd, Failure> {
+    let is_bare = notes == Notes::Minimal;
+    let job = tokio::select! {
+        job = array::follow_tasks(client, id, is_bare) => job?,
+        never = print_pending_reason(client, id).then(|()| pending()), if is_gang => return never,
+    };
+
+    super::failed_tasks::report(client, &job).await;
+    Ok(FollowEnd::Ended(Box::new(job)))
 }
 
 /// How a session has ended.
@@ -261,8 +268,9 @@ pub async fn run_session(
         match reaction {
             Reaction::Continue | Reaction::SendEof | Reaction::Watch => {}
             Reaction::Cancel => {
-                let (line, again) = if event == Event::Stop { ("\n", "") } else { ("", " again") };
-                output::note(format_args!("{line}hodei: cancelling the job; press Ctrl-C{again} to stop waiting"));
+                // After `~.`, the cursor is in the middle of a line, and the user has not pressed Ctrl-C yet.
+                let (newline, again) = if event == Event::Stop { ("\n", "") } else { ("", " again") };
+                output::note(format_args!("{newline}hodei: cancelling the job; press Ctrl-C{again} to stop waiting"));
                 cancelling.set(cancel(client, job, "interrupted").fuse());
             }
             Reaction::Leave(code) if event == Event::Detach => {

@@ -83,8 +83,8 @@ fn read_ids(stdin: impl Read) -> Result<String, Failure> {
     Ok(input)
 }
 
-/// Guards against task numbers piped from `job tasks --output quiet`: a number of four digits could match the end of
-/// an unrelated job's id. So in a list of short numbers, each may match a job only by name.
+/// Fails if one of `numbers` matches a job by its id instead of its name. Such numbers are probably task numbers, piped
+/// from `job tasks --output quiet`, and a number of four digits can match the end of an unrelated job's id by accident.
 async fn reject_task_numbers(client: &Client, numbers: &[String]) -> Result<(), Failure> {
     let find = async |number| (number, get(client, number, false).await);
     let mut found = stream::iter(numbers.iter().map(String::as_str)).map(find).buffered(MAX_CONCURRENT_REQUESTS);

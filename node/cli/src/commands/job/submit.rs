@@ -97,7 +97,8 @@ impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
         output::warn(ignored_directives_warning(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
-        if self.file.iter().chain(&self.each).all(|file| file.as_os_str() != "-") {
+        let reads_jobs_from_stdin = self.file.iter().chain(&self.each).any(|file| file.as_os_str() == "-");
+        if !reads_jobs_from_stdin {
             self.options.stdin = Stdin::Unsendable;
         }
 
@@ -163,8 +164,9 @@ pub async fn submit_quietly(client: &Client, mut message: SubmitJobRequest) -> R
     let mut entries = Vec::new();
     if let Some(spec) = message.job.as_mut().and_then(|job| job.spec.as_mut()) {
         entries = split_entries(spec);
-        for job in upstream_jobs(spec).filter(|job| job.parse::<JobId>().is_err()) {
-            *job = get(client, job, false).await?.id;
+        // Replace the names of upstream jobs with their ids.
+        for upstream in upstream_jobs(spec).filter(|upstream| upstream.parse::<JobId>().is_err()) {
+            *upstream = get(client, upstream, false).await?.id;
         }
     }
 

@@ -122,14 +122,17 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
     ended.extend(jobs.into_iter().filter(has_ended).map(|job| (job.id.clone(), job)));
 
     // Each round watches a batch of unfinished jobs, until they have ended or the stream breaks.
-    let mut stream = ResumingStream::new(client, true, output::note_reconnect);
+    let outlasts_outages = true;
+    let mut stream = ResumingStream::new(client, outlasts_outages, output::note_reconnect);
     while ids.iter().any(|id| !ended.contains_key(id)) {
         let unfinished = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS);
         let request = WatchJobsRequest { jobs: unfinished.filter_map(|id| selector(id)).collect() };
         loop {
             match stream.next(|| request.clone()).await? {
                 StreamItem::Message(answer) => {
-                    ended.extend(answer.job.filter(has_ended).map(|job| (job.id.clone(), job)));
+                    if let Some(job) = answer.job.filter(has_ended) {
+                        ended.insert(job.id.clone(), job);
+                    }
                 }
                 StreamItem::End => {
                     stream.mark_recovered();
@@ -137,7 +140,8 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
                 }
                 StreamItem::Broken(status) => {
                     let failure = Failure::from_status(&status);
-                    if error::detail(&status).is_some() && failure.exit == code::FAILURE {
+                    let is_rejected_by_node = error::detail(&status).is_some() && failure.exit == code::FAILURE;
+                    if is_rejected_by_node {
                         return Err(failure);
                     }
                     stream.resume(&failure.message).await;

@@ -49,7 +49,7 @@ use crate::{
 pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The output of pipelines with more jobs than this is not shown.
 const MAX_FOLLOWED_JOBS: u32 = 10_000;
-/// How many jobs that have failed, but were allowed to, are listed by name at the end of a pipeline.
+/// How many allowed failures are listed by job name at the end of a pipeline.
 const MAX_NAMED_FAILURES: usize = 20;
 const PAGE_SIZE: u32 = 1_000;
 /// How long a pipeline may be blocked by its concurrency limits before the user is told so.
@@ -194,7 +194,13 @@ impl Args {
     /// Validates the pipeline locally, resolves its team, and uploads its files.
     async fn prepare(self, global: &Global, fetch: &Fetch) -> Result<PreparedRun, Failure> {
         let params = Pair::map(self.file.param);
-        let (file, plan) = self.file.file.as_ref().map(|path| read_plan(path, &params)).transpose()?.unzip();
+        let (file, plan) = match &self.file.file {
+            Some(path) => {
+                let (content, plan) = read_plan(path, &params)?;
+                (content, Some(plan))
+            }
+            None => (String::new(), None),
+        };
         let may_have_outputs = plan.as_ref().is_none_or(|plan| plan.jobs.iter().any(|job| has_outputs(&job.spec)));
         fetch.check(may_have_outputs)?;
         if let Some(plan) = &plan {
@@ -215,7 +221,7 @@ impl Args {
             charged_team: flag.charged_team().unwrap_or_default(),
             bundles: self.uploads.upload(&client, fetch.directory(), global.output).await?,
             id: Uuid::now_v7().to_string(),
-            file: file.unwrap_or_default(),
+            file,
             template: self.file.template.unwrap_or_default(),
             params,
             idempotency_key: self.idempotency_key,
@@ -430,7 +436,8 @@ async fn report_result(client: &Client, pipeline: &Pipeline) -> CommandResult {
     }
     output::note(format_args!("hodei: job {} has not succeeded{suffix}", job.name));
 
-    // If the pipeline's result is a failure, do not exit with the code of a cancellation. Never exit with 0.
+    // A cancelled pipeline can still have the result `failed`. Then exit as for a failure, even if the reported job was
+    // only cancelled. Otherwise use the job's exit code, but at least 1, because the pipeline has not succeeded.
     let is_cancelled = state == PipelineState::Cancelled && job.state() == JobState::Cancelled;
     Ok(if is_cancelled && pipeline.result == "failed" { code::FAILURE } else { exit_code(&job).max(1) })
 }

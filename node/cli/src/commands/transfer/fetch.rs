@@ -241,19 +241,19 @@ impl Download {
 
         for mut page in list.pages() {
             page.retain(may_conflict);
-            reader.for_each::<Error>(&page, &mut |placed, source| {
-                let index = Index::read(source)?;
-                let (entries, _) = choose_if(&index, &mut self.filter(placed, &mut vec![false; self.patterns.len()])?);
-                check_kinds(&entries, &self.to, Path::new(&placed.folder))
-                    .and_then(|()| {
-                        check_edits(&index, &entries, &self.to.join(&placed.folder), submission_time(placed))
-                    })
-                    .map_err(|reason| {
-                        Error::Invalid(format!("{reason}; nothing was written: choose another directory"))
-                    })
-            })?;
+            reader.for_each::<Error>(&page, &mut |placed, source| self.check_bundle(placed, source))?;
         }
         Ok(())
+    }
+
+    /// Does the checks of [`Self::check_conflicts`] for the selected files of one bundle.
+    fn check_bundle(&self, placed: &PlacedBundle, source: &mut dyn Source) -> Result<(), Error> {
+        let index = Index::read(source)?;
+        let (entries, _) = choose_if(&index, &mut self.filter(placed, &mut vec![false; self.patterns.len()])?);
+
+        check_kinds(&entries, &self.to, Path::new(&placed.folder))
+            .and_then(|()| check_edits(&index, &entries, &self.to.join(&placed.folder), submission_time(placed)))
+            .map_err(|reason| Error::Invalid(format!("{reason}; nothing was written: choose another directory")))
     }
 
     /// Returns a predicate for the paths to unpack from a bundle. It records in `matched` which patterns have matched.

@@ -39,7 +39,8 @@ pub struct Uploads {
 }
 
 impl Uploads {
-    /// A dummy digest for each one that [`Self::upload`] will return, to validate a job before its files are packed.
+    /// Returns as many dummy digests as [`Self::upload`] will return real digests. With them, a job can be validated
+    /// before its files are packed.
     pub fn placeholders(&self) -> Vec<String> {
         let used = [&self.send, &self.input_file].into_iter().enumerate().filter(|(_, paths)| !paths.is_empty());
         used.map(|(number, _)| format!("{number:064}")).collect()
@@ -107,10 +108,13 @@ impl Uploads {
             let uploads = self.clone();
             let fetch_dir = fetch_dir.map(Path::to_owned);
             // The first try uses the existing selection. A retry walks the directories again, because they changed.
-            let mut first = Some(selection);
-            let pack = move || match first.take() {
+            let mut initial_selection = Some(selection);
+            let pack = move || match initial_selection.take() {
                 Some(selection) => pack_to_file(&selection),
-                None => pack_to_file(&uploads.walk(uploads.excluded(fetch_dir.as_deref()))?[number]),
+                None => {
+                    let selections = uploads.walk(uploads.excluded(fetch_dir.as_deref()))?;
+                    pack_to_file(&selections[number])
+                }
             };
             let (bundle, file) = blocking(move || retry_if_changed(pack)).await?;
             digests.push(bundle.digest.clone());
@@ -128,8 +132,8 @@ impl Uploads {
         fetch_dir.filter(|fetch_dir| self.send.iter().any(|folder| is_below(fetch_dir, folder)))
     }
 
-    /// Finds the files to send. Returns a selection for `--send` and then one for `--input-file`, omitting that of an
-    /// unused flag. `--send` skips the directory `excluded`.
+    /// Finds the files to send. Returns one selection for each flag that is used: first `--send`, then `--input-file`.
+    /// `--send` skips the directory `excluded`.
     fn walk(&self, excluded: Option<&Path>) -> Result<Vec<Selection>, Failure> {
         let refused = |flag: &str, error: Error| match error {
             Error::Changed(_) => changed(&error),
@@ -160,9 +164,14 @@ impl Uploads {
             }
         }
 
-        let used =
-            [(contents, &self.send), (named, &self.input_file)].into_iter().filter(|(_, paths)| !paths.is_empty());
-        Ok(used.map(|(selection, _)| selection).collect())
+        let mut selections = Vec::new();
+        if !self.send.is_empty() {
+            selections.push(contents);
+        }
+        if !self.input_file.is_empty() {
+            selections.push(named);
+        }
+        Ok(selections)
     }
 }
 
@@ -224,16 +233,20 @@ fn warn_of_left_out(selections: &[Selection]) {
     }
 }
 
+/// Creates an unnamed temporary file. Also returns the directory that was tried last, for error messages.
+fn create_temporary_file() -> (io::Result<File>, PathBuf) {
+    let create_in = |folder: PathBuf| (tempfile::tempfile_in(&folder), folder);
+    if let Some(folder) = env::var_os("TMPDIR").filter(|folder| !folder.is_empty()) {
+        return create_in(folder.into());
+    }
+
+    let (file, folder) = create_in(DEFAULT_TEMPORARY_DIRECTORY.into());
+    if file.is_ok() { (file, folder) } else { create_in("/tmp".into()) }
+}
+
 /// Packs a bundle into an unnamed temporary file, which disappears even if this process is killed.
 fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
-    let create = |folder: PathBuf| (tempfile::tempfile_in(&folder), folder);
-    let (file, folder) = match env::var_os("TMPDIR").filter(|folder| !folder.is_empty()) {
-        Some(folder) => create(folder.into()),
-        None => match create(DEFAULT_TEMPORARY_DIRECTORY.into()) {
-            (Err(_), _) => create("/tmp".into()),
-            created => created,
-        },
-    };
+    let (file, folder) = create_temporary_file();
     let unwritable = |error: io::Error| {
         Failure::other(format!(
             "cannot pack the files in {}: {error}; TMPDIR selects another directory",

@@ -87,7 +87,11 @@ async fn wait(client: &Client, id: &str, deadline: Option<Duration>) -> Result<W
             Ok((worker, logs)) => {
                 // All jobs have ended, but some of their output is still only on the worker.
                 let is_overdue = worker.gateway.is_none() || deadline.is_some_and(|time| started.elapsed() > time);
-                overdue_since = is_overdue.then(|| overdue_since.unwrap_or_else(Instant::now));
+                if !is_overdue {
+                    overdue_since = None;
+                } else if overdue_since.is_none() {
+                    overdue_since = Some(Instant::now());
+                }
 
                 let undelivered = describe_undelivered(&worker, &logs);
                 if overdue_since.is_some_and(|since| since.elapsed() > DELIVERY_TIMEOUT) {

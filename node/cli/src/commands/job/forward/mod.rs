@@ -137,7 +137,8 @@ fn accept(listeners: Vec<TcpListener>) -> impl futures::Stream<Item = TcpStream>
 
 async fn relay_tcp(destination: Destination<'_>, mut stream: TcpStream) {
     let _ = stream.set_nodelay(true);
-    // Until the job closes its side, closing this socket sends a reset, so a partial download does not look complete.
+    // With a linger time of zero, closing this socket resets the connection. So if the tunnel breaks, a partial
+    // download does not look complete. `write` restores the normal close once the job has sent all its data.
     let _ = stream.set_zero_linger();
 
     let (reader, mut writer) = stream.split();

@@ -80,7 +80,8 @@ pub async fn relay(
         let mut input = pin!(input);
         // Ignore send errors: the receiving side reports why the stream broke.
         while let Some(bytes) = input.next().await.transpose()? {
-            if to_job.send(TerminalInput { kind: Some(terminal_input::Kind::Data(bytes)) }).await.is_err() {
+            let sent = to_job.send(TerminalInput { kind: Some(terminal_input::Kind::Data(bytes)) }).await;
+            if sent.is_err() {
                 return Ok(());
             }
         }
@@ -101,6 +102,7 @@ pub async fn relay(
         }
     };
 
+    // The end of the input does not end the relay, because the job may still send. Only an input error does.
     tokio::select! {
         Err(_) = sending => Err(String::new()),
         ended = receiving => ended,

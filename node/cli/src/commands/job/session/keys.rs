@@ -34,38 +34,46 @@ pub fn read_stdin(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
 
     // A read from a terminal cannot be interrupted, so this thread is never joined.
     thread::spawn(move || {
-        let mut buffer = [0; 32 << 10];
-        let was_terminal = io::stdin().is_terminal();
-        let last = loop {
-            let data = match stdio::read(io::stdin(), &mut buffer) {
-                Ok(len @ 1..) => &buffer[..len],
-                // On a terminal in raw mode, or one that has vanished, EOF or an error means that it was closed.
-                _ if escapes.is_some() || (was_terminal && !io::stdin().is_terminal()) => break Event::HangUp,
-                Ok(0) => {
-                    thread::sleep(SIGNAL_GRACE_PERIOD);
-                    break Event::EndOfInput;
-                }
-                Err(error) => {
-                    output::note(format_args!("hodei: cannot read stdin: {error}"));
-                    break Event::BrokenInput;
-                }
-            };
+        if let Some(last_event) = forward_stdin(&mut escapes, &sender) {
+            let _ = sender.blocking_send(StdinEvent::Last(last_event));
+        }
+    });
+    receiver
+}
 
-            let (data, event) = match &mut escapes {
-                Some(escapes) => escapes.scan(data),
-                None => (data.to_vec(), None),
-            };
-            if !data.is_empty() && sender.blocking_send(StdinEvent::Data(data)).is_err() {
-                return;
+/// Sends the bytes of stdin to `sender`. Returns the event that ends the input, or `None` if the receiver is dropped.
+fn forward_stdin(escapes: &mut Option<Escapes>, sender: &mpsc::Sender<StdinEvent>) -> Option<Event> {
+    let mut buffer = [0; 32 << 10];
+    let is_raw_terminal = escapes.is_some();
+    let was_terminal = io::stdin().is_terminal();
+    let has_lost_terminal = || was_terminal && !io::stdin().is_terminal();
+
+    loop {
+        let input = match stdio::read(io::stdin(), &mut buffer) {
+            Ok(len @ 1..) => &buffer[..len],
+            // Ctrl-D causes no EOF in raw mode, so there EOF or an error means that the terminal was closed.
+            _ if is_raw_terminal || has_lost_terminal() => return Some(Event::HangUp),
+            Ok(0) => {
+                thread::sleep(SIGNAL_GRACE_PERIOD);
+                return Some(Event::EndOfInput);
             }
-            if let Some(event) = event {
-                break event;
+            Err(error) => {
+                output::note(format_args!("hodei: cannot read stdin: {error}"));
+                return Some(Event::BrokenInput);
             }
         };
 
-        let _ = sender.blocking_send(StdinEvent::Last(last));
-    });
-    receiver
+        let (data, escape_event) = match escapes.as_mut() {
+            Some(escapes) => escapes.scan(input),
+            None => (input.to_vec(), None),
+        };
+        if !data.is_empty() {
+            sender.blocking_send(StdinEvent::Data(data)).ok()?;
+        }
+        if escape_event.is_some() {
+            return escape_event;
+        }
+    }
 }
 
 /// Recognizes ssh-style escapes: a `~` at the start of a line is held back until the next key, and `~~` sends one `~`.
@@ -100,22 +108,34 @@ impl Escapes {
             // A typed escape is the last byte of its read. If more bytes follow, the text was pasted. Ignore the escape
             // then, because after leaving the session the local shell would run the rest of the paste.
             let is_last = at + 1 == keys.len();
-            match (std::mem::take(&mut self.has_tilde), key) {
-                (true, b'.') if is_last => return (data, Some(Event::Stop)),
-                (true, b'd') if is_last && self.can_detach => return (data, Some(Event::Detach)),
-                (false, b'~') if self.is_at_line_start => self.has_tilde = true,
-                (true, b'~') | (false, _) => data.push(key),
-                (true, _) => data.extend([b'~', key]),
+            let follows_tilde = std::mem::take(&mut self.has_tilde);
+            if follows_tilde {
+                match key {
+                    b'.' if is_last => return (data, Some(Event::Stop)),
+                    b'd' if is_last && self.can_detach => return (data, Some(Event::Detach)),
+                    b'~' => data.push(key),
+                    _ => data.extend([b'~', key]),
+                }
+            } else if key == b'~' && self.is_at_line_start {
+                self.has_tilde = true;
+            } else {
+                data.push(key);
             }
 
-            self.last.rotate_left(1);
-            self.last[5] = key;
-            let starts_paste = &self.last == b"\x1b[200~";
-            let ends_paste = &self.last == b"\x1b[201~";
-            self.is_pasted = starts_paste || (self.is_pasted && !ends_paste);
-            self.is_at_line_start = matches!(key, b'\r' | b'\n') && !self.is_pasted;
+            self.track_position(key);
         }
         (data, None)
+    }
+
+    /// Records whether the input after `key` is within a bracketed paste, and whether it starts a typed line.
+    fn track_position(&mut self, key: u8) {
+        self.last.rotate_left(1);
+        self.last[5] = key;
+
+        let starts_paste = &self.last == b"\x1b[200~";
+        let ends_paste = &self.last == b"\x1b[201~";
+        self.is_pasted = starts_paste || (self.is_pasted && !ends_paste);
+        self.is_at_line_start = matches!(key, b'\r' | b'\n') && !self.is_pasted;
     }
 }
 

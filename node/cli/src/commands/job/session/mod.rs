@@ -72,7 +72,7 @@ impl Session {
         self.mode
     }
 
-    /// Starts forwarding stdin. Later calls do nothing. Before the first, keys such as Ctrl-C keep their local meaning.
+    /// Starts forwarding stdin. Until then, keys such as Ctrl-C keep their local meaning. Later calls do nothing.
     pub fn start_input(&mut self) -> Result<(), Failure> {
         if std::mem::take(&mut self.mode.input) {
             if let Some(raw) = &self.raw {

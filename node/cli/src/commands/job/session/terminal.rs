@@ -116,8 +116,10 @@ impl Drop for Window {
 pub struct RawMode(Termios);
 
 impl RawMode {
-    /// Saves the terminal's settings and disables its echo, but does not enter raw mode yet. The job's terminal echoes
-    /// keys itself. The job may also query this terminal before it accepts input, and the replies must not be echoed.
+    /// Saves the local terminal's settings and disables its echo, but does not enter raw mode yet.
+    ///
+    /// Echo is off for two reasons. The job's terminal echoes keys itself. And the job may query the local terminal
+    /// before input is forwarded, in which case the terminal's replies would appear on the screen.
     pub fn prepare() -> Result<Self, Failure> {
         let this = Self(tcgetattr(io::stdin()).map_err(cannot_change)?);
         this.change(|settings| settings.local_modes -= LocalModes::ECHO)?;

@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     Global,
+    client::Client,
     commands::job::options::{Options, attach_uploads, bad_file},
     exit::{CommandResult, Failure, code},
     output::{self, Format, Output as _},
@@ -65,19 +66,7 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
                 attach_uploads(job, digests);
             }
             let submitter = submitter.clone();
-            async move {
-                // Jobs with newer features bypass the submitter, because they need a request that older nodes reject.
-                let has_new_features =
-                    |request: &QueueJobRequest| !request.spec.as_ref().map(features).unwrap_or_default().is_empty();
-                match request {
-                    Ok(request) if has_new_features(&request) => {
-                        let message = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
-                        (number, submit_quietly(client, message).await)
-                    }
-                    Ok(request) => (number, submitter.submit(request).await),
-                    Err(invalid) => (number, Err(invalid)),
-                }
-            }
+            async move { (number, submit_request(client, &submitter, request).await) }
         };
 
         let answers = requests.take_until(stop.clone().cancelled_owned()).map(submit_one).buffered(MAX_IN_FLIGHT);
@@ -94,7 +83,25 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
     };
 
     // `work` sends the submitter's requests, so it must run alongside.
-    future::join(work, submitting).await.1
+    let ((), result) = future::join(work, submitting).await;
+    result
+}
+
+/// Submits the job of one line, or passes on the error of an invalid line.
+async fn submit_request(
+    client: &Client,
+    submitter: &Submitter,
+    request: Result<QueueJobRequest, Failure>,
+) -> Result<QueueJobResponse, Failure> {
+    let job = request?;
+    let newer_features = job.spec.as_ref().map(features).unwrap_or_default();
+    if newer_features.is_empty() {
+        return submitter.submit(job).await;
+    }
+
+    // An older node would silently ignore these features on the submitter's stream. `submit_quietly` uses a request
+    // type that such a node rejects.
+    submit_quietly(client, SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() }).await
 }
 
 /// A job's line number, and its request or the reason why it is invalid.

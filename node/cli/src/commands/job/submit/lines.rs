@@ -78,20 +78,25 @@ fn send_items(mut input: impl BufRead, items: &mpsc::Sender<InputItem>) {
         }
 
         let is_last = line.is_err();
-        // Drop the decoder's "line 1": the caller adds the line number within the file.
-        let unreadable = |bad: JobFileError| Failure::bad_input(bad.to_string().replace("line 1 has", "it has"));
-        let text = line.and_then(|bytes| encoding::decode(&bytes).map_err(unreadable));
-        // Accept trailing commas, which are common in handwritten lists.
-        let text = text.map(|text| text.trim().trim_end_matches(',').trim_end().to_owned());
+        let text = line.and_then(|bytes| decode_line(&bytes));
         if text.as_ref().is_ok_and(String::is_empty) {
             continue;
         }
 
         is_first = false;
-        if items.blocking_send(InputItem::Line(Line { number, text })).is_err() || is_last {
+        let sent = items.blocking_send(InputItem::Line(Line { number, text }));
+        if sent.is_err() || is_last {
             return;
         }
     }
+}
+
+/// Decodes and trims a line. Also removes trailing commas, which are common in handwritten lists.
+fn decode_line(bytes: &[u8]) -> Result<String, Failure> {
+    // The decoder sees only this line, so its errors say "line 1". Drop that: the real line number is added later.
+    let unreadable = |bad: JobFileError| Failure::bad_input(bad.to_string().replace("line 1 has", "it has"));
+    let text = encoding::decode(bytes).map_err(unreadable)?;
+    Ok(text.trim().trim_end_matches(',').trim_end().to_owned())
 }
 
 /// Returns `None` at the end of the input.
@@ -132,14 +137,16 @@ fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
     let mut jobs = Vec::new();
     let mut line = 1;
     let mut rest = text.trim_end();
+    // Counts the newlines that are skipped when the unparsed text shrinks from `from` to its suffix `to`.
     let newlines_between = |from: &str, to: &str| from[..from.len() - to.len()].matches('\n').count();
 
-    let in_array = rest.trim_start().strip_prefix('[');
-    if let Some(inner) = in_array {
-        line += newlines_between(rest, inner);
-        rest = inner
-            .strip_suffix(']')
-            .ok_or_else(|| invalid(1 + text.trim_end().matches('\n').count(), "the array ends without a ]"))?;
+    if let Some(after_bracket) = rest.trim_start().strip_prefix('[') {
+        line += newlines_between(rest, after_bracket);
+        let Some(elements) = after_bracket.strip_suffix(']') else {
+            let last_line = 1 + text.trim_end().matches('\n').count();
+            return Err(invalid(last_line, "the array ends without a ]"));
+        };
+        rest = elements;
     }
 
     loop {

@@ -129,11 +129,14 @@ impl Translator {
         let uid = submitter.and_then(|user| self.uid(user));
         let is_mine = owner.id == self.caller;
 
-        // `--user` matches a job by these aliases. The Unix name comes from a label, which may be shared or forged. So
-        // remove the caller's names from other users' jobs, or `scancel --user=ME` would select those too.
+        // `--user` matches a job by these aliases. The job's Unix name comes from a label, so another user's job may
+        // carry the caller's name, by chance or by forgery. Remove the caller's names from such a job, or
+        // `scancel --user=ME` would select it too.
         let mut user_aliases = vec![user.clone(), owner_name.to_owned()];
         user_aliases.extend(uid.map(|uid| uid.to_string()));
-        user_aliases.retain(|alias| is_mine || !self.caller_aliases.contains(alias));
+        if !is_mine {
+            user_aliases.retain(|alias| !self.caller_aliases.contains(alias));
+        }
 
         Row {
             number: of_job(&job.id).into(),
@@ -224,13 +227,17 @@ impl Translator {
 
         // As in Slurm, tasks that never started are collapsed into one row for each state.
         for state in [JobState::Cancelled, JobState::Pending] {
-            let range: Vec<_> = tasks.iter().filter(|task| !has_started(task) && task.state() == state).collect();
-            match range[..] {
+            let unstarted: Vec<_> = tasks.iter().filter(|task| !has_started(task) && task.state() == state).collect();
+            match unstarted[..] {
                 [] => {}
                 [only] if state == JobState::Cancelled => rows.push(task_row(only)),
                 [first, ..] => {
-                    let tasks = range.iter().map(|task| task.number).collect();
-                    let array = Array { number: number.into(), tasks, is_range: true, max_parallel: max_parallel(job) };
+                    let array = Array {
+                        number: number.into(),
+                        tasks: unstarted.iter().map(|task| task.number).collect(),
+                        is_range: true,
+                        max_parallel: max_parallel(job),
+                    };
                     rows.push(Row { number: number.into(), array: Some(array), ..task_row(first) });
                 }
             }

@@ -84,25 +84,13 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
 /// Runs `scontrol show`. `subject` is an entity with an optional name, such as `job 7` or `job=7`.
 async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResult {
     let (typed, name) = subject.split_once([' ', '=']).unwrap_or((subject, ""));
-    let fits =
+    let is_abbreviated =
         |(entity, min_len): &(&str, usize)| typed.len() >= *min_len && entity.starts_with(&typed.to_ascii_lowercase());
+    let entity = ENTITIES.into_iter().find(is_abbreviated).map_or("", |(entity, _)| entity);
     let layout = |records: String| if is_one_line { one_line_each(&records) } else { records };
 
-    match ENTITIES.into_iter().find(fits).map_or("", |(entity, _)| entity) {
-        "jobs" | "jobid" => {
-            let filter = Filter { jobs: JobRef::list(name).map_err(Failure::bad_input)?, ..Filter::default() };
-            let now = Timestamp::now().as_second();
-            let scope = Scope { filter: &filter, ended_since: Some(now - MIN_JOB_AGE_SECONDS), has_details: true };
-            let rows = table::rows(global, scope).await?;
-            let rows = filter.select(rows.iter().filter(|row| !row.is_forgotten(now)));
-
-            let shown = print(|clock| match (rows.is_empty(), name.is_empty()) {
-                (true, true) => Ok("No jobs in the system\n".to_owned()),
-                (true, false) => Err(INVALID_JOB.to_owned()),
-                (false, _) => Ok(layout(rows.iter().map(|row| show_job(row, clock)).collect())),
-            });
-            shown.or_else(report_invalid_job)
-        }
+    match entity {
+        "jobs" | "jobid" => show_jobs(global, name, layout).await,
         "nodes" => {
             let names = hosts(name)?;
             let mut nodes = nodes::read(&global.client()?).await?.nodes;
@@ -126,7 +114,7 @@ async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResul
             let names = non_empty_hosts(&list)?;
             output::line(&names.join("\n")).map(|()| 0)
         }
-        entity @ ("hostlist" | "hostlistsorted") => {
+        "hostlist" | "hostlistsorted" => {
             let mut names = non_empty_hosts(name)?;
             if entity == "hostlistsorted" {
                 names.sort_by_cached_key(|name| hostlist::sort_key(name));
@@ -135,6 +123,26 @@ async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResul
         }
         _ => Err(Failure::bad_input(format!("invalid entity, or one that Hodei lacks: show {typed}"))),
     }
+}
+
+/// Runs `scontrol show job` for the jobs in `ids`, or for all jobs if `ids` is empty.
+async fn show_jobs(global: &Global, ids: &str, layout: impl Fn(String) -> String) -> CommandResult {
+    let filter = Filter { jobs: JobRef::list(ids).map_err(Failure::bad_input)?, ..Filter::default() };
+    let now = Timestamp::now().as_second();
+    let scope = Scope { filter: &filter, ended_since: Some(now - MIN_JOB_AGE_SECONDS), has_details: true };
+    let all_rows = table::rows(global, scope).await?;
+    let rows = filter.select(all_rows.iter().filter(|row| !row.is_forgotten(now)));
+
+    let result = print(|clock| {
+        if !rows.is_empty() {
+            Ok(layout(rows.iter().map(|row| show_job(row, clock)).collect()))
+        } else if ids.is_empty() {
+            Ok("No jobs in the system\n".to_owned())
+        } else {
+            Err(INVALID_JOB.to_owned())
+        }
+    });
+    result.or_else(report_invalid_job)
 }
 
 fn hosts(list: &str) -> Result<Vec<String>, Failure> {

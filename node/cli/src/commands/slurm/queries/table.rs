@@ -71,22 +71,25 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
     let name = if needs_name { caller_name(client, &caller, &jobs).await? } else { String::new() };
     let mut translator = Translator::new(caller, name);
     let mut jobs: Vec<_> = jobs.into_iter().map(|job| (translator.common(&job), job)).collect();
-    // Drop the jobs that the filter rejects. If it lists job ids, keep all, so that no id is reported as invalid.
-    jobs.retain(|(common, _)| !scope.filter.jobs.is_empty() || scope.filter.matches_job(common));
+    // Drop the jobs that the filter rejects. Jobs named by id must stay, or they would be reported as invalid.
+    if scope.filter.jobs.is_empty() {
+        jobs.retain(|(common, _)| scope.filter.matches_job(common));
+    }
 
     // The rows also need the tasks of arrays and gangs, and the host names of all workers involved.
     let requests = stream::iter(&jobs).map(|(_, job)| tasks(client, job, scope));
-    let tasks: Vec<_> = requests.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+    let tasks: Vec<Vec<Task>> = requests.buffered(CONCURRENT_REQUESTS).try_collect().await?;
     let job_workers = jobs.iter().map(|(_, job)| job.worker_id.as_str());
     let ids = job_workers.chain(tasks.iter().flatten().map(|task| task.worker_id.as_str()));
     translator.workers = workers(client, ids.filter(|id| !id.is_empty()).collect()).await?;
 
-    let entry = |((common, job), tasks): ((Row, Job), Vec<Task>)| Entry {
-        number: common.number,
-        rows: translator.rows(common, &job, &tasks),
-        id: job.id,
-    };
-    Ok(jobs.into_iter().zip(tasks).map(entry).collect())
+    let mut entries = Vec::with_capacity(jobs.len());
+    for ((common, job), job_tasks) in jobs.into_iter().zip(tasks) {
+        let number = common.number;
+        let rows = translator.rows(common, &job, &job_tasks);
+        entries.push(Entry { id: job.id, number, rows });
+    }
+    Ok(entries)
 }
 
 /// The name of the caller's identity, which is not in its certificate. Empty if it is not known.
@@ -177,8 +180,8 @@ async fn search_by_numbers(client: &Client, scope: Scope<'_>, numbers: &BTreeSet
     // `list` does not pass its last page to the callback.
     remove_matched(&jobs);
 
-    // Keep a job if its id ends in a wanted number, or if an unmatched number is the computed number of the job or of
-    // one of its tasks. Those lie in `first..=first + span`.
+    // Keep a job if its id ends in a wanted number. A number that no id ends in may be a computed number. So also keep
+    // a job if such a number lies in `first..=first + span`, the computed numbers of the job and its tasks.
     jobs.retain(|job| {
         let first = u64::from(of_job(&job.id));
         let span = task_numbers(job).map_or(0, |(first, last)| u64::from(last - first));
@@ -205,8 +208,8 @@ async fn tasks(client: &Client, job: &Job, scope: Scope<'_>) -> Result<Vec<Task>
         return Ok(tasks);
     }
 
-    // An empty `states` lists all tasks. Slurm numbers depend on which task is the array's last, and if the spec is
-    // private, only the full list shows that.
+    // List the tasks of all states (an empty `states`) for a gang, and for an array whose spec is private. The Slurm
+    // numbers of tasks are computed from the array's last task, and without the spec only the full list reveals it.
     let states = if is_gang(job) || job.redacted { Vec::new() } else { states(scope) };
     let array = Some(JobSelector { text: job.id.clone() });
     let mut request = ListTasksRequest { array, states, limit: TASK_PAGE_SIZE, page_token: String::new(), brief: true };

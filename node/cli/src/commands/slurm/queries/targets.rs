@@ -31,7 +31,7 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u6
         filters_by_number.entry(job.number).or_default().jobs.push(job.clone());
     }
 
-    // For each of those numbers that has matched, the id of the matching job.
+    // Maps each job number of the command line to the Hodei id of the job that it has matched.
     let mut ids_by_number: HashMap<u64, &str> = HashMap::new();
     let mut targets = Vec::new();
     for entry in entries {
@@ -44,7 +44,8 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u6
 
         // Job numbers can collide. Fail instead of changing the wrong job.
         for job in &jobs {
-            if let Some(other) = ids_by_number.insert(job.number, &entry.id).filter(|other| *other != entry.id) {
+            let earlier_match = ids_by_number.insert(job.number, &entry.id);
+            if let Some(other) = earlier_match.filter(|other| *other != entry.id) {
                 let advice = "give one of these ids to `hodei-node job`";
                 return Err(Failure::other(format!("{} means both {other} and {}; {advice}", job.number, entry.id)));
             }
@@ -54,7 +55,8 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u6
         let names_whole_job =
             jobs.is_empty() || jobs.iter().any(|job| job.is_whole_job() && job.number == entry.number);
         let selected = filter.with_jobs(jobs).select(live.iter().copied());
-        if names_whole_job && selected.iter().eq(live.iter().copied()) {
+        let selects_all_rows = selected.iter().eq(live.iter().copied());
+        if names_whole_job && selects_all_rows {
             let is_pending = selected.iter().any(|row| row.state == State::Pending);
             targets.push(Target { id: entry.number.to_string(), selector: entry.id.clone(), is_pending });
         } else {

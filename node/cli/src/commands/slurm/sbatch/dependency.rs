@@ -15,7 +15,7 @@ pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
     const EXPECTED: &str =
         "expected afterok, afterany or afternotok with job ids, such as afterok:ID:ID, and only one of them";
 
-    let mut condition = None;
+    let mut condition: Option<RunIf> = None;
     let mut jobs = Vec::new();
     for item in text.split(',') {
         // A bare id continues the previous condition, or means `afterany` if it comes first.
@@ -27,9 +27,10 @@ pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
             None if is_bare => (condition.unwrap_or(RunIf::Always), item),
             _ => return Err(EXPECTED),
         };
-        if *condition.get_or_insert(kind) != kind {
+        if condition.is_some_and(|earlier| earlier != kind) {
             return Err(EXPECTED);
         }
+        condition = Some(kind);
         jobs.extend(ids.split(':').map(selector));
     }
 
@@ -60,9 +61,8 @@ fn may_be_skipped(job: &Job) -> bool {
 
 /// Looks up the jobs of `--dependency`, and adds them to the job file.
 pub async fn resolve(client: &Client, settings: &Settings, file: &mut JobFile) -> Result<(), Failure> {
-    let Some((setting, (condition, ids))) = settings.get("dependency").zip(settings.read("dependency", parse)?) else {
-        return Ok(());
-    };
+    let Some(setting) = settings.get("dependency") else { return Ok(()) };
+    let (condition, ids) = parse(&setting.value).map_err(|problem| setting.reject(problem))?;
 
     for id in ids {
         let job = match get(client, &id, false).await {

@@ -30,7 +30,8 @@ pub enum Form {
 
 impl Form {
     /// Chooses [`Self::Agent`] if possible. Falls back to the shell scripts of [`Self::Frozen`] while the cluster can
-    /// still be rolled back, or if a worker that fits the job has an old agent. Future workers count as new.
+    /// still be rolled back, or if a worker that fits the job has an old agent. Workers that join later are assumed to
+    /// have new agents.
     ///
     /// `agent_feature` names a feature of the job that the scripts lack. Such a job is restricted to workers with new
     /// agents if enough of them fit, and rejected otherwise.
@@ -90,9 +91,13 @@ impl Launch {
             is_exclusive: request.resources.is_exclusive,
         };
 
-        let features = [(batch.is_exclusive, "--exclusive"), (batch.input.is_some(), "--input")];
-        let agent_feature =
-            features.into_iter().find_map(|(is_needed, agent_feature)| is_needed.then_some(agent_feature));
+        let agent_feature = if batch.is_exclusive {
+            Some("--exclusive")
+        } else if batch.input.is_some() {
+            Some("--input")
+        } else {
+            None
+        };
         Ok(Self { script, batch, agent_feature })
     }
 

@@ -142,13 +142,16 @@ async fn submit(
     let text = script.text.clone();
     let mut request = Request::new(settings, &script.name, submitter, &mut warnings)?;
     request.file.env.insert("ENVIRONMENT".to_owned(), "BATCH".to_owned());
-    request.exports.all |= name == InvokedAs::Slurm && !request.exports.logs_in;
+    if name == InvokedAs::Slurm && !request.exports.logs_in {
+        request.exports.all = true;
+    }
     let launch = Launch::new(settings, script, &request)?;
 
     let client = global.client()?;
     let mut submission = Submission::prepare(global, &client, settings, request, warnings).await?;
     let Submission { request, fleet, warnings, .. } = &mut submission;
-    if launch.add_to(request, settings, fleet, warnings)? == Form::Frozen && name == InvokedAs::Slurm {
+    let form = launch.add_to(request, settings, fleet, warnings)?;
+    if form == Form::Frozen && name == InvokedAs::Slurm {
         warnings.push("until the upgrade is finished, few of Slurm's commands work inside this job".to_owned());
     }
 
@@ -163,7 +166,8 @@ async fn submit(
     // Print the number before any warning: some tools read it from the first line of stdout and stderr combined.
     let number = submission.number.to_string();
     let line = if settings.has("parsable") { number.clone() } else { format!("Submitted batch job {number}") };
-    if !settings.has("quiet") || settings.has("parsable") || global.output != Format::Table {
+    let is_silent = settings.has("quiet") && !settings.has("parsable") && global.output == Format::Table;
+    if !is_silent {
         output::print_value(global.output, &line, SubmittedJob::from(&answer), &number)?;
     }
     submission.print_warnings(&text);
@@ -198,8 +202,9 @@ fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
     }
 }
 
-/// If this `sbatch` runs inside a batch job, records its failure there, which makes that job fail. Otherwise a script
-/// that works on Slurm could succeed without its submission. Errors that Slurm would report too are not recorded.
+/// If this `sbatch` runs inside a batch job, records the failure there, which makes that job fail. Otherwise the job
+/// could succeed although Hodei rejected a submission that Slurm accepts. Errors that Slurm would report too are not
+/// recorded.
 fn record_refusal(failure: &Failure) {
     let is_as_in_slurm = failure.code == UNKNOWN_JOB || failure.field.as_deref() == Some(SCRIPT);
     if let Some(directory) = job_directory().filter(|_| !is_as_in_slurm)

@@ -118,7 +118,10 @@ impl Settings {
         let origin = |number| format!("{}, line {number}", script.source);
         for (number, line) in script.lines() {
             match line {
-                Line::Directive(text) => directives.extend(Flags::from_directive(text, &origin(number))?.0),
+                Line::Directive(text) => {
+                    let Flags(options) = Flags::from_directive(text, &origin(number))?;
+                    directives.extend(options);
+                }
                 Line::Foreign => foreign = foreign.or(Some(number)),
                 Line::Inactive => inactive.push(number.to_string()),
             }
@@ -130,11 +133,13 @@ impl Settings {
         warnings.extend(unknown.map(|(name, _)| format!("the variable {name} is ignored")));
 
         let mut settings = Self::default();
-        for source in [directives, Flags::from_variables(&SBATCH, variables).0, flags.0] {
+        for Flags(source) in [Flags(directives), Flags::from_variables(&SBATCH, variables), flags] {
             settings.apply(source);
         }
 
-        if let Some(number) = foreign.filter(|_| !settings.has("ignore-pbs")) {
+        if let Some(number) = foreign
+            && !settings.has("ignore-pbs")
+        {
             return Err(Failure::bad_input(format!("{}: expected #SBATCH, or --ignore-pbs", origin(number))));
         }
         if !inactive.is_empty() {

@@ -110,9 +110,8 @@ impl Fleet {
         needed: u64,
         warnings: &mut Vec<String>,
     ) -> Result<Option<Constraint>, Failure> {
-        let Some((setting, names)) = settings.get(option).zip(settings.read(option, hostlist::expand)?) else {
-            return Ok(None);
-        };
+        let Some(setting) = settings.get(option) else { return Ok(None) };
+        let names = hostlist::expand(&setting.value).map_err(|problem| setting.reject(problem))?;
 
         let is_named = |host: &str| names.iter().any(|name| name == host || host.split('.').next() == Some(name));
         let hosts = self.host_names(|worker| is_named(&worker.hostname));

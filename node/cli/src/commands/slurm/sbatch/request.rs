@@ -95,7 +95,8 @@ impl Request {
         })?;
 
         let resources = Resources::new(settings, warnings)?;
-        if let Some(setting) = settings.get("mem").filter(|_| resources.memory_mb == 0 && !resources.is_exclusive) {
+        let reserves_no_memory = resources.memory_mb == 0 && !resources.is_exclusive;
+        if reserves_no_memory && let Some(setting) = settings.get("mem") {
             warnings.push(setting.message("the job may use all memory, but none is reserved for it"));
         }
 
@@ -266,13 +267,17 @@ fn slurm_variables(settings: &Settings, name: &str, submitter: &Submitter, file:
     }
 
     if let Some(ids) = file.array.as_ref().and_then(|array| array.ids.as_ref())
-        && let Some((first, last)) = ids.numbers.first().zip(ids.numbers.last())
+        && let Some((first_range, last_range)) = ids.numbers.first().zip(ids.numbers.last())
     {
-        // The step is the N in `1-9:N`. If several ranges have one, Slurm reports the first.
-        let step = settings.text("array").and_then(|text| text.split_once(':')?.1.split([',', '%']).next());
+        // The step is the N in `1-9:N`. If several ranges have a step, Slurm reports the first step.
+        let step = settings.text("array").and_then(|text| {
+            let (_, after_colon) = text.split_once(':')?;
+            after_colon.split([',', '%']).next()
+        });
+        let last_task = last_range.first + (last_range.count - 1) * last_range.step;
         set("ARRAY_TASK_COUNT", &ids.count().to_string());
-        set("ARRAY_TASK_MIN", &first.first.to_string());
-        set("ARRAY_TASK_MAX", &(last.first + (last.count - 1) * last.step).to_string());
+        set("ARRAY_TASK_MIN", &first_range.first.to_string());
+        set("ARRAY_TASK_MAX", &last_task.to_string());
         set("ARRAY_TASK_STEP", step.unwrap_or("1"));
     }
     variables
