@@ -318,7 +318,7 @@ impl Client {
         let mut failures = FailedTries::default();
         let mut tries = 0;
         // How many servers in a row have answered with `TryError::AskAnother`.
-        let mut refused = 0;
+        let mut refusals = 0;
 
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -334,16 +334,16 @@ impl Client {
                 }
                 Err(TryError::Definite(failure)) => return Err(failure),
                 Err(TryError::AskAnother(failure)) => {
-                    refused += 1;
+                    refusals += 1;
                     // Report a unanimous refusal, unless an earlier try may have taken effect.
-                    if refused >= self.server_count() && !failures.may_have_had_effect {
+                    if refusals >= self.server_count() && !failures.may_have_had_effect {
                         return Err(failure);
                     }
                     failures.refusal.clone_from(&failure.message);
                     failures.add(false, None, failure.message);
                 }
                 Err(TryError::Retryable { sent, code, reason }) => {
-                    refused = 0;
+                    refusals = 0;
                     *self.last_error.lock() = Some(reason.clone());
                     failures.add(sent, code, reason);
                     if sent && kind == RequestKind::WriteOnce {
@@ -488,7 +488,7 @@ fn classify(server: &str, status: &Status) -> TryError {
 #[derive(Default)]
 struct FailedTries {
     may_have_had_effect: bool,
-    last: String,
+    last_reason: String,
     /// The last rejection by a live server. It is kept apart, so that a later connection error does not hide it.
     refusal: String,
     code: Option<String>,
@@ -499,14 +499,15 @@ impl FailedTries {
         // Keep the latest error, with one exception: if a try may have had an effect, its error is not replaced by the
         // error of a try that certainly had none.
         if sent || !self.may_have_had_effect {
-            self.last = reason;
+            self.last_reason = reason;
             self.code = code;
         }
         self.may_have_had_effect |= sent;
     }
 
     fn failure(self, kind: RequestKind) -> Failure {
-        let reason = if self.last.is_empty() { "the request timeout is too short".to_owned() } else { self.last };
+        let reason =
+            if self.last_reason.is_empty() { "the request timeout is too short".to_owned() } else { self.last_reason };
         let reason = if reason.contains(&self.refusal) { reason } else { format!("{reason}; {}", self.refusal) };
 
         if kind != RequestKind::Read && self.may_have_had_effect {

@@ -51,29 +51,31 @@ impl Args {
         };
 
         // Print page by page. `missing` collects a message for each node that did not answer, by node id.
-        let mut shown = 0;
+        let mut shown_lines = 0;
         let mut missing = BTreeMap::new();
         let last_page = loop {
-            request.limit = self.limit.map_or(PAGE_SIZE, |limit| PAGE_SIZE.min(limit - shown));
+            request.limit = self.limit.map_or(PAGE_SIZE, |limit| PAGE_SIZE.min(limit - shown_lines));
             let page = client.read(&request).await?;
             let lines = page.lines.iter().map(|line| format!("{}\n", render(&line.into(), global.output)));
             let has_reader = stdio::text_to_reader(&lines.collect::<String>())?;
             if !has_reader {
                 return Ok(0);
             }
-            shown = shown.saturating_add(u32::try_from(page.lines.len()).unwrap_or(u32::MAX));
+            shown_lines = shown_lines.saturating_add(u32::try_from(page.lines.len()).unwrap_or(u32::MAX));
 
             for silent in &page.silent_nodes {
                 missing.entry(silent.node).or_insert_with(|| format!("node {}: {}", silent.node, silent.reason));
             }
-            if page.next_page_token.is_empty() || self.limit.is_some_and(|limit| shown >= limit) {
+            if page.next_page_token.is_empty() || self.limit.is_some_and(|limit| shown_lines >= limit) {
                 break page;
             }
             request.page_token = page.next_page_token;
         };
 
         if !last_page.next_page_token.is_empty() {
-            output::note(format_args!("hodei: stopped after {shown} lines; raise `--limit` to see any later ones"));
+            output::note(format_args!(
+                "hodei: stopped after {shown_lines} lines; raise `--limit` to see any later ones"
+            ));
         }
         for node in last_page.removed_nodes {
             output::note(format_args!(

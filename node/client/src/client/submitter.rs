@@ -130,16 +130,16 @@ impl Driver<'_> {
     /// Sends submissions over one stream at a time, and fails over when it breaks, until all submitters are dropped.
     async fn run(mut self) {
         // Consecutive streams that have failed, and consecutive servers that have refused the submissions.
-        let mut failed = 0;
-        let mut refused = 0;
+        let mut failed_streams = 0;
+        let mut refusals = 0;
         while self.wait_for_work().await {
             let end = match self.open().await {
                 Ok(stream) => self.serve(stream).await,
                 Err(reason) => StreamEnd::Failed(reason),
             };
             if std::mem::take(&mut self.has_responded) {
-                failed = 0;
-                refused = 0;
+                failed_streams = 0;
+                refusals = 0;
             }
 
             match end {
@@ -151,21 +151,21 @@ impl Driver<'_> {
                 }
                 StreamEnd::Failed(TryError::Definite(failure)) => self.fail_all(&failure),
                 StreamEnd::Failed(TryError::AskAnother(failure)) => {
-                    refused += 1;
-                    if refused >= self.client.server_count() {
+                    refusals += 1;
+                    if refusals >= self.client.server_count() {
                         self.fail_all(&failure);
                     }
                     self.record_failed_try(true, None, &failure.message);
                 }
                 StreamEnd::Failed(TryError::Retryable { sent, code, reason }) => {
-                    refused = 0;
+                    refusals = 0;
                     *self.client.last_error.lock() = Some(reason.clone());
                     self.record_failed_try(sent, code.as_deref(), &reason);
                 }
             }
 
-            failed += 1;
-            self.client.fail_over(failed).await;
+            failed_streams += 1;
+            self.client.fail_over(failed_streams).await;
         }
     }
 

@@ -86,10 +86,10 @@ impl Client {
         let mut outage_deadline = Instant::now() + outage_timeout;
         let mut answer_deadline = Instant::now() + self.request_timeout;
 
-        let mut tries = 0;
-        let mut refusals = 0;
-        let mut refusal = None;
-        let mut failed = FailedTries::default();
+        let mut tries_since_progress = 0;
+        let mut refusals_in_a_row = 0;
+        let mut last_refusal = None;
+        let mut other_errors = FailedTries::default();
         loop {
             let (result, has_advanced) = self.try_transfer(transfer, stall_timeout).await;
             match result {
@@ -99,44 +99,44 @@ impl Client {
                 }
                 Err(TryError::Definite(failure)) => return Err(failure),
                 Err(TryError::AskAnother(failure)) => {
-                    refusals += 1;
-                    refusal = Some(failure);
+                    refusals_in_a_row += 1;
+                    last_refusal = Some(failure);
                 }
                 Err(TryError::Retryable { code, reason, .. }) => {
-                    refusals = 0;
-                    failed.add(false, code, reason);
+                    refusals_in_a_row = 0;
+                    other_errors.add(false, code, reason);
                 }
             }
 
             if has_advanced {
-                tries = 0;
+                tries_since_progress = 0;
                 outage_deadline = Instant::now() + self.resume_timeout();
                 answer_deadline = Instant::now() + stall_timeout;
             }
-            if has_advanced && refusals == 0 {
+            if has_advanced && refusals_in_a_row == 0 {
                 // Retry the same server on a new connection, because it may hold the first part of an upload.
                 self.route.lock().channel = None;
                 continue;
             }
 
             // Decide whether to give up or to fail over.
-            tries += 1;
-            let has_response = refusal.is_some() || failed.code.is_some();
+            tries_since_progress += 1;
+            let has_response = last_refusal.is_some() || other_errors.code.is_some();
             let give_up_at = if has_response { answer_deadline } else { outage_deadline };
-            let all_refused = refusals >= self.server_count();
-            let all_tried = tries >= self.server_count();
-            let is_disk_full = refusal
+            let all_refused = refusals_in_a_row >= self.server_count();
+            let all_tried = tries_since_progress >= self.server_count();
+            let is_disk_full = last_refusal
                 .as_ref()
                 .is_some_and(|failure| failure.code == error::code::NO_SPACE && failure.field.is_none());
             if all_refused && is_disk_full && Instant::now() < answer_deadline {
                 // The rejections make the leader free disk space, so try another round.
-                refusals = 0;
+                refusals_in_a_row = 0;
                 sleep(NO_SPACE_RETRY_DELAY).await;
             } else if all_refused || (all_tried && Instant::now() >= give_up_at) {
                 self.next_server();
-                return Err(refusal.unwrap_or_else(|| failed.failure(RequestKind::Read)));
+                return Err(last_refusal.unwrap_or_else(|| other_errors.failure(RequestKind::Read)));
             }
-            self.fail_over(tries).await;
+            self.fail_over(tries_since_progress).await;
         }
     }
 

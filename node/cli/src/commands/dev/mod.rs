@@ -76,9 +76,9 @@ impl Args {
         let engine = images::engine();
         let directory = ClusterDirectory::create(self.data_dir.as_deref())?;
         let mut children = Children::new(&directory);
-        let mut default = None;
+        let mut client_default = None;
         let result = tokio::select! {
-            result = self.serve(&programs, &directory, &mut children, &mut default, engine.is_some()) => result,
+            result = self.serve(&programs, &directory, &mut children, &mut client_default, engine.is_some()) => result,
             _ = interrupt.recv() => Ok(0),
             _ = terminate.recv() => Ok(0),
             _ = hangup.recv() => Ok(0),
@@ -86,7 +86,7 @@ impl Args {
         };
 
         // Remove `client.toml` first, so that no command goes to a cluster that is shutting down.
-        drop(default);
+        drop(client_default);
         children.stop().await;
         if let Some(engine) = engine {
             images::clear(engine, &programs.agent, &directory).await;

@@ -65,16 +65,16 @@ impl Args {
             .filter(|(_, matched)| !matched)
             .map(|(pattern, _)| pattern)
             .collect();
-        let complete = availability.and(owner.check_complete(downloaded.unfinished, &unmatched));
+        let completeness = availability.and(owner.check_complete(downloaded.unfinished, &unmatched));
 
         // Report the downloaded files even if others are missing.
         let Downloaded { files, bytes, .. } = downloaded;
-        if complete.is_ok() || files > 0 {
+        if completeness.is_ok() || files > 0 {
             let to = download.to.display().to_string();
             let text = format!("downloaded {} to {to}", files_text(files, bytes));
             output::print_value(global.output, &text, json::DownloadSummary { to, files, bytes }, "")?;
         }
-        complete.map(|()| 0)
+        completeness.map(|()| 0)
     }
 }
 

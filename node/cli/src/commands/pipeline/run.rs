@@ -209,16 +209,16 @@ impl Args {
 
         let client = global.client()?;
         check_flags(&client, &[("--label", !self.label.is_empty()), ("--replace", self.replace.is_some())]).await?;
-        let mut flag = self.team;
-        flag.inherit(global).await?;
+        let mut team_flag = self.team;
+        team_flag.inherit(global).await?;
         let team = match &self.file.template {
-            Some(template) => flag.for_template(&client, template).await?,
-            None => flag.resolve_existing(&client, None).await?,
+            Some(template) => team_flag.for_template(&client, template).await?,
+            None => team_flag.resolve_existing(&client, None).await?,
         };
 
         let request = RunPipelineRequest {
             team,
-            charged_team: flag.charged_team().unwrap_or_default(),
+            charged_team: team_flag.charged_team().unwrap_or_default(),
             bundles: self.uploads.upload(&client, fetch.directory(), global.output).await?,
             id: Uuid::now_v7().to_string(),
             file,

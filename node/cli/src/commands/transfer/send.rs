@@ -135,14 +135,14 @@ impl Uploads {
     /// Finds the files to send. Returns one selection for each flag that is used: first `--send`, then `--input-file`.
     /// `--send` skips the directory `excluded`.
     fn walk(&self, excluded: Option<&Path>) -> Result<Vec<Selection>, Failure> {
-        let refused = |flag: &str, error: Error| match error {
+        let flag_error = |flag: &str, error: Error| match error {
             Error::Changed(_) => changed(&error),
             _ => Failure::bad_input(format!("{flag}: {}", describe(&error))).with_field(flag),
         };
 
-        let mut contents = Selection::default();
+        let mut sent_files = Selection::default();
         if let Some(path) = excluded {
-            contents.exclude(path);
+            sent_files.exclude(path);
         }
         for folder in &self.send {
             if folder.is_file() {
@@ -150,14 +150,14 @@ impl Uploads {
                     format!("--send: expected a directory; --input-file sends the file {}", printable_path(folder));
                 return Err(Failure::bad_input(message).with_field("--send"));
             }
-            contents.add_contents(folder).map_err(|error| refused("--send", error))?;
+            sent_files.add_contents(folder).map_err(|error| flag_error("--send", error))?;
         }
 
-        let mut named = Selection::default();
+        let mut input_files = Selection::default();
         for path in &self.input_file {
-            named.add_path(path).map_err(|error| refused("--input-file", error))?;
+            input_files.add_path(path).map_err(|error| flag_error("--input-file", error))?;
             // A special file, such as the pipe of `<(command)`, cannot be sent, and the job must not start without it.
-            if named.left_out().contains(path) {
+            if input_files.left_out().contains(path) {
                 let message =
                     format!("--input-file: expected a regular file or a directory, not {}", printable_path(path));
                 return Err(Failure::bad_input(message).with_field("--input-file"));
@@ -166,10 +166,10 @@ impl Uploads {
 
         let mut selections = Vec::new();
         if !self.send.is_empty() {
-            selections.push(contents);
+            selections.push(sent_files);
         }
         if !self.input_file.is_empty() {
-            selections.push(named);
+            selections.push(input_files);
         }
         Ok(selections)
     }
@@ -247,22 +247,22 @@ fn create_temporary_file() -> (io::Result<File>, PathBuf) {
 /// Packs a bundle into an unnamed temporary file, which disappears even if this process is killed.
 fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
     let (file, folder) = create_temporary_file();
-    let unwritable = |error: io::Error| {
+    let write_error = |error: io::Error| {
         Failure::other(format!(
             "cannot pack the files in {}: {error}; TMPDIR selects another directory",
             printable_path(&folder)
         ))
     };
-    let file = file.map_err(unwritable)?;
+    let file = file.map_err(write_error)?;
 
     let bar = Bar::new("packing", selection.bytes());
     let mut out = BufWriter::new(&file);
     let summary = pack(selection, &mut out, &mut |done| bar.set(done)).map_err(|error| match error {
-        Error::Stream(error) => unwritable(error),
+        Error::Stream(error) => write_error(error),
         Error::Changed(_) => changed(&error),
         error => Failure::other(describe(&error)),
     })?;
-    out.flush().map_err(unwritable)?;
+    out.flush().map_err(write_error)?;
     drop(out);
 
     let digest = summary.digest.to_string();

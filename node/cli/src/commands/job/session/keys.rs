@@ -84,13 +84,13 @@ pub struct Escapes {
     has_tilde: bool,
     is_pasted: bool,
     /// The most recent bytes, to detect the markers of a bracketed paste.
-    last: [u8; 6],
+    recent_bytes: [u8; 6],
 }
 
 impl Escapes {
     /// `can_detach` enables the escape `~d`.
     pub fn new(can_detach: bool) -> Self {
-        Self { can_detach, is_at_line_start: true, has_tilde: false, is_pasted: false, last: [0; 6] }
+        Self { can_detach, is_at_line_start: true, has_tilde: false, is_pasted: false, recent_bytes: [0; 6] }
     }
 
     /// Returns the keys to forward to the program, up to the first escape, and that escape's event.
@@ -129,11 +129,11 @@ impl Escapes {
 
     /// Records whether the input after `key` is within a bracketed paste, and whether it starts a typed line.
     fn track_position(&mut self, key: u8) {
-        self.last.rotate_left(1);
-        self.last[5] = key;
+        self.recent_bytes.rotate_left(1);
+        self.recent_bytes[5] = key;
 
-        let starts_paste = &self.last == b"\x1b[200~";
-        let ends_paste = &self.last == b"\x1b[201~";
+        let starts_paste = &self.recent_bytes == b"\x1b[200~";
+        let ends_paste = &self.recent_bytes == b"\x1b[201~";
         self.is_pasted = starts_paste || (self.is_pasted && !ends_paste);
         self.is_at_line_start = matches!(key, b'\r' | b'\n') && !self.is_pasted;
     }

@@ -35,10 +35,10 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u6
     let mut ids_by_number: HashMap<u64, &str> = HashMap::new();
     let mut targets = Vec::new();
     for entry in entries {
-        let live: Vec<_> = entry.rows.iter().filter(|row| !row.state.has_ended()).collect();
-        let jobs = references_to(entry, &live, &filters_by_number);
+        let live_rows: Vec<_> = entry.rows.iter().filter(|row| !row.state.has_ended()).collect();
+        let jobs = references_to(entry, &live_rows, &filters_by_number);
         let is_excluded_by_ids = jobs.is_empty() && !filters_by_number.is_empty();
-        if live.is_empty() || is_excluded_by_ids {
+        if live_rows.is_empty() || is_excluded_by_ids {
             continue;
         }
 
@@ -54,13 +54,13 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Result<(Vec<Target>, Vec<u6
         // Target the whole job if all of its live rows are selected, and single tasks otherwise.
         let names_whole_job =
             jobs.is_empty() || jobs.iter().any(|job| job.is_whole_job() && job.number == entry.number);
-        let selected = filter.with_jobs(jobs).select(live.iter().copied());
-        let selects_all_rows = selected.iter().eq(live.iter().copied());
+        let selected_rows = filter.with_jobs(jobs).select(live_rows.iter().copied());
+        let selects_all_rows = selected_rows.iter().eq(live_rows.iter().copied());
         if names_whole_job && selects_all_rows {
-            let is_pending = selected.iter().any(|row| row.state == State::Pending);
+            let is_pending = selected_rows.iter().any(|row| row.state == State::Pending);
             targets.push(Target { id: entry.number.to_string(), selector: entry.id.clone(), is_pending });
         } else {
-            targets.extend(selected.iter().flat_map(|row| tasks(entry, row)));
+            targets.extend(selected_rows.iter().flat_map(|row| tasks(entry, row)));
         }
     }
 

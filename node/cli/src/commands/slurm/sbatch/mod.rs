@@ -100,7 +100,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
 
 /// Parses the options and submits the script. Inside another batch job, a failure may also make that job fail; see
 /// [`record_refusal`].
-async fn run_as(name: InvokedAs, global: &Global, words: &[String]) -> CommandResult {
+async fn run_as(invoked_as: InvokedAs, global: &Global, words: &[String]) -> CommandResult {
     // A failed dry run must not fail the enclosing batch job. Parsing may fail too, so first guess from the raw words
     // whether this is a dry run, and refine the guess after each stage.
     let mut is_dry_run = words.iter().any(|word| ["--test-only", "--help", "-h"].contains(&word.as_str()));
@@ -119,30 +119,30 @@ async fn run_as(name: InvokedAs, global: &Global, words: &[String]) -> CommandRe
         let submitter = Submitter::current()?;
         let (settings, warnings) = Settings::merge(&script, &submitter.variables, flags)?;
         is_dry_run = settings.has("test-only");
-        submit(name, global, &settings, script, &submitter, warnings).await
+        submit(invoked_as, global, &settings, script, &submitter, warnings).await
     };
 
-    let ended = running.await;
-    if let Err(failure) = &ended
+    let result = running.await;
+    if let Err(failure) = &result
         && !is_dry_run
     {
         record_refusal(failure);
     }
-    ended
+    result
 }
 
 async fn submit(
-    name: InvokedAs,
+    invoked_as: InvokedAs,
     global: &Global,
     settings: &Settings,
     script: Script,
     submitter: &Submitter,
     mut warnings: Vec<String>,
 ) -> CommandResult {
-    let text = script.text.clone();
+    let script_text = script.text.clone();
     let mut request = Request::new(settings, &script.name, submitter, &mut warnings)?;
     request.file.env.insert("ENVIRONMENT".to_owned(), "BATCH".to_owned());
-    if name == InvokedAs::Slurm && !request.exports.logs_in {
+    if invoked_as == InvokedAs::Slurm && !request.exports.logs_in {
         request.exports.all = true;
     }
     let launch = Launch::new(settings, script, &request)?;
@@ -151,13 +151,13 @@ async fn submit(
     let mut submission = Submission::prepare(global, &client, settings, request, warnings).await?;
     let Submission { request, fleet, warnings, .. } = &mut submission;
     let form = launch.add_to(request, settings, fleet, warnings)?;
-    if form == Form::Frozen && name == InvokedAs::Slurm {
+    if form == Form::Frozen && invoked_as == InvokedAs::Slurm {
         warnings.push("until the upgrade is finished, few of Slurm's commands work inside this job".to_owned());
     }
 
     let message = submission.message(settings)?;
     if settings.has("test-only") {
-        submission.print_warnings(&text);
+        submission.print_warnings(&script_text);
         return submission::explain(global, &client, message).await;
     }
 
@@ -170,7 +170,7 @@ async fn submit(
     if !is_silent {
         output::print_value(global.output, &line, SubmittedJob::from(&answer), &number)?;
     }
-    submission.print_warnings(&text);
+    submission.print_warnings(&script_text);
     output::warn(&answer.warnings);
 
     if settings.has("wait") { wait(&client, answer.id, settings.has("array")).await } else { Ok(0) }

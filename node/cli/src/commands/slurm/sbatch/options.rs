@@ -109,11 +109,11 @@ pub struct Settings(BTreeMap<&'static str, Setting>);
 impl Settings {
     /// Merges the options of `sbatch`. Also returns warnings about ignored lines and variables that look like options.
     pub fn merge(script: &Script, variables: &Variables, flags: Flags) -> Result<(Self, Vec<String>), Failure> {
-        // `inactive` collects the numbers of the #SBATCH lines that Slurm would ignore. `foreign` is the number of the
-        // first line with a directive of another scheduler.
+        // `inactive_lines` collects the numbers of the #SBATCH lines that Slurm would ignore. `foreign_line` is the
+        // number of the first line with a directive of another scheduler.
         let mut directives = Vec::new();
-        let mut inactive = Vec::new();
-        let mut foreign = None;
+        let mut inactive_lines = Vec::new();
+        let mut foreign_line = None;
         let mut warnings = Vec::new();
         let origin = |number| format!("{}, line {number}", script.source);
         for (number, line) in script.lines() {
@@ -122,8 +122,8 @@ impl Settings {
                     let Flags(options) = Flags::from_directive(text, &origin(number))?;
                     directives.extend(options);
                 }
-                Line::Foreign => foreign = foreign.or(Some(number)),
-                Line::Inactive => inactive.push(number.to_string()),
+                Line::Foreign => foreign_line = foreign_line.or(Some(number)),
+                Line::Inactive => inactive_lines.push(number.to_string()),
             }
         }
 
@@ -137,14 +137,18 @@ impl Settings {
             settings.apply(source);
         }
 
-        if let Some(number) = foreign
+        if let Some(number) = foreign_line
             && !settings.has("ignore-pbs")
         {
             return Err(Failure::bad_input(format!("{}: expected #SBATCH, or --ignore-pbs", origin(number))));
         }
-        if !inactive.is_empty() {
+        if !inactive_lines.is_empty() {
             let rule = "#SBATCH counts only at the start of a line, before the first command";
-            warnings.push(format!("{}, line {}: ignored, as in Slurm: {rule}", script.source, inactive.join(", ")));
+            warnings.push(format!(
+                "{}, line {}: ignored, as in Slurm: {rule}",
+                script.source,
+                inactive_lines.join(", ")
+            ));
         }
         Ok((settings, warnings))
     }
