@@ -66,8 +66,8 @@ export function verdict(worker) {
     case "unheard": return typeof worker.heard_ms_ago !== "number" ? "fits, but has sent no heartbeat yet"
       : `fits, but its last heartbeat was ${Math.round(worker.heard_ms_ago / 1000)} s ago`;
     case "no_room":
-      if (worker.reserved) return "has room, which is reserved for a job ahead";
-      return `no room now: ${lacks()}${worker.free_by ? `; free by ${exact(worker.free_by)}` : ""}`;
+      if (worker.reserved) return "reserved for a job ahead";
+      return `busy: ${lacks()}${worker.free_by ? `; free by ${exact(worker.free_by)}` : ""}`;
     case "set_aside": return `gets no jobs${until(worker.set_aside?.until)}, because it has lost some`;
     case "lacking": return `gets no jobs; it lacks ${worker.lacking}`;
     case "ends_soon": return `runs jobs only${until(worker.ends_at)}, which is too short for the timeout`;

@@ -11,7 +11,7 @@ export function placement(told, job) {
   if (!told) return null;
   if (job.status === "HELD") return empty("The job is held.", "It joins the queue when somebody starts it.");
   if (told.standing !== "pending") return chosen(job.attempts.at(-1));
-  const ahead = typeof told.ahead !== "number" ? null : told.ahead >= MOST ? `${count(MOST)} jobs or more` : told.ahead ? plural(told.ahead, "job") : "nobody, it is the first";
+  const ahead = typeof told.ahead !== "number" ? null : told.ahead >= MOST ? `${count(MOST)} jobs or more` : plural(told.ahead, "job");
   const hasNoTimeouts = told.blocker === "no_room" && told.workers.every((worker) => !worker.free_by);
   const caveat = told.start?.kind === "expected" && hasNoTimeouts ? "; only a guess: jobs in its way have no timeout" : "";
   return [

@@ -34,17 +34,17 @@ CANCEL_TIMEOUT = 5.0
 # A job that waits for one of these needs somebody to act.
 BLOCKERS = {
     "no_worker": "there is no worker",
-    "none_suits": "no worker meets its constraints, and no pool can provide one",
-    "too_small": "no worker is large enough",
-    "draining": "the workers are draining",
-    "none_takes_jobs": "no worker takes jobs",
+    "none_suits": "no worker meets its constraints",
+    "too_small": "the workers that meet its constraints are too small",
+    "draining": "the suitable workers are being drained",
+    "none_takes_jobs": "the suitable workers are not accepting jobs",
     "secret_source": "the source of one of its secrets is down",
-    "lacking": "the workers lack a feature that it needs",
-    "ends_soon": "the workers end before its timeout would pass",
-    "barred": "the workers are for another team or owner, or do not isolate jobs, or their pool is on request",
+    "lacking": "the suitable workers are short of a resource, such as disk space",
+    "ends_soon": "the suitable workers shut down before its timeout would expire",
+    "barred": "the suitable workers are restricted to other jobs",
     "too_few_workers": "it needs more machines than there are workers that could run it",
-    "not_made": "no worker can be provisioned",
-    "held": "it is held",
+    "not_made": "no worker can be provisioned now",
+    "held": "it is held until a user starts it",
 }
 
 

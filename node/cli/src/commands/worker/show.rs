@@ -156,7 +156,7 @@ pub fn losses_text(aside: &WorkerSetAside) -> String {
 
 fn attempt_state_text(attempt: &WorkerAttempt) -> String {
     let state = json::attempt_state(attempt);
-    if attempt.taken_back { format!("{state}, taken back") } else { state.to_owned() }
+    if attempt.taken_back { format!("{state}, being evicted") } else { state.to_owned() }
 }
 
 fn drain_text(drain: &WorkerDrain) -> String {
