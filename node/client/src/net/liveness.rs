@@ -88,7 +88,8 @@ impl<S> MonitoredStream<S> {
         }
 
         if self.awaits_pong && self.poll_timeout::<()>(cx).is_ready() {
-            // The pong may have arrived unread, so wake the task and let `poll_read` decide.
+            // The timeout has passed, but the pong may be waiting in the socket. So do not fail here: wake the task,
+            // and `poll_read` fails if there is nothing to read.
             cx.waker().wake_by_ref();
         }
         result

@@ -168,8 +168,9 @@ impl SigningCa {
         Ok(leaf.pem() + &pem(self.lineage.chain()))
     }
 
-    /// The chain to send with the HTTPS certificate. The path to an external CA precedes the cross certificates,
-    /// because clients may trust that CA, and OpenSSL tries only the first issuer that it finds.
+    /// The chain to send with the HTTPS certificate. If an external CA has signed this CA, the path to the external CA
+    /// comes before the cross certificates. The order matters because clients may trust the external CA, and OpenSSL
+    /// tries only the first issuer that it finds.
     pub fn http_chain(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
         let is_external = !has_signed(self.der(), self.der());
         let external = is_external.then(|| [self.der()].into_iter().chain(self.external_issuers()));

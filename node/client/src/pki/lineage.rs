@@ -53,7 +53,8 @@ impl Lineage {
         chain: &[CertificateDer<'static>],
         mut trusted: Vec<CertificateDer<'static>>,
     ) -> Option<Self> {
-        // A cross certificate has the same public key as a CA certificate later in the chain.
+        // The chain starts with the cross certificates. They are recognized by their public keys: each of those keys
+        // occurs again later in the chain, in the CA's own certificate.
         let is_cross = |at: &usize| chain[at + 1..].iter().any(|later| public_key(later) == public_key(&chain[*at]));
         let (cross_certificates, all) = chain.split_at((0..chain.len()).take_while(is_cross).count());
 

@@ -38,8 +38,9 @@ fn is_first_level(level: &u32) -> bool {
 }
 
 impl Identity {
-    /// Increments the start counter, past the value `known` to the cluster. That value is higher if this file was
-    /// restored from an older copy. If a counter were reused, the cluster would keep the older address.
+    /// Raises the start counter above both its own value and `known`, the counter that the cluster has for this node.
+    /// `known` is higher if this file was restored from an older copy. If the node reused a counter, the cluster would
+    /// ignore the node's new address.
     pub fn count_start(&mut self, known: u64) {
         self.start_counter = self.start_counter.max(known) + 1;
     }

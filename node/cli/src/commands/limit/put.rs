@@ -64,11 +64,12 @@ impl Args {
                 global.client()?.write(&request).await?
             }
         };
-        let limit = answer.limit.ok_or_else(|| Failure::other("the limit was removed by a concurrent request"))?;
+        let stored_limit =
+            answer.limit.ok_or_else(|| Failure::other("the limit was removed by a concurrent request"))?;
 
-        let resources = super::resources(&limit).into_iter().filter(|text| !text.is_empty());
-        let resources = resources.fold(String::new(), |all, text| all + ", " + &text);
-        let limit = Limit::from(&limit);
+        let quotas = super::resources(&stored_limit).into_iter().filter(|quota| !quota.is_empty());
+        let resources = quotas.fold(String::new(), |text, quota| text + ", " + &quota);
+        let limit = Limit::from(&stored_limit);
         let max = limit.running.map_or_else(|| "any number of".to_owned(), |max| max.to_string());
         let weight = limit.weight.map(|weight| format!(", weight {weight}")).unwrap_or_default();
         let name = limit.user_name.as_ref().map_or_else(|| limit.name.clone(), |user| format!("user:{user}"));

@@ -95,22 +95,27 @@ impl Args {
         set_pool(&client, &pool, &provider).await?;
         let job = submit_job(&client, &pool, image, self.within).await?;
 
-        let checked = tokio::select! {
-            checked = timeout(self.within, watch(&client, &self.name, &pool, &job)) => Some(checked),
+        let outcome_unless_interrupted = tokio::select! {
+            outcome = timeout(self.within, watch(&client, &self.name, &pool, &job)) => Some(outcome),
             _ = signals.next() => None,
             () = hung_up => None,
         };
-        let Some(checked) = checked else {
+        let Some(outcome) = outcome_unless_interrupted else {
             clean_up(&client, &pool, &job).await?;
             return Err(Failure::other("interrupted"));
         };
 
-        // After a timeout, ask why the job is pending before the cleanup cancels it.
-        let detail = if checked.is_err() { pending_reason(&client, &job).await } else { String::new() };
+        let Ok(result) = outcome else {
+            // Ask why the job is pending before the cleanup cancels it. The timeout matters more than a failed cleanup.
+            let detail = pending_reason(&client, &job).await;
+            let _ = clean_up(&client, &pool, &job).await;
+            let within = humantime::format_duration(self.within);
+            return Err(Failure::other(format!("{} created no worker within {within}{detail}", self.name)));
+        };
+
+        // Clean up in any case. If both the check and the cleanup have failed, report the check's error.
         let cleanup = clean_up(&client, &pool, &job).await;
-        let within = humantime::format_duration(self.within);
-        let timed_out = |_| Failure::other(format!("{} created no worker within {within}{detail}", self.name));
-        let check = checked.map_err(timed_out)??;
+        let check = result?;
         cleanup?;
         output::print(global.output, &check)?;
         Ok(if check.failure.is_some() { code::FAILURE } else { 0 })
@@ -170,7 +175,7 @@ fn noop_job(pool: &str, image: String) -> QueueJobRequest {
 }
 
 /// Records when the worker reaches each phase, until the worker is gone or a failure occurs.
-async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result<ProviderCheck, Failure> {
+async fn watch(client: &Client, provider: &str, pool: &str, job_id: &str) -> Result<ProviderCheck, Failure> {
     let started = Instant::now();
     let mut check = ProviderCheck { provider: provider.to_owned(), steps: Vec::new(), failure: None, message: None };
     loop {
@@ -195,8 +200,8 @@ async fn watch(client: &Client, provider: &str, pool: &str, job: &str) -> Result
             return Ok(check);
         }
 
-        // Read the job after the worker. If the worker is gone, the job then already has its result.
-        let job = get(client, job, false).await?;
+        // Fetch the job only after the worker. In this order, if the worker is gone, the job already has its result.
+        let job = get(client, job_id, false).await?;
         let is_gone = worker.is_some_and(|worker| worker.phase == "gone");
         if job.state() != JobState::Succeeded && (is_gone || has_ended(&job)) {
             check.failure = Some("job_failed".to_owned());

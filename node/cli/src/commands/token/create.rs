@@ -165,20 +165,22 @@ async fn create(
     let too_old = |flag: &str, feature: &str| {
         Failure::other(format!("{flag}: the node runs a release without {feature}; upgrade the cluster first"))
     };
+    // An old node ignores `--for`, and then rejects the request because it names no role.
     let answer = client.write(&message).await.map_err(|failure| match failure.field.as_deref() {
         Some("role") if role.is_none() => too_old("--for", "multiple keys per user"),
         _ => failure,
     })?;
 
     // Check that the node has understood each flag. An old node ignores unknown fields and creates the wrong token,
-    // which is harmless because its secret is never printed. Each row is (flag, feature, whether it was understood).
-    let fields = [
-        ("--name", "names", answer.name == message.name),
-        ("--for", "multiple keys per user", answer.user.is_some() || message.user.is_empty()),
-        ("--team", "teams", answer.team == message.team),
-    ];
-    if let Some((flag, feature, _)) = fields.into_iter().find(|(.., is_known)| !is_known) {
-        return Err(too_old(flag, feature));
+    // which is harmless because its secret is never printed.
+    if answer.name != message.name {
+        return Err(too_old("--name", "names"));
+    }
+    if !message.user.is_empty() && answer.user.is_none() {
+        return Err(too_old("--for", "multiple keys per user"));
+    }
+    if answer.team != message.team {
+        return Err(too_old("--team", "teams"));
     }
 
     let invalid = || Failure::other("invalid response from the node");

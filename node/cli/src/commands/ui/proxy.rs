@@ -86,19 +86,19 @@ async fn forward(State(shared): State<ProxyState>, request: Request) -> Result<R
     })?;
 
     let is_download = head.method == Method::POST && head.uri.path().ends_with("/download");
-    let in_form = if is_download { form_key(&bytes) } else { None };
-    let presented_key = in_form.or_else(|| bearer(&head.headers));
-    let Some(presented_key) = presented_key else {
+    let key_in_form = if is_download { form_key(&bytes) } else { None };
+    let Some(presented_key) = key_in_form.or_else(|| bearer(&head.headers)) else {
         let message = "the key of this `hodei-node ui` or an API key is required, as `Authorization: Bearer KEY`";
         return Err(error::unauthenticated(message).into());
     };
-    // Any key other than the proxy's own is an API key, which the node verifies.
-    let api_key = (sha256(presented_key.as_bytes()) != shared.key_hash).then(|| format!("Bearer {presented_key}"));
 
     // Drop the body of a download, which holds only the key.
     let mut outgoing = UpstreamRequest::new(&head, if is_download { Bytes::new() } else { bytes.clone() });
-    if let Some(api_key) = api_key {
-        let value = HeaderValue::from_str(&api_key).map_err(|_| error::unauthenticated("invalid API key"))?;
+    // Any key other than the proxy's own is an API key, which the node verifies.
+    let is_proxy_key = sha256(presented_key.as_bytes()) == shared.key_hash;
+    if !is_proxy_key {
+        let authorization = format!("Bearer {presented_key}");
+        let value = HeaderValue::from_str(&authorization).map_err(|_| error::unauthenticated("invalid API key"))?;
         outgoing.headers.insert(header::AUTHORIZATION, value);
     }
 
@@ -110,7 +110,8 @@ async fn forward(State(shared): State<ProxyState>, request: Request) -> Result<R
     })?;
 
     if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-        // This node cannot reach the nodes that store the job's output. Send the dashboard's retry to another node.
+        // The only 503 that `send` passes on means that this node cannot reach the nodes that store a job's output.
+        // Switch servers, so that the dashboard's retry goes to another node.
         shared.client.next_server();
     }
     for name in STRIPPED_HEADERS {

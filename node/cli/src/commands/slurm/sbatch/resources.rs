@@ -159,8 +159,8 @@ impl Resources {
         Ok(())
     }
 
-    /// Rejects option values that Hodei does not implement, but only if they would make a difference, which takes
-    /// several GPUs, tasks or machines.
+    /// Rejects option values that Hodei does not implement, but only if they would affect this job. They can affect
+    /// only jobs with several GPUs, tasks or machines.
     fn check_layout(&self, settings: &Settings) -> Result<(), Failure> {
         let has_gpus_per_task = self.variables.contains_key("SLURM_GPUS_PER_TASK");
         let tasks_share_gpus = self.gpus > 1 && self.tasks > self.machines && !has_gpus_per_task;
@@ -176,7 +176,9 @@ impl Resources {
         if self.machines == 1 {
             return Ok(());
         }
-        settings.read("array", |_| Err::<(), _>("expected one machine for each task of an array"))?;
+        if let Some(setting) = settings.get("array") {
+            return Err(setting.reject("expected one machine for each task of an array"));
+        }
         settings.read("no-kill", |answer| match answer {
             "off" => Ok(()),
             _ => Err("a job on several machines always ends or starts again when one of them is lost"),
@@ -202,13 +204,16 @@ fn machines(settings: &Settings, warnings: &mut Vec<String>) -> Result<u64, Fail
     let minimum = settings.read("nodes", values::nodes)?.unwrap_or(listed_hosts);
 
     let source = settings.get("nodes").or_else(|| settings.get("nodelist"));
-    if let Some(setting) = source.filter(|_| max_machines(settings).is_some_and(|maximum| maximum < needed_for_tasks)) {
+    let allows_too_few = max_machines(settings).is_some_and(|maximum| maximum < needed_for_tasks);
+    if allows_too_few && let Some(setting) = source {
         return Err(setting.reject(format_args!("expected {needed_for_tasks}, as --ntasks and --ntasks-per-node need")));
     }
 
     // As in Slurm, a job gets no more machines than it has tasks.
     let machines = minimum.max(needed_for_tasks).min(tasks.unwrap_or(u64::MAX));
-    if let Some(setting) = source.filter(|_| machines < minimum) {
+    if machines < minimum
+        && let Some(setting) = source
+    {
         warnings.push(setting.message(format_args!("the job gets only {machines}, one machine for each task")));
     }
 
