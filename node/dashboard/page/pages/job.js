@@ -130,7 +130,7 @@ const runs = (noun, items, address) =>
     items, "number", (run) => {
       const href = address(run);
       return [
-        href ? anchor(href, run.number, "name") : run.number, status(run.status, run.reason?.kind === "taken_back" ? "Taken back" : undefined),
+        href ? anchor(href, run.number, "name") : run.number, status(run.status, run.reason?.kind === "taken_back" ? "Evicted" : undefined),
         run.worker_id && link("workers", run.worker_id, /** @type {any} */ (run).hostname), ago(run.started_at), took(run.started_at, run.completed_at),
         [reason(run.reason), "entry" in run && run.entry && el("small", `entry: ${run.entry}`)],
         href && anchor(href, "Log"),
