@@ -321,7 +321,7 @@ pub fn find(dir: &Path, is_legacy: bool, timeout: &RecoveryTimeout) -> io::Resul
             while socket.receive_within(KILL_TIMEOUT)?.is_some() {}
         }
 
-        // The watchdog may be about to exit, so connect again.
+        // There was no reply. Connect again: if the watchdog has exited by then, the refused connection shows it.
         thread::sleep(Duration::from_millis(1));
     }
 }

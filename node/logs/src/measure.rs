@@ -54,10 +54,10 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
         let mut swept_removals = removals();
         let mut last_sweep = Instant::now();
         let mut swept_at = Millis(0);
-        let mut must_sweep = false;
+        let mut round_sweeps = false;
         loop {
             let started_at = Instant::now();
-            if must_sweep {
+            if round_sweeps {
                 let current_removals = removals();
                 if let Some(at) = sweep(&hub, &bundles).await {
                     swept_removals = current_removals;
@@ -78,22 +78,22 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
             let round_time = started_at.elapsed();
             let round_ended_at = Instant::now();
             // The leader ignores an excess that was measured without a sweep, so a sweep must follow soon.
-            let is_unswept = hub.is_full() && !must_sweep;
+            let is_full_without_sweep = hub.is_full() && !round_sweeps;
 
             // Poll the disk until the next round is due. The loop yields whether that round starts with a sweep.
-            must_sweep = loop {
+            round_sweeps = loop {
                 sleep(POLL_INTERVAL).await;
                 let space = hub.space().clone();
                 // Growing by 0 bytes only refreshes the free disk space.
                 let _ = blocking(move || Ok(space.grow(0, 0))).await;
                 bundles.unpin_recorded();
 
-                let has_removed = swept_removals != removals();
+                let has_new_removals = swept_removals != removals();
                 let has_run_out = hub.space().has_run_out();
                 let lacks_space = is_short_of_space(&hub) || has_run_out;
-                let is_measurement_stale = has_removed || has_run_out || is_unswept;
+                let is_measurement_stale = has_new_removals || has_run_out || is_full_without_sweep;
                 if round_ended_at.elapsed() >= round_delay(round_time, lacks_space, is_measurement_stale) {
-                    break lacks_space || has_removed || last_sweep.elapsed() >= SWEEP_INTERVAL;
+                    break lacks_space || has_new_removals || last_sweep.elapsed() >= SWEEP_INTERVAL;
                 }
             };
         }

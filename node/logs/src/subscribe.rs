@@ -552,7 +552,8 @@ impl AttemptReader {
     /// Returns the current feed and marks it as seen, so that only later changes wake the subscriber.
     fn current_feed(&mut self) -> Feed {
         let feed = self.feed.borrow_and_update().clone();
-        // Entries that this node cannot cache are pulled repeatedly, so they are not progress.
+        // New entries restart the timer for missing entries, unless this node cannot cache them: it would then pull
+        // the same entries forever.
         if std::mem::replace(&mut self.pulled, feed.pulled) != feed.pulled && feed.cache_error.is_none() {
             self.timer.record_data(Instant::now());
         }

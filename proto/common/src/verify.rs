@@ -137,6 +137,7 @@ fn webpki(
 /// Maps errors that only an untrusted issuer can cause to `UnknownIssuer`.
 ///
 /// - Date errors: the dates of trust anchors are not checked, and a leaf is verified within its own validity period.
+///   So the bad date belongs to a CA in the chain that is not a trust anchor.
 /// - Path-building limits: all CAs in a chain have the same name, so a search that finds no anchor can hit a limit.
 #[must_use]
 pub fn map_issuer_error(error: Error) -> Error {

@@ -1,7 +1,7 @@
-//! The connection that all attempts share for file transfers and for reaching rank 0 of their gangs, and the retry
-//! policy of transfers.
+//! The connection to a node that all attempts share. They use it to transfer files, and to reach rank 0 of a gang. This
+//! module also has the retry policy of transfers.
 //!
-//! The connection goes to the session's gateway, because other nodes may not have applied the agent's attempts yet.
+//! The connection goes to the session's gateway, because other nodes may not know yet which attempts this agent has.
 //! After a failure it goes to the next node. All calls pass [encoded](crate::link::rpc) messages.
 
 use std::{

@@ -24,7 +24,8 @@ view! {
         /// Variables that are added to the job's clean environment.
         pub env: BTreeMap<String, String>,
         /// The names of the variables that were captured from the submitter's environment. Only the job's owner sees
-        /// them in `env`. For the owner, `["*", "!A"]` means all but A. Absent if there are none.
+        /// them in `env`. The owner may get the short form `["*", "!A"]`: every variable in `env` except A. Absent if
+        /// there are none.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         #[schema(required = false)]
         pub captured_env: Vec<String>,

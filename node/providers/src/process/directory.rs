@@ -233,7 +233,7 @@ impl WorkerDirectory {
 
     /// Whether a process of the worker is alive, or another call is about to start one.
     pub(crate) fn is_locked(&self) -> Result<bool, Failure> {
-        // Try a shared lock. With an exclusive one, a concurrent check could see it and conclude that the worker lives.
+        // If this check took an exclusive lock, a concurrent check could mistake that lock for a live worker's.
         Ok(self.try_lock(File::try_lock_shared)?.is_none())
     }
 

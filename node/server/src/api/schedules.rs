@@ -268,11 +268,11 @@ impl Schedules {
             return Ok(RunResult::Pipeline);
         }
 
-        self.submit(call, state, name, at, RunMode::Submit).await
+        self.submit_run(call, state, name, at, RunMode::Submit).await
     }
 
     /// Submits the schedule's job or pipeline for the due time `at`, or only checks it. Returns which kind it is.
-    async fn submit(
+    async fn submit_run(
         &self,
         call: Call,
         state: &State,
@@ -290,6 +290,7 @@ impl Schedules {
             ("HODEI_DUE_TIME".to_owned(), due),
         ]);
 
+        // A single job takes the path of `job submit`, which has a separate function for dry runs.
         if !source.is_pipeline() {
             let mut request = definitions::job(JobId(id), name, &source, &env)?;
             request.team = schedule.team().or(request.team);
@@ -301,6 +302,7 @@ impl Schedules {
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
 
+        // A pipeline takes the path of `pipeline run`, which handles dry runs itself.
         let Source { file, params, bundles, template, author, has_current_dialect, .. } = source;
         let template = template.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default();
         let request = RunPipelineRequest {
@@ -323,7 +325,7 @@ impl Schedules {
     /// # Errors
     /// As for [`Schedules::start`].
     pub async fn check_run(&self, call: Call, state: &State, name: &str, at: WallTime) -> Result<(), Status> {
-        self.submit(call, state, name, at, RunMode::DryRun).await.map(drop)
+        self.submit_run(call, state, name, at, RunMode::DryRun).await.map(drop)
     }
 
     /// Cancels a run that the schedule's next run replaces. A pipeline that is rolling back after a failure continues.

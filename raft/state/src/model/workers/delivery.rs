@@ -47,7 +47,7 @@ pub struct Delivery {
     pub architecture: String,
     pub lifetime_ms: Option<u64>,
     pub at: Millis,
-    /// How many orders in a row have supplied a machine that got no job. Concurrent orders count as one.
+    /// How many consecutive machines of the pool got no job. Machines that were ordered together count as one.
     pub(crate) unused_tries: u32,
     pub(crate) extensions: Extensions,
 }
