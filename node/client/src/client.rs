@@ -538,7 +538,8 @@ mod tests {
 
     #[test]
     fn a_server_that_is_down_hides_no_refusal() {
-        let tries = FailedTries { last: "n3: down".into(), refusal: "n2: another CA".into(), ..FailedTries::default() };
+        let tries =
+            FailedTries { last_reason: "n3: down".into(), refusal: "n2: another CA".into(), ..FailedTries::default() };
         assert!(tries.failure(RequestKind::Read).message.ends_with("n3: down; n2: another CA"));
     }
 

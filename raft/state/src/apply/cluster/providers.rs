@@ -10,7 +10,7 @@ use crate::{
     model::{
         events::{EndReason, Event},
         ids::{Caller, JobId, Millis, Role, TokenId, WorkerId},
-        job::{Attempt, Deadline, EndedBy, Eviction, Job, JobState, Reason, finish},
+        job::{Attempt, Deadline, EndedBy, Eviction, JobState, Reason, finish},
         outcome::{Outcome, Refusal},
         provider::{
             COST_CONTROL_LEVEL, Failure, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderError, ProviderState,
