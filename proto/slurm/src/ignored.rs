@@ -3,7 +3,7 @@
 use crate::getopt::Opt;
 
 /// These options are safe to ignore: they label a job, tune its speed, or permit something that Hodei never does. The
-/// same holds for `--comment`, `--mail-*` and `--qos`, which are not listed here.
+/// same holds for `--comment`, `--mail-user` and `--qos`, which are not listed here.
 pub const IGNORED: &[Opt] = &[
     Opt::value("acctg-freq"),
     Opt::value("clusters").short('M'),

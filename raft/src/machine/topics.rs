@@ -173,6 +173,8 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::UserName(_)
         | RowKey::SecretUsers(_)
         | RowKey::Profile(_)
+        | RowKey::Notification(_)
+        | RowKey::NotificationCounters
         | RowKey::ArchiveMark
         | RowKey::Retention
         | RowKey::ClockSteps

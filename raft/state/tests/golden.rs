@@ -221,6 +221,7 @@ fn kind(command: &Command) -> &'static str {
         Command::LinkSecret(_) => "LinkSecret",
         Command::Retention(_) => "Retention",
         Command::StartRound { .. } => "StartRound",
+        Command::RemoveNotification { .. } => "RemoveNotification",
         Command::ChangeScheduler(_) => "ChangeScheduler",
     }
 }

@@ -13,6 +13,7 @@ mod golden;
 mod lease_table;
 mod leases;
 mod malformed;
+mod notifications;
 mod placement;
 mod properties;
 mod provisioning;

@@ -86,6 +86,7 @@ fn required_right(command: &Command) -> Right<'_> {
         | Command::AddBundle { .. }
         | Command::PlaceBundles { .. }
         | Command::MarkArchived { .. }
+        | Command::RemoveNotification { .. }
         | Command::Reseal(_)
         | Command::RetireNode(_) => Right::Node,
         Command::RemoveNode { .. }

@@ -107,6 +107,9 @@ impl State {
             Command::SubmitJob(submission) => self.submit_job(context, submission),
             Command::CancelJob { job, reason } => self.cancel_job(context, *job, reason),
             Command::RemoveJobs { jobs } => self.remove_jobs(context, jobs),
+            Command::RemoveNotification { number, result, extensions: _ } => {
+                Ok(self.remove_notification(*number, *result))
+            }
 
             &Command::Assign { job, attempt, on, heartbeat, choice } => {
                 self.assign(context, job, attempt, Assignment { session: on, heartbeat, choice }, CapacityCheck::Free)

@@ -8,6 +8,7 @@ use crate::model::{
     access::{Rights, TokenBinding},
     ids::{KeyId, UserId},
     key::Scope,
+    notification::NOTIFICATIONS_LEVEL,
     team::{CHARGING_LEVEL, HANDOVER_LEVEL, TEAMS_LEVEL},
 };
 
@@ -79,6 +80,12 @@ pub enum AccessCommand {
         is_member: bool,
         extensions: Extensions,
     },
+    /// Sets or removes the address for a user's notifications.
+    SetEmail {
+        user: UserId,
+        email: Option<String>,
+        extensions: Extensions,
+    },
 }
 
 impl AccessCommand {
@@ -97,6 +104,7 @@ impl AccessCommand {
             | Self::TransferWork { .. } => TEAMS_LEVEL,
             Self::SetDefaultTeam { .. } => CHARGING_LEVEL,
             Self::SetMember { .. } => HANDOVER_LEVEL,
+            Self::SetEmail { .. } => NOTIFICATIONS_LEVEL,
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::model::{
     interactive::Interactive,
     job::AttemptUsage,
     limit::{Measure, QueueOptions},
+    notification::NotifyOn,
     provider::{Pool, ProvisionedWorker},
 };
 
@@ -82,6 +83,8 @@ command_fields! {
         15, level 6, pub EXCLUSIVE: ();
         /// The job is a rollback.
         16, level 6, pub UNDOES: RollbackTargets, large();
+        /// See [`crate::pipeline::JobOptions::NOTIFY`].
+        17, level 7, pub NOTIFY: NotifyOn;
     };
     CreatePipeline in CreatePipeline(command) => command.extensions, CreatePipeline {
         /// The pipeline has a file, so its jobs start only after all of them are submitted. The value is the pipeline
@@ -104,6 +107,8 @@ command_fields! {
         /// Only jobs that undo other jobs count as rollbacks, instead of every failure handler
         /// ([`crate::dependencies::ROLLBACK_LEVEL`]).
         9, level 6, pub ROLLBACK_RULES: ();
+        /// See [`crate::pipeline::Pipeline::NOTIFY`]. Only for pipelines with a file, because others have no final end.
+        10, level 7, pub NOTIFY: NotifyOn;
     };
     JobFinished in JobFinished(command) => command.extensions, JobFinished {
         1, level 4, pub USAGE: AttemptUsage;

@@ -31,6 +31,7 @@ use crate::model::{
     ids::Role,
     job::{Deadline, Eviction, Reason, StartFailure},
     limit::{EACH_USER, EACH_USER_LEVEL},
+    notification::NOTIFICATIONS_LEVEL,
     spec::{Body, Extras, JobSpec, OutputPolicy},
 };
 
@@ -145,6 +146,7 @@ impl Command {
             | Self::LinkSecret(_)
             | Self::ProcessEnded { .. }
             | Self::MarkArchived { .. } => 4,
+            Self::RemoveNotification { .. } => NOTIFICATIONS_LEVEL,
             Self::StartRound { .. } => 5,
             Self::ChangeScheduler(_) => 6,
         }

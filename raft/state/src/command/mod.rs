@@ -31,6 +31,7 @@ use crate::model::{
         AttemptRef, Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId,
     },
     job::{LogEnd, Reason},
+    notification::DeliveryResult,
     provider::{Failure, Phase, ProviderState, ProvisionedWorker},
     registry::SessionRef,
     score::{Choice, WeightsChange},
@@ -489,6 +490,12 @@ pub enum Command {
     },
     /// [`Command::ConfigureScheduler`] with further settings. Needs feature level 6.
     ChangeScheduler(Box<SchedulerChange>),
+    /// The leader has delivered a notification, or has given up on it. Needs feature level 7.
+    RemoveNotification {
+        number: u64,
+        result: DeliveryResult,
+        extensions: Extensions,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,6 +21,7 @@ use crate::model::{
     ids::{JobId, PipelineId},
     interactive::Interactive,
     limit::QueueOptions,
+    notification::NotifyOn,
 };
 
 /// The feature level of [`SubmitWithOptions::WARM`] and [`SubmitWithOptions::SETUP_TIMEOUT`].
@@ -45,6 +46,7 @@ pub struct Submission {
     pub team: Option<String>,
     pub charged_team: Option<String>,
     pub warm: Option<String>,
+    pub notify: Option<NotifyOn>,
     pub setup_timeout_ms: Option<u64>,
     pub machines: Option<u32>,
     pub has_captured_env: bool,
@@ -73,6 +75,7 @@ impl Submission {
         set_if_some(&mut extensions, SubmitWithOptions::TEAM, self.team);
         set_if_some(&mut extensions, SubmitWithOptions::CHARGED_TEAM, self.charged_team);
         set_if_some(&mut extensions, SubmitWithOptions::WARM, self.warm);
+        set_if_some(&mut extensions, SubmitWithOptions::NOTIFY, self.notify);
         set_if_some(&mut extensions, SubmitWithOptions::SETUP_TIMEOUT, self.setup_timeout_ms);
         set_if_some(&mut extensions, SubmitWithOptions::MACHINES, self.machines);
         set_if_some(&mut extensions, SubmitWithOptions::CAPTURED, self.has_captured_env.then_some(()));
@@ -161,6 +164,7 @@ impl Submission {
             team: extensions.get(SubmitWithOptions::TEAM)?,
             charged_team: extensions.get(SubmitWithOptions::CHARGED_TEAM)?,
             warm,
+            notify: extensions.get(SubmitWithOptions::NOTIFY)?,
             setup_timeout_ms,
             machines: extensions.get(SubmitWithOptions::MACHINES)?,
             has_captured_env: extensions.get(SubmitWithOptions::CAPTURED)?.is_some(),

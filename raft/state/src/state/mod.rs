@@ -13,6 +13,7 @@ mod handlers;
 pub mod index;
 mod limits;
 pub(crate) mod location;
+mod notifications;
 mod pipelines;
 pub mod providers;
 mod registry;

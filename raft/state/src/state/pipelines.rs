@@ -61,6 +61,7 @@ impl State {
             dependencies: options.dependency_state().map(to_dependencies),
             queuing: QueueOptions::of(options, job.submitted_at),
             interactive: options.interactive(),
+            notify: options.notify(),
             team: options.team(),
             charged_team: options.only_charged_team(),
             warm: options.warm(),

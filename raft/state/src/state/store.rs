@@ -325,7 +325,8 @@ impl State {
         };
 
         let job = self.with_recovery_delay(job, &spec);
-        self.indexes.change_job(old, &job, &spec, self.job_options.get(&job.id), stamp);
+        let options = self.job_options.get(&job.id);
+        self.indexes.change_job(old, &job, &spec, options, stamp);
         self.indexes.set_declined(&job, || self.attempts.get(&(job.id, job.attempt)));
 
         let id = job.id;
@@ -333,6 +334,10 @@ impl State {
         let after = job.state;
         self.jobs.put(id, job, &mut self.dirty);
 
+        let has_just_ended = after.is_terminal() && !before.is_terminal();
+        if has_just_ended && let Some(on) = options.and_then(JobOptions::notify) {
+            self.notify_of_job(id, on);
+        }
         self.count_in_pipeline(id, Some(before), Some(after));
         self.count_in_array(id, before, after);
         if after.is_terminal() {

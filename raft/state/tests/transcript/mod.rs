@@ -4,6 +4,7 @@ mod cas;
 mod files;
 mod limits;
 mod names;
+mod notifications;
 mod parse;
 mod pipelines;
 mod providers;
@@ -125,6 +126,7 @@ impl Runner {
             }
             "bytes" => Ok(format!("{} bytes", self.state.estimated_memory_bytes(Millis(self.now)))),
             "usage" => Ok(limits::usage(&self.state, arguments.number("wall", self.now)?)),
+            "notifications" => Ok(notifications::show(&self.state, Millis(self.now))),
             "stamp" => Ok(format!("stamp {}", self.state.stamp().0)),
             "batch" => {
                 self.batching = arguments.word(0)? == "begin";

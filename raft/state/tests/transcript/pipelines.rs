@@ -15,6 +15,7 @@ use hodei_state::{
     gang::Assignment,
     ids::{JobId, Millis},
     interactive::Interactive,
+    notification::NotifyOn,
     pipeline::{JobCounts, Pipeline},
     score::Choice,
     spec::Body,
@@ -103,6 +104,9 @@ fn create(arguments: &Arguments<'_>) -> Parsed<Command> {
         extensions =
             extensions.with(CreatePipeline::JOB_LIMITS, &arguments.all("job-limit").map(str::to_string).collect());
     }
+    if let Some(on) = arguments.text("notify").and_then(NotifyOn::from_name) {
+        extensions = extensions.with(CreatePipeline::NOTIFY, &on);
+    }
     let retry_of = arguments.text("retry-of").map(names::pipeline).transpose()?;
     Ok(Command::CreatePipeline(Box::new(CreatePipeline {
         pipeline: names::pipeline(arguments.word(0)?)?,
@@ -130,6 +134,9 @@ fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
     }
     if let Some(condition) = condition(arguments)? {
         extensions = extensions.with(SubmitWithOptions::CONDITION, &condition);
+    }
+    if let Some(on) = arguments.text("notify").and_then(NotifyOn::from_name) {
+        extensions = extensions.with(SubmitWithOptions::NOTIFY, &on);
     }
     if let ms @ 1.. = arguments.number("setup-timeout", 0)? {
         extensions = extensions.with(SubmitWithOptions::SETUP_TIMEOUT, &ms);

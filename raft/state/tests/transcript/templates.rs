@@ -33,7 +33,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
         "remove-template" => {
             ("u1", Command::RemoveTemplate(RemoveByName { name: name()?, extensions: Extensions::default() }))
         }
-        _ => return super::providers::envelope(arguments),
+        _ => return super::notifications::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;
     Ok(Some(Envelope { caller, command }))

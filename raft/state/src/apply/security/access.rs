@@ -38,6 +38,7 @@ impl State {
             AccessCommand::PutTeam { name, members, extensions: _ } => self.put_team(name, members),
             AccessCommand::RemoveTeam { name, extensions: _ } => self.remove_team(context, name),
             AccessCommand::SetAccount { user, account, extensions: _ } => self.set_account(*user, account.as_deref()),
+            AccessCommand::SetEmail { user, email, extensions: _ } => self.set_email(*user, email.as_deref()),
             AccessCommand::TransferWork { from, to, extensions: _ } => self.transfer_work(context, *from, *to),
             AccessCommand::SetDefaultTeam { user, team, extensions: _ } => {
                 self.set_default_team(*user, team.as_deref())

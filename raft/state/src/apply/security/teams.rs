@@ -1,4 +1,4 @@
-//! Commands for teams, for the accounts and default teams of users, and for the transfer of a user's work.
+//! Commands for teams, for the accounts, addresses and default teams of users, and for the transfer of a user's work.
 
 use super::access::distinct;
 use crate::{
@@ -9,6 +9,7 @@ use crate::{
         events::Event,
         ids::{Caller, UserId},
         limit::Group,
+        notification::check_email,
         outcome::{Outcome, Refusal},
         provider::name_key,
         schedule::Schedule,
@@ -133,6 +134,22 @@ impl State {
         }
 
         self.change_profile(user, |profile| profile.account = account.map(str::to_owned));
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::apply) fn set_email(&mut self, user: UserId, email: Option<&str>) -> Result {
+        if let Some(email) = email {
+            check_email(email)?;
+        }
+        self.check_user_exists(user)?;
+        if self.email_of(Caller::User(user)).as_deref() == email {
+            return Ok(Outcome::Unchanged);
+        }
+
+        self.change_profile(user, |profile| match email {
+            Some(email) => profile.extensions.set(Profile::EMAIL, &email.to_owned()),
+            None => profile.extensions.remove(Profile::EMAIL),
+        });
         Ok(Outcome::Done)
     }
 

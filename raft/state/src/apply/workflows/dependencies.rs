@@ -144,6 +144,7 @@ impl State {
             .with(JobOptions::CONDITION, new.condition.as_ref())
             .with(JobOptions::INTERACTIVE, new.interactive.as_ref())
             .with(JobOptions::WARM, &new.warm)
+            .with(JobOptions::NOTIFY, &new.notify)
             .with(JobOptions::SETUP_TIMEOUT, &new.setup_timeout_ms)
             .with(JobOptions::MACHINES, &new.machines)
             .with(JobOptions::CAPTURED, new.has_captured_env.then_some(&()))

@@ -70,6 +70,8 @@ impl State {
         let labels = create.extensions.get(CreatePipeline::LABELS)?;
         let replace = create.extensions.get(CreatePipeline::REPLACE)?;
         check(replace.is_none() || has_file_and_ancestry, "replace", "a pipeline with a file")?;
+        let notify = create.extensions.get(CreatePipeline::NOTIFY)?;
+        check(notify.is_none() || has_file, "notify", "a pipeline with a file")?;
 
         let retried_team = retry_of.and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
         let team = self.checked_team(create.extensions.get(CreatePipeline::TEAM)?, retried_team)?;
@@ -85,6 +87,7 @@ impl State {
             .with(Pipeline::ROLLBACK_RULES, create.extensions.has(CreatePipeline::ROLLBACK_RULES).then_some(&()))
             .with(Pipeline::LABELS, &labels)
             .with(Pipeline::REPLACE, &replace)
+            .with(Pipeline::NOTIFY, &notify)
             .with(Pipeline::CHARGED_TEAM, &charged_team.filter(|_| team.is_none()))
             .with(Pipeline::PROGRESS, &progress)
             .with(Pipeline::TEAM, &team);
@@ -240,6 +243,7 @@ impl State {
             let emits_ends = self.feature_level() >= SCHEDULED_PIPELINES_LEVEL;
             if let Some(pipeline) = self.pipeline(id).filter(|pipeline| emits_ends && pipeline.has_ended()) {
                 self.emit(&Event::PipelineEnded { pipeline: id, result: self.pipeline_result(pipeline) });
+                self.notify_of_pipeline(id);
             }
         }
     }

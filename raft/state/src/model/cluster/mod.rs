@@ -2,5 +2,6 @@
 
 pub mod clock_step;
 pub mod events;
+pub mod notification;
 pub mod registry;
 pub mod retention;

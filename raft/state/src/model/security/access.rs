@@ -57,6 +57,8 @@ pub struct Profile {
 row_fields!(Profile {
     /// The user's default team. It always names an existing team.
     1, level 6, pub TEAM: String => team;
+    /// The address for the user's notifications.
+    2, level 7, pub EMAIL: String => email;
 });
 
 /// An additional or revoked public key of a user. The row's key is the SHA-256 of the public key.

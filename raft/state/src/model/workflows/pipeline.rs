@@ -24,6 +24,7 @@ use crate::{
         interactive::Interactive,
         job::JobState,
         limit::Group,
+        notification::NotifyOn,
         provider::name_key,
         team::Ownership,
     },
@@ -104,6 +105,8 @@ row_fields!(JobOptions {
     /// The job is a failure handler that runs although its pipeline is cancelled, because a failure had triggered it
     /// before the cancellation.
     15, level 6, pub(crate) SPARED: ();
+    /// Which results the owner is notified of. Not copied to tasks.
+    16, level 7, pub NOTIFY: NotifyOn => notify;
 });
 
 impl JobOptions {
@@ -253,6 +256,8 @@ row_fields!(Pipeline {
     /// In this pipeline, only jobs that undo other jobs count as rollbacks. Without this flag, every failure handler
     /// does ([`crate::dependencies::ROLLBACK_LEVEL`]).
     11, level 6, pub(crate) ROLLBACK_RULES: ();
+    /// Which results the owner is notified of.
+    12, level 7, pub NOTIFY: NotifyOn => notify;
 });
 
 /// The concurrency limits that a pipeline needs in order to run.

@@ -15,8 +15,8 @@ use self::{
 use super::{CorruptRow, index::Indexes};
 use crate::format::codec;
 use crate::model::{
-    access, array, ca, clock_step, dependencies, files, job, limit, pipeline, provider, registry, retention, schedule,
-    secret, secret_link, secrets_key, team, template, usage,
+    access, array, ca, clock_step, dependencies, files, job, limit, notification, pipeline, provider, registry,
+    retention, schedule, secret, secret_link, secrets_key, team, template, usage,
 };
 use crate::model::{
     events::EventPosition,
@@ -256,4 +256,7 @@ rows! {
     56, level 5, Usage(day: u32, owner: Caller, account: u64) => usage: Table<usage::DailyUsage>,
         |row| row.account.owner == owner;
     57, level 6, ClockSteps => clock_steps: Table<clock_step::ClockSteps>;
+    /// An undelivered notification, by its number.
+    58, level 7, Notification(number: u64) => notifications: Table<notification::Notification>;
+    59, level 7, NotificationCounters => notification_counters: Table<notification::NotificationCounters>;
 }
