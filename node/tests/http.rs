@@ -17,7 +17,7 @@ use hodei_cli::Proxy;
 use hodei_client::{Client, pki::user_files::read_identity};
 use hodei_common::verify::ANY_NODE;
 use hodei_server::{
-    config::{Audit, Config, FinalizeAfter, Http, Raft, sources::Sources, web::Web},
+    config::{Audit, Config, FinalizeAfter, Hook, Http, Raft, sources::Sources, web::Web},
     data_dir::DataDir,
     pki::credentials::Credentials,
     startup::{
@@ -91,6 +91,7 @@ fn start() -> Started {
         backup: None,
         archive: None,
         alerts: None,
+        notify: Some(Hook { command: "/bin/true".into() }),
     };
     let sockets = Some(Sockets { grpc, http: Some(http) });
     let node = Node { config, dir, sockets, sources: Sources::default() };

@@ -8,6 +8,7 @@ mod forward;
 mod held;
 pub mod http;
 mod lifecycle;
+mod notifications;
 mod pipelines;
 mod sbatch;
 pub mod schedules;

@@ -102,6 +102,7 @@ fn all_routes() -> OpenApiRouter<Api> {
         .routes(routes!(access::rename))
         .routes(routes!(access::set_account))
         .routes(routes!(access::set_default_team))
+        .routes(routes!(access::set_email))
         .routes(routes!(access::transfer))
         .routes(routes!(access::create_token))
         .routes(routes!(teams::list))

@@ -222,6 +222,7 @@ serve! {
         rename_user(call; RenameUserRequest) -> RenameUserResponse;
         set_account(call; SetAccountRequest) -> SetAccountResponse;
         set_default_team(call; SetDefaultTeamRequest) -> SetDefaultTeamResponse;
+        set_email(call; SetEmailRequest) -> SetEmailResponse;
         transfer_work(call; TransferWorkRequest) -> TransferWorkResponse;
         set_rights(call; SetRightsRequest) -> SetRightsResponse;
         set_retention(call; SetRetentionRequest) -> Retention;

@@ -8,9 +8,9 @@
 //! | accepts requests | [`grpc`], [`ports`] |
 //! | answers them | [`schedule_runner`], [`api`] |
 //! | watches the node | [`metrics`], [`doctor`], [`archive`], [`backup`], [`audit`] |
-//! | runs jobs | [`gateway`], [`leader`], [`provisioning`], [`secret_sources`], [`definitions`], [`describe`] |
+//! | runs jobs | [`gateway`], [`notifier`], [`leader`], [`provisioning`], [`secret_sources`], [`definitions`], [`describe`] |
 //! | keeps the cluster together | [`pki`], [`members`] |
-//! | is used by all | [`config`], [`data_dir`], [`operations`], [`secrets`], [`instruments`], [`logging`], [`error`], [`mod@size`] |
+//! | is used by all | [`config`], [`data_dir`], [`hook`], [`operations`], [`secrets`], [`instruments`], [`logging`], [`error`], [`mod@size`] |
 //!
 //! The output of jobs is in `hodei-logs`, below this crate. The HTTP API is in `hodei-http`, above it.
 
@@ -26,11 +26,13 @@ pub mod doctor;
 pub mod error;
 mod gateway;
 mod grpc;
+mod hook;
 pub mod instruments;
 mod leader;
 mod logging;
 pub mod members;
 pub mod metrics;
+mod notifier;
 pub mod operations;
 pub mod pki;
 pub mod ports;

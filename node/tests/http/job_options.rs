@@ -57,6 +57,8 @@ const OPTIONS: &[(&str, &str)] = &[
     ("--team web", "team = 'web'"),
     ("", "charged_team = 'web'"),
     ("--queue ci", "queue = 'ci'"),
+    ("--notify", "notify = true"),
+    ("--notify=failure", "notify = 'failure'"),
     ("--limit deploy", "limits = 'deploy'"),
     ("--start-at 2099-01-01T00:00:00Z", "start_at = '2099-01-01T00:00:00Z'"),
     ("--start-within 1h", "start_within = '1h'"),
@@ -77,7 +79,7 @@ fn every_flag_has_a_key() {
     let run = program.find_subcommand("job").unwrap().find_subcommand("run").unwrap();
     let flags: BTreeSet<_> = run.get_arguments().filter_map(|flag| Some(format!("--{}", flag.get_long()?))).collect();
     let listed = OPTIONS.iter().filter_map(|(flags, _)| flags.split(' ').rfind(|word| word.starts_with("--")));
-    let listed = listed.chain(CLIENT_FLAGS).map(str::to_owned).collect();
+    let listed = listed.filter_map(|flag| flag.split('=').next()).chain(CLIENT_FLAGS).map(str::to_owned).collect();
     let odd: Vec<_> = flags.symmetric_difference(&listed).collect();
     assert!(odd.is_empty(), "each flag needs a key in job files and a row in OPTIONS: {odd:?}");
 }

@@ -337,7 +337,7 @@ fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
 
 /// Converts the reason why an attempt or a job ended. Unlike [`to_proto::reason`], it has no message, because events do
 /// not store one.
-fn reason(end: &EndReason) -> v1::Reason {
+pub(super) fn reason(end: &EndReason) -> v1::Reason {
     let kind = |kind: &str| v1::Reason { kind: kind.into(), ..v1::Reason::default() };
     match end {
         EndReason::Exited(code) => v1::Reason { exit_code: Some(*code), ..kind("exited") },

@@ -11,6 +11,7 @@ pub mod from_proto;
 pub mod interactive;
 pub mod keys;
 pub mod limits;
+pub mod notifications;
 pub mod pipelines;
 pub mod providers;
 pub mod schedules;

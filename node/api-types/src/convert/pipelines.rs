@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use super::{
     files,
     from_proto::{self, FieldError, id, optional},
-    submissions,
+    notifications, submissions,
     to_proto::{self, ms, named_identity, optional_ms},
     users::{with_charged_team, with_team},
 };
@@ -126,6 +126,7 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
         team: pipeline.team().unwrap_or_default(),
         labels: pipeline.labels().unwrap_or_default(),
         replace: pipeline.replace().unwrap_or_default(),
+        notify: notifications::to_wire(pipeline.notify()),
         ..v1::Pipeline::default()
     }
 }

@@ -24,7 +24,7 @@ use super::{
     from_proto::{self, FieldError, id, optional},
     interactive,
     limits::stored_name,
-    to_proto,
+    notifications, to_proto,
 };
 
 /// Variables that Hodei sets for tasks.
@@ -40,7 +40,7 @@ pub const CHARGED_TEAM_VARIABLE: &str = "HODEI_CHARGED_TEAM";
 const MAX_ENTRY_BYTES: usize = 32 << 10;
 
 /// The features of a spec that nodes of earlier releases would silently ignore.
-pub const FEATURES: [&str; 11] = [
+pub const FEATURES: [&str; 12] = [
     "queue",
     "limits",
     "start_time",
@@ -49,6 +49,7 @@ pub const FEATURES: [&str; 11] = [
     "team",
     "excluded_outputs",
     "machines",
+    "notify",
     "captured_env",
     "charged_team",
     "exclusive",
@@ -68,6 +69,7 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
         !spec.team.is_empty(),
         spec.files.as_ref().is_some_and(|files| !files.excluded_outputs.is_empty()),
         spec.machines > 0,
+        !spec.notify.is_empty(),
         !spec.captured_env.is_empty(),
         !spec.charged_team.is_empty(),
         spec.exclusive,
@@ -110,6 +112,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let warm = spec.and_then(|spec| optional(spec.warm.clone()));
     let setup_timeout_ms = spec.map(|spec| spec.setup_timeout_ms).filter(|ms| *ms > 0);
     validate::hints(warm.as_deref(), setup_timeout_ms)?;
+    let notify = spec.map(|spec| notifications::notify_on(&spec.notify)).transpose()?.flatten();
     let machines = spec.map(|spec| spec.machines).filter(|machines| *machines > 0);
     let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
     let has_captured_env = spec.is_some_and(|spec| !spec.captured_env.is_empty());
@@ -147,6 +150,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         team,
         charged_team,
         warm,
+        notify,
         setup_timeout_ms,
         machines,
         has_captured_env,
@@ -182,6 +186,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
         team: submission.team.unwrap_or_default(),
         charged_team: submission.charged_team.unwrap_or_default(),
         warm: submission.warm.unwrap_or_default(),
+        notify: notifications::to_wire(submission.notify),
         setup_timeout_ms: submission.setup_timeout_ms.unwrap_or_default(),
         machines: submission.machines.unwrap_or_default(),
         exclusive: submission.is_exclusive,
@@ -213,6 +218,7 @@ pub fn check_immutable_fields(new: &mut v1::JobSpec, mut old: Submission) -> Res
         ("spec.team", new.team.is_empty() || new.team == old.team),
         ("spec.charged_team", new.charged_team.is_empty() || new.charged_team == old.charged_team),
         ("spec.warm", new.warm.is_empty() || new.warm == old.warm),
+        ("spec.notify", new.notify.is_empty() || new.notify == old.notify),
         ("spec.setup_timeout", new.setup_timeout_ms == 0 || new.setup_timeout_ms == old.setup_timeout_ms),
         ("spec.machines", new.machines == 0 || new.machines == old.machines),
         ("spec.exclusive", !new.exclusive || old.exclusive),

@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
-use hodei_state::{provider::Pool, validate::InvalidField};
+use hodei_state::{notification::NOTIFICATIONS_LEVEL, provider::Pool, validate::InvalidField};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
 
-use crate::convert::from_proto::FieldError;
+use crate::convert::{from_proto::FieldError, notifications};
 
 pub mod array;
 mod constraint;
@@ -21,6 +21,7 @@ pub mod encoding;
 mod files;
 pub(crate) mod hidden;
 mod instant;
+mod notify;
 pub(crate) mod read;
 mod scalar;
 pub mod schema;
@@ -31,6 +32,7 @@ mod yaml;
 pub use array::{Array, Ids};
 pub use files::{Input, Output};
 pub use instant::Instant;
+pub use notify::Notify;
 pub use read::{parse, parse_stored};
 pub(crate) use scalar::Texts;
 pub use scalar::{Cores, Duration, Size};
@@ -176,6 +178,8 @@ pub struct JobFile {
     /// The job times out if it has not started within this time of becoming eligible. With `0s`, a worker must be free
     /// at once.
     pub start_within: Option<Duration>,
+    /// Sends the owner a message when the job, or the whole array, has ended. `failure` omits successes.
+    pub notify: Option<Notify>,
     /// If the command fails, the job is kept for this long, to inspect it with `job exec`. Cannot be combined with
     /// `array` or `retry.failure`.
     pub keep_on_failure: Option<Duration>,
@@ -448,7 +452,9 @@ impl JobFile {
         let has_hints = self.warm.is_some() || self.setup_timeout.is_some();
         let has_placement = self.pool.is_some() || self.machines.is_some();
 
-        if self.charged_team.is_some() || self.exclusive {
+        if self.notify.is_some() {
+            NOTIFICATIONS_LEVEL
+        } else if self.charged_team.is_some() || self.exclusive {
             hodei_state::team::CHARGING_LEVEL
         } else if has_placement || has_hints || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions
         {
@@ -516,6 +522,7 @@ impl JobFile {
             team: self.team.unwrap_or_default(),
             charged_team: self.charged_team.unwrap_or_default(),
             warm: self.warm.unwrap_or_default(),
+            notify: notifications::to_wire(self.notify.and_then(|notify| notify.0)),
             setup_timeout_ms: ms(self.setup_timeout),
             start_at_ms: self.start_at.map_or(0, |at| at.0),
             start_within_ms: self.start_within.map(|duration| duration.0),

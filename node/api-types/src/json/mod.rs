@@ -92,7 +92,9 @@ pub use self::{
     spec::Spec,
     template::{PutTemplate, Removed, Template, TemplateFile},
     token::{CreatedToken, IssuedIdentity, Token},
-    user::{PutTeam, Rights, SecretUsers, Team, TransferredWork, User, UserAccount, UserDefaultTeam, UserRef},
+    user::{
+        PutTeam, Rights, SecretUsers, Team, TransferredWork, User, UserAccount, UserDefaultTeam, UserEmail, UserRef,
+    },
     worker::{Capacity, RemovedWorker, Worker, WorkerAndAttempts, attempt_state},
 };
 pub use crate::text::{display_name, name, role, role_and_id, text, time};

@@ -37,6 +37,8 @@ view! {
         pub labels: BTreeMap<String, String>,
         /// The name of a group of pipelines. This pipeline replaces the earlier pipelines of that group.
         pub replace: Option<String> = text(&pipeline.replace),
+        /// When the owner gets a message about the pipeline's end: `always` or `failure`; null: never.
+        pub notify: Option<String> = text(&pipeline.notify),
         /// Who created it, as `role/id`.
         pub created_by: Option<String> = pipeline.created_by.as_ref().map(role_and_id),
         /// The name of the user in `created_by`.

@@ -66,6 +66,10 @@ view! {
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub exclusive: Option<bool> = spec.exclusive.then_some(true),
+        /// When the owner gets a message about the job's end: `always` or `failure`. Absent if never.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(nullable = false)]
+        pub notify: Option<String> = text(&spec.notify),
         /// A container image.
         pub image: Option<String> = text(&spec.image),
         /// Secrets that the job is given.

@@ -27,6 +27,8 @@ pub struct User {
     pub teams: Vec<String>,
     /// The team that the user's jobs are charged to unless they name another.
     pub default_team: Option<String>,
+    /// The address for the user's notifications.
+    pub email: Option<String>,
     /// The number of the user's keys that are not revoked, not counting API keys.
     pub keys: u32,
 }
@@ -44,6 +46,7 @@ impl From<&v1::User> for User {
             account: text(&user.account),
             teams: user.teams.clone(),
             default_team: text(&user.default_team),
+            email: text(&user.email),
             keys: user.keys,
         }
     }
@@ -67,6 +70,15 @@ pub struct UserAccount {
     pub user: UserRef,
     /// The account under which workers with `--isolate` run the user's jobs; null: none.
     pub account: Option<String>,
+}
+
+/// A user and their email address.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct UserEmail {
+    /// The user.
+    pub user: UserRef,
+    /// The address for the user's notifications; null: none.
+    pub email: Option<String>,
 }
 
 /// A user and their default team.

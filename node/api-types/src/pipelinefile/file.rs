@@ -14,7 +14,7 @@ use super::{
     schema::{Job, MatrixItem, Scalar},
 };
 use crate::jobfile::{
-    JobFileError, Texts,
+    JobFileError, Notify, Texts,
     unique::{self, Tree},
 };
 
@@ -39,6 +39,9 @@ pub(super) struct File {
     /// Concurrency limits that count the entire pipeline once, from its start to its end. At most 4.
     #[serde(default)]
     pub limits: Vec<String>,
+    /// Sends the owner one message when the pipeline has ended. `failure` omits successes. It may refer to parameters.
+    #[schemars(with = "Option<Notify>")]
+    pub notify: Option<Tree>,
     /// The parameters of a run. Jobs refer to them as `${params.NAME}`.
     #[serde(default, deserialize_with = "unique::map")]
     pub params: BTreeMap<String, Param>,

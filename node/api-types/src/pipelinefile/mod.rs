@@ -17,7 +17,14 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use hodei_proto::v1;
-use hodei_state::{condition::Condition, dependencies::RunWhen, limit::check_job_limits, validate};
+use hodei_state::{
+    condition::Condition,
+    dependencies::RunWhen,
+    limit::check_job_limits,
+    notification::{NOTIFICATIONS_LEVEL, NotifyOn},
+    validate,
+};
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use self::{
@@ -29,7 +36,7 @@ use self::{
     scope::{JobIndex, Scope},
     version::Diagnostics,
 };
-use crate::jobfile::{Dialect, JobFileError, hidden, read, unique::Tree};
+use crate::jobfile::{Dialect, JobFileError, Notify, hidden, read, unique::Tree};
 
 mod budget;
 mod condition;
@@ -86,6 +93,8 @@ pub struct Plan {
     pub labels: BTreeMap<String, String>,
     /// The concurrency limits that count the entire pipeline once, from its start to its end.
     pub limits: Vec<String>,
+    /// Which results of the whole pipeline its owner is notified of.
+    pub notify: Option<NotifyOn>,
     /// The jobs, sorted by their names in the file.
     pub jobs: Vec<PlannedJob>,
     /// The dialect in which the file was parsed. It can affect the names of jobs.
@@ -113,6 +122,12 @@ impl Plan {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.jobs.iter().map(|job| job.level).fold(self.level, u32::max)
+    }
+
+    /// Whether the pipeline or one of its jobs asks for a notification.
+    #[must_use]
+    pub fn has_notifications(&self) -> bool {
+        self.notify.is_some() || self.jobs.iter().any(|job| !job.spec.notify.is_empty())
     }
 }
 
@@ -231,6 +246,8 @@ fn parse_in(
     let name = name(file.name, &params)?;
     let labels = labels(&file.labels, &params)?;
     let limits = limits::read(&file.limits, &params)?;
+    let notify = notify(file.notify.as_ref(), &params)?;
+    let notify_level = if file.notify.is_some() { NOTIFICATIONS_LEVEL } else { 1 };
 
     let defaults = match file.defaults.0 {
         Value::Null => JobFields::default(),
@@ -245,11 +262,12 @@ fn parse_in(
         description: file.description,
         labels,
         limits,
+        notify,
         jobs,
         dialect,
         has_compound_condition: params.has_compound_condition.get(),
         version,
-        level: params.diagnostics.level.get(),
+        level: params.diagnostics.level.get().max(notify_level),
         warnings: params.diagnostics.into_warnings(),
     };
     if !plan.limits.is_empty() {
@@ -308,6 +326,13 @@ fn labels(written: &BTreeMap<String, Tree>, params: &Params) -> Result<BTreeMap<
     let labels = written.iter().map(label).collect::<Result<_, JobFileError>>()?;
     validate::labels(&labels)?;
     Ok(labels)
+}
+
+fn notify(written: Option<&Tree>, params: &Params) -> Result<Option<NotifyOn>, JobFileError> {
+    let Some(Tree(value)) = written else { return Ok(None) };
+    let name = scalar(value).and_then(|text| Scope::from_params(params).text(&text));
+    let notify = name.and_then(|name| Notify::deserialize(Value::String(name)).map_err(|error| error.to_string()));
+    notify.map(|Notify(on)| on).map_err(|problem| field_error("notify", problem))
 }
 
 /// Assigns a position to each combination of each job, and indexes the positions by name.

@@ -27,7 +27,7 @@ use super::{
     undo,
 };
 use crate::{
-    convert::{files, from_proto::FieldError, limits::stored_name},
+    convert::{files, from_proto::FieldError, limits::stored_name, notifications::notify_on},
     jobfile::JobFileError,
 };
 
@@ -58,7 +58,7 @@ impl Run {
     /// Creates a run from a complete plan, without the jobs that `source` marks as done. A first run has no such jobs.
     ///
     /// # Errors
-    /// There are too many dependencies.
+    /// There are too many dependencies, or the source's `notify` is invalid.
     pub fn new(mut plan: Plan, source: PipelineSource) -> Result<Self, JobFileError> {
         let all_names = plan.jobs.iter().map(|job| job.name.clone()).collect();
         // In a retry, remove the jobs that are done, and substitute the values that they wrote into the other jobs.
@@ -74,8 +74,9 @@ impl Run {
             plan = plan.without_done(&done_values);
         }
 
-        // Apply the labels, environment and uploads of this run.
+        // Apply the labels, notification, environment and uploads of this run.
         plan.labels.extend(source.labels.clone());
+        plan.notify = notify_on(&source.notify)?.or(plan.notify);
         for job in &mut plan.jobs {
             add_env(&mut job.spec, &source.env);
             if job.when != RunWhen::Never {
@@ -232,6 +233,9 @@ impl Run {
         }
         if !labels.is_empty() {
             extensions = extensions.with(CreatePipeline::LABELS, labels);
+        }
+        if let Some(on) = &self.plan.notify {
+            extensions = extensions.with(CreatePipeline::NOTIFY, on);
         }
         if !self.source.replace.is_empty() {
             extensions = extensions.with(CreatePipeline::REPLACE, &self.source.replace);

@@ -474,3 +474,17 @@ fn keys_that_earlier_releases_refuse_need_their_feature_level() {
         |keys| parse(&format!("name = 'p'\njobs.a.run = 'x'\n{keys}"), &BTreeMap::new()).unwrap().feature_level();
     assert_eq!(["", "defaults.pool = 'gpu'", "jobs.a.keep_on_failure = '1m'"].map(level), [1, 5, 5]);
 }
+
+#[test]
+fn notify_is_for_the_whole_pipeline_and_a_request_overrides_it() {
+    let file = "name = 'p'\nnotify = '${params.tell}'\nparams.tell.default = 'failure'\njobs.a.run = 'true'";
+    let plan = parse(file, &BTreeMap::new()).unwrap();
+    assert_eq!((plan.notify, plan.feature_level()), (Some(NotifyOn::Failure), NOTIFICATIONS_LEVEL));
+    assert_eq!(plan.jobs[0].spec.notify, "");
+
+    let source = v1::PipelineSource { notify: "always".to_owned(), ..v1::PipelineSource::default() };
+    assert_eq!(Run::new(plan, source).unwrap().plan.notify, Some(NotifyOn::Always));
+
+    let error = parse(file, &[("tell".to_owned(), "ana".to_owned())].into()).unwrap_err();
+    assert!(error.to_string().starts_with("notify: "), "{error}");
+}

@@ -27,6 +27,7 @@ pub fn cluster() -> StatusResponse {
         feature_level: 1,
         state_hash: "00ff".into(),
         rights: "shared".into(),
+        can_notify: true,
         retention: Some(hodei_proto::v1::Retention { age_ms: 604_800_000, count: 100_000 }),
         warnings: vec!["the disk is nearly full".into()],
         applied: position(),
@@ -81,6 +82,7 @@ pub fn user() -> User {
         account: "ana".into(),
         teams: vec!["web".into()],
         default_team: "web".into(),
+        email: "ana@example.org".into(),
         keys: 2,
     }
 }

@@ -173,6 +173,7 @@ pub fn spec(command: Command) -> JobSpec {
         charged_team: String::new(),
         machines: 0,
         exclusive: true,
+        notify: "failure".into(),
         files: Some(files()),
     }
 }

@@ -48,6 +48,7 @@ pub fn pipeline() -> GetPipelineResponse {
         bundles: vec![bundle().digest],
         labels: [("commit".into(), "4f2a9c1".into())].into(),
         replace: "main".into(),
+        notify: "always".into(),
         result: "failed".into(),
     };
     let jobs = vec![pipeline_job()];

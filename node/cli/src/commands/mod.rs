@@ -12,6 +12,7 @@ mod events;
 pub mod job;
 mod key;
 mod limit;
+mod notify;
 mod pipeline;
 mod pool;
 pub mod progress;

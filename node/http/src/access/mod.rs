@@ -14,7 +14,7 @@ use axum::{
 };
 use hodei_api_types::json;
 use hodei_proto::v1::{
-    CreateTokenRequest, ListUsersRequest, RenameUserRequest, SetAccountRequest, SetDefaultTeamRequest,
+    CreateTokenRequest, ListUsersRequest, RenameUserRequest, SetAccountRequest, SetDefaultTeamRequest, SetEmailRequest,
     SetRightsRequest, SetSecretUsersRequest, TransferWorkRequest, set_secret_users_request::Change,
 };
 use hodei_server::api::Call;
@@ -65,6 +65,16 @@ pub struct NewDefaultTeam {
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(required = true, example = "web")]
     team: Option<String>,
+}
+
+/// A user's email address.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewEmail {
+    /// The address for the user's notifications; null: none.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(required = true, example = "ana@example.org")]
+    email: Option<String>,
 }
 
 /// The recipient of a user's work.
@@ -197,6 +207,24 @@ pub async fn set_default_team(
     let default_team = json::text(&request.team);
     let response = api.cluster.set_default_team(call, request).await?;
     Ok(Json(json::UserDefaultTeam { user: json::UserRef::from(&response.user.unwrap_or_default()), default_team }))
+}
+
+/// Set or remove the address for a user's notifications. For administrators.
+#[utoipa::path(
+    put, path = "/users/{id}/email", tag = "users", request_body = NewEmail,
+    params(("id" = String, Path, description = "A name, an id, or the end of an id")),
+    responses((status = 200, description = "As `hodei-node user set --email -o json`", body = json::UserEmail))
+)]
+pub async fn set_email(
+    State(api): State<Api>,
+    call: Call,
+    Path(user): Path<String>,
+    Body(NewEmail { email }): Body<NewEmail>,
+) -> Result<Json<json::UserEmail>, HttpError> {
+    let request = SetEmailRequest { user, email: email.unwrap_or_default() };
+    let email = json::text(&request.email);
+    let response = api.cluster.set_email(call, request).await?;
+    Ok(Json(json::UserEmail { user: json::UserRef::from(&response.user.unwrap_or_default()), email }))
 }
 
 /// Transfer a user's schedules and templates. For administrators.

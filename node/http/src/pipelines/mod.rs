@@ -57,6 +57,8 @@ pub struct Pipeline {
     pub labels: BTreeMap<String, String>,
     /// The name of its replacement group. A new pipeline cancels the earlier pipelines of the same group.
     pub replace: Option<String>,
+    /// When the owner gets a message about the pipeline's end: `always` or `failure`; null: never.
+    pub notify: Option<String>,
     /// Likely mistakes in the pipeline file. Only in the response that starts the pipeline.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -175,6 +177,7 @@ impl From<&v1::Pipeline> for Pipeline {
             result: view.result,
             labels: view.labels,
             replace: view.replace,
+            notify: view.notify,
             warnings: Vec::new(),
             created_by: view.created_by,
             created_by_name: view.created_by_name,

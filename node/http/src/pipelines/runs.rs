@@ -61,10 +61,14 @@ pub struct NewRun {
     /// and this pipeline starts when they have ended.
     #[serde(default)]
     replace: String,
+    /// Sends the owner one message when the pipeline has ended: `always`, or `failure` to omit successes. It overrides
+    /// the file's `notify`.
+    #[serde(default)]
+    notify: String,
 }
 
 impl From<NewRun> for RunPipelineRequest {
-    fn from(NewRun { file, template, params, bundles, team, charged_team, labels, replace }: NewRun) -> Self {
+    fn from(NewRun { file, template, params, bundles, team, charged_team, labels, replace, notify }: NewRun) -> Self {
         Self {
             file,
             template,
@@ -74,6 +78,7 @@ impl From<NewRun> for RunPipelineRequest {
             charged_team,
             labels,
             replace,
+            notify,
             ..Self::default()
         }
     }

@@ -100,6 +100,8 @@ impl Dice {
             setup_timeout_ms: self.one(&[0, 600_000]),
             captured_env: Vec::new(),
             charged_team: String::new(),
+            // This node has no notify command.
+            notify: String::new(),
             queue: self.name(),
             limits: vec![self.name()],
             start_at_ms: 4_000_000_000_000 + i64::from(self.number(9_000)),

@@ -44,7 +44,7 @@ use super::{
     Call, ResponseStream, find,
     pipelines::resolve_pipeline,
     privacy,
-    submit::{add_entries, submit},
+    submit::{add_entries, parse_submission, submit},
 };
 use crate::{api::AccessCheck, archive::Archive, audit, describe, error, members::peers::warnings::Warnings};
 
@@ -77,9 +77,9 @@ impl Jobs {
     ) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
         // Not an `async fn`, to keep the future small: thousands may be pending at once.
         let request = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
-        match convert::submissions::submission(request, None) {
+        match parse_submission(&self.warnings, request, None) {
             Ok(submission) => submit(&self.handle, call, submission).left_future(),
-            Err(bad) => ready(Err(bad.into())).right_future(),
+            Err(status) => ready(Err(status)).right_future(),
         }
     }
 
@@ -98,7 +98,7 @@ impl Jobs {
         let pipeline_id = resolve_pipeline(&self.handle, call, &pipeline).await?;
         Box::pin(self.files.reuse_uploads_of_job(call, job.as_mut())).await?;
         let request = SubmitJobRequest { job, pipeline, description, hold };
-        submit(&self.handle, call, convert::submissions::submission(request, pipeline_id)?).await
+        submit(&self.handle, call, parse_submission(&self.warnings, request, pipeline_id)?).await
     }
 
     /// Changes the priority of a job that has not ended.

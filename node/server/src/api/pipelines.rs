@@ -4,7 +4,7 @@ mod list;
 mod restored;
 mod run;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::{
@@ -28,8 +28,13 @@ use hodei_state::{
 use tonic::Status;
 
 pub use self::run::StoredFileOptions;
-use super::{Call, files::Files, find, paging, submit::submit};
-use crate::{audit, definitions::image, describe, error, size};
+use super::{
+    Call,
+    files::Files,
+    find, paging,
+    submit::{parse_submission, submit},
+};
+use crate::{audit, definitions::image, describe, error, members::peers::warnings::Warnings, size};
 
 /// A pipeline with more jobs is shown without dependencies, because its graph would be unreadable.
 const MAX_GRAPH_JOBS: u32 = 1_000;
@@ -38,12 +43,13 @@ const MAX_GRAPH_JOBS: u32 = 1_000;
 pub struct Pipelines {
     handle: Handle,
     files: Files,
+    pub(super) warnings: Arc<Warnings>,
 }
 
 impl Pipelines {
     #[must_use]
-    pub fn new(files: Files) -> Self {
-        Self { handle: files.handle.clone(), files }
+    pub fn new(files: Files, warnings: Arc<Warnings>) -> Self {
+        Self { handle: files.handle.clone(), files, warnings }
     }
 
     /// Creates a pipeline without jobs. The client chooses the id, so the request is idempotent.
@@ -168,7 +174,7 @@ impl Pipelines {
     pub async fn submit_job(&self, call: Call, mut request: SubmitJobRequest) -> Result<QueueJobResponse, Status> {
         Box::pin(self.files.reuse_uploads_of_job(call, request.job.as_mut())).await?;
         let pipeline = resolve_pipeline(&self.handle, call, &request.pipeline).await?;
-        submit(&self.handle, call, submissions::submission(request, pipeline)?).await
+        submit(&self.handle, call, parse_submission(&self.warnings, request, pipeline)?).await
     }
 
     /// As [`Pipelines::submit_job`], with input files in the request. `files` has their paths and contents. They are
@@ -185,7 +191,7 @@ impl Pipelines {
     ) -> Result<QueueJobResponse, Status> {
         let pipeline = resolve_pipeline(&self.handle, call, &request.pipeline).await?;
         let packed = self.files.add_small_files(call, request.job.get_or_insert_default(), files).await?;
-        self.files.submit_with_bundle(call, submissions::submission(request, pipeline)?, packed).await
+        self.files.submit_with_bundle(call, parse_submission(&self.warnings, request, pipeline)?, packed).await
     }
 
     /// Takes a pending job out of the queue until it is started.

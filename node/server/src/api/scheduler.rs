@@ -19,7 +19,7 @@ use hodei_state::{
 use tonic::Status;
 
 use super::{Call, ResponseStream, explain::Explainer, find, log_census::LogCensus, paging};
-use crate::{describe, error, members::peers::warnings::Warnings, size};
+use crate::{describe, error, members::peers::warnings::Warnings, notifier, size};
 
 /// Maximum number of attempts listed for one worker.
 const MAX_ATTEMPTS: usize = 10_000;
@@ -127,6 +127,9 @@ impl Scheduler {
         call: Call,
         request: GetSchedulingDecisionRequest,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
+        if request.spec.as_ref().is_some_and(|spec| !spec.notify.is_empty()) {
+            notifier::check_configured(&self.warnings)?;
+        }
         self.explainer.answer(request, call).await
     }
 

@@ -36,6 +36,8 @@ use crate::{
     audit,
     definitions::{self, Missing, Source, Values, templates::team_of_run},
     describe, error,
+    members::peers::warnings::Warnings,
+    notifier,
 };
 
 /// Maximum number of due times that `TestSchedule` returns.
@@ -93,7 +95,7 @@ impl Schedules {
         let team = if state.schedule(&name).is_some() { team } else { run_team };
 
         let source = Source::new(&self.handle, &state, call.caller, work.clone()).await?;
-        check(&state, source.clone()).await?;
+        check(&state, &self.pipelines.warnings, source.clone()).await?;
         let uploads = source.uploads()?;
         call.check_uploads(&self.handle, uploads.clone()).await?;
 
@@ -410,11 +412,16 @@ impl Schedules {
 }
 
 /// Rejects a definition that a schedule could not run.
-async fn check(state: &State, source: Source) -> Result<(), Status> {
+async fn check(state: &State, warnings: &Warnings, source: Source) -> Result<(), Status> {
     if !source.is_pipeline() && jobfile::parse(&source.file).is_ok_and(|file| file.idempotency_key.is_some()) {
         return Err(error::invalid("idempotency_key", "none in a schedule, because each run is a new job"));
     }
-    check_no_missing_secrets(&definitions::check(state, source).await?)
+
+    let missing = definitions::check(state, source).await?;
+    if missing.has_notifications {
+        notifier::check_configured(warnings)?;
+    }
+    check_no_missing_secrets(&missing)
 }
 
 fn check_no_missing_secrets(missing: &Missing) -> Result<(), Status> {

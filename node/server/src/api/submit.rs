@@ -2,11 +2,15 @@
 //! they may not fit into one.
 
 use hodei_api_types::{
-    convert::{from_proto::FieldError, limits, submissions::check_entries},
+    convert::{
+        from_proto::FieldError,
+        limits,
+        submissions::{self, check_entries},
+    },
     summary::misfit_warning,
 };
 use hodei_common::blocking::spawn_blocking;
-use hodei_proto::v1::{Position, QueueJobResponse};
+use hodei_proto::v1::{Position, QueueJobResponse, SubmitJobRequest};
 use hodei_raft::{Handle, View};
 use hodei_scheduler::{
     explain::Subject,
@@ -17,7 +21,7 @@ use hodei_state::{
     command::{AddEntries, Command, CreatePipeline, Envelope, Submission, SubmitJob},
     extensions::Extensions,
     files::StoredBundle,
-    ids::{Caller, JobId},
+    ids::{Caller, JobId, PipelineId},
     job::JobState,
     limit::NewJob,
     outcome::{Outcome, Refusal},
@@ -32,10 +36,25 @@ use super::Call;
 use crate::{
     definitions::{check_level, image},
     describe, error,
+    members::peers::warnings::Warnings,
+    notifier,
 };
 
 /// How long a submission waits to be applied locally, in order to compute a warning.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Validates and converts a user's request, and checks that the nodes are configured for it.
+pub(super) fn parse_submission(
+    warnings: &Warnings,
+    request: SubmitJobRequest,
+    pipeline: Option<PipelineId>,
+) -> Result<Submission, Status> {
+    let submission = submissions::submission(request, pipeline)?;
+    if submission.notify.is_some() {
+        notifier::check_configured(warnings)?;
+    }
+    Ok(submission)
+}
 
 /// Commits a submission. A retry creates no second job, but adds any array entries that are still missing.
 ///

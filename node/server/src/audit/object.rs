@@ -101,6 +101,7 @@ fn of_access(state: &State, command: &AccessCommand) -> String {
         AccessCommand::SetDefaultTeam { user, team, .. } => {
             format!("{user}, to team {}", team.as_deref().unwrap_or("-"))
         }
+        AccessCommand::SetEmail { user, email, .. } => format!("{user}, to email {}", email.as_deref().unwrap_or("-")),
         AccessCommand::SetMember { team, user, .. } => format!("{team}, {}", name(user)),
         AccessCommand::TransferWork { from, to, .. } => format!("{from}, to {}", name(to)),
     }

@@ -93,14 +93,17 @@ pub struct Config {
     pub archive: Option<ArchiveConfig>,
     /// The `[alerts]` table. Not serialized if unset, because earlier releases reject the table.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub alerts: Option<Alerts>,
+    pub alerts: Option<Hook>,
+    /// The `[notify]` table. Not serialized if unset, because earlier releases reject the table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub notify: Option<Hook>,
 }
 
-/// `[alerts]` in the configuration file.
+/// `[alerts]` or `[notify]` in the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Alerts {
-    /// An executable that receives each alert as a JSON object on stdin.
+pub struct Hook {
+    /// An executable that receives each alert or notification as a JSON object on stdin.
     pub command: PathBuf,
 }
 
@@ -202,6 +205,7 @@ impl Config {
             backup: given.backup.map(BackupConfig::read).transpose()?,
             archive: given.archive.map(ArchiveConfig::read).transpose()?,
             alerts: given.alerts,
+            notify: given.notify,
         })
     }
 
@@ -215,8 +219,12 @@ impl Config {
         }
 
         self.web.check()?;
-        if let Some(Alerts { command }) = self.alerts.as_ref().filter(|alerts| !alerts.command.is_absolute()) {
-            return Err(format!("alerts.command: {}: expected an absolute path", command.display()));
+        for (table, hook) in [("alerts", &self.alerts), ("notify", &self.notify)] {
+            if let Some(Hook { command }) = hook
+                && !command.is_absolute()
+            {
+                return Err(format!("{table}.command: {}: expected an absolute path", command.display()));
+            }
         }
         if let (Some(archive), Some(backup)) = (&self.archive, &self.backup) {
             archive.check_outside(&backup.place)?;
@@ -393,6 +401,7 @@ mod tests {
             ("log_space = \"half\"", "log_space"),
             ("[audit]\nkeep = \"1h\"", "audit.keep"),
             ("[alerts]\ncommand = \"mail\"", "alerts.command"),
+            ("[notify]\ncommand = \"mail\"", "notify.command"),
             ("[backup]\nto = \"/mnt\"\nrecipients = []", "backup.to"),
             ("[backup]\nto = \"s3://b\"\nrecipients = [\"me\"]", "backup.recipients"),
             ("[backup]\nto = \"s3://b\"", "recipients"),

@@ -10,7 +10,7 @@ use hodei_api_types::toml_error::describe;
 use hodei_client::{bounded, failure::Failure, files::Files};
 use serde::{Deserialize, Serialize};
 
-use super::{Alerts, archive::ArchiveSettings, backup::BackupSettings};
+use super::{Hook, archive::ArchiveSettings, backup::BackupSettings};
 
 /// The file in the data directory with the settings that the node was created with.
 pub const SAVED_SETTINGS_FILE: &str = "settings.toml";
@@ -59,7 +59,10 @@ pub struct Settings {
     pub archive: Option<ArchiveSettings>,
     /// The command that delivers alerts.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub alerts: Option<Alerts>,
+    pub alerts: Option<Hook>,
+    /// The command that delivers notifications.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub notify: Option<Hook>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,6 +167,7 @@ impl Settings {
             backup: self.backup.or(fallback.backup),
             archive: self.archive.or(fallback.archive),
             alerts: self.alerts.or(fallback.alerts),
+            notify: self.notify.or(fallback.notify),
         }
     }
 
@@ -187,6 +191,7 @@ impl Settings {
             backup: None,
             archive: None,
             alerts: None,
+            notify: None,
             ..self.clone()
         }
     }

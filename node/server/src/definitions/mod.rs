@@ -198,6 +198,8 @@ pub struct Missing {
     pub pools: BTreeSet<String>,
     /// Constructs that are valid but probably unintended.
     pub warnings: Vec<String>,
+    /// Whether the file needs a notify command. The state does not say whether the nodes have one.
+    pub has_notifications: bool,
 }
 
 /// The kind of a [`Remark`], and its message without the leading "schedule NAME" or "template NAME". An example is
@@ -250,6 +252,7 @@ struct ParsedFile {
     /// even a node of the previous release.
     feature_level: u32,
     warnings: Vec<String>,
+    has_notifications: bool,
 }
 
 fn parse_pipeline_file(state: &State, source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
@@ -266,7 +269,7 @@ fn parse_pipeline_file(state: &State, source: &Source, rules: Rules) -> Result<P
 
     let warnings = run.plan.warnings.clone();
     let jobs = run.submissions(PipelineId(1), state.feature_level())?;
-    Ok(ParsedFile { jobs, feature_level, warnings })
+    Ok(ParsedFile { jobs, feature_level, warnings, has_notifications: run.plan.has_notifications() })
 }
 
 fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
@@ -282,18 +285,19 @@ fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
     }
 
     let jobs = vec![job(JobId(1), "", source, &Values::new())?];
-    Ok(ParsedFile { jobs, feature_level, warnings })
+    let has_notifications = jobs.iter().any(|job| job.notify.is_some());
+    Ok(ParsedFile { jobs, feature_level, warnings, has_notifications })
 }
 
 fn check_blocking(state: &State, source: &Source, rules: Rules) -> Result<Missing, Status> {
-    let ParsedFile { jobs, feature_level, warnings } =
+    let ParsedFile { jobs, feature_level, warnings, has_notifications } =
         if source.is_pipeline() { parse_pipeline_file(state, source, rules)? } else { parse_job_file(source, rules)? };
 
     let job_levels = jobs.iter().map(|job| job.clone().into_command().feature_level());
     check_level(state, job_levels.fold(feature_level, u32::max))?;
     check_available(state, jobs.iter().filter_map(|job| job.files.clone()))?;
 
-    let mut missing = Missing { warnings, ..Missing::default() };
+    let mut missing = Missing { warnings, has_notifications, ..Missing::default() };
     for spec in jobs.iter().map(|submission| &submission.job.spec) {
         image::check_job(state, spec)?;
         if let Some(owner) = source.owner {

@@ -15,6 +15,7 @@ mod job_users;
 mod local;
 pub mod memory;
 mod nodes;
+mod notifications;
 mod providers;
 mod releases;
 mod rights;
@@ -46,7 +47,7 @@ pub use self::{nodes::even_count_warning, providers::orphaned_providers};
 use crate::{
     archive::Archive,
     backup::Backups,
-    config::{Alerts, backup::BackupConfig},
+    config::{Hook, backup::BackupConfig},
     members::{membership::blocked_removal, peers::warnings::CUT_OFF, upgrade::Finalizer},
     pki::ca_tracker::CaTracker,
 };
@@ -114,7 +115,7 @@ impl Doctor {
         finalizer: Finalizer,
         backups: Arc<Backups>,
         cas: CaTracker,
-        alerts: Option<Alerts>,
+        alerts: Option<Hook>,
         logs: Hub,
         archive: Option<Archive>,
     ) -> Self {
@@ -180,6 +181,7 @@ impl Doctor {
         reports.retain(|node, _| view.state.is_member(*node));
         findings.extend(copies::examine(&view.state, &reports));
         findings.extend(alerts::examine_settings(&reports));
+        findings.extend(notifications::examine(&reports, view.state.dropped_notifications(facts.now)));
         findings.extend(releases::examine(&self.finalizer, &view.state));
         findings.extend(peers.warnings.disk_space_warning(me).map(|message| {
             finding("logs_space", Severity::Warning, String::new(), message, "hodei-node cluster retention")

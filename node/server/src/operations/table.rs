@@ -37,6 +37,7 @@ pub const OPERATIONS: &[Operation] = &[
     write("/hodei.v1.ClusterService/SetRetention", ADMINS).to("change the retention").at(&[route("PATCH", "/cluster/retention")]),
     write("/hodei.v1.ClusterService/SetAccount", ADMINS).to("set the accounts of users").at(&[route("PUT", "/users/{id}/account")]),
     write("/hodei.v1.ClusterService/SetDefaultTeam", ADMINS).to("set the default teams of users").at(&[route("PUT", "/users/{id}/team")]),
+    write("/hodei.v1.ClusterService/SetEmail", ADMINS).to("set the email addresses of users").at(&[route("PUT", "/users/{id}/email")]),
     write("/hodei.v1.ClusterService/TransferWork", ADMINS).to("transfer the work of users").at(&[route("POST", "/users/{id}/transfer")]),
     write("/hodei.v1.ClusterService/PutTeam", ADMINS).to("change teams").at(&[route("PUT", "/teams/{name}")]),
     write("/hodei.v1.ClusterService/SetTeamMember", ADMINS).to("change teams")

@@ -48,7 +48,6 @@ use crate::{
         keys::Keys,
         limits::Limits,
         peer::Peer,
-        pipelines::Pipelines,
         providers::Providers,
         schedules::Schedules,
         secrets::Secrets,
@@ -71,6 +70,7 @@ use crate::{
         upgrade::{Announcer, Finalizer},
     },
     metrics::{Metrics, of_node::Sources},
+    notifier::Notifier,
     pki::{
         ca_tracker::CaTracker,
         credentials::{self, Credentials},
@@ -399,6 +399,13 @@ impl App {
     }
 
     fn spawn_loops(&self, tasks: &mut Tasks, inbox: Inbox, hellos: mpsc::Receiver<hodei_state::command::NodeHello>) {
+        // A cluster that was restored as a copy must not repeat the original's notifications.
+        if !self.backups.is_copy() {
+            let command = self.config.notify.clone().map(|hook| hook.command);
+            let notifier = Notifier::new(self.handle.clone(), command, self.peers.warnings.clone());
+            tasks.run("notifications", notifier.run(self.stop.clone()));
+        }
+
         let hello_sender = HelloSender {
             myself: (*self.myself).clone(),
             peers: self.peers.clone(),
@@ -466,8 +473,8 @@ impl App {
             ),
             limits: Limits::new(self.handle.clone()),
             logs: self.work.logs.clone(),
-            pipelines: Pipelines::new(self.work.files.clone()),
-            schedules: Schedules::new(handle.clone(), Pipelines::new(self.work.files.clone())),
+            pipelines: self.work.pipelines.clone(),
+            schedules: Schedules::new(handle.clone(), self.work.pipelines.clone()),
             terminals: self.work.peer.terminals.clone(),
             templates: Templates::new(handle.clone()),
             metrics: api::metrics::Metrics::new(

@@ -69,6 +69,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Work {
     pub files: Files,
     pub jobs: Jobs,
+    pub pipelines: Pipelines,
     pub logs: Logs,
     pub scheduler: Scheduler,
     pub workers: Workers,
@@ -134,7 +135,8 @@ pub fn start(
 
     // Start the loops that run while this node leads.
     let files = Files::new(handle.clone(), bundles.clone(), archive.clone(), flusher.clone());
-    let schedules = Schedules::new(handle.clone(), Pipelines::new(files.clone()));
+    let pipelines = Pipelines::new(files.clone(), warnings.clone());
+    let schedules = Schedules::new(handle.clone(), pipelines.clone());
     background.spawn(schedule_runner::supervise(handle.clone(), schedules, stop.clone()));
     background.spawn(leader::supervise(
         handle.clone(),
@@ -169,6 +171,7 @@ pub fn start(
     let summaries = Summaries { explainer: explainer.clone(), terminals: terminals.clone() };
     Ok(Work {
         jobs: Jobs::new(files.clone(), summaries, warnings.clone(), background.clone()),
+        pipelines,
         files,
         logs: Logs::new(handle.clone(), hub.clone(), archive, warnings.clone(), background.clone()),
         scheduler: Scheduler::new(handle, explainer.clone(), census.clone(), warnings, background.clone()),

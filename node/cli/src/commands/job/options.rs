@@ -14,8 +14,8 @@ use hodei_api_types::{
         submissions::submission,
     },
     jobfile::{
-        self, Array, Command, Constraint, Cores, Duration, Ids, Instant, JobFile, JobFileError, Output, Preference,
-        Secret, Shell, Size, array::TaskIdsError, encoding, units,
+        self, Array, Command, Constraint, Cores, Duration, Ids, Instant, JobFile, JobFileError, Notify, Output,
+        Preference, Secret, Shell, Size, array::TaskIdsError, encoding, units,
     },
 };
 use hodei_client::bounded;
@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     Global,
-    commands::{team::flag::TeamFlag, transfer::send::Uploads},
+    commands::{notify::NotifyFlag, team::flag::TeamFlag, transfer::send::Uploads},
     exit::Failure,
 };
 
@@ -199,6 +199,8 @@ pub struct Options {
     run_if: Option<String>,
     #[command(flatten)]
     pub team: TeamFlag,
+    #[command(flatten)]
+    notify: NotifyFlag,
     /// Queue to submit the job to
     #[arg(long, value_name = "NAME")]
     queue: Option<String>,
@@ -335,6 +337,9 @@ impl Options {
         file.timeout = self.timeout.or(file.timeout);
         file.priority = self.priority.unwrap_or(file.priority);
         file.labels.extend(Pair::map(self.label));
+        if let Some(on) = self.notify.value() {
+            file.notify = Some(Notify(Some(on)));
+        }
         file.lost_after = self.lost_after.or(file.lost_after);
         file.idempotency_key = self.idempotency_key.or(file.idempotency_key);
 

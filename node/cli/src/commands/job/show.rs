@@ -53,6 +53,7 @@ impl Output for JobDetails {
                 job.spec.iter().filter(|spec| spec.machines > 0).map(|spec| spec.machines.to_string()).collect(),
             ),
             ("exclusive", job.spec.iter().filter(|spec| spec.exclusive).map(|_| "yes").collect()),
+            ("notify", job.spec.as_ref().map(|spec| spec.notify.clone()).unwrap_or_default()),
             ("tasks", job.array.as_ref().map(|array| super::array::counts(array).to_string()).unwrap_or_default()),
             ("task", job.task.as_ref().map(|task| format!("{} of {}", task.number, task.array_id)).unwrap_or_default()),
             ("entry", entry(job).unwrap_or_default()),

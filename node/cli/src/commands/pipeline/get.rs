@@ -40,6 +40,7 @@ impl Output for PipelineAndJobs {
             ("result", result.unwrap_or_default()),
             ("labels", labels.join(" ")),
             ("replaces", pipeline.replace.clone().unwrap_or_default()),
+            ("notify", pipeline.notify.clone().unwrap_or_default()),
             (if pipeline.waits_for_limits { "waits for" } else { "limits" }, pipeline.limits.join(", ")),
             ("jobs", jobs),
             ("content", if pipeline.redacted { output::private_text(pipeline.team.as_deref()) } else { String::new() }),

@@ -8,6 +8,7 @@ use std::{
 };
 
 use hodei_api_types::{
+    convert::notifications,
     json::{self, StartedPipeline},
     pipelinefile::{self, Plan},
 };
@@ -33,6 +34,7 @@ use crate::{
             run::cancel_interrupted_submission,
             show::end_note,
         },
+        notify::{self, NotifyFlag},
         progress::{self, JobCounts},
         signals::Signals,
         team::flag::TeamFlag,
@@ -108,6 +110,8 @@ pub struct Args {
     /// Cancel your earlier pipelines in this group, or those of --team, and start when they have ended
     #[arg(long, value_name = "GROUP", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     replace: Option<String>,
+    #[command(flatten)]
+    notify: NotifyFlag,
     #[command(flatten)]
     team: TeamFlag,
 }
@@ -209,6 +213,9 @@ impl Args {
 
         let client = global.client()?;
         check_flags(&client, &[("--label", !self.label.is_empty()), ("--replace", self.replace.is_some())]).await?;
+        if self.notify.value().is_some() {
+            notify::check_level(&client, "--notify").await?;
+        }
         let mut team_flag = self.team;
         team_flag.inherit(global).await?;
         let team = match &self.file.template {
@@ -228,6 +235,7 @@ impl Args {
             check_only: false,
             labels: Pair::map(self.label),
             replace: self.replace.unwrap_or_default(),
+            notify: notifications::to_wire(self.notify.value()),
         };
         let printed_warnings = plan.map(|plan| plan.warnings).unwrap_or_default();
         Ok(PreparedRun { client: client.with_min_timeout(SUBMIT_TIMEOUT), request, printed_warnings })

@@ -13,14 +13,25 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let users = users(&global.client()?).await?;
         let users: Vec<_> = users.iter().map(User::from).collect();
-        let header =
-            ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED", "NAME?", "ACCOUNT?", "TEAMS?", "CHARGED TO?", "KEYS?"];
+        let header = [
+            "ID",
+            "ROLE",
+            "STATE",
+            "ENROLLED",
+            "REVOKED",
+            "NAME?",
+            "ACCOUNT?",
+            "TEAMS?",
+            "CHARGED TO?",
+            "KEYS?",
+            "+EMAIL?",
+        ];
         let shows_keys = users.iter().any(|user| user.keys > 1);
         output::print_list(global.output, &users, header, |user| row(user, shows_keys), |user| &user.id)
     }
 }
 
-fn row(user: &User, shows_keys: bool) -> [String; 10] {
+fn row(user: &User, shows_keys: bool) -> [String; 11] {
     let [enrolled, revoked] = [&user.enrolled_at, &user.revoked_at].map(|at| output::shown_time(at.as_ref()));
     [
         output::short(&user.id),
@@ -33,5 +44,6 @@ fn row(user: &User, shows_keys: bool) -> [String; 10] {
         user.teams.join(","),
         user.default_team.clone().unwrap_or_default(),
         if shows_keys { user.keys.to_string() } else { String::new() },
+        user.email.clone().unwrap_or_default(),
     ]
 }

@@ -18,7 +18,7 @@ pub enum Command {
     List(list::Args),
     /// Give a user or an administrator a name
     Rename(rename::Args),
-    /// Set a user's Unix account or default team
+    /// Set a user's Unix account, default team or email address
     Set(set::Args),
     /// Transfer a user's jobs, schedules and templates to another user
     Transfer(transfer::Args),

@@ -1,17 +1,18 @@
 //! `user set USER`.
 
 use clap::{ArgGroup, builder::NonEmptyStringValueParser};
-use hodei_api_types::json::{UserAccount, UserDefaultTeam, UserRef};
-use hodei_proto::v1::{SetAccountRequest, SetDefaultTeamRequest};
+use hodei_api_types::json::{UserAccount, UserDefaultTeam, UserEmail, UserRef};
+use hodei_proto::v1::{SetAccountRequest, SetDefaultTeamRequest, SetEmailRequest};
+use hodei_state::notification::check_email;
 use serde_json::{Map, Value, json};
 
-use crate::{Global, exit::CommandResult, output};
+use crate::{Global, commands::notify, exit::CommandResult, output};
 
-/// Set a user's Unix account or default team.
+/// Set a user's Unix account, default team or email address.
 #[derive(Debug, clap::Args)]
 #[command(
     group = ArgGroup::new("change").required(true).multiple(true),
-    after_help = "Workers with --isolate run the user's jobs under the account. Attempts that have started keep theirs.\nNew jobs are charged to the default team, but its members cannot read them.\n\nExample:\n  hodei-node user set ana --account ana\n  hodei-node user set ana --team vision"
+    after_help = "Workers with --isolate run the user's jobs under the account. Attempts that have started keep theirs.\nNew jobs are charged to the default team, but its members cannot read them.\n\nExample:\n  hodei-node user set ana --account ana\n  hodei-node user set ana --team vision\n  hodei-node user set ana --email ana@example.org"
 )]
 pub struct Args {
     /// The user's name or id, or at least four of the id's last digits
@@ -28,11 +29,23 @@ pub struct Args {
     /// Remove the default team
     #[arg(long, group = "change", conflicts_with = "team")]
     no_team: bool,
+    /// The address to which --notify sends the user's messages
+    #[arg(long, value_name = "ADDRESS", group = "change", value_parser = email)]
+    email: Option<String>,
+    /// Remove the email address
+    #[arg(long, group = "change", conflicts_with = "email")]
+    no_email: bool,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
+        // Check this first, so that an old cluster gets none of the changes.
+        let changes_email = self.email.is_some() || self.no_email;
+        if changes_email {
+            notify::check_level(&client, "--email").await?;
+        }
+
         let mut identity = None;
         let mut changes = Vec::new();
         let mut results = Vec::new();
@@ -48,7 +61,8 @@ impl Args {
         }
 
         if self.account.is_some() || self.no_account {
-            let message = SetAccountRequest { user: self.user, account: self.account.clone().unwrap_or_default() };
+            let message =
+                SetAccountRequest { user: self.user.clone(), account: self.account.clone().unwrap_or_default() };
             let updated = client.write(&message).await?.user.unwrap_or_default();
             let user = UserRef::from(&updated);
             identity = Some(updated);
@@ -56,11 +70,25 @@ impl Args {
             results.push(json!(UserAccount { user, account: self.account }));
         }
 
+        if changes_email {
+            let message = SetEmailRequest { user: self.user, email: self.email.clone().unwrap_or_default() };
+            let updated = client.write(&message).await?.user.unwrap_or_default();
+            let user = UserRef::from(&updated);
+            identity = Some(updated);
+            changes.push(phrase("email address", self.email.as_deref()));
+            results.push(json!(UserEmail { user, email: self.email }));
+        }
+
         let user = UserRef::from(&identity.unwrap_or_default());
         let text = format!("user {} has {}", user.name.as_ref().unwrap_or(&user.id), changes.join(" and "));
         let merged: Map<_, _> = results.iter().filter_map(Value::as_object).flat_map(Map::clone).collect();
         output::print_value(global.output, &text, &merged, &user.id)
     }
+}
+
+fn email(address: &str) -> Result<String, String> {
+    check_email(address).map_err(|invalid| format!("expected {}", invalid.expected))?;
+    Ok(address.to_owned())
 }
 
 fn phrase(setting: &str, value: Option<&str>) -> String {

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::Cluster;
 use crate::{
     api::{Call, log_census::member_ids, privacy::Findings},
-    doctor::alerts::COMMAND_TIMEOUT,
+    hook::COMMAND_TIMEOUT,
     logging,
 };
 

@@ -9,7 +9,7 @@ use hodei_proto::v1::{
     StatusRequest, StatusResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use hodei_raft::MembershipError;
-use hodei_state::{State, command::Command, ids::NodeId, registry::Member};
+use hodei_state::{State, command::Command, ids::NodeId, notification::NOTIFICATIONS_LEVEL, registry::Member};
 use tokio::time::{sleep, timeout_at};
 use tonic::Status;
 
@@ -61,6 +61,8 @@ impl Cluster {
             upgrade: self.finalizer.pending().map(to_proto::pending_upgrade),
             rights: view.state.rights().as_str().to_owned(),
             retention: Some(retention::settings(&view.state)),
+            can_notify: view.state.feature_level() >= NOTIFICATIONS_LEVEL
+                && self.peers.warnings.has_any_notify_command(),
             findings,
         })
     }

@@ -1,4 +1,4 @@
-//! Lists, renames and revokes users and administrators, and sets their accounts, default teams and rights.
+//! Lists, renames and revokes users and administrators, and sets their accounts, addresses, default teams and rights.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use hodei_api_types::convert::{
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{
     ListUsersRequest, ListUsersResponse, RenameUserRequest, RenameUserResponse, RevokeUserRequest, RevokeUserResponse,
-    SetAccountRequest, SetAccountResponse, SetDefaultTeamRequest, SetDefaultTeamResponse, SetRightsRequest,
-    SetRightsResponse, TransferWorkRequest, TransferWorkResponse, User,
+    SetAccountRequest, SetAccountResponse, SetDefaultTeamRequest, SetDefaultTeamResponse, SetEmailRequest,
+    SetEmailResponse, SetRightsRequest, SetRightsResponse, TransferWorkRequest, TransferWorkResponse, User,
 };
 use hodei_state::{
     State,
@@ -127,6 +127,20 @@ impl Cluster {
         Ok(SetDefaultTeamResponse { user: Some(users::user(&state, user)), position: Some(position) })
     }
 
+    /// Sets or removes the address for a user's notifications.
+    ///
+    /// # Errors
+    /// No such user, an invalid address, no quorum.
+    #[boxed]
+    pub async fn set_email(&self, call: Call, request: SetEmailRequest) -> Result<SetEmailResponse, Status> {
+        let state = call.view(&self.handle, false).await?.state;
+        let user = find::user(&state, &request.user, "user")?;
+        let email = Some(request.email).filter(|email| !email.is_empty());
+        let command = AccessCommand::SetEmail { user, email, extensions: Extensions::default() };
+        let (_, position) = self.commit(call, command.into()).await?;
+        Ok(SetEmailResponse { user: Some(users::user(&state, user)), position: Some(position) })
+    }
+
     /// Transfers the objects that one user owns to another user.
     ///
     /// # Errors
@@ -212,6 +226,7 @@ fn describe_user(state: &State, user: &Identity) -> User {
         account: state.account_of(user.caller).unwrap_or_default().to_owned(),
         teams: sorted(state.teams().filter(|team| team.has_member(user.caller)).map(|team| team.name.clone())),
         default_team: state.default_team(user.caller).unwrap_or_default(),
+        email: state.email_of(user.caller).unwrap_or_default(),
         keys: keys.try_into().unwrap_or(u32::MAX),
     }
 }

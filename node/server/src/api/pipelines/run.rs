@@ -49,7 +49,7 @@ use crate::{
     },
     audit,
     definitions::{bad_file, check_level, image, templates},
-    describe, error,
+    describe, error, notifier,
 };
 
 const MAX_FILE_BYTES: usize = 1 << 20;
@@ -128,7 +128,9 @@ impl Pipelines {
             charged_team,
             labels,
             replace,
+            notify,
         } = request;
+        let is_scheduled = stored.is_some();
 
         // Reject malformed digests.
         digests(&bundles)?;
@@ -156,9 +158,22 @@ impl Pipelines {
         let parse = if may_be_legacy { pipelinefile::parse_stored } else { pipelinefile::parse };
         let mut plan = parse(&file, &params).map_err(bad_file)?;
         let warnings = std::mem::take(&mut plan.warnings);
-        let source =
-            PipelineSource { file, params, env, template, bundles, labels, replace, ..PipelineSource::default() };
+        let source = PipelineSource {
+            file,
+            params,
+            env,
+            template,
+            bundles,
+            labels,
+            replace,
+            notify,
+            ..PipelineSource::default()
+        };
         let run = Run::new(plan, source).map_err(bad_file)?;
+        // A schedule was checked when it was put. Its runs continue even if the nodes have lost their command since.
+        if run.plan.has_notifications() && !is_scheduled {
+            notifier::check_configured(&self.warnings)?;
+        }
 
         if check_only {
             check_run(&run)?;

@@ -22,6 +22,7 @@ const REPORT_BASED_CODES: &[&str] = &[
     "logs_one_copy",
     "logs_space",
     "not_renewed",
+    "notify_settings",
     "secret_source",
     "secret_source_down",
 ];

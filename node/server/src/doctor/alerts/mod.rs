@@ -20,7 +20,7 @@ use hodei_raft::Leadership;
 use hodei_state::ids::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
-pub use self::sender::{AlertSender, COMMAND_TIMEOUT};
+pub use self::sender::AlertSender;
 use self::{absence::Evidence, history::AlertHistory};
 use super::{
     CHECK_INTERVAL, Doctor,

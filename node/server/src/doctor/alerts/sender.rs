@@ -1,35 +1,18 @@
 //! Runs the alert command, and reports its failure as a finding.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc};
 
-use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::Finding;
 use hodei_state::ids::NodeId;
-use nix::unistd::{AccessFlags, access};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink},
-    process::{ChildStderr, Command},
-    time::timeout,
-};
 
 use super::Alert;
 use crate::{
     doctor::{Severity::Warning, finding},
+    hook::{self, HookError},
     members::peers::warnings::Warnings,
 };
-
-pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the end of a failed command's stderr, which its children may keep open.
-const STDERR_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_STDERR_BYTES: u64 = 1_000;
 
 pub struct AlertSender {
     command: PathBuf,
@@ -66,9 +49,8 @@ impl AlertSender {
 
     /// Checks that the command can be started.
     pub(super) async fn inspect(&self) {
-        let command = self.command.clone();
-        let error = spawn_blocking(move || check_executable(&command)).await.ok().and_then(Result::err);
-        self.report(|errors| errors.executable = error.map(|error| error.to_string()));
+        let error = hook::inspect(&self.command).await;
+        self.report(|errors| errors.executable = error);
     }
 
     /// Runs the command for one alert. If the alert is about a schedule's failed run, `output` is the end of its log.
@@ -82,11 +64,8 @@ impl AlertSender {
             text["output"] = output.into();
         }
 
-        let (reason, stderr) = match timeout(COMMAND_TIMEOUT, run(&self.command, format!("{text}\n"))).await {
-            Ok(Ok((status, _))) if status.success() => return Ok(()),
-            Ok(Ok((status, stderr))) => (status.to_string(), stderr),
-            Ok(Err(error)) => (error.to_string(), String::new()),
-            Err(_) => (format!("no exit within {} s", COMMAND_TIMEOUT.as_secs()), String::new()),
+        let Err(HookError { reason, stderr }) = hook::run(&self.command, &text).await else {
+            return Ok(());
         };
 
         tracing::warn!(command = %self.command.display(), why = reason, stderr, code, "the alert command failed; retrying");
@@ -116,49 +95,9 @@ impl AlertSender {
     }
 }
 
-fn check_executable(command: &Path) -> io::Result<()> {
-    if command.metadata()?.is_dir() {
-        return Err(io::ErrorKind::IsADirectory.into());
-    }
-    Ok(access(command, AccessFlags::X_OK)?)
-}
-
-/// Returns the exit status and, after a failure, the start of stderr as one line.
-async fn run(command: &Path, input: String) -> io::Result<(ExitStatus, String)> {
-    let mut child = Command::new(command)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()?;
-
-    // Keep reading stderr for a while after the command exits, so that its background children get no SIGPIPE.
-    let reading = tokio::spawn(timeout(COMMAND_TIMEOUT, read_stderr_prefix(child.stderr.take())));
-    if let Some(mut stdin) = child.stdin.take() {
-        // Ignore errors, because the command need not read its input.
-        let _ = stdin.write_all(input.as_bytes()).await;
-    }
-
-    let status = child.wait().await?;
-    if status.success() {
-        return Ok((status, String::new()));
-    }
-    let Ok(Ok(Ok(stderr))) = timeout(STDERR_TIMEOUT, reading).await else { return Ok((status, String::new())) };
-    Ok((status, String::from_utf8_lossy(&stderr).split_whitespace().collect::<Vec<_>>().join(" ")))
-}
-
-async fn read_stderr_prefix(stderr: Option<ChildStderr>) -> Vec<u8> {
-    let mut start = Vec::new();
-    if let Some(mut stderr) = stderr {
-        let _ = (&mut stderr).take(MAX_STDERR_BYTES).read_to_end(&mut start).await;
-        let _ = copy(&mut stderr, &mut sink()).await;
-    }
-    start
-}
-
 #[cfg(test)]
 mod tests {
-    use std::{fs, os::unix::fs::PermissionsExt as _};
+    use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
     use super::*;
 

@@ -41,6 +41,16 @@ const MAX_AGENTS: usize = 100;
 /// An agent's description of what it lacks is truncated to this length.
 const MAX_REPORT_CHARS: usize = 400;
 
+/// Whether this node can deliver notifications.
+#[derive(Clone, Default)]
+pub struct NotifierStatus {
+    pub has_command: bool,
+    /// Why the command cannot be started.
+    pub command_error: Option<String>,
+    /// Describes the failed deliveries. Only the leader sets it.
+    pub delivery_error: Option<String>,
+}
+
 /// Collects the reports of agents and nodes.
 #[derive(Default)]
 pub struct Warnings {
@@ -61,6 +71,7 @@ pub struct Warnings {
     has_alerts: OnceLock<bool>,
     /// Set while the alert command fails.
     pub alert_failure: Mutex<Option<Finding>>,
+    pub notifier: Mutex<NotifierStatus>,
     /// How far logs and files exceed this node's space.
     pub pressure: Arc<Mutex<Pressure>>,
     /// Whether this node is short of disk space, and the jobs whose output it has no space for.
@@ -166,6 +177,7 @@ impl Warnings {
         let backup_settings = self.backup_settings.get().copied();
         let unhealthy = *self.own_health.lock();
         let (disk_is_short, held_logs) = self.held_logs.lock().clone();
+        let notifier = self.notifier.lock().clone();
 
         v1::Warnings {
             disk_is_short,
@@ -182,6 +194,8 @@ impl Warnings {
             logs_to_send: backlog.logs,
             gave_up_at_ms: backlog.gave_up_at.0,
             has_alerts: self.has_alerts.get().copied(),
+            has_notify: Some(notifier.has_command),
+            notify_error: notifier.command_error.or(notifier.delivery_error).unwrap_or_default(),
             findings,
             full_logs: excess > 0,
             excess_bytes: excess,
@@ -284,6 +298,13 @@ impl Warnings {
 
     pub fn set_has_alerts(&self, has_command: bool) {
         let _ = self.has_alerts.set(has_command);
+    }
+
+    /// Whether this node or another one has a notify command.
+    #[must_use]
+    pub fn has_any_notify_command(&self) -> bool {
+        let has_own = self.notifier.lock().has_command;
+        has_own || self.peer_reports.lock().values().any(|(report, _)| report.has_notify == Some(true))
     }
 
     /// The nodes and workers that do not renew their certificates, each as `kind/id` with a warning.

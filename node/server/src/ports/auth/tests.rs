@@ -140,6 +140,7 @@ const EXPECTED: &str = "\
 /hodei.v1.ClusterService/RenameUser: admin
 /hodei.v1.ClusterService/SetAccount: admin
 /hodei.v1.ClusterService/SetDefaultTeam: admin
+/hodei.v1.ClusterService/SetEmail: admin
 /hodei.v1.ClusterService/TransferWork: admin
 /hodei.v1.ClusterService/SetRights: admin
 /hodei.v1.ClusterService/SetRetention: admin

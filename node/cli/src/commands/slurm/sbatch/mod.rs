@@ -64,7 +64,8 @@ const HELP: &str = "Options, as flags, #SBATCH lines or SBATCH_* variables:
   --gres -G --gpus-per-node --gpus-per-task --ntasks-per-gpu --cpus-per-gpu --mem-per-gpu
   --wrap --parsable --quiet --wait --test-only --ignore-pbs --kill-on-invalid-dep=yes
 -A charges the job to one of your teams, and -C names labels of workers.
-Options that cannot change a result are ignored, such as --qos, --mail-type, --comment and --hint. Any other is an error.
+--mail-type=END, FAIL or ALL sends you a message, if the cluster has notifications.
+Options that cannot change a result are ignored, such as --qos, --mail-user, --comment and --hint. Any other is an error.
 
 Example:
   hodei-node sbatch train.sh --epochs 10

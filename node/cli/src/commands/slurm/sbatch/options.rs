@@ -165,7 +165,15 @@ impl Settings {
         for names in ALTERNATIVES.iter().filter(|names| source.iter().any(|setting| names.contains(&setting.name))) {
             self.0.retain(|name, _| !names.contains(name));
         }
-        self.0.extend(source.into_iter().map(|setting| (setting.name, setting)));
+        for mut setting in source {
+            // Mail types add up instead, because scripts often have a line for each.
+            if setting.name == "mail-type"
+                && let Some(earlier) = self.0.get(setting.name)
+            {
+                setting.value = format!("{},{}", earlier.value, setting.value);
+            }
+            self.0.insert(setting.name, setting);
+        }
         self.0.retain(|name, setting| !setting.value.is_empty() || !MAY_BE_EMPTY.contains(name));
     }
 

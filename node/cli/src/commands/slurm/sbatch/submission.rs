@@ -1,9 +1,13 @@
 //! Completes a job with data from the cluster: its number, constraints, teams and dependencies.
 
-use hodei_api_types::{convert::submissions::submission, jobfile::JobFile};
+use hodei_api_types::{
+    convert::submissions::submission,
+    jobfile::{JobFile, Notify},
+};
 use hodei_proto::v1::{
     GetSchedulingDecisionRequest, ListPoolsRequest, QueueJobRequest, StatusRequest, SubmitJobRequest,
 };
+use hodei_state::notification::NotifyOn;
 
 use super::{dependency, options::Settings, placement::Fleet, request::Request};
 use crate::{
@@ -51,6 +55,9 @@ impl Submission {
 
         let fleet = Fleet { workers, pools: pools.pools, feature_level: status.feature_level };
         fleet.place(&mut request, settings, &mut warnings)?;
+        if status.can_notify {
+            request.file.notify = Some(Notify(notify_on(settings)));
+        }
 
         let mut environment = Environment::for_cluster(here::variables(), &status, request.exports.all);
         request.capture(&mut environment);
@@ -79,6 +86,13 @@ pub fn validated_request(id: String, file: JobFile, hold: bool) -> Result<Submit
     let message = SubmitJobRequest { job: Some(job), hold, ..SubmitJobRequest::default() };
     submission(message.clone(), None).map_err(|bad| Failure::bad_input(bad.to_string()).with_field(bad.field))?;
     Ok(message)
+}
+
+/// Translates `--mail-type`. Types other than END, ALL and FAIL are ignored.
+pub(super) fn notify_on(settings: &Settings) -> Option<NotifyOn> {
+    let types = settings.text("mail-type")?;
+    let has = |wanted: &str| types.split(',').any(|given| given.eq_ignore_ascii_case(wanted));
+    if has("END") || has("ALL") { Some(NotifyOn::Always) } else { has("FAIL").then_some(NotifyOn::Failure) }
 }
 
 /// Implements `--test-only`: prints where the job would run.

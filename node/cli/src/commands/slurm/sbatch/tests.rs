@@ -1,7 +1,7 @@
 use hodei_api_types::jobfile::RunIf;
 use hodei_proto::v1::{Capacity, JobSpec, Worker};
 use hodei_slurm::batch::{AGENT_VERSION, Batch, VARIABLE};
-use hodei_state::captured;
+use hodei_state::{captured, notification::NotifyOn};
 use prost::Message as _;
 use uuid::Uuid;
 
@@ -297,6 +297,23 @@ fn what_may_surprise_is_named() {
         warnings.len() == parts.len() && warnings.iter().zip(parts).all(|(it, part)| it.contains(part)),
         "{warnings:#?}"
     );
+}
+
+#[test]
+fn mail_types_add_up() {
+    for (flags, expected) in [
+        ("--mail-type=END", Some(NotifyOn::Always)),
+        ("--mail-type=all", Some(NotifyOn::Always)),
+        ("--mail-type=BEGIN,FAIL", Some(NotifyOn::Failure)),
+        ("--mail-type=end --mail-type=fail", Some(NotifyOn::Always)),
+        ("--mail-type=BEGIN,TIME_LIMIT_90", None),
+        ("--mail-user=ana@example.org", None),
+    ] {
+        let words: Vec<_> = flags.split(' ').map(str::to_owned).collect();
+        let (parsed, _) = Flags::parse(&SBATCH, &words, "flags").unwrap();
+        let settings = Settings::for_srun(&Submitter::default().variables, parsed);
+        assert_eq!(submission::notify_on(&settings), expected, "{flags}");
+    }
 }
 
 #[test]
