@@ -29,15 +29,18 @@ fn commands() {
     let (released, level_2, level_3) = (samples::history(), samples::level_2::history(), samples::level_3::history());
     let (level_4, level_5) = (samples::level_4::history(), samples::level_5::history());
     let level_6 = samples::level_6::history();
-    let all = released.iter().chain(&level_2).chain(&level_3).chain(&level_4).chain(&level_5).chain(&level_6);
+    let level_7 = samples::level_7::history();
+    let all =
+        released.iter().chain(&level_2).chain(&level_3).chain(&level_4).chain(&level_5).chain(&level_6).chain(&level_7);
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
-    assert_eq!(kinds.len(), 89, "each kind of command has a sample: {kinds:?}");
+    assert_eq!(kinds.len(), 90, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
     check_commands("commands_4.hex", &level_4);
     check_commands("commands_5.hex", &level_5);
     check_commands("commands_6.hex", &level_6);
+    check_commands("commands_7.hex", &level_7);
 }
 
 fn check_commands(file: &str, samples: &History) {
@@ -63,7 +66,8 @@ fn rows() {
     kinds.extend(check_rows("rows_4.hex", samples::level_4::history(), samples::level_4::HASH));
     kinds.extend(check_rows("rows_5.hex", samples::level_5::history(), samples::level_5::HASH));
     kinds.extend(check_rows("rows_6.hex", samples::level_6::history(), samples::level_6::HASH));
-    assert_eq!(kinds, (0..58).collect(), "each kind of row has a sample");
+    kinds.extend(check_rows("rows_7.hex", samples::level_7::history(), samples::level_7::HASH));
+    assert_eq!(kinds, (0..60).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.

@@ -6,6 +6,7 @@ pub mod level_3;
 pub mod level_4;
 pub mod level_5;
 pub mod level_6;
+pub mod level_7;
 
 use std::collections::BTreeMap;
 
