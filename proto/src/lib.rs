@@ -69,7 +69,7 @@ pub mod requeue {
     /// A prefix, followed by the id of the preempting job.
     pub const PREEMPTED: &str = "it is preempted for job ";
 
-    /// Whether `reason` means that the job is requeued. The cluster keeps no outputs of such an attempt.
+    /// Whether `reason` means that the job is requeued.
     #[must_use]
     pub fn is_reason(reason: &str) -> bool {
         [DRAINED, WORKER_UNUSABLE, NO_CAPACITY].contains(&reason) || reason.starts_with(PREEMPTED)

@@ -136,6 +136,8 @@ struct DiskUsage {
 struct DiskMeter<'a> {
     state: &'a State,
     pinned: BTreeSet<Digest>,
+    /// See [`State::intermediate_bundles`].
+    intermediate: BTreeSet<(JobId, Digest)>,
     /// The log bytes of each array's finished tasks.
     task_logs: BTreeMap<JobId, u64>,
     /// For each upload, how many of the jobs that use it have been measured.
@@ -150,10 +152,16 @@ impl<'a> DiskMeter<'a> {
             let sum = task_logs.entry(array).or_default();
             *sum = sum.saturating_add(log_bytes(state, task));
         }
-        Self { state, pinned: state.pinned_bundles(), task_logs, upload_users: BTreeMap::new() }
+        Self {
+            state,
+            pinned: state.pinned_bundles(),
+            intermediate: state.intermediate_bundles(),
+            task_logs,
+            upload_users: BTreeMap::new(),
+        }
     }
 
-    /// Sums the logs, outputs and uploads of a job or pipeline. Returns `None` if it uses no disk space, or if it must
+    /// Sums the logs and the bundles of a job or pipeline. Returns `None` if it uses no disk space, or if it must
     /// be kept because other jobs depend on it.
     fn measure(&mut self, work: Work) -> Option<DiskUsage> {
         let state = self.state;
@@ -169,7 +177,9 @@ impl<'a> DiskMeter<'a> {
         let mut bytes = 0_u64;
         let mut shared = BTreeMap::new();
         for job in jobs {
-            let outputs = state.outputs(job, None).map(|output| output.bundle);
+            let intermediate = self.intermediate.range((job, [0; 32])..=(job, [u8::MAX; 32]));
+            let intermediate = intermediate.filter_map(|(_, digest)| state.bundle(digest)).map(|bundle| bundle.info);
+            let outputs = state.outputs(job, None).map(|output| output.bundle).chain(intermediate);
             let outputs = outputs.filter(|bundle| !self.pinned.contains(&bundle.digest)).map(|bundle| bundle.size);
             let logs = [log_bytes(state, job), self.task_logs.get(&job).copied().unwrap_or(0)];
             bytes = outputs.chain(logs).fold(bytes, u64::saturating_add);

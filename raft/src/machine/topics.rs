@@ -148,6 +148,9 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::Values(job)
         | RowKey::JobFiles(job, _)
         | RowKey::Uploading(job, _)
+        | RowKey::AttemptOutputs(job)
+        | RowKey::CheckpointOptions(job)
+        | RowKey::Checkpoints(job, _)
         | RowKey::Tombstone(job) => ChangedItem::Job(*job),
         RowKey::Worker(worker) => ChangedItem::Worker(*worker),
         RowKey::Cluster

@@ -216,6 +216,7 @@ fn kind(command: &Command) -> &'static str {
         Command::AddBundle { .. } => "AddBundle",
         Command::PlaceBundles { .. } => "PlaceBundles",
         Command::RemoveFiles { .. } => "RemoveFiles",
+        Command::SaveCheckpoint(_) => "SaveCheckpoint",
         Command::ProcessEnded { .. } => "ProcessEnded",
         Command::MarkArchived { .. } => "MarkArchived",
         Command::Access(_) => "Access",

@@ -24,6 +24,8 @@ use crate::{
 
 /// From this feature level on, nodes may cancel jobs and pipelines whose submission was abandoned.
 const NODES_CANCEL_LEVEL: u32 = 3;
+/// From this feature level on, a retry with another timeout needs the same rights as one with other memory.
+const RETRY_TIMEOUT_LEVEL: u32 = 7;
 /// How many retries are traced back to the original pipeline. Clients choose ids, so the chain can become a cycle if
 /// the id of a removed pipeline is reused.
 const MAX_RETRY_CHAIN: usize = 100;
@@ -146,6 +148,7 @@ fn required_right(command: &Command) -> Right<'_> {
         Command::RemoveTemplate(template) => Right::Owner(OwnedObject::Template(&template.name)),
         Command::PutLimit(put) => Right::Owner(OwnedObject::Limit(&put.name)),
         Command::RemoveLimit(limit) => Right::Owner(OwnedObject::Limit(&limit.name)),
+        Command::SaveCheckpoint(save) => Right::Agent(save.worker),
         Command::OpenSession(open) => Right::Agent(open.on.worker),
         Command::AttachWorker { worker, .. }
         | Command::DetachWorker { worker, .. }
@@ -274,7 +277,7 @@ impl State {
             let owner = self.display_name(job.owner);
             return forbid(format!("only {owner} may change job {}, because it runs as its owner", job.id));
         }
-        if !self.changes_only_memory(start) {
+        if !self.changes_only_bounds(start) {
             self.check_env(caller, job.id)?;
         }
         Ok(())
@@ -294,10 +297,13 @@ impl State {
         Ok(())
     }
 
-    /// Whether the command changes only the job's memory, as `job retry --memory` does.
-    fn changes_only_memory(&self, start: &StartJob) -> bool {
+    /// Whether the command changes only the job's memory or timeout, as `job retry` can.
+    fn changes_only_bounds(&self, start: &StartJob) -> bool {
         let Some((new, mut old)) = start.spec.as_ref().zip(self.spec(start.job)) else { return false };
         old.resources.memory_mb = new.resources.memory_mb;
+        if self.feature_level() >= RETRY_TIMEOUT_LEVEL {
+            old.timeout_ms = new.timeout_ms;
+        }
         start.constraints.is_empty() && *new == old
     }
 

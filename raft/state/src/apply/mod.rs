@@ -252,6 +252,7 @@ impl State {
             Command::PlaceBundles { node, added, lost, extensions: _ } => self.place_bundles(*node, added, lost),
             Command::Retention(command) => self.change_retention(context, command),
             Command::RemoveFiles { extensions: _ } => Ok(self.remove_files()),
+            Command::SaveCheckpoint(save) => self.save_checkpoint(save),
             Command::ProcessEnded { attempt, by, extensions: _ } => self.process_ended(*attempt, *by),
             Command::MarkArchived { place, through, extensions: _ } => Ok(self.mark_archived(*place, *through)),
         }

@@ -3,22 +3,25 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Command, CreateKey, CreatePipeline, JobFinished, PauseSchedule, PutLimit, PutSchedule, PutTemplate,
+    Command, CreateKey, CreatePipeline, JobFinished, PauseSchedule, PutLimit, PutSchedule, PutTemplate, StartJob,
     SubmitWithOptions,
 };
-use crate::format::extensions::{CommandFields, Extensions, fields};
-use crate::model::{
-    array::{Entries, TaskSet},
-    ca::CaRequest,
-    condition::Condition,
-    dependencies::{Dependencies, RollbackTargets},
-    files::{Digest, JobFiles, StoredBundle},
-    ids::{JobId, KeyId, Millis, PipelineId, UserId, WallTime},
-    interactive::Interactive,
-    job::AttemptUsage,
-    limit::{Measure, QueueOptions},
-    notification::NotifyOn,
-    provider::{Pool, ProvisionedWorker},
+use crate::{
+    format::extensions::{CommandFields, Extensions, fields},
+    model::{
+        array::{Entries, TaskSet},
+        ca::CaRequest,
+        checkpoint::{CheckpointOptions, Resume},
+        condition::Condition,
+        dependencies::{Dependencies, RollbackTargets},
+        files::{Digest, JobFiles, StoredBundle},
+        ids::{JobId, KeyId, Millis, PipelineId, UserId, WallTime},
+        interactive::Interactive,
+        job::AttemptUsage,
+        limit::{Measure, QueueOptions},
+        notification::NotifyOn,
+        provider::{Pool, ProvisionedWorker},
+    },
 };
 
 /// Declares the extension fields of all commands. Each entry has this form:
@@ -85,6 +88,9 @@ command_fields! {
         16, level 6, pub UNDOES: RollbackTargets, large();
         /// See [`crate::pipeline::JobOptions::NOTIFY`].
         17, level 7, pub NOTIFY: NotifyOn;
+        18, level 7, pub CHECKPOINT: CheckpointOptions;
+        /// The job retries this ended job, and inherits its checkpoints.
+        19, level 7, pub RESUME_FROM: (JobId, Resume), named("resume");
     };
     CreatePipeline in CreatePipeline(command) => command.extensions, CreatePipeline {
         /// The pipeline has a file, so its jobs start only after all of them are submitted. The value is the pipeline
@@ -112,7 +118,7 @@ command_fields! {
     };
     JobFinished in JobFinished(command) => command.extensions, JobFinished {
         1, level 4, pub USAGE: AttemptUsage;
-        /// The bundle of the attempt's outputs. It is recorded if the attempt ends the job.
+        /// The bundle of the attempt's outputs.
         2, level 4, pub OUTPUTS: Digest;
         /// The job could not start because this worker lacks something that another worker may have.
         3, level 5, pub UNFIT: ();
@@ -123,6 +129,10 @@ command_fields! {
         5, level 5, pub RETRY_COLD: ();
         /// How long the attempt has run, as its agent has measured it.
         6, level 5, pub RAN_MS: u64;
+    };
+    StartJob in StartJob(command) => command.extensions, StartJob {
+        /// The checkpoint from which an ended job resumes when it is run again.
+        1, level 7, pub RESUME: Resume;
     };
     PutSchedule in PutSchedule(command) => command.extensions, PutSchedule {
         /// The current time by the wall clocks of a majority of nodes. The schedule's `next` due time was computed from
@@ -251,5 +261,5 @@ pub enum ReachTime {}
 
 // Asserts that these types have no extension fields. Commands embed them whole, so such a field would not count towards
 // the command's feature level. Add the field to the command instead.
-const _: fn(Interactive, AttemptUsage, CaRequest, Entries) -> [Extensions; 4] =
-    |a, b, c, d| [a.extensions, b.extensions, c.extensions, d.extensions];
+const _: fn(Interactive, AttemptUsage, CaRequest, Entries, CheckpointOptions) -> [Extensions; 5] =
+    |a, b, c, d, e| [a.extensions, b.extensions, c.extensions, d.extensions, e.extensions];

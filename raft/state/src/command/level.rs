@@ -26,6 +26,7 @@
 use super::{Command, SubmitWithOptions};
 use crate::model::{
     array::TaskNumbers,
+    checkpoint::CHECKPOINT_LEVEL,
     condition::PATTERNS_LEVEL,
     files::EXCLUSIONS_LEVEL,
     ids::Role,
@@ -147,6 +148,7 @@ impl Command {
             | Self::ProcessEnded { .. }
             | Self::MarkArchived { .. } => 4,
             Self::RemoveNotification { .. } => NOTIFICATIONS_LEVEL,
+            Self::SaveCheckpoint(_) => CHECKPOINT_LEVEL,
             Self::StartRound { .. } => 5,
             Self::ChangeScheduler(_) => 6,
         }

@@ -48,7 +48,7 @@ pub use scheduler::SchedulerChange;
 pub use schedules::{FireSchedule, PauseSchedule, PutSchedule, PutTemplate, ScheduleFired, SettleRuns};
 pub use secrets::{AddSecretsKey, LinkSecret, PutSecret, Reseal};
 pub use submission::Submission;
-pub use workers::{DrainWorker, JobFinished, LogPartLocation, OpenSession};
+pub use workers::{DrainWorker, JobFinished, LogPartLocation, OpenSession, SaveCheckpoint};
 
 /// Maximum size in memory of a decoded batch of commands. A log entry carries at most about 1 MiB of commands, plus one
 /// submission of up to 1 MiB. The rest allows for the overhead of the decoded structures.
@@ -496,6 +496,9 @@ pub enum Command {
         result: DeliveryResult,
         extensions: Extensions,
     },
+    /// Records a checkpoint of a live attempt and frees the oldest, or records why a save has failed. Needs feature
+    /// level 7.
+    SaveCheckpoint(Box<SaveCheckpoint>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -68,5 +68,5 @@ pub struct StartJob {
     pub spec: Option<JobSpec>,
     /// Constraints on the worker that are added to the job's spec.
     pub constraints: Vec<Constraint>,
-    pub extensions: Extensions,
+    pub extensions: Extensions<Self>,
 }

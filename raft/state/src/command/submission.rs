@@ -14,6 +14,7 @@ use crate::format::{
 };
 use crate::model::{
     array::{self, TaskSet},
+    checkpoint::{CheckpointOptions, MAX_CHECKPOINTED_TASKS, Resume},
     condition::Condition,
     dependencies::{self, Dependencies, MAX_UNDONE, RollbackTargets},
     files::JobFiles,
@@ -43,6 +44,8 @@ pub struct Submission {
     pub resumes: Option<JobId>,
     /// `None` if the job has no files; never empty.
     pub files: Option<JobFiles>,
+    pub checkpoint: Option<CheckpointOptions>,
+    pub resume_from: Option<(JobId, Resume)>,
     pub team: Option<String>,
     pub charged_team: Option<String>,
     pub warm: Option<String>,
@@ -72,6 +75,8 @@ impl Submission {
         set_if_some(&mut extensions, SubmitWithOptions::UNDOES, self.undoes);
         set_if_some(&mut extensions, SubmitWithOptions::RESUMES, self.resumes);
         set_if_some(&mut extensions, SubmitWithOptions::FILES, self.files);
+        set_if_some(&mut extensions, SubmitWithOptions::CHECKPOINT, self.checkpoint);
+        set_if_some(&mut extensions, SubmitWithOptions::RESUME_FROM, self.resume_from);
         set_if_some(&mut extensions, SubmitWithOptions::TEAM, self.team);
         set_if_some(&mut extensions, SubmitWithOptions::CHARGED_TEAM, self.charged_team);
         set_if_some(&mut extensions, SubmitWithOptions::WARM, self.warm);
@@ -108,6 +113,20 @@ impl Submission {
         let is_kept = self.interactive.as_ref().is_some_and(|mode| mode.keep_on_failure_ms > 0);
         check(!is_kept, "keep_on_failure", "no time, because the job has machines")?;
         check(self.interactive.is_none(), "machines", "no machines, because the job is interactive")
+    }
+
+    /// Checks the checkpoint options, and that the job's other options allow checkpoints.
+    ///
+    /// # Errors
+    /// Names the first invalid field.
+    pub fn check_checkpoint(&self) -> Result<(), InvalidField> {
+        let Some(options) = &self.checkpoint else { return Ok(()) };
+        options.check()?;
+        check(self.warm.is_none(), "warm", "no warm process, because the job has a checkpoint")?;
+
+        let ranges = self.tasks.iter().flat_map(|tasks| &tasks.numbers);
+        let tasks: u64 = ranges.map(|range| u64::from(range.count)).sum();
+        check(tasks <= MAX_CHECKPOINTED_TASKS, "array", "at most 10,000 tasks, because the job has a checkpoint")
     }
 
     /// Decodes a command's fields and validates them. Do not reorder the checks: if a command has two errors, nodes of
@@ -161,6 +180,8 @@ impl Submission {
             undoes,
             resumes,
             files,
+            checkpoint: extensions.get(SubmitWithOptions::CHECKPOINT)?,
+            resume_from: extensions.get(SubmitWithOptions::RESUME_FROM)?,
             team: extensions.get(SubmitWithOptions::TEAM)?,
             charged_team: extensions.get(SubmitWithOptions::CHARGED_TEAM)?,
             warm,
@@ -172,6 +193,7 @@ impl Submission {
             entries: Vec::new(),
         };
         submission.check_gang()?;
+        submission.check_checkpoint()?;
         Ok(submission)
     }
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::extensions::Extensions;
 use crate::model::{
+    files::Digest,
     ids::{AttemptRef, NodeId, SessionId, WorkerId},
     job::{LogEnd, Reason},
     registry::{AgentInfo, SessionRef},
@@ -53,6 +54,20 @@ pub struct JobFinished {
     /// The values that the job wrote for its dependents.
     pub values: BTreeMap<String, String>,
     pub extensions: Extensions<Self>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SaveCheckpoint {
+    pub attempt: AttemptRef,
+    /// The reporting worker.
+    pub worker: WorkerId,
+    /// Orders the reports of an attempt, which may overtake each other on their way through different nodes.
+    pub sequence: u64,
+    /// The uploaded bundle; `None` if only `error` changes.
+    pub digest: Option<Digest>,
+    /// Why a save has failed or is overdue.
+    pub error: Option<String>,
+    pub extensions: Extensions,
 }
 
 /// Where a part of an attempt's log is.

@@ -205,9 +205,30 @@ impl State {
         })
     }
 
-    /// Whether a bundle is among a job's uploads or inputs. The cost does not depend on the size of upstream arrays.
+    /// The bundles that each job or array has besides its uploads and final outputs: checkpoints, and the outputs of
+    /// earlier attempts. Reads all of them.
+    #[must_use]
+    pub fn intermediate_bundles(&self) -> BTreeSet<(JobId, Digest)> {
+        let checkpoints = self.checkpoints.iter().map(|((owner, _), row)| (*owner, row.digests()));
+        let outputs = self.attempt_outputs.iter().map(|(job, row)| (self.array_or_job(*job), row.digests()));
+
+        let mut bundles = BTreeSet::new();
+        for (owner, digests) in checkpoints.chain(outputs) {
+            let final_uses = [false, true].map(|has_succeeded| BundleUse::Output { owner, has_succeeded });
+            let is_final =
+                |digest| final_uses.iter().any(|used| self.indexes.files.uses.contains_key(&(digest, *used)));
+            bundles.extend(digests.into_iter().filter(|digest| !is_final(*digest)).map(|digest| (owner, digest)));
+        }
+        bundles
+    }
+
+    /// Whether a bundle is among a job's uploads, inputs or checkpoints. The cost does not depend on the size of
+    /// upstream arrays.
     #[must_use]
     pub fn is_input_of(&self, job: JobId, digest: &Digest) -> bool {
+        if self.checkpoints(job).iter().any(|checkpoint| checkpoint.digest == *digest) {
+            return true;
+        }
         let job = self.array_or_job(job);
         if self.uploads(job).contains(digest) {
             return true;
@@ -220,7 +241,7 @@ impl State {
             BundleUse::Output { owner, .. } => {
                 index.consumers.contains(&(OutputOwner::Job(owner), OutputConsumer::Input(job)))
             }
-            BundleUse::Upload => false,
+            BundleUse::Upload | BundleUse::Intermediate(_) => false,
         };
         if index.uses_of(*digest).take(2).any(is_direct_input) {
             return true;
@@ -235,12 +256,12 @@ impl State {
         })
     }
 
-    /// The disk space that a job's uploads and inputs are known to need, in bytes. For an input with a pattern, only
-    /// the download counts, because the size of the matching files is unknown.
+    /// The disk space that a job's uploads, inputs and checkpoint are known to need, in bytes. For an input with a
+    /// pattern, only the download counts, because the size of the matching files is unknown.
     #[must_use]
     pub fn input_bytes(&self, job: JobId) -> u64 {
-        let job = self.array_or_job(job);
-        self.disk_bytes_for(self.uploads(job), self.inputs(job))
+        let owner = self.array_or_job(job);
+        self.disk_bytes_for(self.uploads(owner), self.inputs(owner)).saturating_add(self.checkpoint_bytes(job))
     }
 
     pub(crate) fn disk_bytes_for<'a>(&self, uploads: &[Digest], inputs: impl Iterator<Item = &'a Input>) -> u64 {
@@ -315,18 +336,24 @@ impl State {
         for owner in owners {
             pinned.extend(self.outputs(owner, None).map(|output| output.bundle.digest));
         }
+        for (owner, digest) in self.intermediate_bundles() {
+            if self.job(owner).is_some_and(|job| !job.state.is_terminal()) {
+                pinned.insert(digest);
+            }
+        }
         pinned
     }
 
-    /// For each job or array, the size of its uploads and outputs that a node holds. Reads all jobs with files.
+    /// For each job or array, the size of its bundles that a node holds. Reads all jobs with files.
     #[must_use]
     pub fn bundle_bytes_on(&self, node: NodeId) -> BTreeMap<JobId, u64> {
         let outputs = self.output_bundles.iter().map(|((job, _), row)| (*job, &row.digest));
         let uploads =
             self.job_files.iter().flat_map(|((job, _), part)| part.files.bundles.iter().map(|digest| (*job, digest)));
+        let intermediate = self.intermediate_bundles();
 
         let mut bytes = BTreeMap::new();
-        for (job, digest) in outputs.chain(uploads) {
+        for (job, digest) in outputs.chain(uploads).chain(intermediate.iter().map(|(job, digest)| (*job, digest))) {
             if let Some(bundle) = self.bundle(digest).filter(|bundle| self.holders(bundle).contains(&node)) {
                 *bytes.entry(job).or_default() += bundle.info.size;
             }
@@ -341,9 +368,12 @@ impl State {
         let needs_bundles = |job: &JobId| {
             !self.uploads(*job).is_empty() || self.inputs(*job).any(|input| self.output_totals(input.job).is_some())
         };
-        let jobs = self.unfinished_jobs_with_files().filter(needs_bundles).count();
+        let resuming = self.checkpoints.iter().filter(|(_, row)| !row.kept.is_empty()).map(|((owner, _), _)| *owner);
+        let resuming = resuming.filter(|owner| self.job(*owner).is_some_and(|job| !job.state.is_terminal()));
+        let jobs: BTreeSet<_> = self.unfinished_jobs_with_files().filter(needs_bundles).chain(resuming).collect();
+
         let schedules = self.scheduled_work.iter().filter(|(_, work)| !work.bundles().is_empty()).count();
-        (jobs, schedules)
+        (jobs.len(), schedules)
     }
 
     /// Whether the processes of a live attempt have exited, and its outputs are being uploaded.
@@ -425,6 +455,9 @@ impl State {
 
     /// Deletes the file rows of a removed job. Its outputs stay until nothing refers to them.
     pub(super) fn delete_job_files(&mut self, job: JobId) {
+        self.delete_attempt_outputs(job);
+        self.delete_checkpoints(job);
+
         let parts = self.job_files.range((job, 0)..=(job, u32::MAX));
         for (key, part) in parts.map(|(key, part)| (*key, part.clone())).collect::<Vec<_>>() {
             self.job_files.remove(&key, &mut self.dirty);
@@ -644,6 +677,14 @@ impl State {
         for (&(owner, n), &OutputBundle { digest, has_succeeded, .. }) in rows.output_bundles.iter() {
             check_references(rows.outputs.contains(&owner) && exist(&[digest]), RowKey::OutputBundle(owner, n))?;
             self.add_uses(&[digest], BundleUse::Output { owner, has_succeeded });
+        }
+        for (&job, row) in rows.attempt_outputs.iter() {
+            check_references(rows.jobs.contains(&job) && exist(&row.digests()), RowKey::AttemptOutputs(job))?;
+            self.add_uses(&row.digests(), BundleUse::Intermediate(job));
+        }
+        for (&(owner, n), row) in rows.checkpoints.iter() {
+            check_references(rows.jobs.contains(&owner) && exist(&row.digests()), RowKey::Checkpoints(owner, n))?;
+            self.add_uses(&row.digests(), BundleUse::Intermediate(owner));
         }
 
         for bundle in rows.bundles() {

@@ -2,8 +2,10 @@
 
 mod access;
 mod arrays;
+mod attempt_outputs;
 mod cas;
 mod charging;
+mod checkpoints;
 mod clock_step;
 mod dependencies;
 mod files;

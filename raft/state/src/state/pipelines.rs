@@ -64,6 +64,7 @@ impl State {
             notify: options.notify(),
             team: options.team(),
             charged_team: options.only_charged_team(),
+            checkpoint: self.checkpoint_options(id).cloned(),
             warm: options.warm(),
             setup_timeout_ms: options.setup_timeout(),
             machines: options.machines().filter(|_| !options.is_task()),

@@ -4,10 +4,11 @@ use std::{error::Error, fmt::Write as _};
 
 use hodei_state::{
     State,
-    command::{Command, Envelope, JobFinished, SubmitWithOptions},
+    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Resume},
+    command::{Command, Envelope, JobFinished, SaveCheckpoint, StartJob, SubmitWithOptions},
     extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, Output},
-    ids::{JobId, Millis},
+    ids::{Caller, JobId, Millis},
 };
 
 use super::{names, parse::Arguments};
@@ -42,6 +43,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             let (attempt, by) = (arguments.attempt(arguments.word(0)?)?, names::session_ref(arguments.word(1)?)?);
             Command::ProcessEnded { attempt, by, extensions }
         }
+        "save" => return save(arguments).map(Some),
         "archived" => {
             let through = (Millis(arguments.number_at(0)?), names::job(arguments.word(1)?)?);
             Command::MarkArchived { place: arguments.number("place", 1)?, through, extensions }
@@ -51,11 +53,42 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
     Ok(Some(Envelope { caller: names::caller(arguments.text("by").unwrap_or("n1"))?, command }))
 }
 
-/// [send=B]… [from=J[/PATTERN]]… [output=PATTERN]…
+/// save ATTEMPT W/S SEQUENCE [bundle=B] [error=TEXT]
+fn save(arguments: &Arguments<'_>) -> Parsed<Envelope> {
+    let worker = names::session_ref(arguments.word(1)?)?.worker;
+    let save = SaveCheckpoint {
+        attempt: arguments.attempt(arguments.word(0)?)?,
+        worker,
+        sequence: arguments.number_at(2)?,
+        digest: digests(arguments, "bundle")?.pop(),
+        error: arguments.text("error").map(str::to_owned),
+        extensions: Extensions::default(),
+    };
+    Ok(Envelope { caller: Caller::Agent(worker), command: Command::SaveCheckpoint(Box::new(save)) })
+}
+
+/// [resume=previous|none]
+pub(super) fn resume(arguments: &Arguments<'_>) -> Parsed<Extensions<StartJob>> {
+    let resume = match arguments.text("resume") {
+        None => return Ok(Extensions::default()),
+        Some("previous") => Resume::Previous,
+        Some("none") => Resume::None,
+        Some(_) => return Err("expected resume=previous or resume=none".into()),
+    };
+    Ok(Extensions::default().with(StartJob::RESUME, &resume))
+}
+
+/// [send=B]… [checkpoint=DIR] [from=J[/PATTERN]]… [output=PATTERN]…
 pub(super) fn with_files(
     arguments: &Arguments<'_>,
-    extensions: Extensions<SubmitWithOptions>,
+    mut extensions: Extensions<SubmitWithOptions>,
 ) -> Parsed<Extensions<SubmitWithOptions>> {
+    if let Some(directory) = arguments.text("checkpoint").map(str::to_owned) {
+        let options =
+            CheckpointOptions { directory, interval_ms: DEFAULT_INTERVAL_MS, extensions: Extensions::default() };
+        extensions = extensions.with(SubmitWithOptions::CHECKPOINT, &options);
+    }
+
     let inputs = arguments.all("from").map(|text| {
         let (job, path) = text.split_once('/').unwrap_or((text, ""));
         Ok(Input { job: names::job(job)?, path: path.to_string(), ..Input::default() })
@@ -130,6 +163,19 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<S
                 write!(shown, ", {} of {}{task}", name(&output.bundle.digest), output.owner)?;
             }
             shown
+        }
+        "attempt-outputs" => {
+            let outputs = state.attempt_outputs(names::job(arguments.word(0)?)?);
+            list(outputs.iter().map(|(attempt, bundle)| format!("{attempt}={}", name(&bundle.digest))))
+        }
+        "checkpoints" => {
+            let job = names::job(arguments.word(0)?)?;
+            let kept = list(state.checkpoints(job).iter().map(|saved| name(&saved.digest)));
+            kept + &state.checkpoint_error(job).map(|error| format!(", error: {error}")).unwrap_or_default()
+        }
+        "resumes" => {
+            let checkpoints = state.checkpoints_before(arguments.attempt(arguments.word(0)?)?);
+            list(checkpoints.iter().map(|saved| name(&saved.digest)))
         }
         "taken-over" => list(
             state.inherited_outputs(names::pipeline(arguments.word(0)?)?).map(|(job, name)| format!("{name}={job}")),

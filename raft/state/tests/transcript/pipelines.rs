@@ -245,7 +245,7 @@ fn start(arguments: &Arguments<'_>) -> Parsed<Command> {
         rerun_if_ended: arguments.number("again", false)?,
         spec: replace.then(|| arguments.spec()).transpose()?,
         constraints: arguments.all("also").map(super::parse::constraint).collect(),
-        extensions: Extensions::default(),
+        extensions: super::files::resume(arguments)?,
     })))
 }
 

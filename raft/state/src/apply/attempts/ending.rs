@@ -149,6 +149,7 @@ impl State {
             }
             self.conclude_round(gang);
         }
+        self.update_checkpoint_demand(id.job);
     }
 
     /// The eviction that ends an attempt, if any. An eviction is not the fault of the job or the worker, whether the

@@ -1,5 +1,6 @@
 //! Commands that assign, report and end attempts.
 
+pub(super) mod checkpoints;
 pub(super) mod ending;
 pub(super) mod gangs;
 pub(super) mod never_started;

@@ -371,8 +371,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Like [`State::job_result`], for an attempt that also reports values, outputs or usage. Values and outputs are
-    /// kept if the attempt ends its job. Those of a gang member are kept until the next round.
+    /// Like [`State::job_result`], for an attempt that also reports values, outputs or usage. Values and outputs
+    /// become the job's if the attempt ends the job. Those of a gang member do so until the next round.
     pub(in crate::apply) fn job_finished(&mut self, finished: &JobFinished) -> Result {
         let JobFinished { attempt, by, reason, log, part, values, extensions } = finished;
         check_values(values)?;
@@ -412,6 +412,7 @@ impl State {
         }
 
         let is_gang_member = self.gang_of(attempt.job).is_some();
+        let is_kept = outputs.is_some_and(|digest| self.record_attempt_outputs(*attempt, digest));
         if is_gang_member || self.job(attempt.job).is_some_and(|job| job.state.is_terminal()) {
             // A report without usage and outputs was sent for its values, so they are stored even if they are empty.
             if reports_only_values || !values.is_empty() {
@@ -421,6 +422,8 @@ impl State {
                 let member_succeeded = is_gang_member && (reason.is_success() || reason.is_unmatched_output());
                 self.record_outputs(attempt.job, digest, member_succeeded);
             }
+        } else if is_kept && let Some(digest) = outputs {
+            self.claim_upload(&digest);
         }
         Ok(outcome)
     }

@@ -8,7 +8,7 @@ use crate::model::{
     agent,
     dependencies::Dependencies,
     files::{self, Digest, Input, JobFiles, OutputBundle, Outputs, RunOutputs},
-    ids::{JobId, PipelineId},
+    ids::{AttemptRef, JobId, PipelineId},
     job::{JobState, Reason},
     outcome::Refusal,
     spec::JobSpec,
@@ -66,8 +66,9 @@ impl State {
         spec
     }
 
-    /// Calls [`State::spec_with_files`] with the files of an existing job, if it has any.
+    /// Calls [`State::spec_with_files`] and [`State::spec_with_checkpoint`] for an existing job.
     pub(in crate::apply) fn spec_with_files_of(&self, job: JobId, spec: JobSpec) -> JobSpec {
+        let spec = self.spec_with_checkpoint(job, spec);
         if self.has_files(job) { self.spec_with_files(spec, self.uploads(job), self.inputs(job)) } else { spec }
     }
 
@@ -167,6 +168,26 @@ impl State {
         let has_lost_part = outputs.is_some() && reason.is_unmatched_output() && self.gang_of(job).is_some();
         let code = reason.exit_code().filter(|_| reason.is_success() || has_lost_part);
         (code.map_or_else(|| reason.clone(), |code| Reason::OutputsMissing { code, message }), None)
+    }
+
+    /// Adds the outputs of an ended attempt to those of the job's earlier attempts, and frees the oldest. Returns
+    /// whether it has done so.
+    pub(in crate::apply) fn record_attempt_outputs(&mut self, attempt: AttemptRef, digest: Digest) -> bool {
+        let row = self.attempt_outputs.get(&attempt.job);
+        let has_ended = self.job(attempt.job).is_none_or(|job| job.state.is_terminal());
+        if self.feature_level() < files::ATTEMPT_OUTPUTS_LEVEL || (has_ended && row.is_none()) {
+            return false;
+        }
+        // An attempt that has created only directories must not displace one with files.
+        if self.bundle(&digest).is_none_or(|bundle| bundle.info.files == 0) {
+            return false;
+        }
+
+        let mut row = row.cloned().unwrap_or_default();
+        row.kept.insert(0, (attempt.attempt, digest));
+        row.kept.truncate(files::KEPT_ATTEMPTS);
+        self.put_attempt_outputs(attempt.job, row);
+        true
     }
 
     /// Records the outputs of the attempt that has just ended a job. A task's outputs belong to its array. `succeeded`

@@ -126,7 +126,8 @@ impl State {
         let spec = spec.as_ref();
         if job.state.is_terminal() {
             return if start.rerun_if_ended {
-                self.rerun_job(context, request, id, spec)
+                let resume = start.extensions.get(StartJob::RESUME)?.unwrap_or_default();
+                self.rerun_job(context, request, id, spec, resume)
             } else {
                 Err(Refusal::AlreadyTerminal { job: id, state: job.state })
             };

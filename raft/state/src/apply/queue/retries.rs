@@ -5,6 +5,7 @@ use crate::{
     format::invalid::check,
     model::{
         array::{Array, TaskSet, TaskState},
+        checkpoint::Resume,
         dependencies::{ANCESTRY_LEVEL, Dependencies, DependencyState},
         ids::{Caller, JobId},
         job::{Job, JobState},
@@ -32,7 +33,7 @@ impl State {
         if !old.state.is_terminal() || is_complete {
             return Err(Refusal::NothingToRetry { job: original, state: old.state });
         }
-        self.rerun_job(context, id, original, None)
+        self.rerun_job(context, id, original, None, Resume::Newest)
     }
 
     /// The owner of a retry, which is normally the caller. The original owner is kept under private rights, where no
@@ -68,6 +69,7 @@ impl State {
         id: JobId,
         original: JobId,
         new_spec: Option<&JobSpec>,
+        resume: Resume,
     ) -> Result {
         let old = self.known_job(original)?;
         if let Some((array, _)) = self.task(original) {
@@ -98,6 +100,10 @@ impl State {
             self.check_secret_users(&retry.job.spec, context.caller)?;
         }
         self.check_queued_bytes(&retry.job.spec)?;
+
+        let can_resume = resume != Resume::Previous || self.has_previous_checkpoint(original);
+        check(can_resume, "resume", "newest or none, because the job has no previous checkpoint")?;
+        retry.resume_from = Some((original, resume));
 
         retry.dependencies = self.retried_dependencies(original, retry.dependencies)?;
         retry.files = self.retried_files(original);

@@ -117,6 +117,9 @@ impl State {
         if let Some(files) = files {
             self.attach_files(id, files, spec.name.as_deref());
         }
+        if let Some(checkpoint) = new.checkpoint {
+            self.attach_checkpoints(id, checkpoint, new.resume_from);
+        }
         if is_held {
             self.emit(&Event::JobHeld { job: id, by: owner });
         } else if !is_from_file {

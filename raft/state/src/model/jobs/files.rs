@@ -39,6 +39,10 @@ pub const LOST_OUTPUTS_LEVEL: u32 = 5;
 pub const EXCLUSIONS_LEVEL: u32 = 5;
 /// The feature level of [`StoredBundle`].
 pub const STORED_BUNDLE_LEVEL: u32 = 5;
+/// From this feature level on, the outputs of attempts that do not end their job are kept too.
+pub const ATTEMPT_OUTPUTS_LEVEL: u32 = 7;
+/// How many attempts of a job keep their outputs.
+pub(crate) const KEPT_ATTEMPTS: usize = 3;
 /// How long an upload is kept if no job claims it: one day.
 pub const UPLOAD_TTL_MS: u64 = 24 * 3_600_000;
 /// Maximum number of uploads per job or schedule.
@@ -221,6 +225,21 @@ pub(crate) struct OutputBundle {
     pub(crate) digest: Digest,
     pub(crate) has_succeeded: bool,
     pub(crate) extensions: Extensions,
+}
+
+/// The row for the outputs of a job's newest attempts, which dependents never get. It is deleted with the job. A job
+/// whose only outputs are its final ones has no such row.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AttemptOutputs {
+    /// Attempt numbers with their bundles, newest first.
+    pub(crate) kept: Vec<(u32, Digest)>,
+    pub(crate) extensions: Extensions,
+}
+
+impl AttemptOutputs {
+    pub(crate) fn digests(&self) -> Vec<Digest> {
+        self.kept.iter().map(|(_, digest)| *digest).collect()
+    }
 }
 
 /// The row that protects the outputs of one run of a pipeline file from deletion. It exists if a job of this run, or of

@@ -2,6 +2,7 @@
 
 pub mod array;
 pub mod captured;
+pub mod checkpoint;
 pub mod files;
 pub mod gang;
 pub mod interactive;

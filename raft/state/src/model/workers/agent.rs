@@ -45,8 +45,10 @@ pub const DISMISSAL: u32 = 4;
 pub const PORTS: u32 = 5;
 /// The first agent version that reports the resource usage of a running job.
 pub const LIVE_USAGE: u32 = 5;
+/// The first agent version that saves and restores checkpoints.
+pub const CHECKPOINTS: u32 = 6;
 /// The agent version of this release.
-pub const NEWEST: u32 = 5;
+pub const NEWEST: u32 = 6;
 
 /// The agent version in a worker's labels, or 0 for agents that predate the label.
 #[must_use]

@@ -33,6 +33,8 @@ pub enum BundleUse {
         owner: JobId,
         has_succeeded: bool,
     },
+    /// The bundle is a checkpoint of this job, or has the outputs of one of its attempts.
+    Intermediate(JobId),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -13,17 +13,19 @@ use self::{
     table::{Dirty, RowValue},
 };
 use super::{CorruptRow, index::Indexes};
-use crate::format::codec;
-use crate::model::{
-    access, array, ca, clock_step, dependencies, files, job, limit, notification, pipeline, provider, registry,
-    retention, schedule, secret, secret_link, secrets_key, team, template, usage,
-};
-use crate::model::{
-    events::EventPosition,
-    files::Digest,
-    ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
-    key::ApiKey,
-    provider::name_key,
+use crate::{
+    format::codec,
+    model::{
+        access, array, ca, checkpoint, clock_step, dependencies,
+        events::EventPosition,
+        files::{self, Digest},
+        ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
+        job,
+        key::ApiKey,
+        limit, notification, pipeline,
+        provider::{self, name_key},
+        registry, retention, schedule, secret, secret_link, secrets_key, team, template, usage,
+    },
 };
 
 /// Facts about the state itself, in a single row.
@@ -259,4 +261,8 @@ rows! {
     /// An undelivered notification, by its number.
     58, level 7, Notification(number: u64) => notifications: Table<notification::Notification>;
     59, level 7, NotificationCounters => notification_counters: Table<notification::NotificationCounters>;
+    60, level 7, AttemptOutputs(job: JobId) => attempt_outputs: Table<files::AttemptOutputs>;
+    61, level 7, CheckpointOptions(job: JobId) => checkpoint_options: Table<checkpoint::CheckpointOptions>;
+    /// The checkpoints of a job, or of an array's task with this number.
+    62, level 7, Checkpoints(job: JobId, number: u32) => checkpoints: Table<checkpoint::Checkpoints>;
 }
