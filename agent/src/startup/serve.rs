@@ -67,7 +67,8 @@ pub const ISOLATE: &str = "hodei.isolate";
 /// - 3: transfers files.
 /// - 4: checks whether it could start a job, and exits on request.
 /// - 5: runs batch scripts and forwards ports.
-pub const KIND: (&str, &str) = ("hodei.agent", "5");
+/// - 6: saves and restores checkpoints.
+pub const KIND: (&str, &str) = ("hodei.agent", "6");
 /// The longest value of a label.
 const MAX_LABEL_LEN: usize = 256;
 

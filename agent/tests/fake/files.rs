@@ -80,6 +80,13 @@ impl FileService for Service {
     type ListFilesStream = Answers<ListFilesResponse>;
     type ReadBundlesStream = Answers<ReadBundlesResponse>;
 
+    async fn save_checkpoint(
+        &self,
+        _: Request<hodei_proto::v1::SaveCheckpointRequest>,
+    ) -> Result<Response<hodei_proto::v1::SaveCheckpointResponse>, Status> {
+        Err(Status::permission_denied("the job saves no checkpoints"))
+    }
+
     async fn upload(&self, request: Request<Streaming<UploadRequest>>) -> Result<Response<Self::UploadStream>, Status> {
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap();

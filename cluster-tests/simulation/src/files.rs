@@ -60,7 +60,9 @@ pub async fn upload(channel: Channel, packed: &Packed, attempt: Option<AttemptRe
 /// The outputs of a job, or the inputs of an attempt.
 pub async fn download(channel: Channel, of: Of) -> Result<Files, Status> {
     let attempt = if let Of::Attempt(attempt) = &of { Some(attempt.clone()) } else { None };
-    let request = ListBundlesRequest { files: Some(FileSelector { of: Some(of), inputs: attempt.is_some() }) };
+    let request = ListBundlesRequest {
+        files: Some(FileSelector { of: Some(of), inputs: attempt.is_some(), ..FileSelector::default() }),
+    };
     in_time(async {
         let mut client = FileServiceClient::new(channel);
         let mut pages = client.list_bundles(request).await?.into_inner();

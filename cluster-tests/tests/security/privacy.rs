@@ -25,7 +25,7 @@ fn selector(job: &str) -> JobSelector {
 }
 
 async fn first_bundle(client: &Client, job: &str, inputs: bool) -> hodei_proto::v1::Bundle {
-    let files = Some(FileSelector { of: Some(Of::Job(selector(job))), inputs });
+    let files = Some(FileSelector { of: Some(Of::Job(selector(job))), inputs, ..FileSelector::default() });
     let mut bundles =
         FileServiceClient::new(client.channel()).list_bundles(ListBundlesRequest { files }).await.unwrap();
     bundles.get_mut().message().await.unwrap().unwrap().bundles.remove(0).bundle.unwrap()

@@ -48,6 +48,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
             _ => host,
         },
         duration_ms: duration_ms(job, now_ms),
+        checkpoint: checkpoint_text(job, now_ms).unwrap_or_default(),
         requested: job.spec.as_ref().map(|spec| requested_text(spec, job.task.is_some())).unwrap_or_default(),
         used: live.as_ref().map(live_text).or_else(|| total.map(total_text)).unwrap_or_default(),
         live,
@@ -63,6 +64,24 @@ pub fn state_label(state: &str, is_held: bool, is_skipped: bool) -> &str {
         _ if is_held => "Held",
         state => state,
     }
+}
+
+/// Describes the checkpoint from which the job would resume; `None` if the job has no checkpoint directory.
+fn checkpoint_text(job: &v1::Job, now_ms: i64) -> Option<String> {
+    let spec = job.spec.as_ref()?;
+    let directory = json::text(&spec.files.as_ref()?.checkpoint)?;
+
+    let status = match job.checkpoints.iter().find(|checkpoint| !checkpoint.lost) {
+        Some(checkpoint) => {
+            let age_ms = u64::try_from(now_ms - checkpoint.saved_at_ms).unwrap_or(0);
+            let mib = checkpoint.bundle.as_ref()?.unpacked.div_ceil(1 << 20);
+            format!("saved {} ago ({})", duration_text(age_ms), size_text(mib))
+        }
+        None if spec.array.is_some() => "one for each task".to_owned(),
+        None if job.checkpoints.is_empty() => "not saved".to_owned(),
+        None => "lost".to_owned(),
+    };
+    Some(format!("{directory}, {status}"))
 }
 
 fn array_limit(job: &v1::Job) -> Option<String> {

@@ -57,6 +57,7 @@ const JOB_FLAGS: &[Group] = &[
     ("Resources", &["cpu", "memory", "gpu", "storage", "timeout", "exclusive", "machines"]),
     ("Where it runs", &["image", "here", "working-directory", "pool", "architecture", "constraint", "prefer"]),
     ("Files", &["send", "input-file", "output-file", "optional-output-file", "exclude-output", "fetch"]),
+    ("Checkpoints", &["checkpoint", "checkpoint-every"]),
     ("Interactive use", &["interactive", "tty", "keep-on-failure"]),
     ("Arrays", &["array", "entries", "max-parallel", "max-fails"]),
     ("When it starts", &["depends-on", "if", "hold", "start-at", "start-within", "priority", "queue", "limit"]),

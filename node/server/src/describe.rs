@@ -6,8 +6,8 @@
 
 use std::io;
 
-use hodei_api_types::convert::{pipelines, submissions, to_proto};
-use hodei_proto::v1::{AttemptUsage, Job, JobEnd, JobSpec, JobState, Position, Reason, TaskOf};
+use hodei_api_types::convert::{checkpoints, pipelines, submissions, to_proto};
+use hodei_proto::v1::{AttemptUsage, Job, JobEnd, JobSpec, JobState, OutputTotals, Position, Reason, TaskOf};
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
@@ -59,12 +59,27 @@ fn with_spec(state: &State, row: &Row, spec: Option<JobSpec>) -> Job {
     for attempt in &mut wire.attempts {
         attempt.usage = usage(state, row.id, attempt.number);
     }
+    if wire.spec.as_ref().is_some_and(|spec| spec.files.is_some()) {
+        add_saved_files(&mut wire, state, row.id);
+    }
     wire.submitted_by = Some(to_proto::named_identity(state, &row.owner));
     if let Some((shown, cancel)) = wire.cancel.as_mut().zip(row.cancel.as_ref()) {
         state.name_of(cancel.by).unwrap_or_default().clone_into(&mut shown.by_name);
     }
     pipelines::add_job_options(&mut wire, state, row);
     wire
+}
+
+/// Adds a job's checkpoints, and the outputs of its attempts.
+fn add_saved_files(wire: &mut Job, state: &State, job: JobId) {
+    wire.checkpoints = checkpoints::to_wire(state, &state.checkpoints(job));
+    state.checkpoint_error(job).unwrap_or_default().clone_into(&mut wire.checkpoint_error);
+
+    for (number, bundle) in state.attempt_outputs(job) {
+        if let Some(attempt) = wire.attempts.iter_mut().find(|attempt| attempt.number == number) {
+            attempt.outputs = Some(OutputTotals { files: bundle.files.into(), bytes: bundle.unpacked });
+        }
+    }
 }
 
 /// The resource usage of an ended attempt, if it was measured.

@@ -346,6 +346,7 @@ serve! {
         [ListBundlesStream] list_bundles(call; ListBundlesRequest) -> ListBundlesResponse;
         [ListFilesStream] list_files(call; ListFilesRequest) -> ListFilesResponse;
         [ReadBundlesStream] read_bundles(call; ReadBundlesRequest) -> ReadBundlesResponse;
+        save_checkpoint(call; SaveCheckpointRequest) -> SaveCheckpointResponse;
     }
 }
 

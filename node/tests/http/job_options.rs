@@ -45,6 +45,8 @@ const OPTIONS: &[(&str, &str)] = &[
     ("--output-file dist", "outputs = 'dist'"),
     ("--output-file dist --exclude-output dist/a", "outputs = 'dist'\nexclude_outputs = 'dist/a'"),
     ("--optional-output-file dist", "outputs = {path = 'dist', optional = true}"),
+    ("--checkpoint ckpt", "checkpoint = 'ckpt'"),
+    ("--checkpoint ckpt --checkpoint-every 1m", "checkpoint = 'ckpt'\ncheckpoint_every = '1m'"),
     ("--user builder", "user = 'builder'"),
     ("--array 0-8:2", "array.ids = '0-8:2'"),
     ("--array 0-8:2 --max-parallel 2", "array = {ids = '0-8:2', max_parallel = 2}"),

@@ -267,7 +267,11 @@ impl Fetch<'_> {
 }
 
 async fn list(tries: &mut RetryState<'_>) -> Result<Vec<Bytes>, Status> {
-    let files = Some(FileSelector { of: Some(Of::Attempt(tries.attempt.wire.clone())), inputs: true });
+    let files = Some(FileSelector {
+        of: Some(Of::Attempt(tries.attempt.wire.clone())),
+        inputs: true,
+        ..FileSelector::default()
+    });
     let (_, requests) = nodes::requests(&ListBundlesRequest { files });
     let mut responses = tries.call(LIST_BUNDLES, requests).await?;
 

@@ -189,7 +189,7 @@ impl Dice {
                     rerun_if_ended: self.x.is_multiple_of(2),
                     spec: self.x.is_multiple_of(3).then_some(submitted.spec),
                     constraints: Vec::new(),
-                    extensions: extensions(),
+                    extensions: Extensions::default(),
                 }))
             }
             12 if self.a.is_multiple_of(4) => {

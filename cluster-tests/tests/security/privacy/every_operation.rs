@@ -89,9 +89,10 @@ impl Objects {
         };
         let files = |request: &dyn Fn(v1::FileSelector) -> Vec<u8>| {
             let of = [Of::Job(selector(&self.ended[0])), Of::Pipeline(self.pipeline.clone())];
+            let outputs = |of: &Of| v1::FileSelector { of: Some(of.clone()), ..v1::FileSelector::default() };
             let selectors =
-                of.iter().flat_map(|of| [true, false].map(|inputs| v1::FileSelector { of: Some(of.clone()), inputs }));
-            selectors.map(request).collect()
+                of.iter().flat_map(|of| [true, false].map(|inputs| v1::FileSelector { inputs, ..outputs(of) }));
+            selectors.chain([v1::FileSelector { attempt_number: 1, ..outputs(&of[0]) }]).map(request).collect()
         };
         let (id, pipeline) = (|| uuid::Uuid::now_v7().to_string(), self.pipeline.as_str());
         let work = v1::ScheduledWork { template: "work".to_owned(), ..v1::ScheduledWork::default() };

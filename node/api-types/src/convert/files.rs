@@ -10,7 +10,10 @@ use hodei_state::{
     ids::JobId,
 };
 
-use super::from_proto::{FieldError, id};
+use super::{
+    checkpoints,
+    from_proto::{FieldError, id},
+};
 
 /// The maximum length of a file name on Linux.
 const MAX_FILE_NAME_BYTES: usize = 255;
@@ -66,7 +69,7 @@ pub fn bundle(info: &BundleInfo) -> v1::Bundle {
     v1::Bundle { digest: hex(&info.digest), size: info.size, unpacked: info.unpacked, files: info.files }
 }
 
-/// A spec's bundles, inputs and outputs; `None` if it has none of them.
+/// A spec's bundles, inputs, outputs and checkpoint; `None` if it has none of them.
 #[must_use]
 pub fn of_spec(spec: &v1::JobSpec) -> Option<&v1::JobFiles> {
     spec.files.as_ref().filter(|files| **files != v1::JobFiles::default())
@@ -75,7 +78,7 @@ pub fn of_spec(spec: &v1::JobSpec) -> Option<&v1::JobFiles> {
 /// The files that a job was submitted with. A task has the files of its array.
 #[must_use]
 pub fn of_job(state: &State, job: JobId) -> Option<v1::JobFiles> {
-    state.job_files(job).map(to_wire)
+    checkpoints::with_options(state.job_files(job).map(to_wire), state.checkpoint_options(job).cloned())
 }
 
 /// The file count and total size of a job's stored outputs, or those of an array's tasks.
@@ -140,6 +143,8 @@ pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, FieldError> {
 /// # Errors
 /// The first invalid field.
 pub fn check_paths(files: &v1::JobFiles) -> Result<(), FieldError> {
+    checkpoints::options(files)?;
+
     let pattern = |field: String, text: &str| match Pattern::parse(text) {
         Ok(_) => Ok(()),
         Err(error) => Err(FieldError::new(field, format!("a pattern such as dist/*.deb ({error})"))),
@@ -228,6 +233,7 @@ pub(super) fn to_wire(JobFiles { bundles, inputs, outputs }: JobFiles) -> v1::Jo
             .filter(is_kept)
             .map(|Output { path, optional }| v1::Output { path, optional })
             .collect(),
+        ..v1::JobFiles::default()
     }
 }
 
@@ -236,7 +242,7 @@ pub(super) fn to_wire(JobFiles { bundles, inputs, outputs }: JobFiles) -> v1::Jo
 /// # Errors
 /// The new spec has different files, or has a working directory although the job has files.
 pub fn keep_submitted(new: &mut v1::JobSpec, submitted: Option<JobFiles>) -> Result<(), FieldError> {
-    let given = of_spec(new).map(job_files).transpose()?;
+    let given = of_spec(new).map(job_files).transpose()?.filter(|files| !files.is_empty());
     if given.is_some() && given != submitted {
         let expected =
             "the bundles, inputs and outputs that the job was submitted with; to change them, submit a new job";

@@ -4,6 +4,7 @@
 //! field. Conversions to messages, as in [`to_proto`], cannot fail.
 
 pub mod backlog;
+pub mod checkpoints;
 pub mod events;
 pub mod explanation;
 pub mod files;

@@ -20,7 +20,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    files,
+    checkpoints, files,
     from_proto::{self, FieldError, id, optional},
     interactive,
     limits::stored_name,
@@ -40,7 +40,7 @@ pub const CHARGED_TEAM_VARIABLE: &str = "HODEI_CHARGED_TEAM";
 const MAX_ENTRY_BYTES: usize = 32 << 10;
 
 /// The features of a spec that nodes of earlier releases would silently ignore.
-pub const FEATURES: [&str; 12] = [
+pub const FEATURES: [&str; 13] = [
     "queue",
     "limits",
     "start_time",
@@ -48,6 +48,7 @@ pub const FEATURES: [&str; 12] = [
     "files",
     "team",
     "excluded_outputs",
+    "checkpoint",
     "machines",
     "notify",
     "captured_env",
@@ -68,6 +69,7 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
         has_files,
         !spec.team.is_empty(),
         spec.files.as_ref().is_some_and(|files| !files.excluded_outputs.is_empty()),
+        spec.files.as_ref().is_some_and(|files| !files.checkpoint.is_empty()),
         spec.machines > 0,
         !spec.notify.is_empty(),
         !spec.captured_env.is_empty(),
@@ -95,7 +97,8 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         files::check_directory(spec)?;
     }
     let spec = job.spec.as_ref();
-    let files = spec.and_then(files::of_spec).map(files::job_files).transpose()?;
+    let files = spec.and_then(files::of_spec).map(files::job_files).transpose()?.filter(|files| !files.is_empty());
+    let checkpoint = spec.and_then(files::of_spec).map(checkpoints::options).transpose()?.flatten();
     let tasks = spec.and_then(|spec| spec.array.as_ref()).map(tasks).transpose()?;
     let dependencies = spec.map(|spec| dependencies(spec, files.as_ref())).transpose()?.flatten();
     let queuing = spec.map(queue_options).transpose()?.unwrap_or_default();
@@ -147,6 +150,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         queuing,
         interactive,
         files,
+        checkpoint,
         team,
         charged_team,
         warm,
@@ -159,6 +163,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         ..Submission::default()
     };
     submission.check_gang()?;
+    submission.check_checkpoint()?;
     Ok(submission)
 }
 
@@ -182,7 +187,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
         start_at_ms: to_proto::wall_ms(queuing.start_at),
         start_within_ms: queuing.start_within_ms,
         attended: submission.interactive.as_ref().map(interactive::to_wire),
-        files: submission.files.map(files::to_wire),
+        files: checkpoints::with_options(submission.files.map(files::to_wire), submission.checkpoint),
         team: submission.team.unwrap_or_default(),
         charged_team: submission.charged_team.unwrap_or_default(),
         warm: submission.warm.unwrap_or_default(),
@@ -203,6 +208,8 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
 /// An immutable field differs from its submitted value.
 pub fn check_immutable_fields(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), FieldError> {
     let submitted_files = old.files.take();
+    let submitted_checkpoint = old.checkpoint.take();
+    let new_checkpoint = new.files.as_ref().map(checkpoints::options).transpose()?.flatten();
     let may_capture = old.has_captured_env;
     let old = to_wire(old, None);
 
@@ -217,6 +224,7 @@ pub fn check_immutable_fields(new: &mut v1::JobSpec, mut old: Submission) -> Res
         ("spec.attended", new.attended.is_none() || new.attended == old.attended),
         ("spec.team", new.team.is_empty() || new.team == old.team),
         ("spec.charged_team", new.charged_team.is_empty() || new.charged_team == old.charged_team),
+        ("spec.checkpoint", new_checkpoint.is_none() || new_checkpoint == submitted_checkpoint),
         ("spec.warm", new.warm.is_empty() || new.warm == old.warm),
         ("spec.notify", new.notify.is_empty() || new.notify == old.notify),
         ("spec.setup_timeout", new.setup_timeout_ms == 0 || new.setup_timeout_ms == old.setup_timeout_ms),
@@ -225,12 +233,13 @@ pub fn check_immutable_fields(new: &mut v1::JobSpec, mut old: Submission) -> Res
         ("spec.captured_env", new.captured_env.is_empty() || may_capture),
     ];
 
-    match is_unchanged_by_field.into_iter().find(|(_, is_unchanged)| !is_unchanged) {
-        Some((field, _)) => {
-            Err(FieldError::new(field, "the value that the job was submitted with, which cannot be changed"))
-        }
-        None => files::keep_submitted(new, submitted_files),
+    if let Some((field, _)) = is_unchanged_by_field.into_iter().find(|(_, is_unchanged)| !is_unchanged) {
+        return Err(FieldError::new(field, "the value that the job was submitted with, which cannot be changed"));
     }
+
+    files::keep_submitted(new, submitted_files)?;
+    new.files = checkpoints::with_options(new.files.take(), submitted_checkpoint);
+    files::check_directory(new)
 }
 
 /// Shows the real start time and start deadline of a job that waits for its `start_at`. Until then, the state holds the

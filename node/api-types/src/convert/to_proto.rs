@@ -134,6 +134,7 @@ pub fn attempt(attempt: &Attempt) -> v1::Attempt {
             }
         },
         usage: None,
+        outputs: None,
     }
 }
 

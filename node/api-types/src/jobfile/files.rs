@@ -73,6 +73,8 @@ impl JobFile {
                 .map(|Output { path, optional }| v1::Output { path, optional })
                 .collect(),
             excluded_outputs: self.exclude_outputs.clone(),
+            checkpoint: self.checkpoint.clone().unwrap_or_default(),
+            checkpoint_every_ms: self.checkpoint_every.map_or(0, |interval| interval.0),
         };
         (files != v1::JobFiles::default()).then_some(files)
     }

@@ -205,6 +205,11 @@ pub struct JobFile {
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
     pub exclude_outputs: Vec<String>,
+    /// A subdirectory of the job's directory. Its content is saved while the job runs, and restored in the next attempt
+    /// or a retry. Cannot be combined with `working_directory` or `warm`.
+    pub checkpoint: Option<String>,
+    /// The minimum time between two saves of `checkpoint`: `10m` by default, at least `10s`.
+    pub checkpoint_every: Option<Duration>,
     /// If the same key is used again with the same content, no new job is created.
     pub idempotency_key: Option<String>,
 }
@@ -419,6 +424,7 @@ impl JobFile {
             ("resources.memory_mb", self.resources.memory_mb.map(|size| size.0)),
             ("resources.storage_mb", self.resources.storage_mb.map(|size| size.0)),
             ("timeout", duration(self.timeout)),
+            ("checkpoint_every", duration(self.checkpoint_every)),
             ("lost_after", duration(self.lost_after)),
             ("grace_period", duration(self.grace_period)),
             ("retry.backoff_initial", duration(self.retry.backoff_initial)),
@@ -437,6 +443,7 @@ impl JobFile {
             ("team", &self.team, "expected a team's name"),
             ("charged_team", &self.charged_team, "expected a team's name"),
             ("queue", &self.queue, "expected a queue's name"),
+            ("checkpoint", &self.checkpoint, "expected a directory"),
             ("working_directory", &self.working_directory, "expected a directory"),
         ];
         match strings.into_iter().find(|(_, value, _)| value.as_deref() == Some("")) {
@@ -454,6 +461,8 @@ impl JobFile {
 
         if self.notify.is_some() {
             NOTIFICATIONS_LEVEL
+        } else if self.checkpoint.is_some() {
+            hodei_state::checkpoint::CHECKPOINT_LEVEL
         } else if self.charged_team.is_some() || self.exclusive {
             hodei_state::team::CHARGING_LEVEL
         } else if has_placement || has_hints || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions

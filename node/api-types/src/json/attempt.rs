@@ -4,6 +4,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::file::OutputTotals;
 use crate::text::{text, time};
 
 view! {
@@ -42,6 +43,8 @@ view! {
         pub choice: Option<Choice> = attempt.choice.as_ref().map(Choice::from),
         /// The attempt's resource usage; null while it is live, or if its agent has not reported it.
         pub usage: Option<AttemptUsage> = attempt.usage.map(AttemptUsage::from),
+        /// The totals of the attempt's outputs; null if none are kept.
+        pub outputs: Option<OutputTotals> = attempt.outputs.as_ref().map(OutputTotals::from),
     }
 }
 

@@ -49,6 +49,27 @@ view! {
     }
 }
 
+view! {
+    /// The saved content of a job's checkpoint directory.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Checkpoint from checkpoint: &v1::Checkpoint {
+        /// The SHA-256 of the packed bytes, in hex.
+        pub digest: String = checkpoint.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default(),
+        /// The job or task that saved it. A retry inherits checkpoints.
+        pub job: String = checkpoint.job_id.clone(),
+        /// The attempt of that job.
+        pub attempt: u32,
+        /// When it was saved.
+        pub saved_at: Option<String> = time(checkpoint.saved_at_ms),
+        /// The number of its files.
+        pub files: u32 = checkpoint.bundle.as_ref().map_or(0, |bundle| bundle.files),
+        /// Their size in bytes.
+        pub bytes: u64 = checkpoint.bundle.as_ref().map_or(0, |bundle| bundle.unpacked),
+        /// Whether no node has it any more.
+        pub lost: bool,
+    }
+}
+
 /// Files that were downloaded.
 #[derive(Debug, Serialize)]
 pub struct DownloadSummary {

@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use super::{
     attempt::{Attempt, Reason},
-    file::OutputTotals,
+    file::{Checkpoint, OutputTotals},
     spec::Spec,
 };
 use crate::text::{role_and_id, text, time};
@@ -94,6 +94,10 @@ view! {
         pub start_by: Option<String> = time(job.start_by_ms),
         /// The totals of the stored outputs of the job or its tasks; null if there are none.
         pub outputs: Option<OutputTotals> = job.outputs.as_ref().map(OutputTotals::from),
+        /// The job's checkpoints, newest first.
+        pub checkpoints: Vec<Checkpoint> = job.checkpoints.iter().map(Checkpoint::from).collect(),
+        /// Why a save of the newest attempt has failed or is overdue.
+        pub checkpoint_error: Option<String> = text(&job.checkpoint_error),
     }
 }
 

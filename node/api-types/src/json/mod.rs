@@ -75,7 +75,7 @@ pub use self::{
     error::Error,
     event::{Event, position},
     explanation::Explanation,
-    file::{Bundle, DownloadSummary, File, OutputTotals},
+    file::{Bundle, Checkpoint, DownloadSummary, File, OutputTotals},
     identity::{EnrolledIdentity, RenewedIdentity},
     job::{
         ArrayStatus, CancelledJob, Job, RefusedLine, RetriedJob, StartedJob, SubmittedJob, SubmittedLine, Task, state,

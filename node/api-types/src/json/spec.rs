@@ -118,6 +118,14 @@ view! {
         /// Patterns for files that are not kept although they match `outputs`. Absent if there are none.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub exclude_outputs: Vec<String> = spec.files.iter().flat_map(|files| &files.excluded_outputs).cloned().collect(),
+        /// The directory that is saved while the job runs, and restored in its next attempt. Absent if there is none.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(nullable = false)]
+        pub checkpoint: Option<String> = spec.files.as_ref().and_then(|files| text(&files.checkpoint)),
+        /// The minimum time between two saves, such as `10m`. Absent without `checkpoint`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(nullable = false)]
+        pub checkpoint_every: Option<String> = spec.files.as_ref().and_then(|it| duration(it.checkpoint_every_ms)),
         /// The submitted fields that are missing here. An incomplete spec cannot be submitted again, because it would
         /// describe a different job. Absent if the spec is complete.
         ///

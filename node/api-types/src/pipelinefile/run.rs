@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hodei_proto::v1::{JobSpec, JobValues, PipelineSource};
 use hodei_state::{
     State, agent,
+    checkpoint::Resume,
     command::{CreatePipeline, Submission},
     dependencies::{
         self, ANCESTRY_LEVEL, Dependencies, ROLLBACK_LEVEL, RollbackTargets, SHARED_DEPENDENCIES_LEVEL,
@@ -42,6 +43,8 @@ pub struct Run {
     /// The names of the cleanup jobs, such as those with `if: failure`, that ran in the previous run but have no
     /// `undoes` key. The retry cannot know which work they have reverted.
     pub handlers_without_undoes: Vec<String>,
+    /// The checkpoint from which each job of a retry resumes.
+    pub resume: Resume,
     /// Whether a rollback runs only if a job that it undoes may have started, and retries use [`retry::verdicts`]. Has
     /// no effect below the feature level [`ROLLBACK_LEVEL`].
     has_rollback_rules: bool,
@@ -94,6 +97,7 @@ impl Run {
             source,
             held: Vec::new(),
             handlers_without_undoes: Vec::new(),
+            resume: Resume::Newest,
             retry_of: None,
             resumes: BTreeMap::new(),
             inherited: BTreeMap::new(),
@@ -278,7 +282,9 @@ impl Run {
 
             let resumes = self.resumes.get(&job.name).copied().filter(|_| level >= ANCESTRY_LEVEL);
             let undoes = if has_rollback_rules { self.undoes(pipeline, job, can_store_undo_lists) } else { None };
+            let retry_of = self.retry_of.filter(|_| submission.checkpoint.is_some());
             submissions.push(Submission {
+                resume_from: retry_of.map(|of| (planned_job_id(of, &job.name), self.resume)),
                 pipeline: Some(pipeline),
                 dependencies: Some(dependencies),
                 undoes,

@@ -193,6 +193,7 @@ pub fn attempt() -> Attempt {
         ended_by: "result".into(),
         next: Some(Next { kind: "retry".into(), budget: "failure".into(), not_before_ms: NOON + 10_000 }),
         taken_back: "preempted".into(),
+        outputs: Some(hodei_proto::v1::OutputTotals { files: 3, bytes: 12_000 }),
         preempted_for: EARLIER_JOB.into(),
         usage: Some(hodei_proto::v1::AttemptUsage { cpu_ms: 6_500, peak_memory_kib: 300_000 }),
     }
@@ -228,6 +229,14 @@ pub fn job(command: Command) -> Job {
         log_lines: 11,
         log_dropped: 1,
         log_held_back: false,
+        checkpoints: vec![hodei_proto::v1::Checkpoint {
+            bundle: Some(bundle()),
+            job_id: JOB.into(),
+            attempt: 1,
+            saved_at_ms: NOON + 500,
+            lost: false,
+        }],
+        checkpoint_error: "ckpt/log is open for writing".into(),
         spec: Some(spec(command)),
         submitted_by: admin(),
         attempts: vec![attempt()],

@@ -25,5 +25,7 @@ pub fn files() -> JobFiles {
         inputs: vec![Input { job_id: EARLIER_JOB.into(), path: "dist/*".into(), to: "debs".into(), optional: true }],
         outputs: vec![Output { path: "report".into(), optional: true }],
         excluded_outputs: vec!["**/*.tmp".into()],
+        checkpoint: "ckpt".into(),
+        checkpoint_every_ms: 300_000,
     }
 }

@@ -1,5 +1,5 @@
-//! Asks for confirmation before cancelling another user's job or pipeline by name. If the user's own submission has
-//! failed, its name may resolve to another user's work.
+//! Asks for confirmation before acting on another user's job or pipeline by name. If the user's own submission has
+//! failed or expired, its name may resolve to another user's work.
 //!
 //! There is no prompt without a terminal, or if the user gives an id.
 
@@ -20,14 +20,32 @@ pub fn can_prompt() -> bool {
 /// # Errors
 /// The user was asked and did not confirm.
 pub async fn cancel(global: &Global, target: &str, owner: Option<&Identity>) -> Result<(), Failure> {
+    ask(global, target, owner, "Cancel it?", "nothing was cancelled").await
+}
+
+/// Like [`cancel`], before a download.
+///
+/// # Errors
+/// The user was asked and did not confirm.
+pub async fn download(global: &Global, target: &str, owner: Option<&Identity>) -> Result<(), Failure> {
+    ask(global, target, owner, "Download its files?", "nothing was downloaded").await
+}
+
+async fn ask(
+    global: &Global,
+    target: &str,
+    owner: Option<&Identity>,
+    question: &str,
+    if_declined: &str,
+) -> Result<(), Failure> {
     let caller = UserIdentity::read(&Target::resolve(global)?.identity)?.subject()?.caller;
     let own_id = caller.user().map(|user| user.to_string());
     let Some(owner) = owner.filter(|owner| Some(&owner.id) != own_id.as_ref()) else { return Ok(()) };
 
-    output::note(format_args!("{target} belongs to {}. Cancel it? [y/N]", output::party(owner)));
+    output::note(format_args!("{target} belongs to {}. {question} [y/N]", output::party(owner)));
     let answer = spawn_blocking(|| io::stdin().lines().next()).await;
     match answer {
         Ok(Some(Ok(line))) if ["y", "yes"].contains(&line.trim().to_lowercase().as_str()) => Ok(()),
-        _ => Err(Failure::other("nothing was cancelled")),
+        _ => Err(Failure::other(if_declined)),
     }
 }

@@ -26,6 +26,10 @@ pub struct BundleList {
     pub incomplete: u32,
     /// Whether an unfinished job is being cancelled, so that its outputs will arrive soon.
     pub stopping: bool,
+    /// The attempt whose outputs these are; 0 if they are not the outputs of one attempt.
+    pub attempt: u32,
+    /// Whether the outputs of that attempt stand in for final outputs that the job does not have.
+    pub is_fallback: bool,
 }
 
 impl BundleList {
@@ -76,6 +80,8 @@ impl Transfer for BundleListing {
                 self.list.unsuccessful = page.unsuccessful;
                 self.list.incomplete = page.incomplete;
                 self.list.stopping = page.stopping;
+                self.list.attempt = page.attempt;
+                self.list.is_fallback = page.is_fallback;
                 self.list.pages.push(page.encode_to_vec());
             }
             Ok(())

@@ -29,7 +29,7 @@ use tonic::Status;
 use utoipa::IntoParams;
 
 use super::{
-    CLIENT_IDLE_TIMEOUT, Owner,
+    CLIENT_IDLE_TIMEOUT, Owner, Selection,
     headers::{self, RequestedRange, attachment, value},
     transfer,
 };
@@ -46,6 +46,13 @@ pub struct DownloadQuery {
     /// Download the input files instead of the outputs.
     #[serde(default)]
     inputs: bool,
+    /// The outputs of this attempt of a job. By default, those of the newest attempt with files or, if the job has
+    /// succeeded, of its last attempt.
+    #[param(minimum = 1)]
+    attempt: Option<u32>,
+    /// A job's newest checkpoint instead of its outputs.
+    #[serde(default)]
+    checkpoint: bool,
     /// One file, as the list names it. The request may have `Range`, `If-Range` and `If-None-Match`. Without it, the
     /// response is a tar.
     #[param(example = "dist/app.deb")]
@@ -111,14 +118,27 @@ async fn download(
         return Err(HttpError::invalid("pattern", "either `path` or `pattern`"));
     }
 
-    let contents = owner.contents(api, call, query.inputs, query.pattern).await?;
+    let selection = Selection { inputs: query.inputs, attempt: query.attempt, checkpoint: query.checkpoint };
+    let contents = owner.contents(api, call, selection, query.pattern).await?;
+
+    // A client that polls for a job's result must not get the file of an interrupted attempt.
+    if let Some(attempt) = contents.attempt().filter(|_| contents.is_fallback() && !query.partial) {
+        let what = format!("no final outputs (`attempt={attempt}` gives those of an earlier attempt)");
+        return Err(owner.failed()(missing(&what, contents.unfinished())));
+    }
+
     let count = contents.unsuccessful();
     let note = (count > 0).then(|| [("hodei-note", format!("{count} jobs or tasks did not succeed"))]);
 
     let response = match query.path {
         Some(path) => file(call, contents, &path, request).await,
         None => {
-            let name = format!("{}-{}.tar", owner.id, if query.inputs { "inputs" } else { "outputs" });
+            let kind = match selection {
+                Selection { inputs: true, .. } => "inputs",
+                Selection { checkpoint: true, .. } => "checkpoint",
+                _ => "outputs",
+            };
+            let name = format!("{}-{kind}.tar", owner.id);
             tar(call, contents, &name, query.partial).await
         }
     };

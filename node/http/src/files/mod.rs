@@ -48,6 +48,13 @@ pub struct FileQuery {
     /// List the input files instead of the outputs.
     #[serde(default)]
     inputs: bool,
+    /// The outputs of this attempt of a job. By default, those of the newest attempt with files or, if the job has
+    /// succeeded, of its last attempt.
+    #[param(minimum = 1)]
+    attempt: Option<u32>,
+    /// A job's newest checkpoint instead of its outputs.
+    #[serde(default)]
+    checkpoint: bool,
     /// Only files whose path matches, with or without the folder of their task or job.
     #[param(example = "dist/*.deb")]
     pattern: Option<String>,
@@ -74,6 +81,16 @@ pub struct FilePage {
     unsuccessful: u32,
     /// How many unsuccessful ones make the list incomplete: tasks of an array, and jobs that lack a required output.
     incomplete: u32,
+    /// The attempt whose outputs these are; null if they are not the outputs of one attempt.
+    attempt: Option<u32>,
+}
+
+/// The query parameters that select other files than the final outputs.
+#[derive(Clone, Copy)]
+struct Selection {
+    inputs: bool,
+    attempt: Option<u32>,
+    checkpoint: bool,
 }
 
 /// The job or the pipeline that a path names.
@@ -96,11 +113,18 @@ impl Owner {
         &self,
         api: &Api,
         call: Call,
-        inputs: bool,
+        selection: Selection,
         pattern: Option<String>,
     ) -> Result<Contents, HttpError> {
         let patterns = parse_patterns("pattern", pattern.as_slice())?;
-        let contents = api.files.contents(call, Some(FileSelector { of: Some(self.of.clone()), inputs })).await;
+        let Selection { inputs, attempt, checkpoint } = selection;
+        if attempt == Some(0) {
+            return Err(HttpError::invalid("attempt", "1 or more"));
+        }
+
+        let selector =
+            FileSelector { of: Some(self.of.clone()), inputs, attempt_number: attempt.unwrap_or(0), checkpoint };
+        let contents = api.files.contents(call, Some(selector)).await;
         Ok(contents.map_err(self.failed())?.matching(patterns))
     }
 
@@ -141,7 +165,8 @@ async fn list(api: &Api, call: Call, owner: Owner, query: FileQuery) -> Result<J
     let limit = page_size(query.limit)?;
     let start = query.cursor.map(|cursor| cursor.parse()).transpose().map_err(|_| bad_cursor())?;
 
-    let contents = owner.contents(api, call, query.inputs, query.pattern).await?.starting_at(start.unwrap_or_default());
+    let selection = Selection { inputs: query.inputs, attempt: query.attempt, checkpoint: query.checkpoint };
+    let contents = owner.contents(api, call, selection, query.pattern).await?.starting_at(start.unwrap_or_default());
     let (files, contents) = contents.page(limit, call.deadline).await.map_err(owner.failed())?;
     if !query.partial {
         contents.check_gone().map_err(owner.failed())?;
@@ -154,6 +179,7 @@ async fn list(api: &Api, call: Call, owner: Owner, query: FileQuery) -> Result<J
         unfinished: contents.unfinished(),
         unsuccessful: contents.unsuccessful(),
         incomplete: contents.incomplete(),
+        attempt: contents.attempt(),
     }))
 }
 

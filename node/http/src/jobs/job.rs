@@ -80,6 +80,10 @@ pub struct Job {
     pub values: BTreeMap<String, String>,
     /// Totals of the output files of the job or its tasks; null if there are none.
     pub outputs: Option<json::OutputTotals>,
+    /// The job's checkpoints, newest first.
+    pub checkpoints: Vec<json::Checkpoint>,
+    /// Why a save of the newest attempt has failed or is overdue.
+    pub checkpoint_error: Option<String>,
     /// The start deadline: the job ends if it has not started by then.
     pub start_by: Option<String>,
     /// Whether the job can be rerun separately. Tasks, jobs of pipeline files and jobs that read stdin cannot.
@@ -149,6 +153,8 @@ pub struct Attempt {
     pub choice: Value,
     /// The attempt's resource usage, once it has ended.
     pub usage: Option<json::AttemptUsage>,
+    /// Totals of the attempt's output files; null if none are kept.
+    pub outputs: Option<json::OutputTotals>,
 }
 
 /// The API's name for a job state.
@@ -252,6 +258,12 @@ impl From<&v1::Job> for Job {
             open_needs: job.open_needs,
             values: view.values,
             outputs: view.outputs,
+            checkpoints: view
+                .checkpoints
+                .into_iter()
+                .map(|saved| json::Checkpoint { job: ids::job(&saved.job), ..saved })
+                .collect(),
+            checkpoint_error: view.checkpoint_error,
             start_by: view.start_by,
             runs_alone: job.runs_alone,
             spec: json::value(view.spec),
@@ -331,6 +343,7 @@ impl Attempt {
             log_lost: attempt.log.map(|log| log.dropped),
             reason,
             choice,
+            outputs: attempt.outputs.as_ref().map(json::OutputTotals::from),
             usage: attempt.usage.map(json::AttemptUsage::from),
         }
     }

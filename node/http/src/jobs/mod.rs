@@ -15,6 +15,7 @@ use axum::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use hodei_api_types::{
+    convert::checkpoints::parse_resume,
     error,
     jobfile::{self, JobFile, JobFileError},
     json,
@@ -459,11 +460,16 @@ pub async fn set_priority(
 }
 
 /// What a retry changes.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RetryChange {
     /// Memory for the new job, in MiB.
     memory_mb: Option<u64>,
+    /// The timeout of the new job, such as `5d`.
+    #[schema(value_type = Option<String>)]
+    timeout: Option<jobfile::Duration>,
+    /// The checkpoint from which the new job resumes: `newest` (the default), `previous` or `none`.
+    resume: Option<String>,
 }
 
 /// Retry an unsuccessful job, as a new job.
@@ -479,18 +485,27 @@ pub async fn retry(
     headers: HeaderMap,
     change: Result<Body<RetryChange>, HttpError>,
 ) -> Result<(StatusCode, Json<Job>), HttpError> {
-    // Earlier releases ignored the body. For compatibility, only an invalid memory field is rejected.
-    let memory_mb = match change {
-        Ok(Body(change)) => change.memory_mb,
-        Err(failed) if failed.field().is_some_and(|field| field.starts_with("memory")) => return Err(failed),
-        Err(_) => None,
+    // Earlier releases ignored the body. For compatibility, only errors in these fields are reported.
+    let is_known = |field: &str| ["memory", "timeout", "resume"].iter().any(|known| field.starts_with(known));
+    let RetryChange { memory_mb, timeout, resume } = match change {
+        Ok(Body(change)) => change,
+        Err(failed) if failed.field().is_some_and(is_known) => return Err(failed),
+        Err(_) => RetryChange::default(),
     };
+    let timeout_ms = timeout.map(|timeout| timeout.0);
+    let resume = parse_resume(resume.as_deref()).map_err(Status::from)?.into();
 
     let original = parse_path_id(&original)?;
     let id = idempotency_key(&headers)?
         .map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key))
         .to_string();
-    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: original.clone() }), memory_mb };
+    let request = RetryJobRequest {
+        id: id.clone(),
+        job: Some(JobSelector { text: original.clone() }),
+        memory_mb,
+        timeout_ms,
+        resume,
+    };
 
     let response = api.jobs.retry_job(call, request).await;
     // A timeout names the new job, so that the client can check whether it was created. Other errors name the original.

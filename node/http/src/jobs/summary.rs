@@ -21,6 +21,8 @@ pub struct Summary {
     duration_ms: Option<u64>,
     /// The resources that it requested.
     requested: Option<String>,
+    /// Its checkpoint directory, with the age and size of the newest checkpoint.
+    checkpoint: Option<String>,
     /// The resource usage of its newest attempt, or `live` as text.
     used: Option<String>,
     /// The current usage; null unless `live` was requested, the job runs, and its agent has answered.
@@ -60,6 +62,7 @@ impl From<&v1::JobSummary> for Summary {
             host: text(&summary.host),
             duration_ms: summary.duration_ms,
             requested: text(&summary.requested),
+            checkpoint: text(&summary.checkpoint),
             used: text(&summary.used),
             live: summary.live.as_ref().map(LiveUsage::from),
         }

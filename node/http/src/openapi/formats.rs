@@ -30,6 +30,7 @@ const DURATION_FIELDS: &[&str] = &[
     "backfill_timeout",
     "backoff_initial",
     "backoff_max",
+    "checkpoint_every",
     "grace_period",
     "interval",
     "keep_on_failure",

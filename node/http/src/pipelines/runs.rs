@@ -7,7 +7,7 @@ use axum::{
     extract::{Path, State},
     http::{HeaderMap, StatusCode},
 };
-use hodei_api_types::{error, json};
+use hodei_api_types::{convert::checkpoints::parse_resume, error, json};
 use hodei_proto::v1::{
     self, CancelPipelineRequest, GetPipelineRequest, RetryPipelineRequest, RunPipelineRequest, RunPipelineResponse,
 };
@@ -94,6 +94,8 @@ pub struct RetryQuery {
     /// Retry even if that may overwrite a later run of the pipeline's group.
     #[serde(default)]
     force: bool,
+    /// The checkpoint from which the jobs resume: `newest` (the default), `previous` or `none`.
+    resume: Option<String>,
 }
 
 /// A pipeline file that was checked.
@@ -197,13 +199,14 @@ pub async fn retry(
     State(api): State<Api>,
     call: Call,
     Path(original): Path<String>,
-    Params(RetryQuery { all, force }): Params<RetryQuery>,
+    Params(RetryQuery { all, force, resume }): Params<RetryQuery>,
     headers: HeaderMap,
 ) -> Result<(StatusCode, Json<Pipeline>), HttpError> {
     let pipeline = parse_path_id(&original)?;
     let key = idempotency_key(&headers)?;
     let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key)).to_string();
-    let request = RetryPipelineRequest { id: id.clone(), pipeline: pipeline.clone(), all, force };
+    let resume = parse_resume(resume.as_deref()).map_err(tonic::Status::from)?.into();
+    let request = RetryPipelineRequest { id: id.clone(), pipeline: pipeline.clone(), all, force, resume };
     let response = api.pipelines.retry_pipeline(call, request).await;
 
     // A timeout names the new pipeline, so that the client can check whether it exists. Other errors name the original.

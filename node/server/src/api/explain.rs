@@ -390,13 +390,15 @@ fn parse_spec(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status>
     files::check_directory(&spec)?;
 
     let has_files = files::of_spec(&spec).is_some();
+    let has_checkpoint = spec.files.as_ref().is_some_and(|files| !files.checkpoint.is_empty());
     let machines = spec.machines;
     let mut spec = from_proto::spec(spec)?;
     validate::supported(&spec).map_err(from_proto::FieldError::from)?;
 
     // Add the constraints that the core would add on submission.
     if has_files {
-        agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::FILES);
+        let version = if has_checkpoint { agent::CHECKPOINTS } else { agent::FILES };
+        agent::require(&mut spec.extras.get_or_insert_default().constraints, version);
     }
     if machines > 0 {
         gang::check_spec(machines, &spec).map_err(from_proto::FieldError::from)?;

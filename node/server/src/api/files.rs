@@ -1,6 +1,7 @@
 //! `FileService`: the input and output files of jobs. Users can read the bundles of the jobs that they may read. Agents
 //! can read only the inputs of their own attempts.
 
+mod checkpoints;
 mod list;
 mod repeated;
 mod small;
@@ -52,7 +53,7 @@ impl Files {
     /// Stores a bundle.
     ///
     /// # Errors
-    /// Bad input, a feature level below 4, or the caller is an agent whose attempt is not live or declares no outputs.
+    /// Bad input, a feature level below 4, or the caller is an agent whose attempt is not live or returns no files.
     /// Later errors end the response stream.
     pub async fn upload(
         &self,
@@ -70,8 +71,11 @@ impl Files {
         self.check_level(call).await?;
 
         if matches!(call.caller, Caller::Agent(_)) {
-            let has_outputs = |state: &State, job| state.job_files(job).is_some_and(|files| !files.outputs.is_empty());
-            self.live_attempt(call, first.attempt.as_ref(), has_outputs).await?;
+            let returns_files = |state: &State, job| {
+                state.checkpoint_options(job).is_some()
+                    || state.job_files(job).is_some_and(|files| !files.outputs.is_empty())
+            };
+            self.live_attempt(call, first.attempt.as_ref(), returns_files).await?;
         }
 
         // Knowing the digest of another user's bundle must not grant access to it. So the caller has to send the

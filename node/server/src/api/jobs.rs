@@ -27,6 +27,7 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
+    checkpoint::Resume,
     command::{Command, SetPriority, StartJob},
     dependencies::ANCESTRY_LEVEL,
     extensions::Extensions,
@@ -317,10 +318,7 @@ impl Jobs {
         check_retry(&state, job, of)?;
 
         let memory_mb = request.memory_mb;
-        let command = match memory_mb {
-            Some(memory_mb) => self.retry_with_memory(&state, job, of, memory_mb).await?,
-            None => Command::RetryJob { job, of },
-        };
+        let command = self.retry_command(&state, job, of, &request).await?;
         match call.commit(&self.handle, command).await? {
             (Outcome::Submitted { job, existing }, position) => {
                 let id = job.to_string();
@@ -332,29 +330,49 @@ impl Jobs {
         }
     }
 
-    /// The command that runs a job again with another amount of memory.
-    async fn retry_with_memory(&self, state: &State, id: JobId, of: JobId, memory_mb: u64) -> Result<Command, Status> {
+    /// The command that runs a job again, with the changes that the request asks for.
+    async fn retry_command(
+        &self,
+        state: &State,
+        id: JobId,
+        of: JobId,
+        request: &RetryJobRequest,
+    ) -> Result<Command, Status> {
+        let &RetryJobRequest { memory_mb, timeout_ms, .. } = request;
+        let resume = convert::checkpoints::resume(request.resume)?;
+        let changes_spec = memory_mb.is_some() || timeout_ms.is_some();
+        if !changes_spec && resume == Resume::Newest {
+            return Ok(Command::RetryJob { job: id, of });
+        }
+
         let (Some(old), Some(mut spec)) = (state.job(of), state.spec(of)) else {
             return Err(error::refusal(&Refusal::UnknownJob { job: of }));
         };
 
         // `StartJob` does not check the job's state. Checking here is safe, because a terminal state never changes.
-        if !old.state.is_terminal() || old.state == JobState::Succeeded {
+        let is_complete = old.state == JobState::Succeeded && state.outputs_to_recreate(of).next().is_none();
+        if !old.state.is_terminal() || is_complete {
             return Err(error::refusal(&Refusal::NothingToRetry { job: of, state: old.state }));
         }
-        if memory_mb == 0 {
+        if memory_mb == Some(0) {
             return Err(error::invalid("memory_mb", "more than zero"));
         }
 
-        spec.resources.memory_mb = memory_mb;
+        spec.resources.memory_mb = memory_mb.unwrap_or(spec.resources.memory_mb);
+        spec.timeout_ms = timeout_ms.or(spec.timeout_ms);
         spec.body = Body::Inline(self.handle.body(&spec.body).await.map_err(error::internal)?.to_vec());
+
+        let mut extensions = Extensions::default();
+        if resume != Resume::Newest {
+            extensions = extensions.with(StartJob::RESUME, &resume);
+        }
         let start = StartJob {
             job: of,
             request: id,
             rerun_if_ended: true,
-            spec: Some(spec),
+            spec: changes_spec.then_some(spec),
             constraints: Vec::new(),
-            extensions: Extensions::default(),
+            extensions,
         };
         Ok(Command::StartJob(Box::new(start)))
     }

@@ -188,6 +188,7 @@ impl Redact for v1::Job {
         for attempt in &mut self.attempts {
             hide_message(&mut attempt.reason);
             attempt.log = None;
+            attempt.outputs = None;
         }
         if let Some(cancel) = &mut self.cancel {
             cancel.reason.clear();

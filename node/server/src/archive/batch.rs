@@ -99,7 +99,9 @@ impl Batch<'_> {
     ) -> Result<Option<(JobId, Member)>, Interruption> {
         let state = &self.state;
         let job = describe::job_with_entry(self.handle, state, id, None).await;
-        let job = job.ok_or_else(|| error::internal("an ended job is missing from the state"))?;
+        let job = job
+            .map(without_intermediate_files)
+            .ok_or_else(|| error::internal("an ended job is missing from the state"))?;
         self.check_may_overwrite(id, &job).await?;
 
         // Look up the job's bundles. An array has no outputs of its own: they are stored with its tasks.
@@ -293,6 +295,17 @@ impl Batch<'_> {
             None => sent.map(Ok).map_err(store_error),
         }
     }
+}
+
+/// The archive has only a job's final outputs, so its record must not offer other files.
+fn without_intermediate_files(mut job: Job) -> Job {
+    for checkpoint in &mut job.checkpoints {
+        checkpoint.lost = true;
+    }
+    for attempt in &mut job.attempts {
+        attempt.outputs = job.outputs.filter(|_| attempt.number == job.attempt);
+    }
+    job
 }
 
 type Content<'a> = BoxStream<'a, Result<Bytes, Interruption>>;

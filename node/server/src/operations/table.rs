@@ -137,6 +137,7 @@ pub const OPERATIONS: &[Operation] = &[
         route("POST", "/executions/{id}/logs/download"),
     ]),
     write("/hodei.v1.FileService/Upload", AGENTS_AND_USERS).at(&[route("POST", "/bundles")]),
+    internal("/hodei.v1.FileService/SaveCheckpoint", AGENTS),
     read("/hodei.v1.FileService/ListBundles", AGENTS_AND_USERS, Content),
     read("/hodei.v1.FileService/ListFiles", USERS, Content).at(&[route("GET", "/jobs/{id}/files"), route("GET", "/pipelines/{id}/files")]),
     read("/hodei.v1.FileService/ReadBundles", AGENTS_AND_USERS, Content).at(&[

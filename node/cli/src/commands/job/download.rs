@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use hodei_api_types::{json, reason::was_killed_after_grace};
+use hodei_proto::v1::GetPipelineRequest;
 
 use super::{
     files::{Files, first_missing_output},
@@ -11,10 +12,13 @@ use super::{
 use crate::{
     Global,
     client::Client,
-    commands::transfer::{
-        Owner,
-        fetch::{Download, Downloaded, check_writable},
-        files_text,
+    commands::{
+        confirm,
+        transfer::{
+            Owner,
+            fetch::{Download, Downloaded, check_writable},
+            files_text,
+        },
     },
     exit::{CommandResult, Failure},
     output,
@@ -23,7 +27,7 @@ use crate::{
 /// Download the output files of a job, an array or a pipeline.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Files of the same name are overwritten, and nothing is deleted. The exit code is 1 if there is no file, if a pattern\nmatches nothing, if files are lost or missing, or if a job with outputs has not ended; the other files are downloaded.\nIf a job is being cancelled, the download waits for its files.\n\nExample:\n  hodei-node job download last 'dist/*' --to out\n  hodei-node job download sweep --task 7\n  hodei-node job download --pipeline release 'build/dist/*.deb'"
+    after_help = "Files of the same name are overwritten, and nothing is deleted. The exit code is 1 if there is no file, if a pattern\nmatches nothing, if files are lost or missing, or if a job with outputs has not ended; the other files are downloaded.\nIf a job is being cancelled, the download waits for its files.\n\nExample:\n  hodei-node job download last 'dist/*' --to out\n  hodei-node job download sweep --task 7\n  hodei-node job download train --checkpoint\n  hodei-node job download --pipeline release 'build/dist/*.deb'"
 )]
 pub struct Args {
     #[command(flatten)]
@@ -39,14 +43,22 @@ impl Args {
         let (owner, patterns) = self.files.resolve()?;
         check_writable("--to", &self.to)?;
 
-        let download = Download { to: self.to, inputs: self.files.inputs, patterns };
         let client = global.client()?;
+        let set = self.files.file_set(&client).await?;
+        if confirm::can_prompt() {
+            self.confirm_owner(global, &client, &owner).await?;
+        }
+
+        let download = Download { to: self.to, set, patterns };
         let downloaded = download.run(&client, &owner).await?;
         let mut availability = downloaded.check_gone(&owner);
         if downloaded.bundles == 0 && downloaded.unfinished == 0 && availability.is_ok() {
             return Err(Failure::other(self.files.no_files_message(&owner)));
         }
 
+        if global.output != output::Format::Quiet {
+            downloaded.report_attempt();
+        }
         if let Some(link) = downloaded.dangling.first() {
             let count = downloaded.dangling.len();
             let link = output::printable(&link.to_string_lossy());
@@ -76,6 +88,24 @@ impl Args {
         }
         completeness.map(|()| 0)
     }
+
+    /// Asks before a name selects another user's work. A failed lookup is ignored, because the download reports it.
+    async fn confirm_owner(&self, global: &Global, client: &Client, owner: &Owner) -> Result<(), Failure> {
+        let named_owner = match owner {
+            Owner::Job(_) => {
+                let text = self.files.job.as_deref().unwrap_or_default();
+                let job = get(client, text, false).await.ok();
+                let array_name = text.rsplit_once('[').map_or(text, |(name, _task)| name);
+                job.filter(|job| job.name == text || job.name == array_name).and_then(|job| job.submitted_by)
+            }
+            Owner::Pipeline(text) => {
+                let request = GetPipelineRequest { pipeline: text.clone(), limit: 1, ..GetPipelineRequest::default() };
+                let pipeline = client.read(&request).await.ok().and_then(|response| response.pipeline);
+                pipeline.filter(|pipeline| pipeline.name == *text).and_then(|pipeline| pipeline.created_by)
+            }
+        };
+        confirm::download(global, &owner.to_string(), named_owner.as_ref()).await
+    }
 }
 
 /// Checks a download from jobs that did not succeed. Fails if requested files are missing, and otherwise only warns.
@@ -87,6 +117,9 @@ async fn check_unsuccessful(
     wants_all: bool,
 ) -> Result<(), Failure> {
     let incomplete = |reason| Err(Failure::other(format!("the files of {owner} are incomplete: {reason}")));
+    if downloaded.is_fallback {
+        return incomplete(format!("it has no final outputs; `--attempt {}` accepts these", downloaded.attempt));
+    }
     if downloaded.incomplete > 0 {
         return incomplete(format!("{} of its jobs or tasks did not succeed", downloaded.incomplete));
     }

@@ -4,13 +4,17 @@ use hodei_api_types::json;
 use hodei_bundle::Pattern;
 use hodei_client::stdio::text_to_reader;
 use hodei_proto::v1::{File, ListFilesRequest};
+use hodei_state::{checkpoint::CHECKPOINT_LEVEL, files::ATTEMPT_OUTPUTS_LEVEL};
 use indicatif::HumanBytes;
 
 use super::{get::get, job_help, task_of};
 use crate::{
     Global,
     client::Client,
-    commands::transfer::Owner,
+    commands::{
+        feature_level,
+        transfer::{FileSet, Owner},
+    },
     exit::{CommandResult, Failure},
     output::{self, Format},
 };
@@ -29,7 +33,7 @@ pub struct Args {
 #[derive(Debug, clap::Args)]
 pub struct Files {
     #[arg(value_name = "ID", help = concat!(job_help!(), "; omitted with --pipeline"), required_unless_present = "pipeline")]
-    job: Option<String>,
+    pub job: Option<String>,
     /// Only files that match, with or without the directory of their task or job: 'dist/*.deb', '**/*.json'
     #[arg(value_name = "PATTERN")]
     patterns: Vec<String>,
@@ -41,7 +45,13 @@ pub struct Files {
     task: Option<u32>,
     /// The input files instead of the output files
     #[arg(long)]
-    pub inputs: bool,
+    inputs: bool,
+    /// The output files of this attempt. By default, those of the newest attempt with files, or of the successful one
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), conflicts_with_all = ["pipeline", "inputs"])]
+    attempt: Option<u32>,
+    /// The newest checkpoint instead of the output files, also while the job runs
+    #[arg(long, conflicts_with_all = ["pipeline", "inputs", "attempt"])]
+    checkpoint: bool,
 }
 
 impl Files {
@@ -57,6 +67,19 @@ impl Files {
         Ok((owner, patterns.map_err(|error| Failure::bad_input(error.to_string()).with_field("pattern"))?))
     }
 
+    /// The files that the flags select. Fails if a node might ignore a flag, and return other files.
+    pub async fn file_set(&self, client: &Client) -> Result<FileSet, Failure> {
+        if let Some(number) = self.attempt {
+            feature_level::require(client, ATTEMPT_OUTPUTS_LEVEL, "--attempt").await?;
+            return Ok(FileSet::Attempt(number));
+        }
+        if self.checkpoint {
+            feature_level::require(client, CHECKPOINT_LEVEL, "--checkpoint").await?;
+            return Ok(FileSet::Checkpoint);
+        }
+        Ok(if self.inputs { FileSet::Inputs } else { FileSet::Outputs })
+    }
+
     /// The message for a job or pipeline that has no files.
     pub fn no_files_message(&self, owner: &Owner) -> String {
         format!("{owner} has no {} files", if self.inputs { "input" } else { "output" })
@@ -69,8 +92,9 @@ impl Args {
         let (owner, patterns) = self.files.resolve()?;
         let client = global.client()?;
         let format = global.output;
+        let set = self.files.file_set(&client).await?;
         let request = |patterns: &[Pattern]| ListFilesRequest {
-            files: Some(owner.selector(self.files.inputs)),
+            files: Some(owner.selector(set)),
             patterns: patterns.iter().map(Pattern::to_string).collect(),
         };
 
@@ -124,7 +148,8 @@ pub async fn first_missing_output(client: &Client, owner: &Owner) -> Result<Opti
     let files = get(client, job, false).await?.spec.and_then(|spec| spec.files).unwrap_or_default();
 
     for output in files.outputs.into_iter().filter(|output| !output.optional) {
-        let request = ListFilesRequest { files: Some(owner.selector(false)), patterns: vec![output.path.clone()] };
+        let request =
+            ListFilesRequest { files: Some(owner.selector(FileSet::Outputs)), patterns: vec![output.path.clone()] };
         if !has_files(client, request).await? {
             return Ok(Some(output.path));
         }

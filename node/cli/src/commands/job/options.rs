@@ -170,6 +170,12 @@ pub struct Options {
     /// Leave matching files out of the results, such as '**/*.map'; may be repeated
     #[arg(long, value_name = "PATTERN")]
     exclude_output: Vec<String>,
+    /// Save this subdirectory of the job while it runs, and restore it in the next attempt or a retry
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["here", "working_directory", "warm"])]
+    checkpoint: Option<String>,
+    /// Minimum time between two saves of the checkpoint (default 10m, at least 10s)
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    checkpoint_every: Option<Duration>,
     /// Run under this Unix account on the worker; the agent must run as root
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -366,6 +372,8 @@ impl Options {
         file.outputs.extend(self.output_file.into_iter().map(|path| Output { path, optional: false }));
         file.outputs.extend(self.optional_output_file.into_iter().map(|path| Output { path, optional: true }));
         file.exclude_outputs.extend(self.exclude_output);
+        file.checkpoint = self.checkpoint.or(file.checkpoint);
+        file.checkpoint_every = self.checkpoint_every.or(file.checkpoint_every);
 
         file.user = self.user.or(file.user);
         file.team = self.team.resolve(file.team);

@@ -2,17 +2,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hodei_api_types::{jobfile::Size, json::RetriedJob};
+use hodei_api_types::{
+    jobfile::{Duration, Size},
+    json::RetriedJob,
+};
 use hodei_proto::v1::RetryJobRequest;
+use hodei_state::checkpoint::CHECKPOINT_LEVEL;
 use serde::Serialize;
 use tokio::sync::{Mutex, RwLock};
 use uuid::Uuid;
 
-use super::{get::get, options::size, selection::Jobs, selector};
+use super::{
+    get::get,
+    options::{duration, size},
+    selection::Jobs,
+    selector,
+};
 use crate::{
     Global,
     client::Client,
-    commands::slurm::numbers::{is_batch_job, unused_id},
+    commands::{
+        feature_level,
+        resume::ResumeFlag,
+        slurm::numbers::{is_batch_job, unused_id},
+    },
     exit::{CommandResult, Failure},
     output::Output,
 };
@@ -20,7 +33,7 @@ use crate::{
 /// Retry jobs that failed, timed out or were cancelled, as new jobs with the same specs.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The original job is unchanged. The new job names it in `retry_of`. It keeps --start-at, and depends on the newest\nretries of its dependencies. An array runs only the tasks that did not succeed; a job with --machines runs all ranks.\n\nExample:\n  hodei-node job retry nightly --memory 8GiB\n  hodei-node job wait $(hodei-node job retry last --output quiet)"
+    after_help = "The original job is unchanged. The new job names it in `retry_of`. It keeps --start-at, and depends on the newest\nretries of its dependencies. An array runs only the tasks that did not succeed; a job with --machines runs all ranks.\n\nExample:\n  hodei-node job retry nightly --memory 8GiB\n  hodei-node job retry train --timeout 5d --resume previous\n  hodei-node job wait $(hodei-node job retry last --output quiet)"
 )]
 pub struct Args {
     #[command(flatten)]
@@ -28,6 +41,11 @@ pub struct Args {
     /// Memory for the new jobs, for example 8GiB
     #[arg(long, value_name = "SIZE", value_parser = size)]
     memory: Option<Size>,
+    /// Timeout for the new jobs, for example 5d
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    timeout: Option<Duration>,
+    #[command(flatten)]
+    resume: ResumeFlag,
 }
 
 impl Output for RetriedJob {
@@ -47,6 +65,10 @@ impl Output for RetriedJob {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
+        let resume = self.resume.resolve(client).await?.into();
+        if self.timeout.is_some() {
+            feature_level::require(client, CHECKPOINT_LEVEL, "--timeout").await?;
+        }
         let jobs = self.jobs.into_selection(client).await?;
 
         // Resolve names first: once a job is retried, its name and `last` refer to the new job.
@@ -74,6 +96,7 @@ impl Args {
         // and each dependent holds it alone.
         let order = &RwLock::new(());
         let memory_mb = self.memory.map(|Size(mb)| mb);
+        let timeout_ms = self.timeout.map(|Duration(ms)| ms);
         let retry_one = |original: String| async move {
             // A Slurm job number is derived from the job's id, so choose an id whose number is not taken.
             let needs_number = batch_jobs.lock().await.contains(&original);
@@ -84,21 +107,21 @@ impl Args {
                 Uuid::now_v7().to_string()
             };
 
+            let message = RetryJobRequest { id, job: selector(&original), memory_mb, timeout_ms, resume };
             if dependents.contains_key(&original) {
                 let _exclusive = order.write().await;
-                return retry(client, id, original, memory_mb).await;
+                return retry(client, &message).await;
             }
             let _shared = order.read().await;
-            retry(client, id, original, memory_mb).await
+            retry(client, &message).await
         };
         ids.run_each(global.output, retry_one).await
     }
 }
 
-async fn retry(client: &Client, id: String, original: String, memory_mb: Option<u64>) -> Result<RetriedJob, Failure> {
-    let message = RetryJobRequest { id, job: selector(&original), memory_mb };
-    let answer = client.write(&message).await?;
-    if answer.memory_mb != memory_mb {
+async fn retry(client: &Client, message: &RetryJobRequest) -> Result<RetriedJob, Failure> {
+    let answer = client.write(message).await?;
+    if answer.memory_mb != message.memory_mb {
         return Err(Failure::other(format!(
             "job {} was created without the new --memory: the node runs an older release",
             answer.id

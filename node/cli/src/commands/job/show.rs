@@ -64,6 +64,8 @@ impl Output for JobDetails {
             ("content", private_text(job).unwrap_or_default()),
             ("inputs", files.map(inputs_text).unwrap_or_default()),
             ("outputs", files.map(outputs_text).unwrap_or_default()),
+            ("checkpoint", summary.checkpoint),
+            ("not saved", job.checkpoint_error.clone()),
             ("retry of", job.retry_of.clone()),
             ("cancel", job.cancel.as_ref().map(attempts::cancel_text).unwrap_or_default()),
             ("waits till", time(job.not_before_ms)),
@@ -84,6 +86,7 @@ impl Output for JobDetails {
             ("log", log.unwrap_or_default()),
             ("output", if job.log_held_back { HELD_BACK.to_owned() } else { String::new() }),
             ("files", job.outputs.map(|kept| files_text(kept.files, kept.bytes)).unwrap_or_default()),
+            ("+also kept", earlier_outputs_text(job)),
         ];
 
         let mut lines = vec![output::fields(11, rows)];
@@ -148,6 +151,16 @@ fn inputs_text(files: &JobFiles) -> String {
 fn outputs_text(files: &JobFiles) -> String {
     let outputs = files.outputs.iter().map(|output| shell_word(&output.path) + optional(output.optional));
     outputs.collect::<Vec<_>>().join(", ")
+}
+
+/// The outputs of the attempts that did not end the job.
+fn earlier_outputs_text(job: &Job) -> String {
+    let earlier = job.attempts.iter().filter(|attempt| job.outputs.is_none() || attempt.number < job.attempt);
+    let texts = earlier.filter_map(|attempt| {
+        let kept = attempt.outputs?;
+        Some(format!("{} of attempt {}", files_text(kept.files, kept.bytes), attempt.number))
+    });
+    texts.collect::<Vec<_>>().join(", ")
 }
 
 fn optional(is_optional: bool) -> &'static str {

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Global,
-    commands::transfer::fetch::Fetch,
+    commands::{resume::ResumeFlag, transfer::fetch::Fetch},
     exit::{CommandResult, Failure},
     output,
 };
@@ -29,6 +29,8 @@ pub struct Args {
     /// Retry although a later run of its --replace group, or of its schedule with --overlap replace, exists
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    resume: ResumeFlag,
     /// Print the new pipeline's id and do not wait
     #[arg(long, conflicts_with = "fetch")]
     detach: bool,
@@ -41,11 +43,12 @@ impl Args {
         self.fetch.check(true)?;
         let client = global.client()?.with_min_timeout(SUBMIT_TIMEOUT);
         check_flags(&client, &[("--all", self.all)]).await?;
+        let resume = self.resume.resolve(&client).await?.into();
 
         // Resolve the name to an id first. If the request is sent twice, the name may by then mean the new pipeline.
         let old = get_summary(&client, &self.pipeline).await?.pipeline.unwrap_or_default().id;
         let id = Uuid::now_v7().to_string();
-        let message = RetryPipelineRequest { id: id.clone(), pipeline: old, all: self.all, force: self.force };
+        let message = RetryPipelineRequest { id: id.clone(), pipeline: old, all: self.all, force: self.force, resume };
         let starting = async {
             let answer = client.write(&message).await?;
             if answer.existing && answer.id != id {

@@ -18,7 +18,7 @@ use hodei_client::{
 use hodei_proto::v1::{JobSpec, PlacedBundle};
 use tokio::time::sleep;
 
-use super::{Owner, bar::Bar, blocking, describe, files_text};
+use super::{FileSet, Owner, bar::Bar, blocking, describe, files_text};
 use crate::{
     client::Client,
     commands::{
@@ -71,7 +71,7 @@ impl Fetch {
     pub async fn download_after_exit(&self, client: &Client, owner: &Owner, exit: u8, format: Format) -> CommandResult {
         let Some(to) = self.directory() else { return Ok(exit) };
         let fetched = async {
-            let download = Download { to: to.to_owned(), inputs: false, patterns: Vec::new() };
+            let download = Download { to: to.to_owned(), set: FileSet::Outputs, patterns: Vec::new() };
             let downloaded = download.run(client, owner).await?;
             downloaded.check_gone(owner)?;
             owner.check_complete(downloaded.unfinished, &[])?;
@@ -81,6 +81,7 @@ impl Fetch {
         match fetched.await {
             Ok(downloaded) => {
                 if format != Format::Quiet {
+                    downloaded.report_attempt();
                     output::note(format_args!(
                         "hodei: fetched {} to {}",
                         files_text(downloaded.files, downloaded.bytes),
@@ -124,7 +125,7 @@ pub fn check_writable(flag: &str, folder: &Path) -> Result<(), Failure> {
 #[derive(Clone, Debug)]
 pub struct Download {
     pub to: PathBuf,
-    pub inputs: bool,
+    pub set: FileSet,
     /// Each pattern may match a path with or without the directory of its task or job. If empty, all files match.
     pub patterns: Vec<Pattern>,
 }
@@ -143,6 +144,10 @@ pub struct Downloaded {
     pub unsuccessful: u32,
     /// How many of the unsuccessful jobs or tasks leave the download incomplete.
     pub incomplete: u32,
+    /// The attempt whose outputs these are; 0 if they are not the outputs of one attempt.
+    pub attempt: u32,
+    /// Whether the outputs of that attempt stand in for final outputs that the job does not have.
+    pub is_fallback: bool,
     /// Downloaded symlinks whose targets do not exist.
     pub dangling: Vec<PathBuf>,
     /// The names of the folders or jobs whose files the cluster no longer has.
@@ -150,6 +155,13 @@ pub struct Downloaded {
 }
 
 impl Downloaded {
+    /// Says which attempt has written the files, if the job has had several.
+    pub fn report_attempt(&self) {
+        if self.attempt > 1 || self.is_fallback {
+            output::note(format_args!("hodei: these are the files of attempt {}", self.attempt));
+        }
+    }
+
     pub fn check_gone(&self, owner: &Owner) -> Result<(), Failure> {
         let Some(reason) = describe_lost_bundles(&self.gone) else { return Ok(()) };
         let message = format!("the files of {owner} are incomplete: {}", output::printable(&reason));
@@ -165,14 +177,14 @@ fn submission_time(placed: &PlacedBundle) -> Option<SystemTime> {
 }
 
 /// Lists the bundles. Waits for jobs that are being cancelled, because outputs arrive only when a job ends.
-async fn list_when_stopped(client: &Client, owner: &Owner, inputs: bool) -> Result<BundleList, Failure> {
-    let mut list = client.list_bundles(owner.selector(inputs)).await?;
+async fn list_when_stopped(client: &Client, owner: &Owner, set: FileSet) -> Result<BundleList, Failure> {
+    let mut list = client.list_bundles(owner.selector(set)).await?;
     if list.stopping {
         output::note(format_args!("hodei: waiting for {owner} to stop and return its files"));
     }
     while list.stopping {
         sleep(STOP_POLL_INTERVAL).await;
-        list = client.list_bundles(owner.selector(inputs)).await?;
+        list = client.list_bundles(owner.selector(set)).await?;
     }
     Ok(list)
 }
@@ -183,7 +195,7 @@ impl Download {
         let mut signals = Signals::listen()?;
         let interrupted = || Failure::new(CANCELLED, "interrupted", "the download was interrupted");
         let list = tokio::select! {
-            list = list_when_stopped(client, owner, self.inputs) => list?,
+            list = list_when_stopped(client, owner, self.set) => list?,
             _ = signals.next() => return Err(interrupted()),
         };
 
@@ -210,8 +222,9 @@ impl Download {
         self.check_conflicts(list, reader)?;
 
         let matched = vec![false; self.patterns.len()];
-        let &BundleList { unfinished, unsuccessful, incomplete, .. } = list;
-        let mut downloaded = Downloaded { matched, unfinished, unsuccessful, incomplete, ..Downloaded::default() };
+        let &BundleList { unfinished, unsuccessful, incomplete, attempt, is_fallback, .. } = list;
+        let mut downloaded =
+            Downloaded { matched, unfinished, unsuccessful, incomplete, attempt, is_fallback, ..Downloaded::default() };
 
         let bar = Bar::new("downloading", list.unpacked);
         let mut finished_bytes = 0;
@@ -317,7 +330,7 @@ mod tests {
             let placed = PlacedBundle { folder: "7".into(), pattern: part.into(), ..PlacedBundle::default() };
             let mut downloaded = Downloaded { matched: vec![false; patterns.len()], ..Downloaded::default() };
             let patterns = patterns.iter().map(|text| text.parse().unwrap()).collect();
-            let download = Download { to: to.path().to_owned(), inputs: false, patterns };
+            let download = Download { to: to.path().to_owned(), set: FileSet::Outputs, patterns };
             download.unpack(&placed, &mut Cursor::new(&bundle), &mut downloaded, &mut |_| {}).unwrap();
             let written: Vec<_> = names.into_iter().filter(|name| to.path().join("7").join(name).exists()).collect();
             (written, downloaded.matched)

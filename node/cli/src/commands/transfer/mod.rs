@@ -20,13 +20,28 @@ pub enum Owner {
     Pipeline(String),
 }
 
+/// Which files of a job or a pipeline are meant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileSet {
+    Inputs,
+    Outputs,
+    /// The outputs of the attempt with this number.
+    Attempt(u32),
+    Checkpoint,
+}
+
 impl Owner {
-    pub fn selector(&self, inputs: bool) -> FileSelector {
+    pub fn selector(&self, set: FileSet) -> FileSelector {
         let of = match self.clone() {
             Self::Job(text) => Of::Job(JobSelector { text }),
             Self::Pipeline(text) => Of::Pipeline(text),
         };
-        FileSelector { of: Some(of), inputs }
+        FileSelector {
+            of: Some(of),
+            inputs: set == FileSet::Inputs,
+            attempt_number: if let FileSet::Attempt(number) = set { number } else { 0 },
+            checkpoint: set == FileSet::Checkpoint,
+        }
     }
 
     /// Fails if some jobs have not ended, or if a pattern has matched nothing.

@@ -26,7 +26,7 @@ use hodei_state::{
 use tonic::Status;
 
 pub use self::contents::{Contents, FilePosition, OpenBundle, bundle_error, parse_patterns};
-use self::listing::{ArchivedOutputs, Direction, Listing};
+use self::listing::{ArchivedOutputs, Direction, Intermediate, Listing};
 use super::Files;
 use crate::{
     api::{
@@ -59,8 +59,10 @@ impl Files {
                 return Some((Ok(ListBundlesResponse { bundles, ..ListBundlesResponse::default() }), Some(listing)));
             }
 
-            let Listing { unfinished, unsuccessful, incomplete, stopping, .. } = listing;
-            Some((Ok(ListBundlesResponse { bundles, unfinished, unsuccessful, incomplete, stopping }), None))
+            let Listing { unfinished, unsuccessful, incomplete, stopping, attempt, is_fallback, .. } = listing;
+            let last =
+                ListBundlesResponse { bundles, unfinished, unsuccessful, incomplete, stopping, attempt, is_fallback };
+            Some((Ok(last), None))
         })))
     }
 
@@ -83,7 +85,8 @@ impl Files {
             let (files, contents) = contents.page(FILES_PER_ANSWER, call.with_new_deadline().deadline).await?;
             let is_last = contents.position().is_none();
             let unfinished = if is_last { contents.unfinished() } else { 0 };
-            Ok(Some((ListFilesResponse { files, unfinished }, (contents, is_last))))
+            let attempt = contents.attempt().unwrap_or(0);
+            Ok(Some((ListFilesResponse { files, unfinished, attempt }, (contents, is_last))))
         })))
     }
 
@@ -122,7 +125,9 @@ impl Files {
 
     /// Checks the caller's access, and lists the bundles of the attempt, job or pipeline that `selector` names.
     async fn listing(&self, call: Call, selector: Option<FileSelector>) -> Result<Listing, Status> {
-        let FileSelector { of, inputs } = selector.unwrap_or_default();
+        let selector = selector.unwrap_or_default();
+        let intermediate = intermediate(&selector)?;
+        let FileSelector { of, inputs, .. } = selector;
         let direction = if inputs { Direction::Inputs } else { Direction::Outputs };
 
         match of {
@@ -134,7 +139,10 @@ impl Files {
             _ if matches!(call.caller, Caller::Agent(_)) => {
                 Err(error::not_allowed("an agent may list only the inputs of its own live attempts"))
             }
-            Some(Of::Job(selector)) => self.job_listing(call, selector, direction).await,
+            Some(Of::Job(selector)) => match intermediate {
+                Some(files) => self.intermediate_listing(call, selector, files).await,
+                None => self.job_listing(call, selector, direction).await,
+            },
             Some(Of::Pipeline(selector)) => self.pipeline_listing(call, &selector, direction).await,
             None => Err(error::invalid("files", "a job, a pipeline or an attempt")),
         }
@@ -164,6 +172,37 @@ impl Files {
         }
     }
 
+    async fn intermediate_listing(
+        &self,
+        call: Call,
+        selector: JobSelector,
+        files: Intermediate,
+    ) -> Result<Listing, Status> {
+        let View { state, .. } = call.view(&self.handle, false).await?;
+
+        // A task's checkpoints are stored with its array, and do not need the task's job.
+        if files == Intermediate::Checkpoint
+            && let Err(SelectError::NoJob { array, number, state: Some(_) }) =
+                find::select_job(&state, &selector.text, call.caller)
+        {
+            call.check_read_job(&state, array)?;
+            return Listing::of_checkpoint(state, array, Some(number));
+        }
+
+        match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, files) {
+            (JobLocation::InState(job), Intermediate::Attempt(number)) => Listing::of_attempt(state, job, number),
+            (JobLocation::InState(job), Intermediate::Checkpoint) => Listing::of_checkpoint(state, job, None),
+            (JobLocation::Archived(archived), Intermediate::Attempt(number)) if number == archived.job.attempt => {
+                self.job_listing(call, selector, Direction::Outputs).await
+            }
+            (JobLocation::Archived(archived), _) => {
+                let message =
+                    format!("job {} was removed, and the archive has only its final outputs", archived.job.id);
+                Err(error::not_found(error::code::UNKNOWN_BUNDLE, message))
+            }
+        }
+    }
+
     async fn pipeline_listing(&self, call: Call, selector: &str, direction: Direction) -> Result<Listing, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let found = find::pipeline(&state, selector, call.caller)?;
@@ -186,4 +225,21 @@ impl Files {
         .await
         .map_err(error::internal)?
     }
+}
+
+/// The checkpoint or attempt that a selector names, if any.
+fn intermediate(selector: &FileSelector) -> Result<Option<Intermediate>, Status> {
+    let (field, files) = match (selector.attempt_number, selector.checkpoint) {
+        (0, false) => return Ok(None),
+        (0, true) => ("checkpoint", Intermediate::Checkpoint),
+        (number, _) => ("attempt", Intermediate::Attempt(number)),
+    };
+
+    if selector.inputs || (selector.checkpoint && selector.attempt_number > 0) {
+        return Err(error::invalid(field, "only one of inputs, attempt and checkpoint"));
+    }
+    if !matches!(selector.of, Some(Of::Job(_))) {
+        return Err(error::invalid(field, "the files of a job"));
+    }
+    Ok(Some(files))
 }

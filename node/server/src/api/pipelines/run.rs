@@ -13,6 +13,7 @@ use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_api_types::{
     convert::{
+        checkpoints,
         files::{digests, of_spec},
         from_proto,
         users::{with_charged_team, with_team},
@@ -27,6 +28,7 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
+    checkpoint::Resume,
     command::{Command, CreatePipeline, StartPipeline, Submission},
     dependencies::{ROLLBACK_LEVEL, SHARED_DEPENDENCIES_LEVEL, planned_job_id},
     extensions::Extensions,
@@ -289,12 +291,18 @@ impl Pipelines {
         } else {
             Run::retry(state, old.id, plan, source)
         };
-        let run = run.map_err(bad_file)?;
+        let mut run = run.map_err(bad_file)?;
         if run.plan.jobs.is_empty() {
             return Err(error::failed_precondition(format!(
                 "all jobs of pipeline {} have succeeded, or were allowed to fail; --all runs them again",
                 old.id
             )));
+        }
+
+        run.resume = checkpoints::resume(request.resume)?;
+        let has_previous = |job: &PlannedJob| state.has_previous_checkpoint(planned_job_id(old.id, &job.name));
+        if run.resume == Resume::Previous && !run.plan.jobs.iter().any(has_previous) {
+            return Err(error::invalid("resume", "newest or none, because no job has a previous checkpoint"));
         }
         Ok(run)
     }

@@ -7,7 +7,7 @@ use hodei_logs::hub::OpenMode;
 use hodei_proto::v1::{self, node_message::Kind};
 use hodei_state::{
     State,
-    files::STORED_BUNDLE_LEVEL,
+    files::{ATTEMPT_OUTPUTS_LEVEL, STORED_BUNDLE_LEVEL},
     ids::{AttemptRef, JobId},
     pipeline::JobOptions,
 };
@@ -172,6 +172,8 @@ impl Session {
             cannot_start,
             owner: owner(state, id.job),
             bundles,
+            resume_from: convert::checkpoints::to_wire(state, &state.checkpoints_before(id)),
+            keeps_all_outputs: state.feature_level() >= ATTEMPT_OUTPUTS_LEVEL,
             takes_small_outputs: state.feature_level() >= STORED_BUNDLE_LEVEL,
             memory_limit_mb: default_memory_limit.unwrap_or_default(),
         }))

@@ -137,6 +137,18 @@ impl Contents {
         Self { next, ..self }
     }
 
+    /// The attempt whose outputs these are, if they are the outputs of one attempt.
+    #[must_use]
+    pub fn attempt(&self) -> Option<u32> {
+        Some(self.listing.attempt).filter(|attempt| *attempt > 0)
+    }
+
+    /// Whether the outputs of [`Contents::attempt`] stand in for final outputs that the job does not have.
+    #[must_use]
+    pub fn is_fallback(&self) -> bool {
+        self.listing.is_fallback
+    }
+
     /// The jobs and tasks that may still add files.
     #[must_use]
     pub fn unfinished(&self) -> u32 {

@@ -1,5 +1,7 @@
 //! Lists the bundles of a job, a task, an array or a pipeline, each with the folder that it is unpacked into.
 
+mod intermediate;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
@@ -16,6 +18,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
+pub use self::intermediate::Intermediate;
 use crate::error;
 
 /// The outputs of jobs whose results only the archive has.
@@ -41,6 +44,10 @@ pub struct Listing {
     pub incomplete: u32,
     /// Whether an unfinished job is being cancelled.
     pub stopping: bool,
+    /// The attempt whose outputs these are; 0 if they are not the outputs of one attempt.
+    pub attempt: u32,
+    /// Whether the outputs of that attempt stand in for final outputs that the job does not have.
+    pub is_fallback: bool,
 }
 
 /// A bundle's position in a listing. It stays valid when more tasks end.
@@ -81,7 +88,17 @@ impl From<ListedBundle> for PlacedBundle {
 
 impl Listing {
     fn new(state: State, parts: Vec<Part>, unfinished: u32) -> Self {
-        Self { state, parts, next: Position::default(), unfinished, unsuccessful: 0, incomplete: 0, stopping: false }
+        Self {
+            state,
+            parts,
+            next: Position::default(),
+            unfinished,
+            unsuccessful: 0,
+            incomplete: 0,
+            stopping: false,
+            attempt: 0,
+            is_fallback: false,
+        }
     }
 
     /// The inputs or the outputs of a job, a task or an array.
@@ -106,7 +123,7 @@ impl Listing {
         let unsuccessful = unsuccessful(&state, job);
         let incomplete = incomplete(&state, job);
         let stopping = unfinished > 0 && is_stopping(&state, job);
-        Self { unsuccessful, incomplete, stopping, ..Self::new(state, parts, unfinished) }
+        Self { unsuccessful, incomplete, stopping, ..Self::new(state, parts, unfinished) }.or_newest_attempt(job)
     }
 
     /// The job's uploads, followed by the outputs that it takes from upstream jobs.
@@ -146,6 +163,8 @@ impl Listing {
             listing.incomplete = 0;
             listing.unfinished = u32::from(listing.unfinished > 0 && task == TaskState::Unstarted);
             listing.stopping = false;
+            listing.attempt = 0;
+            listing.is_fallback = false;
         }
         Ok(listing)
     }
