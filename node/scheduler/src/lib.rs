@@ -8,6 +8,7 @@
 //! explain(state, memory, now, subject)      -> Explanation   why a job waits, or why it runs where it does
 //! provision(state, memory, now, plan)       -> Provision     which workers the cluster creates and releases
 //! backlog(state, memory, now)               -> Backlog       the whole queue, grouped by what blocks the jobs
+//! shares(state, memory, now)                -> ShareNode     the queues, teams and users in the order of fair share
 //! Liveness::confirm, Liveness::expire                        which leases are extended, and which have expired
 //! retention(state, now, policy)             -> Command       which finished jobs and unused files are removed
 //! ```
@@ -35,10 +36,12 @@ pub use self::{
         explain::{self, backlog, misfit, waits},
         liveness::{Grants, Liveness},
         memory::LeaderMemory,
+        order::report::{JobCounts, ShareNode},
         plan,
         planner::Plan,
         pools,
         provision::{PlannedWorker, Provision, provision},
+        shares,
         start_checks::StartQuestion,
         verdict,
     },

@@ -85,13 +85,19 @@ impl<'a> Purpose<'a> {
     }
 }
 
-/// A hash of a job's requirements, and its owner if that restricts the workers. Jobs with the same key can run on the
-/// same workers.
-pub(crate) type DemandKey = (FitHash, Option<Caller>);
+/// Jobs with the same key can run on the same workers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DemandKey {
+    fit: FitHash,
+    /// Set if the owner restricts the workers.
+    owner: Option<Caller>,
+    /// The job's timeout, or any other time that excludes the same workers because they end too soon.
+    duration_ms: Option<u64>,
+}
 
-pub(crate) fn key_of(state: &State, job: &Job, class: JobClass) -> DemandKey {
+pub(crate) fn key_of(state: &State, job: &Job, class: JobClass, duration_ms: Option<u64>) -> DemandKey {
     let owner_matters = state.rights() == Rights::Private || state.charged_team_of(job.id).is_some();
-    (fit_of(class), owner_matters.then_some(job.owner))
+    DemandKey { fit: fit_of(class), owner: owner_matters.then_some(job.owner), duration_ms }
 }
 
 impl Demand {

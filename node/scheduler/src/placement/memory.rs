@@ -1,5 +1,5 @@
 //! What the leader knows of the workers from their heartbeats, and what it remembers from one decision to the next.
-//! None of this is replicated, so a new leader starts with an empty memory.
+//! None of this is replicated, so a new leader starts with what it can derive from the state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::placement::{
     demand::Demand,
-    order::usage::RecentUsage,
+    order::{overdue::Overdue, usage::RecentUsage},
     planner::{backfill::estimates::Estimates, blocked::BlockedClasses, reserved::Reservation, short_jobs::ShortJobs},
     start_checks::StartChecks,
 };
@@ -90,6 +90,8 @@ pub struct LeaderMemory {
     pub(crate) estimates: Estimates,
     /// What queues and users have used, for fair share.
     pub(crate) recent_usage: RecentUsage,
+    /// The overdue job that went first in the last plan.
+    pub(crate) overdue: Option<Overdue>,
     /// Where [`crate::provision()`] resumes, if its last call did not reach the end of the queue.
     pub(crate) provision_progress: Option<WalkProgress>,
     /// The secret sources that are down.
@@ -101,7 +103,7 @@ pub struct LeaderMemory {
 
 impl LeaderMemory {
     /// What a leader knows when its term begins.
-    pub(crate) fn elected(now: Mono) -> Self {
+    pub(crate) fn elected(state: &State, now: Mono) -> Self {
         Self {
             elected_at: now,
             heartbeats: OrdMap::new(),
@@ -111,8 +113,9 @@ impl LeaderMemory {
             nodes: OrdMap::new(),
             blocked: BlockedClasses::default(),
             reservations: Arc::default(),
-            estimates: Estimates::default(),
+            estimates: Estimates::from_history(state),
             recent_usage: RecentUsage::default(),
+            overdue: None,
             provision_progress: None,
             outages: Arc::default(),
             attempt_cap: None,

@@ -543,7 +543,7 @@ fn process_key(state: &State, job: &Job, kind: u64) -> u64 {
 /// may depend on the job's whole body and its uploads, so the hash covers both. If the job reuses a warm process, the
 /// hash covers that process's key, and only the first upload.
 fn process_kind(state: &State, job: &Job, spec: &JobSpec) -> (JobClass, u64) {
-    let class = class_of(spec, job.owner, state.job_options(job.id));
+    let class = class_of(job, spec, state.job_options(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
 
     let warm = state.job_options(state.array_or_job(job.id)).and_then(JobOptions::warm);
@@ -556,7 +556,7 @@ fn process_kind(state: &State, job: &Job, spec: &JobSpec) -> (JobClass, u64) {
 /// account, program, working directory and `PATH`. If the job's body is stored in a payload file, these cannot all be
 /// read here, so the file's digest is hashed instead.
 fn agent_kind(state: &State, job: &Job, spec: &JobSpec) -> (JobClass, u64) {
-    let class = class_of(spec, job.owner, state.job_options(job.id));
+    let class = class_of(job, spec, state.job_options(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
 
     let (execution, digest) = match &spec.body {

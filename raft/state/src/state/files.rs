@@ -390,7 +390,7 @@ impl State {
 
     /// The ended jobs and tasks, ordered by end time and id, starting after `after`. The order is final only for times
     /// before [`State::stamp`], because more jobs with any id may still end at the current stamp.
-    pub fn ended_after(&self, after: (Millis, JobId)) -> impl Iterator<Item = &Job> {
+    pub fn ended_after(&self, after: (Millis, JobId)) -> impl DoubleEndedIterator<Item = &Job> {
         self.indexes.ended.range((Excluded(after), Unbounded)).filter_map(|(_, job)| self.job(*job))
     }
 

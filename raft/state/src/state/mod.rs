@@ -206,6 +206,18 @@ impl State {
         queued.filter_map(|order| self.queued_job(order)).chain(waiting)
     }
 
+    /// Whether a job is a **filler**: it has a negative priority, and its live attempt may be preempted or, if the job
+    /// waits, its next attempt. `spec` must come from [`State::spec`].
+    pub fn is_filler(&self, job: &Job, spec: &JobSpec) -> bool {
+        // The members of a gang count its rounds.
+        spec.preemptible && self.gang_members(job.id).next().unwrap_or(job).is_filler(spec, spec.priority)
+    }
+
+    /// [`State::is_filler`] for a job at this queue position. Decodes the spec only if the priority is negative.
+    pub fn is_filler_at(&self, job: &Job, (priority, ..): QueuePosition) -> bool {
+        priority.0 < 0 && self.spec(job.id).is_some_and(|spec| self.is_filler(job, &spec))
+    }
+
     /// The job at a queue position. It is looked up by the log position of its submission or, if it was held, of its
     /// last release.
     pub fn queued_job(&self, (_, index, offset): QueuePosition) -> Option<&Job> {
@@ -286,7 +298,7 @@ impl State {
         due.filter_map(|&(_, position)| {
             let job = self.submitted_at_position(position)?;
             let spec = self.spec(job.id)?;
-            Some((self.queue_position(job, &spec), class_of(&spec, job.owner, self.job_options(job.id))))
+            Some((self.queue_position(job, &spec), class_of(job, &spec, self.job_options(job.id))))
         })
         .collect()
     }

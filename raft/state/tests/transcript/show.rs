@@ -194,6 +194,7 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
         standing,
         ahead,
         blocker,
+        is_overdue,
         chosen,
         start,
         backfill_timeout_ms,
@@ -222,6 +223,9 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
         Some(Blocker::SetAside { until }) => write!(shown, ", set aside, the first until {}", span(until)).unwrap(),
         Some(blocker) => write!(shown, ", {blocker:?}").unwrap(),
         None => {}
+    }
+    if *is_overdue {
+        shown.push_str(", overdue");
     }
     progress.iter().for_each(|said| write!(shown, ", {said}").unwrap());
     limit.iter().for_each(|full| match full.measure {

@@ -6,7 +6,10 @@ use std::cmp::Reverse;
 use hodei_state::{
     State,
     ids::{Caller, Now},
-    index::{allowed_ms, queue::class_of},
+    index::{
+        allowed_ms,
+        queue::{JobClass, class_of},
+    },
     job::Job,
     registry::Capacity,
     spec::JobSpec,
@@ -43,9 +46,9 @@ pub(super) fn reservations(
     let (mut precedence, class) = match job {
         Some(job) => (
             Precedence::of(state, job, state.queue_position(job, spec)),
-            class_of(spec, job.owner, state.job_options(job.id)),
+            class_of(job, spec, state.job_options(job.id)),
         ),
-        None => (Precedence::last_with_priority(spec.priority), 0),
+        None => (Precedence::last_with_priority(spec.priority), JobClass::default()),
     };
 
     let Some(memory) = memory else { return (Reservations::new(state, None, now), precedence) };

@@ -296,7 +296,7 @@ impl Backlog {
             });
 
             // Users see jobs with equal requirements as one class, even if their owners differ.
-            let key = (job.map(|job| key_of(state, job, class)), job_blocker);
+            let key = (job.map(|job| key_of(state, job, class, class.timeout_ms())), job_blocker);
             match index_by_key.get(&key) {
                 Some(index) => self.classes[*index].add(queue.size(class)),
                 None if self.classes.len() >= max_judged => break,

@@ -35,8 +35,8 @@ use self::judge::Judge;
 use crate::placement::{
     demand::{Demand, UnfitWorkers},
     memory::LeaderMemory,
-    order::is_behind_by_share,
-    planner::Context,
+    order::{is_behind_by_share, shares::Shares},
+    planner::{Context, overdue_jobs},
     pools,
     verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
@@ -87,6 +87,8 @@ pub struct Explanation {
     pub ahead: Option<u64>,
     /// What keeps the job waiting; `None` if nothing does, or if the job is not pending.
     pub blocker: Option<Blocker>,
+    /// Whether the job has waited so long that it goes before all shares, once older overdue jobs have started.
+    pub is_overdue: bool,
     /// The worker that the job would be assigned to now.
     pub chosen: Option<WorkerId>,
     /// When the job is expected to be assigned; `None` if it is not pending.
@@ -187,6 +189,7 @@ fn explain_not_pending(memory: Option<&LeaderMemory>, standing: JobStanding) -> 
         standing,
         ahead: None,
         blocker: None,
+        is_overdue: false,
         chosen: None,
         start: None,
         backfill_timeout_ms: None,
@@ -249,7 +252,11 @@ fn explain_pending(
         blocker = apply_attempt_cap(judge.blocker(&workers), state, memory, ahead.unwrap_or_default());
     }
     let usage = memory.map(|memory| &memory.recent_usage);
-    if blocker == Some(Blocker::NoCapacity) && job.is_some_and(|job| is_behind_by_share(state, usage, now, job)) {
+    let is_overdue = job.is_some_and(|job| overdue_ids(state, memory, now).contains(&job.id));
+    if blocker == Some(Blocker::NoCapacity)
+        && !is_overdue
+        && job.is_some_and(|job| is_behind_by_share(state, usage, now, job))
+    {
         blocker = Some(Blocker::Share);
     }
 
@@ -276,6 +283,7 @@ fn explain_pending(
         standing: if job.is_some() { JobStanding::Pending } else { JobStanding::NotSubmitted },
         ahead,
         blocker,
+        is_overdue,
         chosen: if blocker.is_none() { best_worker(&workers) } else { None },
         start: Some(start),
         backfill_timeout_ms,
@@ -288,6 +296,14 @@ fn explain_pending(
         outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
         has_heartbeats: memory.is_some(),
     }
+}
+
+/// The overdue jobs. Only the leader knows them.
+fn overdue_ids(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Vec<JobId> {
+    let Some(memory) = memory else { return Vec::new() };
+    let shares = Shares::new(state, Some(&memory.recent_usage), now);
+    let overdue = overdue_jobs(Context { state, memory, now }, shares.as_ref());
+    overdue.iter().filter_map(|overdue| Some(state.queued_job(overdue.item.0)?.id)).collect()
 }
 
 /// Whether a pending job is in the queue: it is not delayed, not held, and has no unmet prerequisite.

@@ -3,7 +3,7 @@
 //! Workers are judged once for each class of jobs, and no plan is computed, so this adds little to the cost of a job
 //! list.
 
-use std::collections::BTreeMap;
+use std::{cell::LazyCell, collections::BTreeMap};
 
 use hodei_state::{
     State,
@@ -17,11 +17,12 @@ use super::{
     apply_attempt_cap, demand_of, job_blocker,
     judge::Judge,
     misfit::{self, Misfit},
+    overdue_ids,
 };
 use crate::placement::{
     demand::{Demand, UnfitWorkers},
     memory::LeaderMemory,
-    order::is_behind_by_share,
+    order::{is_behind_by_share, shares::ShareKey},
     planner::{preemption::preempts_for, reserved::Reservations},
     verdict::Blocker,
 };
@@ -48,6 +49,7 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
     // Two caches: why each class gets no worker, and whether each queue and user is behind others by fair share.
     let mut wait_by_class = BTreeMap::new();
     let mut is_behind_by_key = BTreeMap::new();
+    let overdue = LazyCell::new(|| overdue_ids(state, memory, now));
 
     let mut wait_of = |id: JobId| {
         // A gang member has the same blocker as its gang.
@@ -68,7 +70,7 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         // Judge the workers once per class and priority. A job whose verdicts may differ gets its own cache entry.
         let is_special =
             job.avoid_worker.is_some() || demand.unfit != UnfitWorkers::default() || preempts_for(state, job.id);
-        let class = (class_of(spec, job.owner, state.job_options(job.id)), spec.priority, is_special.then_some(job.id));
+        let class = (class_of(job, spec, state.job_options(job.id)), spec.priority, is_special.then_some(job.id));
         if wait_by_class.len() >= max_classes && !wait_by_class.contains_key(&class) {
             return None;
         }
@@ -79,10 +81,10 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         // Blame fair share if another queue or user goes first.
         if wait.blocker == Blocker::NoCapacity {
             let usage = memory.map(|memory| &memory.recent_usage);
-            let share_key = state.queue_and_user(job);
+            let share_key = ShareKey::of(state, job);
             let is_behind =
                 *is_behind_by_key.entry(share_key).or_insert_with(|| is_behind_by_share(state, usage, now, job));
-            if is_behind {
+            if is_behind && !overdue.contains(&job.id) {
                 wait.blocker = Blocker::Share;
             }
         }

@@ -89,7 +89,7 @@ impl Liveness {
     pub fn elected(term: u64, state: &State, now: Mono) -> Self {
         let mut liveness = Self {
             term,
-            memory: LeaderMemory::elected(now),
+            memory: LeaderMemory::elected(state, now),
             known: state.indexes().live.clone(),
             synced_at: now,
             stamps: StampConverter::elected(state, now),
@@ -249,6 +249,7 @@ impl Liveness {
     /// the blocked classes and the reservations. Such a plan can backfill too, so without these records, later jobs
     /// could overtake a waiting job forever.
     pub fn record_reservations(&mut self, plan: &Plan) {
+        self.memory.overdue = plan.overdue;
         self.memory.blocked = plan.blocked.clone();
         self.memory.reservations = Arc::clone(&plan.reservations);
     }

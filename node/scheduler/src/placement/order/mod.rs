@@ -2,10 +2,10 @@
 //!
 //! Without fair-share weights, jobs are ordered by priority, then by age. With weights, fair share decides first
 //! ([`shares`]). The order then depends on the capacity that the walk has allocated so far, which the caller reports
-//! with [`QueueOrder::charge`].
+//! with [`QueueOrder::charge`]. One [`overdue`] job may go before all shares.
 //!
-//! A **class** is a set of queued jobs with equal requirements ([`hodei_state::index::queue`]). A walk begins with the
-//! first job of each class, and with the jobs whose backoff has just ended. After a job, it skips the rest of that
+//! A **class** is a set of queued jobs with equal requirements ([`hodei_state::index::queue`]). A walk yields the
+//! first job of each class, and the jobs whose backoff has just ended. After a job, it skips the rest of that
 //! class unless the caller continues the class:
 //!
 //! ```text
@@ -16,7 +16,12 @@
 //!     }
 //! }
 //! ```
+//!
+//! With [`QueueOrder::narrow_family`], the caller also skips classes that differ only in their timeout ([`families`]).
 
+pub(crate) mod families;
+pub(crate) mod overdue;
+pub(crate) mod report;
 pub(crate) mod shares;
 mod turns;
 pub(crate) mod usage;
@@ -26,15 +31,20 @@ use std::{collections::BTreeSet, iter::Peekable};
 use hodei_state::{
     State,
     ids::Now,
-    index::queue::{JobClass, QueuePosition},
+    index::queue::{Family, JobClass, QueuePosition},
     job::Job,
     registry::Capacity,
 };
 
-use self::{shares::Shares, turns::ShareTree, usage::RecentUsage};
+use self::{
+    families::{Families, Timeouts},
+    shares::{ShareKey, Shares},
+    turns::Turns,
+    usage::RecentUsage,
+};
 
-/// Maximum number of classes that fair share compares at once.
-const MAX_CLASSES: usize = 10_000;
+/// Maximum number of families that fair share compares at once.
+const MAX_FAMILIES: usize = 10_000;
 
 /// A job in the queue.
 pub(crate) type QueueItem = (QueuePosition, JobClass);
@@ -42,16 +52,24 @@ pub(crate) type QueueItem = (QueuePosition, JobClass);
 /// One walk through the queue. Each step costs O(log classes).
 pub(crate) struct QueueOrder<'a> {
     state: &'a State,
-    /// The first jobs of the classes that the walk has not seen yet.
+    /// The first jobs of the families that the walk has not seen yet.
     heads: Peekable<Box<dyn Iterator<Item = QueueItem> + 'a>>,
     policy: Policy<'a>,
+    families: Families<'a>,
+    is_skipped: Box<dyn Fn(JobClass) -> bool + 'a>,
+    /// The last job that took its turn. Its family continues at the next step, so that the caller can narrow it first.
+    current: Option<QueueItem>,
+    /// The job that goes before all others, until it is yielded.
+    first: Option<QueueItem>,
+    /// The same job afterwards. The walk does not yield it again in its regular turn, unless it is put back.
+    went_first: Option<QueueItem>,
 }
 
 /// The ordering policy, with the jobs that the walk has yet to yield.
 #[allow(clippy::large_enum_variant, reason = "there is only one per walk")]
 enum Policy<'a> {
     Priority(BTreeSet<QueueItem>),
-    FairShare { shares: Shares<'a>, tree: ShareTree, has_begun: bool },
+    FairShare { shares: Shares<'a>, turns: Turns, has_begun: bool },
 }
 
 impl<'a> QueueOrder<'a> {
@@ -62,14 +80,23 @@ impl<'a> QueueOrder<'a> {
         now: Now,
         is_skipped: impl Fn(JobClass) -> bool + 'a,
     ) -> Self {
-        let heads: Box<dyn Iterator<Item = QueueItem>> =
-            Box::new(state.indexes().queue.heads().filter(move |(_, class)| !is_skipped(*class)));
+        let queue = &state.indexes().queue;
+        let heads: Box<dyn Iterator<Item = QueueItem>> = Box::new(queue.family_heads());
         let policy = match Shares::new(state, usage, now) {
-            Some(shares) => Policy::FairShare { shares, tree: ShareTree::default(), has_begun: false },
+            Some(shares) => Policy::FairShare { shares, turns: Turns::default(), has_begun: false },
             None => Policy::Priority(BTreeSet::new()),
         };
 
-        let mut order = Self { state, heads: heads.peekable(), policy };
+        let mut order = Self {
+            state,
+            heads: heads.peekable(),
+            policy,
+            families: Families::new(queue),
+            is_skipped: Box::new(is_skipped),
+            current: None,
+            first: None,
+            went_first: None,
+        };
         for item in state.backoff_ended(now.stamp) {
             order.put(item);
         }
@@ -78,9 +105,19 @@ impl<'a> QueueOrder<'a> {
 
     /// Adds a job to the walk, or puts it back to be yielded again.
     pub(crate) fn put(&mut self, item: QueueItem) {
+        self.went_first.take_if(|first| *first == item);
+        self.insert(item);
+    }
+
+    /// Lets the first job of a class go before all others. Call it before the first step.
+    pub(crate) fn put_first(&mut self, item: QueueItem) {
+        self.first = Some(item);
+    }
+
+    fn insert(&mut self, item: QueueItem) {
         match &mut self.policy {
             Policy::Priority(jobs) => drop(jobs.insert(item)),
-            Policy::FairShare { shares, tree, .. } => tree.put(shares, item),
+            Policy::FairShare { shares, turns, .. } => turns.put(shares, item),
         }
     }
 
@@ -97,11 +134,21 @@ impl<'a> QueueOrder<'a> {
         }
     }
 
+    /// Skips the remaining classes of a family, except those with one of these timeouts.
+    pub(crate) fn narrow_family(&mut self, family: Family, timeouts: Timeouts) {
+        self.families.narrow(family, timeouts);
+    }
+
+    /// Exempts a class from [`Self::narrow_family`]. Call it before the first step.
+    pub(crate) fn pin(&mut self, class: JobClass) {
+        self.families.pin(class);
+    }
+
     /// Charges `needed`, multiplied by `times`, to the job's fair-share accounts.
     pub(crate) fn charge(&mut self, job: &Job, needed: &Capacity, times: usize) {
         if let Policy::FairShare { shares, .. } = &mut self.policy {
             let all = (0..times).fold(Capacity::default(), |all, _| all.plus(needed));
-            shares.add(self.state.queue_and_user(job), &all);
+            shares.add(self.state.payer(job), &all);
         }
     }
 
@@ -114,7 +161,7 @@ impl<'a> QueueOrder<'a> {
         }
     }
 
-    /// Whether the walk has omitted classes beyond [`MAX_CLASSES`]. Call it after the last job.
+    /// Whether the walk has omitted families beyond [`MAX_FAMILIES`]. Call it after the last job.
     pub(crate) fn is_truncated(&mut self) -> bool {
         self.heads.peek().is_some()
     }
@@ -126,24 +173,52 @@ impl<'a> QueueOrder<'a> {
             Policy::FairShare { shares, .. } => shares.into_usage(),
         }
     }
+
+    /// Removes the job whose turn it is.
+    fn take_turn(&mut self) -> Option<QueueItem> {
+        match &mut self.policy {
+            Policy::Priority(jobs) => {
+                // Merge the heads of the families with the jobs that were added. Both are sorted.
+                self.heads.next_if(|head| jobs.first().is_none_or(|job| head < job)).or_else(|| jobs.pop_first())
+            }
+            Policy::FairShare { shares, turns, has_begun } => {
+                if !std::mem::replace(has_begun, true) {
+                    // Skipped families do not count, so that successive walks get through any number of families.
+                    let unskipped = |head @ (_, class): QueueItem| {
+                        if (self.is_skipped)(class) {
+                            self.families.advance(head, &self.is_skipped)
+                        } else {
+                            Some(head)
+                        }
+                    };
+                    for head in self.heads.by_ref().filter_map(unskipped).take(MAX_FAMILIES) {
+                        turns.put(shares, head);
+                    }
+                }
+                turns.take(shares)
+            }
+        }
+    }
 }
 
 impl Iterator for QueueOrder<'_> {
     type Item = QueueItem;
 
     fn next(&mut self) -> Option<QueueItem> {
-        match &mut self.policy {
-            Policy::Priority(jobs) => {
-                // Merge the heads of the classes with the jobs that were added. Both are sorted.
-                self.heads.next_if(|head| jobs.first().is_none_or(|job| head < job)).or_else(|| jobs.pop_first())
+        if let Some(first) = self.first.take().filter(|(_, class)| !(self.is_skipped)(*class)) {
+            self.went_first = Some(first);
+            return Some(first);
+        }
+
+        loop {
+            if let Some(next) = self.current.take().and_then(|item| self.families.advance(item, &self.is_skipped)) {
+                self.insert(next);
             }
-            Policy::FairShare { shares, tree, has_begun } => {
-                if !std::mem::replace(has_begun, true) {
-                    for head in self.heads.by_ref().take(MAX_CLASSES) {
-                        tree.put(shares, head);
-                    }
-                }
-                tree.take(shares)
+
+            let item @ (_, class) = self.take_turn()?;
+            self.current = Some(item);
+            if self.went_first != Some(item) && !(self.is_skipped)(class) {
+                return Some(item);
             }
         }
     }
@@ -152,8 +227,12 @@ impl Iterator for QueueOrder<'_> {
 /// Whether fair share puts another queue's or user's waiting job before this one.
 pub(crate) fn is_behind_by_share(state: &State, usage: Option<&RecentUsage>, now: Now, job: &Job) -> bool {
     let Some(shares) = Shares::new(state, usage, now) else { return false };
-    let own = state.queue_and_user(job);
-    let heads = state.indexes().queue.heads().take(MAX_CLASSES).filter_map(|(order, _)| state.queued_job(order));
-    let mut others = heads.filter(|other| state.blocking_limit_of(other).is_none());
-    others.any(|other| shares.goes_first((state.queue_and_user(other), &Capacity::default()), own))
+    let own = ShareKey::of(state, job);
+    let is_unblocked = |(position, _): &QueueItem| {
+        state.queued_job(*position).is_some_and(|other| state.blocking_limit_of(other).is_none())
+    };
+
+    let heads = state.indexes().queue.family_heads().take(MAX_FAMILIES).filter(is_unblocked);
+    let mut others = heads.filter_map(|item| ShareKey::of_item(state, item));
+    others.any(|other| shares.goes_first((other, &Capacity::default()), own))
 }

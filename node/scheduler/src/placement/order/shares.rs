@@ -1,11 +1,14 @@
 //! Fair share, which applies as soon as any queue, user or team has a weight. The **share** of an account is its recent
-//! usage ([`super::usage`]) divided by its weight. The smallest share goes first, on three levels:
+//! usage ([`super::usage`]) divided by its weight. The smallest share goes first, on four levels:
 //!
 //! 1. Between queues. All queues without a weight count together as `default`, so inventing a queue name gains nothing.
 //! 2. Within a queue, between users. A team with a weight counts as one user.
-//! 3. Between one user's queues that count as `default`. The queue that uses least right now goes first, then the
+//! 3. Within such a team, between its members, by their own weights and their usage in that team.
+//! 4. Between one user's queues that count as `default`. The queue that uses least right now goes first, then the
 //!    higher priority, then the longest wait. Past usage is ignored here, because it would always favour a new queue
 //!    name.
+//!
+//! Fillers ([`State::is_filler`]) wait behind all other jobs, and share what is left by the same rules.
 //!
 //! Usage is measured by an account's dominant resource. So a job that needs half of all memory counts as half of the
 //! cluster, however few cores it needs.
@@ -14,8 +17,9 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use hodei_state::{
     State,
-    ids::Now,
+    ids::{Caller, Now},
     index::groups::Payer,
+    job::Job,
     limit::{Group, queue_of},
     registry::Capacity,
 };
@@ -29,8 +33,32 @@ use super::{
 /// once, so a plan divides the free workers among accounts with similar usage instead of giving all to one.
 const USAGE_LOOKAHEAD_MS: u128 = 5_000;
 
-/// The queue and the user (or weighted team) that fair share charges for a job.
-pub(crate) type ShareKey = (Group, Option<Group>);
+/// What decides a job's turn under fair share. Jobs with the same key go by priority, then by age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ShareKey {
+    pub(crate) is_filler: bool,
+    /// It names the job's team only if the team has a weight.
+    payer: Payer,
+}
+
+impl ShareKey {
+    pub(crate) fn new(state: &State, payer: Payer, is_filler: bool) -> Self {
+        let team = payer.team.filter(|team| state.indexes().groups.has_weight(*team));
+        Self { is_filler, payer: Payer { team, ..payer } }
+    }
+
+    /// The key of a waiting or running job.
+    pub(crate) fn of(state: &State, job: &Job) -> Self {
+        let is_filler = state.spec(job.id).is_some_and(|spec| state.is_filler(job, &spec));
+        Self::new(state, state.payer(job), is_filler)
+    }
+
+    /// The key of a queued job. Unlike [`Self::of`], it rarely decodes the spec.
+    pub(super) fn of_item(state: &State, (position, _): QueueItem) -> Option<Self> {
+        let job = state.queued_job(position)?;
+        Some(Self::new(state, state.payer(job), state.is_filler_at(job, position)))
+    }
+}
 
 /// An account's sort key among the accounts of its level. The smallest goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,9 +73,9 @@ pub(super) struct AccountOrder {
 
 /// The share of each account.
 pub(crate) struct Shares<'a> {
-    state: &'a State,
-    usage: RecentUsage,
-    now: Now,
+    pub(super) state: &'a State,
+    pub(super) usage: RecentUsage,
+    pub(super) now: Now,
     /// The total capacity of the workers that take jobs.
     all: Capacity,
     /// The capacity that each account uses now, including what this walk has allocated.
@@ -68,18 +96,20 @@ impl<'a> Shares<'a> {
 
         let mut shares = Self { state, usage, now, all, used: BTreeMap::new() };
         for (payer, used) in state.indexes().groups.payers() {
-            shares.add_to(charged_accounts(state, payer), &used);
+            shares.add(payer, &used);
         }
         Some(shares)
     }
 
-    /// The three accounts that decide a job's turn: that of its queue, of its user, and of that user within that queue.
-    fn accounts(&self, share_key: ShareKey) -> [Account; 3] {
-        accounts(self.state, share_key)
+    /// The accounts that decide a job's turn, one for each level.
+    pub(super) fn accounts(&self, share_key: ShareKey) -> impl Iterator<Item = Account> + use<> {
+        accounts(self.state, share_key.payer)
     }
 
-    pub(super) fn accounts_of(&self, (order, _): QueueItem) -> Option<[Account; 3]> {
-        Some(self.accounts(self.state.queue_and_user(self.state.queued_job(order)?)))
+    /// For how long a user has run nothing.
+    pub(super) fn idle_ms(&self, owner: Caller) -> u64 {
+        let account = owner.user().map(Group::User).map_or(Account::NoUser, Account::Group);
+        if self.used.contains_key(&account) { 0 } else { self.usage.idle_ms(account, self.now.mono) }
     }
 
     /// The account's dominant share: the largest fraction of any cluster resource that it uses, minus `released`. The
@@ -108,26 +138,36 @@ impl<'a> Shares<'a> {
         AccountOrder { share: self.share(account), turn, first }
     }
 
-    fn share(&self, account: Account) -> u128 {
+    pub(super) fn share(&self, account: Account) -> u128 {
         self.share_without(account, &Capacity::default())
     }
 
     /// The share that an account would have after releasing `without`.
     fn share_without(&self, account: Account, without: &Capacity) -> u128 {
-        let weight = match account {
-            Account::Group(group) => self.state.indexes().groups.weight(group),
-            Account::DefaultQueue => self.state.indexes().groups.weight(queue_of(None)),
-            Account::QueueUser(..) => return self.fraction(account, without),
-            Account::NoUser => return 0,
-        };
-        let usage = self.usage.of(account, self.now.mono) + self.fraction(account, without) * USAGE_LOOKAHEAD_MS;
-        usage / u128::from(weight)
+        match account {
+            Account::QueueUser(..) => self.fraction(account, without),
+            Account::NoUser => 0,
+            _ => self.usage_without(account, without) / u128::from(self.weight(account)),
+        }
+    }
+
+    /// An account's recent usage, with the advance for what it would still use after releasing `without`.
+    pub(super) fn usage_without(&self, account: Account, without: &Capacity) -> u128 {
+        self.usage.of(account, self.now.mono) + self.fraction(account, without) * USAGE_LOOKAHEAD_MS
+    }
+
+    pub(super) fn weight(&self, account: Account) -> u32 {
+        account.group().map_or(1, |group| self.state.indexes().groups.weight(group))
     }
 
     /// Whether the jobs of `share_key`, after releasing `without`, would go before those of `other` regardless of
-    /// priority. The first level on which their accounts differ decides.
+    /// priority. The first level on which their accounts differ decides. Being overdue does not count.
     pub(crate) fn goes_first(&self, (share_key, without): (ShareKey, &Capacity), other: ShareKey) -> bool {
-        let mut levels = self.accounts(share_key).into_iter().zip(self.accounts(other));
+        if share_key.is_filler != other.is_filler {
+            return other.is_filler;
+        }
+
+        let mut levels = self.accounts(share_key).zip(self.accounts(other));
         levels
             .find(|(own, other)| own != other)
             .is_some_and(|(own, other)| self.share_without(own, without) < self.share(other))
@@ -136,17 +176,13 @@ impl<'a> Shares<'a> {
     /// Like [`Self::goes_first`], assuming that `share_key` releases everything that it uses.
     pub(crate) fn goes_first_when_idle(&self, share_key: ShareKey, other: ShareKey) -> bool {
         let used = self.accounts(share_key).map(|account| self.used.get(&account).copied().unwrap_or_default());
-        let everything = used.iter().fold(Capacity::default(), |max, used| max.max_each(used));
+        let everything = used.fold(Capacity::default(), |max, used| max.max_each(&used));
         self.goes_first((share_key, &everything), other)
     }
 
-    /// Charges newly allocated capacity to the accounts of a queue and user.
-    pub(super) fn add(&mut self, share_key: ShareKey, used: &Capacity) {
-        self.add_to(self.accounts(share_key), used);
-    }
-
-    fn add_to(&mut self, accounts: impl IntoIterator<Item = Account>, used: &Capacity) {
-        for account in accounts {
+    /// Charges capacity to a payer's accounts.
+    pub(super) fn add(&mut self, payer: Payer, used: &Capacity) {
+        for account in charged_accounts(self.state, payer) {
             let sum = self.used.entry(account).or_default();
             *sum = sum.plus(used);
         }
@@ -163,23 +199,29 @@ impl<'a> Shares<'a> {
     }
 }
 
-fn accounts(state: &State, (queue, user): ShareKey) -> [Account; 3] {
-    let has_own_share = state.indexes().groups.has_weight(queue) && queue != queue_of(None);
-    [
-        if has_own_share { Account::Group(queue) } else { Account::DefaultQueue },
-        user.map_or(Account::NoUser, Account::Group),
-        Account::QueueUser(queue, user),
-    ]
+/// The accounts that decide the turn of a payer's jobs. Only a team with a weight has a level for its members.
+pub(super) fn accounts(state: &State, Payer { queue, user, team }: Payer) -> impl Iterator<Item = Account> + use<> {
+    let groups = &state.indexes().groups;
+    let has_own_share = groups.has_weight(queue) && queue != queue_of(None);
+    let team = team.filter(|team| groups.has_weight(*team));
+
+    let levels = [
+        Some(if has_own_share { Account::Group(queue) } else { Account::DefaultQueue }),
+        Some(team.or(user).map_or(Account::NoUser, Account::Group)),
+        team.map(|team| Account::Member(team, user)),
+        Some(Account::QueueUser(queue, user)),
+    ];
+    levels.into_iter().flatten()
 }
 
 /// All accounts that are charged for a payer's jobs. This includes queues, users and teams that do not affect the order
 /// now, because they may get a weight later.
 fn charged_accounts(state: &State, payer: Payer) -> Vec<Account> {
-    let mut all = accounts(state, state.indexes().groups.share_key(payer)).to_vec();
-    for group in [Some(payer.queue), payer.user, payer.team].into_iter().flatten().map(Account::Group) {
-        if !all.contains(&group) {
-            all.push(group);
-        }
-    }
+    let groups = [Some(payer.queue), payer.user, payer.team].into_iter().flatten().map(Account::Group);
+    let member = payer.team.map(|team| Account::Member(team, payer.user));
+
+    let mut all: Vec<_> = accounts(state, payer).chain(groups).chain(member).chain([Account::Payer(payer)]).collect();
+    all.sort_unstable();
+    all.dedup();
     all
 }

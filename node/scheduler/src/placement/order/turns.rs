@@ -5,13 +5,33 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     QueueItem,
-    shares::{AccountOrder, Shares},
+    shares::{AccountOrder, ShareKey, Shares},
     usage::Account,
 };
 
+/// The jobs that a walk has yet to yield.
+#[derive(Default)]
+pub(super) struct Turns {
+    regular: ShareTree,
+    fillers: ShareTree,
+}
+
+impl Turns {
+    pub(super) fn put(&mut self, shares: &Shares<'_>, item: QueueItem) {
+        let Some(share_key) = ShareKey::of_item(shares.state, item) else { return };
+        let tree = if share_key.is_filler { &mut self.fillers } else { &mut self.regular };
+        tree.put(shares, shares.accounts(share_key), item);
+    }
+
+    /// Removes the next job.
+    pub(super) fn take(&mut self, shares: &Shares<'_>) -> Option<QueueItem> {
+        self.regular.take(shares).or_else(|| self.fillers.take(shares))
+    }
+}
+
 /// A node of the tree: an account with its descendants. Each operation costs O(log n).
 #[derive(Default)]
-pub(super) struct ShareTree {
+struct ShareTree {
     /// The child accounts that have a waiting job, each with its key in `by_share`.
     children: BTreeMap<Account, (AccountOrder, ShareTree)>,
     by_share: BTreeSet<(AccountOrder, Account)>,
@@ -20,21 +40,15 @@ pub(super) struct ShareTree {
 }
 
 impl ShareTree {
-    pub(super) fn put(&mut self, shares: &Shares<'_>, item: QueueItem) {
-        if let Some(accounts) = shares.accounts_of(item) {
-            self.put_below(shares, &accounts, item);
-        }
-    }
-
-    fn put_below(&mut self, shares: &Shares<'_>, accounts: &[Account], item: QueueItem) {
-        match accounts.split_first() {
-            Some((account, rest)) => self.change(shares, *account, |children| children.put_below(shares, rest, item)),
+    fn put(&mut self, shares: &Shares<'_>, mut accounts: impl Iterator<Item = Account>, item: QueueItem) {
+        match accounts.next() {
+            Some(account) => self.change(shares, account, |children| children.put(shares, accounts, item)),
             None => drop(self.jobs.insert(item)),
         }
     }
 
     /// Removes the next job.
-    pub(super) fn take(&mut self, shares: &Shares<'_>) -> Option<QueueItem> {
+    fn take(&mut self, shares: &Shares<'_>) -> Option<QueueItem> {
         // Sort keys may be stale, but shares only grow during a walk. So re-sort the first account until its key is
         // current: then it is the true minimum.
         while let Some(&(known, account)) = self.by_share.first() {

@@ -11,7 +11,7 @@ use hodei_state::{
     State,
     ids::{Mono, Now, WallTime},
     index::groups::Payer,
-    limit::{Group, Measure},
+    limit::{Group, Measure, queue_of},
     provider::name_key,
     registry::Capacity,
     usage::{Amounts, DAY_MS, day_of, start_of},
@@ -22,6 +22,8 @@ use imbl::OrdMap;
 pub(super) const WHOLE: u128 = 1_000_000_000;
 /// Usage is dropped after this many half-lives, when less than a thousandth of it is left.
 const REMEMBERED_HALF_LIVES: u64 = 10;
+/// An idle account is kept at least this long, because [`super::overdue`] asks for how long it has been idle.
+const MIN_REMEMBERED_MS: u64 = 8 * 3_600_000;
 /// 1 as a fixed-point decay factor.
 const ONE: u128 = 1 << 48;
 
@@ -31,10 +33,26 @@ pub(super) enum Account {
     Group(Group),
     /// The queue `default` and all queues without a weight.
     DefaultQueue,
+    /// The jobs of one user that are charged to one team: the team, then the user.
+    Member(Group, Option<Group>),
+    /// Not part of the order. It tells [`super::report`] where a user has run jobs.
+    Payer(Payer),
     /// The jobs of one user in one queue.
     QueueUser(Group, Option<Group>),
     /// The jobs that no user owns.
     NoUser,
+}
+
+impl Account {
+    /// The queue, team or user whose weight the account has.
+    pub(super) fn group(self) -> Option<Group> {
+        match self {
+            Self::Group(group) => Some(group),
+            Self::DefaultQueue => Some(queue_of(None)),
+            Self::Member(_, user) => user,
+            Self::Payer(_) | Self::QueueUser(..) | Self::NoUser => None,
+        }
+    }
 }
 
 /// The decaying usage of all accounts. A clone costs O(1).
@@ -124,6 +142,14 @@ impl RecentUsage {
         }
     }
 
+    /// The payers whose usage has not decayed yet.
+    pub(super) fn payers(&self, now: Mono) -> impl Iterator<Item = Payer> {
+        self.accounts.keys().filter_map(move |account| match account {
+            Account::Payer(payer) if self.idle_ms(*account, now) < self.half_life.remembered_ms() => Some(*payer),
+            _ => None,
+        })
+    }
+
     /// Records the fraction that each account uses from now on. Accounts that are not listed become idle.
     pub(super) fn record(&mut self, fractions: &BTreeMap<Account, u128>, now: Mono) {
         let ended = self.fractions.keys().filter(|account| !fractions.contains_key(account));
@@ -139,7 +165,7 @@ impl RecentUsage {
         // Once per half-life, drop the accounts that have long been idle.
         if now >= self.expire_at {
             self.expire_at = now.plus(self.half_life.0);
-            let remembered_ms = self.half_life.remembered_ms();
+            let remembered_ms = self.half_life.remembered_ms().max(MIN_REMEMBERED_MS);
             let accounts = std::mem::take(&mut self.accounts).into_iter();
             self.accounts = accounts
                 .filter(|(account, (_, at))| fractions.contains_key(account) || now < at.plus(remembered_ms))

@@ -10,7 +10,6 @@ use hodei_state::{
     ids::{JobId, WorkerId},
     index::groups::Payer,
     job::Job,
-    limit::groups_of,
     registry::Capacity,
 };
 
@@ -66,7 +65,7 @@ impl Decisions {
     pub(super) fn count(&mut self, cx: Context<'_>, request: &Request<'_>, workers: &[(WorkerId, Capacity)]) {
         let Request { job, precedence, .. } = request;
         self.limits.add(cx.state, job, 1);
-        let payer = Payer::of(groups_of(job.owner, cx.state.job_options(job.id)));
+        let payer = cx.state.payer(job);
         let span = Span::planned(precedence.run_time.limit_ms, cx.now.stamp);
         for &(worker, needed) in workers {
             self.started.insert((worker, self.started.len()), PlannedAttempt { payer, span, needed });

@@ -110,6 +110,7 @@ impl Planner<'_> {
             awaiting_better: self.fleet.heartbeats.awaiting_better,
             blocked: self.waitlist.blocked.for_next_plan(&state.indexes().queue, self.skipped.classes, ended_early),
             reservations: self.waitlist.reserved.into_list(),
+            overdue: self.waitlist.overdue,
             recent_usage: self.order.into_usage(),
         }
     }

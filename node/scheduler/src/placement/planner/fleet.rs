@@ -82,6 +82,8 @@ pub(super) struct Fleet<'a> {
     /// The largest amount of each resource that any candidate had free when the plan began. A job that needs more fits
     /// nowhere.
     largest: Capacity,
+    /// The time that is left to each worker with a limited lifetime. Read when the first job has a timeout.
+    lifetimes_ms: Option<BTreeSet<u64>>,
     rankings: BTreeMap<DemandKey, Ranking>,
     /// For each assignment of this plan, in order, the index of its worker in `candidates`.
     assigned: Vec<usize>,
@@ -109,6 +111,7 @@ impl<'a> Fleet<'a> {
                 .iter()
                 .fold(Capacity::default(), |largest, candidate| largest.max_each(&candidate.free)),
             candidates,
+            lifetimes_ms: None,
             rankings: BTreeMap::new(),
             assigned: Vec::new(),
             heartbeats: Heartbeats::default(),
@@ -122,6 +125,14 @@ impl<'a> Fleet<'a> {
 
     pub(super) fn is_over_budget(&self) -> bool {
         self.probes >= MAX_PROBES
+    }
+
+    /// The longest remaining lifetime among the workers that end too soon for a job with this timeout.
+    pub(super) fn outlasted_ms(&mut self, timeout_ms: Option<u64>) -> Option<u64> {
+        let timeout_ms = timeout_ms?;
+        let Context { state, now, .. } = self.cx;
+        let read = || state.known_workers().filter_map(|worker| worker.time_left_ms(now.stamp)).collect();
+        self.lifetimes_ms.get_or_insert_with(read).range(..timeout_ms).next_back().copied()
     }
 
     /// A worker's free capacity after the plan's assignments so far.

@@ -44,7 +44,8 @@
 //!
 //! For jobs with equal requirements, the workers are ranked once per plan (`ranking`), which costs O(workers with a
 //! free slot). After that, each such job costs O(log workers), plus O(log classes) under fair share. Once a job does
-//! not fit, the rest of its class is skipped ([`super::order`]), so the number of pending jobs does not matter.
+//! not fit, the rest of its class is skipped ([`super::order`]), so the number of pending jobs does not matter. So
+//! are the classes that differ from it only in their timeout, unless that timeout could let them start.
 //!
 //! The worst case is very many classes that fit nowhere. So each call has a work budget, and the next call continues
 //! with the remaining classes. Classes that need more than any worker has left cost O(1) each. Running attempts are
@@ -77,7 +78,7 @@ use hodei_state::{
 };
 
 use self::{
-    backfill::{Waitlist, overtakers::Overtakers},
+    backfill::{Waitlist, forecast::has_workers, overtakers::Overtakers},
     blocked::BlockedClasses,
     decisions::{Decisions, subject},
     fleet::Fleet,
@@ -88,7 +89,12 @@ use self::{
 use crate::placement::{
     demand::{Demand, DemandKey},
     memory::LeaderMemory,
-    order::{QueueItem, QueueOrder, usage::RecentUsage},
+    order::{
+        QueueItem, QueueOrder,
+        overdue::{self, Overdue},
+        shares::Shares,
+        usage::RecentUsage,
+    },
 };
 
 /// Walks the queue, and returns the decisions.
@@ -105,6 +111,15 @@ pub(crate) fn reservations_until(cx: Context<'_>, last: QueueItem) -> Reservatio
     planner.walk(Some(last));
     planner.waitlist.settle(&planner.decisions);
     planner.waitlist.reserved
+}
+
+/// The overdue jobs, beginning with the one that goes before all shares. Without fair share, there are none.
+pub(crate) fn overdue_jobs(cx: Context<'_>, shares: Option<&Shares<'_>>) -> Vec<Overdue> {
+    let Context { state, memory, .. } = cx;
+    let can_run = |job: &Job| {
+        !memory.awaits_source(state, job.id) && memory.demand(state, job).is_some_and(|demand| has_workers(cx, &demand))
+    };
+    shares.map(|shares| overdue::jobs(shares, memory.overdue, can_run)).unwrap_or_default()
 }
 
 /// The inputs of a plan.
@@ -163,6 +178,11 @@ enum WalkStep {
     NextInClass,
     /// Skip the rest of the class.
     SkipClass,
+    /// The job cannot start. Skip its class, and the classes of its family that another timeout does not help.
+    SkipFamily {
+        /// If reservations are in the way, the longest time until one of them begins that is too short for the job.
+        gap_ms: Option<u64>,
+    },
     /// First place the jobs that were deferred for backfill ([`Overtakers`]), then visit the same job again.
     AfterOvertakers,
 }
@@ -183,6 +203,8 @@ pub struct Plan {
     pub(crate) reservations: Arc<[Reservation]>,
     /// The usage of queues and users, including this plan's assignments.
     pub(crate) recent_usage: RecentUsage,
+    /// The overdue job that went before all shares.
+    pub(crate) overdue: Option<Overdue>,
     /// When to plan again, unless something else triggers a plan earlier: at the next end of a backoff, deadline of a
     /// drain or end of a set-aside period, soon if jobs wait for a heartbeat, or at once if this plan ended early or
     /// released a reservation.

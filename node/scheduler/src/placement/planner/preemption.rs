@@ -160,7 +160,7 @@ impl Victims {
                     assigned_at: attempt.assigned_at,
                     attempt: attempt.id,
                     holds: state.footprint_on(job, &spec, worker),
-                    share_key: state.queue_and_user(row),
+                    share_key: ShareKey::of(state, row),
                     taken: false,
                 };
                 victims.by_worker.entry(worker).or_default().push(victim);

@@ -63,6 +63,7 @@ pub(crate) struct Precedence {
     pub(crate) order: QueuePosition,
     /// `None` unless fair share is enabled.
     pub(crate) share_key: Option<ShareKey>,
+    pub(crate) is_filler: bool,
     pub(crate) run_time: RunTime,
 }
 
@@ -70,8 +71,14 @@ impl Precedence {
     /// A job's precedence, with its run time left unknown. Such a job is never assumed to end before a reservation
     /// starts.
     pub(crate) fn of(state: &State, job: &Job, order: QueuePosition) -> Self {
-        let share_key = state.indexes().groups.has_weights().then(|| state.queue_and_user(job));
-        Self { job: Some(job.id), order, share_key, run_time: RunTime::default() }
+        let is_filler = state.is_filler_at(job, order);
+        let share_key = state.indexes().groups.has_weights().then(|| ShareKey::new(state, state.payer(job), is_filler));
+        Self { job: Some(job.id), order, share_key, is_filler, run_time: RunTime::default() }
+    }
+
+    /// Whether this job waits behind the other one, however the shares change.
+    fn is_always_behind(self, other: Self) -> bool {
+        if self.share_key == other.share_key { self.order > other.order } else { self.is_filler && !other.is_filler }
     }
 
     /// The precedence of a job that is submitted now, behind all jobs of its priority.
@@ -80,6 +87,7 @@ impl Precedence {
             job: None,
             order: (Reverse(priority), u64::MAX, u32::MAX),
             share_key: None,
+            is_filler: false,
             run_time: RunTime::default(),
         }
     }
@@ -153,7 +161,7 @@ impl Reservation {
             limits: state.limits_on(job).map(|bound| (bound, bound.needed)).collect(),
             is_guaranteed: true,
             outranks_shares: true,
-            ..Self::new(job.id, class_of(&spec, job.owner, state.job_options(job.id)), precedence, footprint)
+            ..Self::new(job.id, class_of(job, &spec, state.job_options(job.id)), precedence, footprint)
         })
     }
 
@@ -178,12 +186,11 @@ impl Reservation {
         self.footprint.on(&state.worker(worker).map(|worker| worker.capacity).unwrap_or_default())
     }
 
-    /// Whether this reservation comes before a job. Under fair share, it comes before all jobs of other queues and
-    /// users. Otherwise the queue positions decide, unless the job is one of `bound_arrays`.
+    /// Whether this reservation comes before a job. Under fair share, it comes before the jobs of other queues and
+    /// users, but a filler's only before fillers. Otherwise the queue positions decide, unless the job is one of
+    /// `bound_arrays`.
     fn goes_before(&self, precedence: Precedence) -> bool {
-        self.precedence.share_key != precedence.share_key
-            || self.precedence.order < precedence.order
-            || self.binds_array(precedence)
+        !self.precedence.is_always_behind(precedence) || self.binds_array(precedence)
     }
 
     fn binds_array(&self, precedence: Precedence) -> bool {
@@ -211,8 +218,14 @@ impl Reservation {
     }
 
     /// Whether a job that starts now ends before the expected start.
-    fn finishes_in_time(&self, run_time: RunTime, now: Millis) -> bool {
-        let runs_ms = if self.overtaking == Overtaking::ByEstimate { run_time.estimate_ms } else { run_time.limit_ms };
+    fn finishes_in_time(&self, Precedence { order, is_filler, run_time, .. }: Precedence, now: Millis) -> bool {
+        // A wrong estimate must not delay a job of higher priority. A filler cannot, because it can be preempted.
+        let (Reverse(priority), ..) = order;
+        let (Reverse(reserving_priority), ..) = self.precedence.order;
+        let trusts_estimate =
+            self.overtaking == Overtaking::ByEstimate && (is_filler || priority >= reserving_priority);
+
+        let runs_ms = if trusts_estimate { run_time.estimate_ms } else { run_time.limit_ms };
         runs_ms.zip(self.time_left_ms(now)).is_some_and(|(runs_ms, left_ms)| runs_ms <= left_ms)
     }
 
@@ -368,7 +381,7 @@ impl Reservations {
         self.all.insert(number, reservation);
     }
 
-    /// Adds a reservation ahead of the overlapping reservations of later jobs from the same queue and user.
+    /// Adds a reservation ahead of the overlapping reservations of jobs that always wait behind its job.
     ///
     /// Unless the new reservation is guaranteed, it stays behind guaranteed ones, and behind those that list its job in
     /// `bound_arrays`.
@@ -376,9 +389,8 @@ impl Reservations {
         let numbers =
             reservation.resources().flat_map(|resource| self.by_resource.range((resource, 0)..=(resource, usize::MAX)));
         let numbers: BTreeSet<usize> = numbers.map(|(_, number)| *number).collect();
-        let Precedence { share_key, order, .. } = reservation.precedence;
         let others = numbers.iter().filter_map(|number| self.all.get(number));
-        let later = others.filter(|other| other.precedence.share_key == share_key && other.precedence.order > order);
+        let later = others.filter(|other| other.precedence.is_always_behind(reservation.precedence));
         let must_yield = |other: &&Reservation| {
             reservation.is_guaranteed || !(other.is_guaranteed || other.binds_array(reservation.precedence))
         };
@@ -459,6 +471,13 @@ impl Reservations {
     /// For each reservation ahead of a job, how long the job may run to overtake it.
     pub(crate) fn times_left_ms(&self, precedence: Precedence) -> impl Iterator<Item = u64> {
         self.all_ahead(precedence).filter_map(|reservation| reservation.time_left_ms(self.now))
+    }
+
+    /// The longest of the [`Self::times_left_ms`] that is too short for the job.
+    pub(crate) fn missed_gap_ms(&self, precedence: Precedence) -> Option<u64> {
+        let missed =
+            self.all_ahead(precedence).filter(|reservation| !reservation.finishes_in_time(precedence, self.now));
+        missed.filter_map(|reservation| reservation.time_left_ms(self.now)).max()
     }
 
     /// Whether a pipeline ahead of the job claims a slot of this limit.
@@ -542,7 +561,7 @@ impl Reservations {
         // A limit on the number of jobs allows no backfill, so even a short job must respect its reservations.
         let keeps_order = matches!(resource, Resource::Limit((_, Measure::Jobs)));
         self.ahead(resource, precedence)
-            .filter(move |reservation| keeps_order || !reservation.finishes_in_time(precedence.run_time, self.now))
+            .filter(move |reservation| keeps_order || !reservation.finishes_in_time(precedence, self.now))
     }
 }
 

@@ -37,11 +37,16 @@ impl Skipped {
         WalkStep::NextInClass
     }
 
-    /// Skips a job with the rest of its class.
+    /// Skips a job with the rest of its class, and the classes that another timeout does not help.
     pub(super) fn class(&mut self, class: JobClass) -> WalkStep {
+        self.class_behind(class, None)
+    }
+
+    /// Like [`Self::class`], if reservations are in the job's way. See [`WalkStep::SkipFamily`] for `gap_ms`.
+    pub(super) fn class_behind(&mut self, class: JobClass, gap_ms: Option<u64>) -> WalkStep {
         self.misses += 1;
         self.classes.insert(class);
-        WalkStep::SkipClass
+        WalkStep::SkipFamily { gap_ms }
     }
 
     /// Skips a job that workers cannot start. The class continues, because its next job may need another program or
@@ -49,7 +54,12 @@ impl Skipped {
     pub(super) fn unfit_job(&mut self, class: JobClass) -> WalkStep {
         let unfit_jobs = self.unfit_jobs.entry(class).or_default();
         *unfit_jobs += 1;
-        if *unfit_jobs < MAX_UNFIT_JOBS { self.job() } else { self.class(class) }
+        if *unfit_jobs < MAX_UNFIT_JOBS {
+            return self.job();
+        }
+
+        self.class(class);
+        WalkStep::SkipClass
     }
 
     /// Whether the plan has skipped a job of this class because workers cannot start it.

@@ -2,8 +2,13 @@
 
 use hodei_state::{gang::PORTS, ids::WorkerId};
 
-use super::{Context, Planner, Request, WalkStep, fleet::Placement, preemption::preempts_for, reserved::Precedence};
-use crate::placement::{demand::key_of, order::QueueItem};
+use super::{
+    Context, Planner, Request, WalkStep, fleet::Placement, overdue_jobs, preemption::preempts_for, reserved::Precedence,
+};
+use crate::placement::{
+    demand::key_of,
+    order::{QueueItem, families::Timeouts},
+};
 
 /// Why the walk visits a job.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -18,6 +23,10 @@ impl<'a> Planner<'a> {
     /// Walks the queue as long as any job could be placed. If `last` is given, the walk continues even without free
     /// capacity, and stops after the first job of that class.
     pub(super) fn walk(&mut self, last: Option<QueueItem>) {
+        if self.can_continue() || last.is_some() {
+            self.prepare_order(last);
+        }
+
         while self.can_continue() || (last.is_some() && self.can_decide()) {
             let Some(item) = self.order.next() else {
                 // The walk has reached the end. Place the jobs that were deferred for backfill. That may add the next
@@ -41,6 +50,20 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Puts the overdue job first. Ensures that the walk visits `last`, and each job that others may be waiting for
+    /// because it has a reservation.
+    fn prepare_order(&mut self, last: Option<QueueItem>) {
+        self.waitlist.overdue = overdue_jobs(self.cx, self.order.shares()).first().copied();
+        if let Some(overdue) = self.waitlist.overdue {
+            self.order.put_first(overdue.item);
+        }
+
+        let reserving = self.waitlist.reserved.all().map(|reservation| reservation.class);
+        for class in reserving.chain(last.map(|(_, class)| class)) {
+            self.order.pin(class);
+        }
+    }
+
     fn can_continue(&self) -> bool {
         (self.fleet.has_free_slot() || self.preemption.is_possible(self.cx.state)) && self.can_decide()
     }
@@ -59,6 +82,13 @@ impl<'a> Planner<'a> {
             WalkStep::SameJob | WalkStep::AfterOvertakers => self.order.put(item),
             WalkStep::NextInClass => self.order.continue_class(item),
             WalkStep::SkipClass => {}
+            WalkStep::SkipFamily { gap_ms } => {
+                // A worker that ends too soon for this job takes jobs with a shorter timeout, and those with none.
+                let (_, class) = item;
+                let lifetime_ms = self.fleet.outlasted_ms(class.timeout_ms());
+                let timeouts = Timeouts { longest_ms: gap_ms.max(lifetime_ms), allows_none: lifetime_ms.is_some() };
+                self.order.narrow_family(class.family, timeouts);
+            }
         }
     }
 
@@ -131,7 +161,7 @@ impl<'a> Planner<'a> {
     /// a failure: it means that the job is not placed now, and says how the walk continues.
     fn request(&mut self, item @ (order, class): QueueItem, turn: Turn) -> Result<Request<'a>, WalkStep> {
         let Context { state, memory, .. } = self.cx;
-        if self.skipped.classes.contains(&class) || self.waitlist.blocked.is_passed_over(class) {
+        if self.skipped.classes.contains(&class) {
             return Err(WalkStep::SkipClass);
         }
         let job = state.queued_job(order).ok_or(WalkStep::SkipClass)?;
@@ -151,7 +181,7 @@ impl<'a> Planner<'a> {
             return Err(self.skipped.class(class));
         }
 
-        let key = key_of(state, job, class);
+        let key = key_of(state, job, class, self.fleet.outlasted_ms(class.timeout_ms()));
         if self.skipped.demands.contains(&key) && self.waitlist.reserved.of(job.id).is_none() {
             return Err(self.skipped.class(class));
         }
@@ -165,7 +195,7 @@ impl<'a> Planner<'a> {
         }
         if self.waitlist.allowed_starts(job, precedence, &self.decisions) == 0 {
             self.waitlist.await_limits(job, item, precedence, &self.decisions);
-            return Err(self.skipped.class(class));
+            return Err(self.skipped.class_behind(class, self.waitlist.reserved.missed_gap_ms(precedence)));
         }
 
         if demand.unfit.awaits_check {
@@ -240,9 +270,10 @@ impl<'a> Planner<'a> {
             Placement::Nowhere { fits_after_heartbeat, reserved } => {
                 self.await_capacity(request, fits_after_heartbeat);
                 // Skip equal demands too, unless only a reservation is in the way: a shorter job might still backfill.
-                if !reserved {
-                    self.skipped.demands.insert(request.key);
+                if reserved {
+                    return self.skipped.class_behind(class, self.waitlist.reserved.missed_gap_ms(request.precedence));
                 }
+                self.skipped.demands.insert(request.key);
                 self.skipped.class(class)
             }
         }

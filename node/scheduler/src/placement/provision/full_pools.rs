@@ -34,7 +34,11 @@ use super::{
     deadlines::is_awaiting_connection,
 };
 use crate::placement::{
-    demand::Demand, memory::Claims, order::shares::Shares, planner::preemption::preempts_for, pools::orders::will_fit,
+    demand::Demand,
+    memory::Claims,
+    order::shares::{ShareKey, Shares},
+    planner::preemption::preempts_for,
+    pools::orders::will_fit,
 };
 
 /// Maximum number of workers of full pools that one call plans to replace.
@@ -328,9 +332,9 @@ fn is_protected_by_share(state: &State, worker: &ProvisionedWorker, claimant: &C
         return true;
     }
 
-    let own = state.queue_and_user(claimant.job);
+    let own = ShareKey::of(state, claimant.job);
     let mut jobs = state.live_attempts(worker.id).filter_map(|attempt| state.job(attempt.id.job));
-    jobs.any(|job| shares.goes_first_when_idle(state.queue_and_user(job), own))
+    jobs.any(|job| shares.goes_first_when_idle(ShareKey::of(state, job), own))
 }
 
 /// The attempts of a worker that are not being stopped.
@@ -342,7 +346,7 @@ fn running(state: &State, worker: WorkerId) -> impl Iterator<Item = &Attempt> {
 /// them may not be preempted.
 fn preemption_cost(state: &State, worker: &ProvisionedWorker, claimant: &Claimant<'_, '_>) -> Option<(i32, usize)> {
     let priority = state.spec(claimant.job.id)?.priority;
-    let own = state.queue_and_user(claimant.job);
+    let own = ShareKey::of(state, claimant.job);
 
     let mut highest = i32::MIN;
     let mut freed = Capacity::default();
@@ -353,7 +357,7 @@ fn preemption_cost(state: &State, worker: &ProvisionedWorker, claimant: &Claiman
 
         // Spare a running job that would get the replacement worker itself, by fair share.
         let is_spared =
-            claimant.shares.is_some_and(|shares| shares.goes_first((state.queue_and_user(job), &freed), own));
+            claimant.shares.is_some_and(|shares| shares.goes_first((ShareKey::of(state, job), &freed), own));
         if spec.priority >= priority || !state.may_be_preempted(job, &spec) || is_spared {
             return None;
         }

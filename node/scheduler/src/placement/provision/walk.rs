@@ -28,7 +28,7 @@ use crate::placement::{
     demand::{Demand, UnfitWorkers},
     memory::{LeaderMemory, WalkProgress},
     order::{QueueItem, QueueOrder, shares::Shares},
-    planner::{limits::PlannedUsage, reserved::Precedence},
+    planner::{Context, limits::PlannedUsage, overdue_jobs, reserved::Precedence},
     pools::{self, next_try, ranked},
     verdict::PoolVerdict,
 };
@@ -59,7 +59,7 @@ impl<'a> Provisioner<'a> {
         for job in memory.start_checks.trials(state) {
             let Some(demand) = memory.demand(state, job) else { continue };
             let item =
-                (state.queue_position(job, &demand.spec), class_of(&demand.spec, job.owner, state.job_options(job.id)));
+                (state.queue_position(job, &demand.spec), class_of(job, &demand.spec, state.job_options(job.id)));
             let mut search = self.search(demand, 0);
             self.serve(job, item, &mut search, None, 1);
         }
@@ -72,6 +72,9 @@ impl<'a> Provisioner<'a> {
             memory.provision_progress.as_ref().map(|progress| progress.handled.clone()).unwrap_or_default();
         let skipped = handled_classes.clone();
         let mut order = QueueOrder::new(state, Some(&memory.recent_usage), now, move |class| skipped.contains(&class));
+        if let Some(overdue) = overdue_jobs(Context { state, memory, now }, order.shares()).first() {
+            order.put_first(overdue.item);
+        }
 
         // The search of each class seen so far. It becomes `None` once the class can get no more workers.
         let mut searches = BTreeMap::<JobClass, Option<ClassSearch<'a>>>::new();
@@ -87,9 +90,6 @@ impl<'a> Provisioner<'a> {
             }
 
             // Find or start the search of the job's class. A plain `continue` skips the rest of the class.
-            if handled_classes.contains(&class) {
-                continue;
-            }
             let Some(job) = state.queued_job(position) else { continue };
             let is_over_budget = searches.len() >= MAX_CLASSES || self.probes >= MAX_PROBES;
             if is_over_budget && !searches.contains_key(&class) {

@@ -7,6 +7,7 @@ use crate::{
     model::{
         ids::{AttemptRef, Caller, JobId, Millis, NodeId, SessionId, WorkerId},
         score::Choice,
+        spec::JobSpec,
     },
 };
 
@@ -74,6 +75,15 @@ pub struct Job {
     pub finished_at: Option<Millis>,
     /// The job that this job retries. Boxed, because few jobs are retries.
     pub retry_of: Option<Box<JobId>>,
+}
+
+impl Job {
+    /// [`crate::State::is_filler`], from this row alone. `priority` is the job's current priority.
+    pub(crate) fn is_filler(&self, spec: &JobSpec, priority: i32) -> bool {
+        let live_or_next_attempt = self.attempt.saturating_add((self.state == JobState::Pending).into());
+        let may_start_again = spec.retry.max_attempts == 0 || live_or_next_attempt < spec.retry.max_attempts;
+        priority < 0 && spec.preemptible && self.retries.preemption < spec.retry.preemption && may_start_again
+    }
 }
 
 /// A committed request to cancel.

@@ -101,7 +101,7 @@ impl Worker {
     }
 
     /// The longest timeout that a job assigned at `now` may have; `None` if the worker's lifetime is unlimited.
-    pub(crate) fn time_left_ms(&self, now: Millis) -> Option<u64> {
+    pub fn time_left_ms(&self, now: Millis) -> Option<u64> {
         Some(self.ends_at()?.0.saturating_sub(now.plus(START_MARGIN_MS).0))
     }
 

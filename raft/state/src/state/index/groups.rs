@@ -267,12 +267,6 @@ impl Groups {
         self.by_payer.iter().map(|(payer, used)| (*payer, *used))
     }
 
-    /// The queue and the user by which fair share ranks the jobs of `payer`. If their team has a weight, the team takes
-    /// the place of the user.
-    pub fn share_key(&self, payer: Payer) -> (Group, Option<Group>) {
-        (payer.queue, payer.team.filter(|team| self.has_weight(*team)).or(payer.user))
-    }
-
     pub fn has_weight(&self, group: Group) -> bool {
         self.weighted.contains(&group)
     }
@@ -367,9 +361,9 @@ impl State {
         Some(BlockingLimit { name, group, measure, used: groups.counted(key), max, needed, hint: groups.hint(bound) })
     }
 
-    /// The queue and the user of a job, for fair share.
-    pub fn queue_and_user(&self, job: &Job) -> (Group, Option<Group>) {
-        self.indexes.groups.share_key(Payer::of(groups_of(job.owner, self.job_options(job.id))))
+    /// The queue, user and team that a job is charged to.
+    pub fn payer(&self, job: &Job) -> Payer {
+        Payer::of(groups_of(job.owner, self.job_options(job.id)))
     }
 }
 

@@ -358,7 +358,7 @@ impl Indexes {
     /// Moves a job whose backoff has ended back to its queue position.
     pub(crate) fn end_backoff(&mut self, until: Millis, job: &Job, spec: &JobSpec, options: Option<&JobOptions>) {
         self.backoff.remove(&(until, position(job)));
-        self.queue.insert(class_of(spec, job.owner, options), queue_position(job, spec, options));
+        self.queue.insert(class_of(job, spec, options), queue_position(job, spec, options));
     }
 
     /// Updates the indexes for a pipeline that was created, changed or removed.
@@ -523,7 +523,7 @@ fn index_of(job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Mill
         (JobState::Pending, _) if deferred_until(job, options).is_some() => Some(JobIndex::Deferred(position(job))),
         (JobState::Pending, Some(until)) if until > stamp => Some(JobIndex::Backoff(until, position(job))),
         (JobState::Pending, _) => {
-            Some(JobIndex::Queue(class_of(spec, job.owner, options), queue_position(job, spec, options)))
+            Some(JobIndex::Queue(class_of(job, spec, options), queue_position(job, spec, options)))
         }
         (JobState::Scheduled | JobState::Running, _) => None,
         // Retention removes these jobs together with their pipeline or array.

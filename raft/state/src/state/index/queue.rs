@@ -5,32 +5,66 @@
 //! head, in the same order. A walk starts with the heads and continues within a class only as long as its jobs can be
 //! placed: if one job of a class fits nowhere, no other does either. A million jobs that wait for a worker with a GPU
 //! therefore cost a single check.
+//!
+//! Classes that differ only in their timeout form a family. The queue also keeps the first job of each family, so that
+//! a plan can skip a whole family when the timeout is not what keeps its jobs waiting.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    ops::Bound::{Excluded, Included},
+};
 
 use imbl::{OrdMap, OrdSet};
+use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::format::codec;
-use crate::model::{fit, ids::Caller, pipeline::JobOptions, spec::JobSpec};
+use crate::model::{fit, job::Job, pipeline::JobOptions, spec::JobSpec};
 
 /// A job's position in the queue: its priority, then the log index and offset of its submission or release.
 pub type QueuePosition = (Reverse<i32>, u64, u32);
 
-/// A hash of everything that decides when a job can start. The upper half is the job's [`FitHash`]. The lower half
-/// covers its user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
-pub type JobClass = u64;
+const FIRST: QueuePosition = (Reverse(i32::MAX), 0, 0);
+const LAST: QueuePosition = (Reverse(i32::MIN), u64::MAX, u32::MAX);
 
-/// A hash of everything that decides which workers a job fits and how well, apart from its owner.
+/// Everything that decides when a job can start. The classes of a family sort by timeout, the shortest first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct JobClass {
+    pub family: Family,
+    /// [`Self::NO_TIMEOUT`] instead of an `Option` saves eight bytes for each queued job.
+    timeout_ms: u64,
+}
+
+impl JobClass {
+    const NO_TIMEOUT: u64 = u64::MAX;
+
+    pub fn timeout_ms(self) -> Option<u64> {
+        (self.timeout_ms != Self::NO_TIMEOUT).then_some(self.timeout_ms)
+    }
+}
+
+/// A hash of a class without its timeout. The upper half is the job's [`FitHash`]. The lower half covers its user,
+/// queue, limits and secrets, and whether it is a filler. If two families collide, their jobs can at worst delay each
+/// other.
+pub type Family = u64;
+
+/// A hash of everything that decides which workers a job fits and how well, apart from its owner and its timeout.
 pub type FitHash = u32;
 
 /// The class of a job with this spec.
-pub fn class_of(spec: &JobSpec, owner: Caller, options: Option<&JobOptions>) -> JobClass {
+pub fn class_of(job: &Job, spec: &JobSpec, options: Option<&JobOptions>) -> JobClass {
     let named_groups = options
         .filter(|options| options.queue.is_some() || !options.limits.is_empty())
         .map(|options| (&options.queue, &options.limits));
     let secrets = spec.extras.as_ref().map_or(&[][..], |extras| &extras.secrets);
-    let limits_hash = xxh3_64(&codec::encode_row(&(owner, named_groups, secrets)));
+
+    // A gang's row does not count its rounds, so it cannot tell whether the gang has used up its attempts and is no
+    // longer a filler. Such a gang gets a class of its own.
+    let is_filler = job.is_filler(spec, options.and_then(|options| options.priority).unwrap_or(spec.priority));
+    let may_be_used_up = is_filler && spec.retry.max_attempts > 0 && job.started_at.is_some();
+    let own_class = (may_be_used_up && options.and_then(JobOptions::machines).is_some()).then_some(job.id);
+    let limits_hash = xxh3_64(&codec::encode_row(&(job.owner, named_groups, secrets, is_filler, own_class)));
 
     let mut fit_hash = hash_fit(spec, options);
     // An exclusive job takes a whole worker, so its limits also decide which workers it fits.
@@ -38,15 +72,15 @@ pub fn class_of(spec: &JobSpec, owner: Caller, options: Option<&JobOptions>) -> 
         fit_hash ^= !limits_hash;
     }
 
-    (fit_hash >> 32 << 32) | (limits_hash >> 32)
+    let family = (fit_hash >> 32 << 32) | (limits_hash >> 32);
+    JobClass { family, timeout_ms: spec.timeout_ms.unwrap_or(JobClass::NO_TIMEOUT) }
 }
 
 fn hash_fit(spec: &JobSpec, options: Option<&JobOptions>) -> u64 {
     let constraints = fit::constraints(spec);
     let preferences = fit::preferences(spec);
     let image = fit::image(spec);
-    let times = (spec.lost_after_ms, spec.timeout_ms);
-    let mut hash = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
+    let mut hash = xxh3_64(&codec::encode_row(&(&spec.resources, spec.lost_after_ms, constraints, preferences, image)));
 
     hash ^= options.and_then(JobOptions::team).map_or(0, |team| xxh3_64(team.as_bytes()));
     // A job that a team pays for but may not read can run on fewer of the team's workers. Inverting the hash separates
@@ -56,9 +90,9 @@ fn hash_fit(spec: &JobSpec, options: Option<&JobOptions>) -> u64 {
     hash
 }
 
-/// Extracts the upper half of a class: the hash of what its jobs require of a worker.
+/// The hash of what the jobs of a class require of a worker.
 pub fn fit_of(class: JobClass) -> FitHash {
-    FitHash::try_from(class >> 32).unwrap_or_default()
+    FitHash::try_from(class.family >> 32).unwrap_or_default()
 }
 
 /// The pending jobs that may be scheduled now, by class and order.
@@ -66,6 +100,9 @@ pub fn fit_of(class: JobClass) -> FitHash {
 pub struct Queue {
     by_class: OrdSet<(JobClass, QueuePosition)>,
     heads: OrdSet<(QueuePosition, JobClass)>,
+    /// The same jobs as in `heads` by family, each with the timeout of its class.
+    heads_by_family: OrdMap<(Family, QueuePosition), u64>,
+    family_heads: OrdSet<(QueuePosition, JobClass)>,
     /// Number of jobs of each class, by priority. There are no entries with 0.
     sizes: OrdMap<(JobClass, Reverse<i32>), u64>,
     /// Number of jobs of all classes, by priority. There are no entries with 0.
@@ -81,10 +118,7 @@ impl Queue {
         }
 
         if head.is_none_or(|head| position < head) {
-            if let Some(head) = head {
-                self.heads.remove(&(head, class));
-            }
-            self.heads.insert((position, class));
+            self.replace_head(class, head, Some(position));
         }
     }
 
@@ -95,9 +129,27 @@ impl Queue {
         decrement(&mut self.sizes, &(class, position.0));
         decrement(&mut self.priorities, &position.0);
 
-        let was_head = self.heads.remove(&(position, class)).is_some();
-        if let Some(next) = self.head(class).filter(|_| was_head) {
-            self.heads.insert((next, class));
+        if self.heads.contains(&(position, class)) {
+            self.replace_head(class, Some(position), self.head(class));
+        }
+    }
+
+    fn replace_head(&mut self, class: JobClass, old: Option<QueuePosition>, new: Option<QueuePosition>) {
+        if let Some(head) = self.family_head(class.family) {
+            self.family_heads.remove(&head);
+        }
+
+        if let Some(old) = old {
+            self.heads.remove(&(old, class));
+            self.heads_by_family.remove(&(class.family, old));
+        }
+        if let Some(new) = new {
+            self.heads.insert((new, class));
+            self.heads_by_family.insert((class.family, new), class.timeout_ms);
+        }
+
+        if let Some(head) = self.family_head(class.family) {
+            self.family_heads.insert(head);
         }
     }
 
@@ -112,6 +164,33 @@ impl Queue {
     /// The first job of each class, in the order of the queue.
     pub fn heads(&self) -> impl ExactSizeIterator<Item = (QueuePosition, JobClass)> + '_ {
         self.heads.iter().copied()
+    }
+
+    /// The first job of each family, in the order of the queue.
+    pub fn family_heads(&self) -> impl Iterator<Item = (QueuePosition, JobClass)> + '_ {
+        self.family_heads.iter().copied()
+    }
+
+    /// The first job of a family.
+    pub fn family_head(&self, family: Family) -> Option<(QueuePosition, JobClass)> {
+        self.heads_in(family, None).next()
+    }
+
+    /// The first job of each class of a family, in the order of the queue, without those up to the position `after`.
+    pub fn heads_in(
+        &self,
+        family: Family,
+        after: Option<QueuePosition>,
+    ) -> impl Iterator<Item = (QueuePosition, JobClass)> + '_ {
+        let start = after.map_or(Included((family, FIRST)), |position| Excluded((family, position)));
+        let heads = self.heads_by_family.range((start, Included((family, LAST))));
+        heads.map(|(&(family, position), &timeout_ms)| (position, JobClass { family, timeout_ms }))
+    }
+
+    /// The shortest timeout in a family; `None` if none of its jobs has a timeout.
+    pub fn shortest_timeout_ms(&self, family: Family) -> Option<u64> {
+        let (class, _) = self.by_class.range((JobClass { family, timeout_ms: 0 }, FIRST)..).next()?;
+        class.timeout_ms().filter(|_| class.family == family)
     }
 
     /// Number of jobs of a class, and the highest and the lowest priority among them.
@@ -148,10 +227,6 @@ impl Queue {
 
     /// The next job of a class after `position`, or the class's first job if `position` is `None`.
     pub fn after(&self, class: JobClass, position: Option<QueuePosition>) -> Option<QueuePosition> {
-        use std::ops::Bound::{Excluded, Included};
-        const FIRST: QueuePosition = (Reverse(i32::MAX), 0, 0);
-        const LAST: QueuePosition = (Reverse(i32::MIN), u64::MAX, u32::MAX);
-
         let start = position.map_or(Included((class, FIRST)), |position| Excluded((class, position)));
         self.by_class.range((start, Included((class, LAST)))).next().map(|&(_, position)| position)
     }

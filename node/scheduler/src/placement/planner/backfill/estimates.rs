@@ -1,18 +1,22 @@
 //! How long a waiting job will probably run: the mean of its owner's last two jobs, or of its array's last two tasks.
 //!
 //! Users run similar jobs repeatedly, but set generous timeouts or none, so history predicts better than timeouts.
-//! Estimates live in the leader's memory for one term. They only decide which jobs may backfill, and never stop a job.
+//! Estimates live in the leader's memory, and a new leader rebuilds them. They only decide which jobs may backfill, and
+//! never stop a job.
 
 use hodei_state::{
     State,
     array::task_id,
-    ids::{Caller, JobId},
+    ids::{Caller, JobId, Millis},
     index::allowed_ms,
-    job::{Attempt, AttemptEnd, EndedBy, Job},
+    job::{Attempt, AttemptEnd, Job, Reason},
     pipeline::JobOptions,
     spec::JobSpec,
 };
 use imbl::OrdMap;
+
+/// The number of ended jobs from which a new leader learns.
+const HISTORY_JOBS: usize = 10_000;
 
 /// How long a job will hold its capacity. `None` means that there is no bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,32 +50,45 @@ impl LastTwo {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Estimates {
     by_owner: OrdMap<Caller, LastTwo>,
+    /// The last tasks of any array, for owners who have run nothing else.
+    tasks_by_owner: OrdMap<Caller, LastTwo>,
     by_array: OrdMap<JobId, LastTwo>,
     /// Finished arrays are pruned when `by_array` grows beyond this size.
     prune_at: usize,
 }
 
 impl Estimates {
-    /// Records the run time of a finished attempt. Lost and evicted attempts are ignored, because they were cut short.
+    /// Learns from the newest ended jobs.
+    pub(crate) fn from_history(state: &State) -> Self {
+        let newest_first: Vec<_> = state.ended_after((Millis(0), JobId(0))).rev().take(HISTORY_JOBS).collect();
+
+        let mut estimates = Self::default();
+        for attempt in newest_first.iter().rev().filter_map(|job| state.attempt(job.id, job.attempt)) {
+            if let Some(end) = &attempt.end {
+                estimates.record(state, attempt, end);
+            }
+        }
+        estimates
+    }
+
+    /// Records the run time of an attempt that has succeeded or timed out. Any other attempt was cut short.
     pub(crate) fn record(&mut self, state: &State, attempt: &Attempt, end: &AttemptEnd) {
-        if end.by != EndedBy::Result || attempt.eviction.is_some() {
+        let has_succeeded = end.reason == Reason::Exited { code: 0 } && attempt.eviction.is_none();
+        if !has_succeeded && !matches!(end.reason, Reason::Timeout { .. }) {
             return;
         }
 
-        let job = attempt.id.job;
+        let Some(&Job { id: job, owner, .. }) = state.job(attempt.id.job) else { return };
         let ran_ms = end.at.0.saturating_sub(attempt.assigned_at.0);
         match (state.gang_of(job), state.job_options(job).and_then(JobOptions::task)) {
             // Record only the first member of a gang, so that the gang counts as one job.
             (Some(gang), _) if job != task_id(gang, 0) => {}
             (None, Some((array, _))) => {
                 push(&mut self.by_array, array, ran_ms);
+                push(&mut self.tasks_by_owner, owner, ran_ms);
                 self.prune(state);
             }
-            _ => {
-                if let Some(job) = state.job(job) {
-                    push(&mut self.by_owner, job.owner, ran_ms);
-                }
-            }
+            _ => push(&mut self.by_owner, owner, ran_ms),
         }
     }
 
@@ -83,9 +100,13 @@ impl Estimates {
         }
     }
 
+    fn of_owner(&self, owner: Caller) -> Option<&LastTwo> {
+        self.by_owner.get(&owner).or_else(|| self.tasks_by_owner.get(&owner))
+    }
+
     /// The job's estimated run time. An array uses its owner's history until one of its tasks has finished.
     pub(crate) fn mean_ms(&self, state: &State, job: &Job) -> Option<u64> {
-        self.by_array.get(&state.array_or_job(job.id)).or_else(|| self.by_owner.get(&job.owner)).map(LastTwo::mean_ms)
+        self.by_array.get(&state.array_or_job(job.id)).or_else(|| self.of_owner(job.owner)).map(LastTwo::mean_ms)
     }
 
     pub(crate) fn of(&self, state: &State, job: &Job, spec: &JobSpec) -> RunTime {
@@ -94,7 +115,7 @@ impl Estimates {
 
     /// The run time of a spec that is not submitted yet.
     pub(crate) fn of_spec(&self, owner: Option<Caller>, spec: &JobSpec) -> RunTime {
-        RunTime::new(owner.and_then(|owner| self.by_owner.get(&owner)).map(LastTwo::mean_ms), allowed_ms(spec, None))
+        RunTime::new(owner.and_then(|owner| self.of_owner(owner)).map(LastTwo::mean_ms), allowed_ms(spec, None))
     }
 }
 

@@ -7,7 +7,8 @@
 //!    ([`forecast`], [`timeline`]).
 //! 3. A later job starts now if it ends before the expected start, or if the reserving job still fits beside it.
 //! 4. A reservation is **tentative** as long as the attempts that predate it are enough to block its job. Meanwhile,
-//!    rule 3 trusts [`estimates`], and each plan chooses the reserved workers again.
+//!    rule 3 trusts [`estimates`], and each plan chooses the reserved workers again. A job of lower priority still
+//!    needs a timeout, unless it is a filler.
 //! 5. Afterwards the reservation is **firm**: rule 3 trusts only timeouts, and the reservation keeps its workers. It
 //!    moves only if timeouts guarantee an earlier start elsewhere, if a worker becomes unfit, or if its hold period
 //!    ends. That period doubles each time. So wrong estimates delay a job only once, and no job starves.
@@ -44,7 +45,10 @@ use super::{
     limits::start_count,
     reserved::{Precedence, Reservation, Reservations},
 };
-use crate::placement::{demand::Demand, order::QueueItem};
+use crate::placement::{
+    demand::Demand,
+    order::{QueueItem, overdue::Overdue},
+};
 
 /// Maximum number of arrays that a plan examines to find one that has reached its `--max-parallel`.
 const MAX_ARRAYS: usize = 1_000;
@@ -54,6 +58,8 @@ pub(super) struct Waitlist<'a> {
     cx: Context<'a>,
     pub(super) blocked: BlockedClasses,
     pub(super) reserved: Reservations,
+    /// The job that goes before all shares.
+    pub(super) overdue: Option<Overdue>,
     claims: Claims,
     forecasts: Forecaster,
     /// Whether a reservation has released a worker or a limit. Jobs that it has blocked in this plan may fit now, so
@@ -99,7 +105,15 @@ impl<'a> Waitlist<'a> {
         }
 
         let blocked = cx.memory.blocked.clone();
-        Self { cx, blocked, reserved, claims, forecasts: Forecaster::default(), has_released: false }
+        Self {
+            cx,
+            blocked,
+            reserved,
+            overdue: cx.memory.overdue,
+            claims,
+            forecasts: Forecaster::default(),
+            has_released: false,
+        }
     }
 
     /// How many jobs like this one may start within its limits, given the reservations ahead.
@@ -150,8 +164,24 @@ impl<'a> Waitlist<'a> {
 
     /// Drops the reservation and the record of a job that starts.
     pub(super) fn started(&mut self, job: JobId, item: QueueItem) {
+        let had_reservation = self.reserved.of(job).is_some();
         self.reserved.release(job);
         self.blocked.started(item);
+        if had_reservation {
+            self.reclaim_for_overdue();
+        }
+    }
+
+    /// Lets the overdue job claim again, if it has no reservation because that of an earlier plan was in its way.
+    /// Otherwise later jobs could pass the reservation from one to the next.
+    fn reclaim_for_overdue(&mut self) {
+        let state = self.cx.state;
+        let Some(Overdue { item, .. }) = self.overdue else { return };
+        if let Some(job) = state.queued_job(item.0)
+            && self.reserved.of(job.id).is_none_or(|own| own.workers.is_empty() && !own.is_guaranteed)
+        {
+            self.claims.push(item, state.limits_on(job));
+        }
     }
 
     pub(super) fn has_claims(&self) -> bool {
@@ -205,6 +235,10 @@ impl<'a> Waitlist<'a> {
     pub(super) fn is_overtaking(&self, request: &Request<'_>, workers: impl Fn() -> Vec<WorkerId>) -> bool {
         let state = self.cx.state;
         if self.reserved.is_empty() || state.backfill() == Backfill::Off {
+            return false;
+        }
+
+        if self.overdue.is_some_and(|overdue| overdue.item == request.item) {
             return false;
         }
 
