@@ -97,6 +97,7 @@ fn all_routes() -> OpenApiRouter<Api> {
         .routes(routes!(cluster::queue))
         .routes(routes!(cluster::test_alert))
         .routes(routes!(scheduler::get, scheduler::set))
+        .routes(routes!(scheduler::shares))
         .routes(routes!(cluster::status, access::set_rights))
         .routes(routes!(access::users))
         .routes(routes!(access::rename))

@@ -360,6 +360,7 @@ serve! {
 
 serve! {
     SchedulerService for Scheduler {
+        get_shares(call; GetSharesRequest) -> GetSharesResponse;
         get_queue_status(call; GetQueueStatusRequest) -> GetQueueStatusResponse;
         get_available_workers(call; GetAvailableWorkersRequest) -> GetAvailableWorkersResponse;
         get_scheduling_decision(call; GetSchedulingDecisionRequest) -> GetSchedulingDecisionResponse;
@@ -411,6 +412,7 @@ serve! {
         hello(call; HelloRequest) -> HelloResponse;
         explain(call; GetSchedulingDecisionRequest) -> GetSchedulingDecisionResponse;
         explain_for_user(call; ExplainForUserRequest) -> GetSchedulingDecisionResponse;
+        shares(call; GetSharesRequest) -> GetSharesResponse;
         queue_status(call; GetQueueStatusRequest) -> GetQueueStatusResponse;
         waits(call; WaitsRequest) -> WaitsResponse;
         current_metrics(call; StreamMetricsRequest) -> StreamMetricsResponse;

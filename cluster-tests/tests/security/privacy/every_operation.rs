@@ -152,6 +152,7 @@ impl Objects {
             | "ListJobs"
             | "GetAvailableWorkers"
             | "GetQueueStatus"
+            | "GetShares"
             | "ExecutionEventStream"
             | "Status"
             | "Members"

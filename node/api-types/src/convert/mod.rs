@@ -17,6 +17,7 @@ pub mod pipelines;
 pub mod providers;
 pub mod schedules;
 pub mod secrets;
+pub mod shares;
 pub mod submissions;
 pub mod templates;
 pub mod to_proto;

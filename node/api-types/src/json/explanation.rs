@@ -54,6 +54,8 @@ pub struct Explanation {
     pub blocker_text: String,
     /// Human-readable details about the blocker.
     pub note: Option<String>,
+    /// Whether the job has waited so long that it goes before all shares, once older overdue jobs have started.
+    pub overdue: bool,
     /// When `backoff` or `recovery` ends.
     pub backoff_until: Option<String>,
     /// The worker that the job would be assigned to now.
@@ -210,6 +212,7 @@ impl From<&v1::GetSchedulingDecisionResponse> for Explanation {
             note: text(&response.note),
             progress: text(&response.progress),
             limit: response.limit.as_ref().map(Limit::from),
+            overdue: response.overdue,
             backoff_until: time(response.backoff_until_ms),
             chosen_worker_id: text(&response.chosen_worker_id),
             start: (!response.start.is_empty()).then(start),

@@ -87,7 +87,7 @@ pub use self::{
     provider::{CheckStep, Named, Provider, ProviderAndWorkers, ProviderCheck, ProvisionedWorker},
     queue::Queue,
     schedule::{DueTime, Run, Schedule},
-    scheduler::Scheduler,
+    scheduler::{Scheduler, Share},
     secret::{PutSecret, RemovedSecret, Secret, SecretUse},
     spec::Spec,
     template::{PutTemplate, Removed, Template, TemplateFile},

@@ -1,4 +1,4 @@
-//! The scheduler's settings.
+//! The scheduler's settings, and the shares.
 
 use hodei_proto::v1;
 use serde::Serialize;
@@ -75,5 +75,26 @@ impl From<&v1::SetAsidePolicy> for SetAsidePolicy {
     fn from(policy: &v1::SetAsidePolicy) -> Self {
         let v1::SetAsidePolicy { flaps, window_ms, first_ms, longest_ms } = *policy;
         Self { flaps, window_ms, first_ms, longest_ms }
+    }
+}
+
+view! {
+    /// A queue, team or user in the tree of fair share.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Share from share: &v1::Share {
+        /// Such as `queue:default`, `team:vision` or `user:ana`.
+        pub name: String,
+        /// The row belongs to the nearest earlier row of this name; null for a queue.
+        pub parent: Option<String> = super::text(&share.parent),
+        /// The weight; 1 unless a limit sets another.
+        pub weight: u32,
+        /// The row's part of the weights under its parent, from 0 to 1.
+        pub target: f64,
+        /// The row's part of the recent usage under its parent, from 0 to 1.
+        pub usage: f64,
+        /// The number of running jobs and tasks.
+        pub running: u64,
+        /// The number of jobs in the queue. An array counts as one.
+        pub waiting: u64,
     }
 }

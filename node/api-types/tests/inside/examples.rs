@@ -284,6 +284,7 @@ pub fn explanation() -> GetSchedulingDecisionResponse {
         start: "by_timeouts".into(),
         start_at_ms: NOON + 60_000,
         backfill_timeout_ms: 2_100_000,
+        overdue: true,
         workers: vec![WorkerVerdict {
             worker_id: WORKER.into(),
             hostname: "build-7".into(),

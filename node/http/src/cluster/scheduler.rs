@@ -1,14 +1,18 @@
-//! The scheduler's settings.
+//! The scheduler's settings, and the shares.
 
 use axum::{Json, extract::State};
 use hodei_api_types::json;
-use hodei_proto::v1::{ConfigureSchedulerRequest, GetSchedulerConfigRequest};
+use hodei_proto::v1::{ConfigureSchedulerRequest, GetSchedulerConfigRequest, GetSharesRequest};
 use hodei_server::api::Call;
 use hodei_web::error::HttpError;
 use serde::Deserialize;
+use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::{Api, wire::input::Body};
+use crate::{
+    Api,
+    wire::{input::Body, reply::Page},
+};
 
 /// Scheduler settings. Absent fields are unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -79,4 +83,14 @@ pub async fn set(
         half_life_ms,
     };
     Ok(Json(api.scheduler.configure_scheduler(call, request).await?.into()))
+}
+
+/// List the queues, teams and users that have jobs or recent usage, in the order of fair share.
+#[utoipa::path(
+    get, path = "/scheduler/shares", tag = "cluster",
+    responses((status = 200, description = "As `hodei-node scheduler shares -o json`; empty without weights", body = Page<json::Share>))
+)]
+pub async fn shares(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
+    let response = api.scheduler.get_shares(call, GetSharesRequest {}).await?;
+    Ok(Page::whole(response.shares.iter().map(json::Share::from)))
 }

@@ -227,3 +227,40 @@ async fn replacing_keys_names_the_schedules_and_templates_of_the_user() {
     assert_eq!(ask(admin, "POST /users/ana/tokens", json!({ "replace": true }), 201).await["warnings"], expected);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shares_form_a_tree_that_keeps_the_queues_of_others_private() {
+    let node = Node::start().await;
+    let admin = &node.router;
+    let ana = node.enroll("ana", 11).await;
+    let bob = node.enroll("bob", 12).await;
+    ask(admin, "PATCH /cluster", json!({ "rights": "private" }), 200).await;
+    ask(admin, "PUT /teams/web", json!({ "members": ["ana"] }), 200).await;
+    ask(&ana, "POST /jobs", json!({ "spec": { "run": "true" }, "team": "web" }), 201).await;
+    ask(&bob, "POST /jobs", json!({ "spec": { "run": "true", "queue": "ci" } }), 201).await;
+    assert_eq!(get(&ana, "/scheduler/shares").await["items"], json!([]));
+
+    let rows = |page: Value| -> Vec<Value> {
+        let rows = page["items"].as_array().unwrap().iter();
+        rows.map(|row| json!([row["name"], row["parent"], row["target"], row["waiting"]])).collect()
+    };
+    ask(admin, "PUT /limits/team:web", json!({ "weight": 3 }), 200).await;
+    let expected = [
+        json!(["queue:default", null, 1.0, 2]),
+        json!(["user:bob", "queue:default", 0.25, 1]),
+        json!(["team:web", "queue:default", 0.75, 1]),
+        json!(["user:ana", "team:web", 1.0, 1]),
+    ];
+    assert_eq!(rows(get(&ana, "/scheduler/shares").await), expected);
+
+    ask(admin, "PUT /limits/queue:ci", json!({ "weight": 1 }), 200).await;
+    for (reader, expected) in [
+        (admin, json!(["queue:ci", "user:bob", "queue:default", "team:web", "user:ana"])),
+        (&ana, json!(["queue:ci", "queue:default", "team:web", "user:ana"])),
+        (&bob, json!(["queue:ci", "user:bob", "queue:default"])),
+    ] {
+        let names: Value = rows(get(reader, "/scheduler/shares").await).iter().map(|row| row[0].clone()).collect();
+        assert_eq!(names, expected);
+    }
+    node.stop().await;
+}

@@ -4,6 +4,7 @@
 //! heard from. If the leader does not answer, the node answers from the state alone.
 
 mod follow;
+mod shares;
 mod waits;
 
 use std::{sync::Arc, time::Duration};

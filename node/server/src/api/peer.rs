@@ -9,12 +9,12 @@ use hodei_logs::{bulk, bundles::Bundles, copies::receive, hub::Hub, pull};
 use hodei_proto::v1::{
     CopyLogsRequest, CopyLogsResponse, CopySmallBundlesRequest, CopySmallBundlesResponse, ExplainForUserRequest,
     FlushArchiveRequest, FlushArchiveResponse, GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse,
-    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetTimeSeriesMetricsRequest, HelloRequest,
-    HelloResponse, LivenessRequest, LivenessResponse, MeasureLogsRequest, MeasureLogsResponse, MetricPartsResponse,
-    PullBundlesResponse, PullLogRequest, PullLogResponse, PullSmallLogsRequest, PullSmallLogsResponse,
-    ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse, TerminalInput,
-    TerminalOutput, UndeliveredLogsRequest, UndeliveredLogsResponse, UploadRequest, UploadResponse, WaitsRequest,
-    WaitsResponse,
+    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetSharesRequest, GetSharesResponse,
+    GetTimeSeriesMetricsRequest, HelloRequest, HelloResponse, LivenessRequest, LivenessResponse, MeasureLogsRequest,
+    MeasureLogsResponse, MetricPartsResponse, PullBundlesResponse, PullLogRequest, PullLogResponse,
+    PullSmallLogsRequest, PullSmallLogsResponse, ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest,
+    StreamMetricsResponse, TerminalInput, TerminalOutput, UndeliveredLogsRequest, UndeliveredLogsResponse,
+    UploadRequest, UploadResponse, WaitsRequest, WaitsResponse,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -125,6 +125,14 @@ impl Peer {
     /// This node does not lead.
     pub async fn queue_status(&self, call: Call, _: GetQueueStatusRequest) -> Result<GetQueueStatusResponse, Status> {
         self.jobs.explainer.queue_for_peer(call.deadline).await
+    }
+
+    /// Returns the shares to a follower.
+    ///
+    /// # Errors
+    /// This node does not lead.
+    pub async fn shares(&self, call: Call, _: GetSharesRequest) -> Result<GetSharesResponse, Status> {
+        self.jobs.explainer.shares_for_peer(call.deadline).await
     }
 
     /// Returns the wait reasons of jobs to a follower.

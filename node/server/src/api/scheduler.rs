@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
-use hodei_api_types::convert::{from_proto, to_proto};
+use hodei_api_types::convert::{from_proto, shares, to_proto};
 use hodei_common::background::Background;
 use hodei_proto::v1::{
     ConfigureSchedulerRequest, ConfigureSchedulerResponse, GetAvailableWorkersRequest, GetAvailableWorkersResponse,
     GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulerConfigRequest, GetSchedulerConfigResponse,
-    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, WorkerAttempt,
+    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetSharesRequest, GetSharesResponse, WorkerAttempt,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -58,6 +58,21 @@ impl Scheduler {
     ) -> Result<GetQueueStatusResponse, Status> {
         let status = self.explainer.queue(request, call.deadline).await?;
         Ok(call.redact(&self.handle.view().state, status))
+    }
+
+    /// The queues, teams and users that have jobs or recent usage, in the order of fair share.
+    ///
+    /// # Errors
+    /// No quorum.
+    #[boxed]
+    pub async fn get_shares(&self, call: Call, _: GetSharesRequest) -> Result<GetSharesResponse, Status> {
+        let mut response = self.explainer.shares(call.deadline).await?;
+
+        let state = self.handle.view().state;
+        if !state.may_read_all(call.viewer()) {
+            shares::hide_others(&state, call.caller, &mut response.shares);
+        }
+        Ok(response)
     }
 
     /// Streams a job's scheduling explanation whenever it changes, until the job has ended.

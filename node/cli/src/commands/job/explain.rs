@@ -70,6 +70,9 @@ impl Output for SchedulingDecision {
         add("standing", answer.standing.replace('_', " "));
         add("because", cause_text(answer));
         add("note", answer.note.clone());
+        if answer.overdue {
+            add("overdue", "yes; overdue jobs go before all shares, the oldest first".to_owned());
+        }
         add("ahead", ahead(answer));
         add("start", start_text(&answer.start, answer.start_at_ms) + guess_text(answer));
         add("hint", backfill_hint(answer.backfill_timeout_ms));

@@ -1,7 +1,8 @@
-//! `scheduler …`: the settings of the scheduler.
+//! `scheduler …`: the settings of the scheduler, and the shares.
 
 mod get;
 mod set;
+mod shares;
 
 use clap::Subcommand;
 use hodei_api_types::json::Scheduler;
@@ -13,7 +14,7 @@ use crate::{
     output::{self, Output},
 };
 
-/// Configure the scheduler.
+/// Configure the scheduler, and show fair share.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node scheduler set --bin-packing 0 --spread 100")]
 pub enum Command {
@@ -21,6 +22,8 @@ pub enum Command {
     Get(get::Args),
     /// Change the scheduler's settings
     Set(set::Args),
+    /// Show whose turn it is under fair share
+    Shares(shares::Args),
 }
 
 impl Command {
@@ -28,6 +31,7 @@ impl Command {
         match self {
             Self::Get(args) => Box::pin(args.run(global)),
             Self::Set(args) => Box::pin(args.run(global)),
+            Self::Shares(args) => Box::pin(args.run(global)),
         }
     }
 }

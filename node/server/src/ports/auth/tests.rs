@@ -176,6 +176,7 @@ const EXPECTED: &str = "\
 /hodei.v1.ProviderManagementService/ListPools: user admin
 /hodei.v1.ProviderManagementService/RemovePool: admin
 /hodei.v1.SchedulerService/GetQueueStatus: user admin
+/hodei.v1.SchedulerService/GetShares: user admin
 /hodei.v1.SchedulerService/GetAvailableWorkers: user admin
 /hodei.v1.SchedulerService/GetSchedulingDecision: user admin
 /hodei.v1.SchedulerService/GetSchedulerConfig: user admin
@@ -257,6 +258,7 @@ const EXPECTED: &str = "\
 /hodei.v1.PeerService/Liveness: node
 /hodei.v1.PeerService/Explain: node
 /hodei.v1.PeerService/QueueStatus: node
+/hodei.v1.PeerService/Shares: node
 /hodei.v1.PeerService/ExplainForUser: node
 /hodei.v1.PeerService/Waits: node
 /hodei.v1.PeerService/PullLog: node
