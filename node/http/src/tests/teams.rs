@@ -264,3 +264,25 @@ async fn shares_form_a_tree_that_keeps_the_queues_of_others_private() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_that_leaves_a_user_charged_to_no_team_says_so() {
+    let node = Node::start().await;
+    let admin = &node.router;
+    let _ava = node.enroll("ava", 11).await;
+    let warns = async |request: &str, body: Value| {
+        let warnings = ask(admin, request, body, 200).await["warnings"].to_string();
+        warnings.contains("jobs of ava are charged to no team") && warnings.contains("user set USER --team")
+    };
+
+    assert!(!warns("PUT /teams/web", json!({ "members": ["ava"] })).await, "the team has no limit");
+    ask(admin, "PUT /users/ava/team", json!({ "team": "web" }), 200).await;
+    ask(admin, "PUT /limits/team:web", json!({ "gpus": 1 }), 200).await;
+    assert!(warns("PUT /teams/web", json!({ "members": [] })).await);
+    assert!(warns("PUT /teams/web", json!({ "members": ["ava"] })).await);
+
+    ask(admin, "PUT /users/ava/team", json!({ "team": "web" }), 200).await;
+    assert!(!warns("PUT /teams/web", json!({ "members": ["ava"] })).await);
+    assert!(warns("DELETE /teams/web", json!({})).await);
+    node.stop().await;
+}

@@ -6,7 +6,7 @@ use hodei_proto::v1::{
     ListTeamsRequest, ListTeamsResponse, PutTeamRequest, PutTeamResponse, RemoveTeamRequest, RemoveTeamResponse,
     SetTeamMemberRequest,
 };
-use hodei_state::{State, command::AccessCommand, extensions::Extensions, team::PREFIX};
+use hodei_state::{State, command::AccessCommand, extensions::Extensions, ids::Caller, team::PREFIX};
 use tonic::Status;
 
 use super::Cluster;
@@ -58,7 +58,8 @@ impl Cluster {
         self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
 
         let team = self.handle.inspect(|state| state.team(name).map(|team| users::team(state, team)));
-        let warnings = definitions::warnings(&self.handle, before, &position).await;
+        let mut warnings = definitions::warnings(&self.handle, before, &position).await;
+        warnings.extend(uncharged_warning(before, &self.handle.view().state, name));
         Ok(PutTeamResponse { team, position: Some(position), warnings })
     }
 
@@ -82,9 +83,32 @@ impl Cluster {
     #[boxed]
     pub async fn remove_team(&self, call: Call, request: RemoveTeamRequest) -> Result<RemoveTeamResponse, Status> {
         let before = call.view(&self.handle, false).await?.state;
-        let command = AccessCommand::RemoveTeam { name: request.name, extensions: Extensions::default() };
+        let command = AccessCommand::RemoveTeam { name: request.name.clone(), extensions: Extensions::default() };
         let (_, position) = self.commit(call, command.into()).await?;
-        let warnings = definitions::warnings(&self.handle, &before, &position).await;
+
+        let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
+        warnings.extend(uncharged_warning(&before, &self.handle.view().state, &request.name));
         Ok(RemoveTeamResponse { position: Some(position), warnings })
     }
+}
+
+/// Names the users whose jobs escape team limits after a change of `team`: those who have lost it as their default
+/// team and, if it has a limit, its new members who have no default team.
+fn uncharged_warning(before: &State, after: &State, team: &str) -> Option<String> {
+    let has_limit = after.limit(&format!("{PREFIX}{team}")).is_some();
+    let is_member = |state: &State, user| state.team(team).is_some_and(|team| team.has_member(user));
+    let is_uncharged = |user: &Caller| {
+        let was_charged = before.default_team(*user).as_deref() == Some(team);
+        let has_joined = is_member(after, *user) && !is_member(before, *user);
+        after.default_team(*user).is_none() && (was_charged || (has_limit && has_joined))
+    };
+
+    let users = after.user_identities().map(|identity| identity.caller).filter(|user| !after.is_revoked(*user));
+    let names: Vec<_> = users.filter(is_uncharged).map(|user| after.display_name(user)).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "new jobs of {} are charged to no team, so no team's limit or weight applies; run `hodei-node user set USER --team TEAM`",
+            names.join(", ")
+        )
+    })
 }
