@@ -6,6 +6,7 @@
 #
 # usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|squeue|backup|python|page|timing|fleet] [OPTION…]      see --help
 #        scripts/bench.sh replay LOG.swf[.gz|.xz] [OPTION…]      runs a cluster's log through the scheduler, beside EASY backfill
+#        scripts/bench.sh planning      the CPU time of planning a long queue, with one timeout and with individual ones
 #
 # HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them. `python` and `page` need no `bench`.
 set -euo pipefail
@@ -13,6 +14,11 @@ if [[ ${1:-} == replay ]]; then exec "$(dirname "$0")/replay.sh" "${@:2}"; fi
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 if [[ ${1:-} == timing ]]; then exec cluster-tests/system/reliability/timing.sh "${@:2}"; fi
+if [[ ${1:-} == planning ]]; then
+  [[ $# == 1 ]] || die "usage: scripts/bench.sh planning"
+  need_rust
+  exec cargo run --release --locked -p hodei-scheduler --example planning
+fi
 
 [[ ${1:-} == [a-z]* ]] || set -- all "$@"
 target=${CARGO_TARGET_DIR:-$PWD/target}

@@ -3,7 +3,7 @@
 //! Time jumps from one event to the next: a submission, the end of a job, or the time at which the last plan asked to
 //! be woken. At each, the scheduler plans until it has nothing more to propose.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::ControlFlow};
 
 use hodei_scheduler::{Liveness, plan};
 use hodei_state::{
@@ -46,35 +46,17 @@ pub struct Settings {
 /// The start of each job, in seconds.
 pub fn starts(jobs: &[Job], cluster: Cluster, settings: Settings) -> Result<Vec<u64>, String> {
     let mut simulation = Simulation::new(jobs, cluster, settings)?;
-    let mut arrivals = jobs.iter().enumerate().peekable();
-    let mut last_busy = EPOCH_MS;
-    loop {
-        let now = simulation.replica.now;
-        simulation.end_attempts()?;
-        while let Some((index, job)) = arrivals.next_if(|(_, job)| stamp(job.submit) <= now) {
-            simulation.replica.apply(Caller::User(user_id(job.user)), submission(index, job, settings))?;
-        }
-        let wake = simulation.schedule()?;
-
-        let next_arrival = arrivals.peek().map(|(_, job)| stamp(job.submit));
-        let next_end = simulation.running.first().map(|(end, ..)| *end);
-        let has_waiting = simulation.replica.state.pending().next().is_some();
-        if next_arrival.is_none() && !has_waiting {
-            return simulation.starts.into_iter().collect::<Option<_>>().ok_or("a job never started".to_string());
-        }
-        let next = [next_arrival, next_end, wake.map(|at| at.0.max(now + MIN_WAKE_INTERVAL_MS))];
-        let next = next.into_iter().flatten().min().unwrap_or(u64::MAX);
-        if next_end.is_some() || !has_waiting {
-            last_busy = next;
-        } else if next - last_busy > MAX_IDLE_MS {
-            return Err(format!("jobs wait on an idle cluster from second {}", second(last_busy)));
-        }
-        simulation.replica.now = next;
-    }
+    while simulation.step()?.is_continue() {}
+    simulation.starts.into_iter().collect::<Option<_>>().ok_or("a job never started".to_string())
 }
 
-struct Simulation<'a> {
+pub struct Simulation<'a> {
     jobs: &'a [Job],
+    settings: Settings,
+    /// How many of the jobs are submitted.
+    submitted: usize,
+    /// Since when jobs have been waiting on an idle cluster, if they are.
+    last_busy: u64,
     replica: Replica,
     liveness: Liveness,
     workers: Vec<WorkerId>,
@@ -84,7 +66,7 @@ struct Simulation<'a> {
 }
 
 impl<'a> Simulation<'a> {
-    fn new(jobs: &'a [Job], cluster: Cluster, settings: Settings) -> Result<Self, String> {
+    pub fn new(jobs: &'a [Job], cluster: Cluster, settings: Settings) -> Result<Self, String> {
         let mut replica = Replica::new()?;
         let change = SchedulerChange { backfill: Some(settings.backfill), ..SchedulerChange::default() };
         replica.apply(Caller::Admin(ADMIN), change.into())?;
@@ -105,7 +87,45 @@ impl<'a> Simulation<'a> {
             }
         }
         let liveness = Liveness::elected(1, &replica.state, Mono(replica.now));
-        Ok(Self { jobs, replica, liveness, workers, running: BTreeSet::new(), starts: vec![None; jobs.len()] })
+        Ok(Self {
+            jobs,
+            settings,
+            submitted: 0,
+            last_busy: EPOCH_MS,
+            replica,
+            liveness,
+            workers,
+            running: BTreeSet::new(),
+            starts: vec![None; jobs.len()],
+        })
+    }
+
+    /// Handles the current event, and moves the time to the next one. Breaks when all jobs have started.
+    pub fn step(&mut self) -> Result<ControlFlow<()>, String> {
+        let now = self.replica.now;
+        self.end_attempts()?;
+        while let Some(job) = self.jobs.get(self.submitted).filter(|job| stamp(job.submit) <= now) {
+            self.replica.apply(Caller::User(user_id(job.user)), submission(self.submitted, job, self.settings))?;
+            self.submitted += 1;
+        }
+        let wake = self.schedule()?;
+
+        let next_arrival = self.jobs.get(self.submitted).map(|job| stamp(job.submit));
+        let next_end = self.running.first().map(|(end, ..)| *end);
+        let has_waiting = self.replica.state.pending().next().is_some();
+        if next_arrival.is_none() && !has_waiting {
+            return Ok(ControlFlow::Break(()));
+        }
+
+        let next = [next_arrival, next_end, wake.map(|at| at.0.max(now + MIN_WAKE_INTERVAL_MS))];
+        let next = next.into_iter().flatten().min().unwrap_or(u64::MAX);
+        if next_end.is_some() || !has_waiting {
+            self.last_busy = next;
+        } else if next - self.last_busy > MAX_IDLE_MS {
+            return Err(format!("jobs wait on an idle cluster from second {}", second(self.last_busy)));
+        }
+        self.replica.now = next;
+        Ok(ControlFlow::Continue(()))
     }
 
     fn end_attempts(&mut self) -> Result<(), String> {
