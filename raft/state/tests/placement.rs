@@ -1,5 +1,6 @@
 //! Which workers get a job: by its owner and team, by what machines lack, and by their GPUs.
 
+mod order;
 mod waits;
 
 use std::collections::BTreeSet;
