@@ -149,8 +149,40 @@ pub fn arrange(mut root: Command) -> Command {
         root = change(root, layout.path, &|command| group_flags(command, layout));
     }
 
-    // A width of 0 disables wrapping, so `grep` in a pipe finds whole descriptions.
-    root.term_width(terminal_width().unwrap_or(0))
+    match terminal_width() {
+        Some(width) => unwrap_notes(root).term_width(width),
+        // A width of 0 disables wrapping, so `grep` in a pipe finds whole descriptions.
+        None => root.term_width(0),
+    }
+}
+
+/// Removes the fixed line breaks from the notes below the options of all commands, so that clap can wrap the notes at
+/// the terminal's width.
+fn unwrap_notes(mut command: Command) -> Command {
+    if let Some(notes) = command.get_after_help().map(StyledStr::to_string) {
+        command = command.after_help(join_prose_lines(&notes));
+    }
+    if let Some(notes) = command.get_after_long_help().map(StyledStr::to_string) {
+        command = command.after_long_help(join_prose_lines(&notes));
+    }
+    command.mut_subcommands(unwrap_notes)
+}
+
+/// Joins consecutive lines of prose. Indented lines and headings, such as "Example:", stay on their own lines.
+fn join_prose_lines(text: &str) -> String {
+    let mut joined = String::new();
+    let mut follows_prose = false;
+    for line in text.lines() {
+        let is_heading = line.ends_with(':') && line.starts_with(char::is_uppercase);
+        let is_prose = !line.is_empty() && !line.starts_with(' ') && !is_heading;
+        if !joined.is_empty() {
+            joined.push(if is_prose && follows_prose { ' ' } else { '\n' });
+        }
+
+        joined.push_str(line);
+        follows_prose = is_prose;
+    }
+    joined
 }
 
 /// Changes the command at a path, if there is one.
@@ -200,4 +232,15 @@ fn group_flags(mut command: Command, layout: &FlagLayout) -> Command {
     let examples = command.get_after_help().cloned().unwrap_or_default();
     let short = format!("These are the common options; --help shows all.\n\n{examples}");
     command.after_long_help(examples).after_help(short)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prose_is_joined_and_examples_keep_their_lines() {
+        let notes = "One\nsentence.\n\nAnother.\nExample:\n  a\n  b";
+        assert_eq!(join_prose_lines(notes), "One sentence.\n\nAnother.\nExample:\n  a\n  b");
+    }
 }
