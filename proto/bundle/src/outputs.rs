@@ -345,7 +345,7 @@ fn abbreviated_list(names: &[String]) -> String {
 }
 
 /// The kind of the file at `path`. An absolute link target below `root` is converted to a relative one.
-fn kind_on_disk(root: &Path, path: &Path) -> Option<Kind> {
+pub(crate) fn kind_on_disk(root: &Path, path: &Path) -> Option<Kind> {
     let found = fs::symlink_metadata(root.join(path)).ok()?;
     if !found.is_symlink() {
         return if found.is_dir() { Some(Kind::Directory) } else { found.is_file().then_some(Kind::File) };

@@ -65,11 +65,11 @@ fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u6
 
 /// The open directories on the path of the last opened file, outermost first. The next file usually shares most.
 #[derive(Default)]
-struct OpenDirs<'a>(Vec<(&'a OsStr, OwnedFd)>);
+pub(crate) struct OpenDirs<'a>(Vec<(&'a OsStr, OwnedFd)>);
 
 impl<'a> OpenDirs<'a> {
     /// Opens an entry's file without following any link below the root.
-    fn open_file(&mut self, root: &'a Root, entry: &'a Path) -> Result<File> {
+    pub fn open_file(&mut self, root: &'a Root, entry: &'a Path) -> Result<File> {
         // The file may have been replaced by a FIFO or a terminal since it was selected.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         let unreadable = |error| root.unreadable(entry, error);

@@ -134,7 +134,6 @@ impl Selection {
         Ok(!std::mem::take(&mut self.has_overflowed))
     }
 
-    #[cfg(feature = "ignore")]
     pub(crate) fn add_below(&mut self, dir: &Path, filter: &impl Filter) -> Result<()> {
         self.roots.push(Root { path: dir.to_owned(), name: PathBuf::new() });
         self.walk(open_root(dir)?, Path::new(""), filter)?;
@@ -290,7 +289,7 @@ fn is_denied(dir: impl AsFd, name: &OsStr, file_type: FileType) -> bool {
     )
 }
 
-struct Everything;
+pub(crate) struct Everything;
 
 impl Filter for Everything {
     fn child(&self, _: &OsStr, _: bool) -> Result<Option<Self>> {

@@ -1,6 +1,7 @@
 //! Tests on real files, and what they share.
 
 mod format;
+mod opened;
 mod patterns;
 mod selecting;
 mod tars;
