@@ -1,7 +1,7 @@
 //! The entry point of `hodei-agent`. It sets up logging, the TLS provider and signal handling, and runs the agent.
 //!
 //! The same binary also serves as the agent's helper processes: the watchdog, the holder of the jobs' cgroup, the
-//! wrappers for interactive jobs and `job exec`, the helper that packs and unpacks files as a job's user, and Slurm's
+//! wrappers for interactive jobs and `job exec`, the helpers that pack and unpack files as a job's user, and Slurm's
 //! commands inside a batch job.
 
 use std::{
@@ -42,6 +42,7 @@ fn main() -> ExitCode {
         Some(command) if command == interactive::COMMAND => interactive::main(),
         Some(command) if command == terminal::program::COMMAND => terminal::program::main(),
         Some(command) if command == files::task::COMMAND => files::task::main(),
+        Some(command) if command == files::checkpoint::task::COMMAND => files::checkpoint::task::main(),
         _ => run_agent(),
     }
 }

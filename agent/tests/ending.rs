@@ -169,7 +169,7 @@ async fn an_agent_with_an_end_takes_only_jobs_that_fit_and_hands_back_the_rest()
     // The next process adopts the job when its time is almost over. Nobody asks it to end.
     drop(agent);
     let now = BootTime::now();
-    let mut agent = start(Lifetime { drain_at: now, evict_at: now, end: now.plus(LONG_LIFETIME) });
+    let mut agent = start(Lifetime { drain_at: now, evict_at: now, checkpoint_at: now, end: now.plus(LONG_LIFETIME) });
     assert_eq!(agent.ended().await, Ok(()));
     let reason = cluster.result(fits).await.reason.unwrap();
     assert_eq!((reason.cause.as_str(), reason.signal), ("stopped", Some(15)));

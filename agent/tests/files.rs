@@ -10,7 +10,11 @@ use std::{
     time::Duration,
 };
 
-use hodei_agent::{host::container::Container, store::key::AttemptKey};
+use hodei_agent::{
+    host::{clock::BootTime, container::Container, lifetime::Lifetime},
+    startup::serve::Options,
+    store::key::AttemptKey,
+};
 use hodei_bundle::{Kind as EntryKind, Reader};
 use hodei_proto::v1::{
     Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, RunJob, SmallBundle,
@@ -25,34 +29,41 @@ use crate::{
 };
 
 /// An agent with its nodes. The fields are dropped in this order.
-struct World {
-    agent: Option<Agent>,
+pub struct World {
+    pub agent: Option<Agent>,
     nodes: Vec<Node>,
-    cluster: Arc<Cluster>,
-    dir: Dir,
+    pub cluster: Arc<Cluster>,
+    pub dir: Dir,
 }
 
 impl World {
     /// With one node: on a busy machine, an agent may move on to another one at any time.
-    fn new() -> Self {
+    pub fn new() -> Self {
         Self::with_nodes(1)
     }
 
     fn with_nodes(count: usize) -> Self {
-        let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
-        let nodes = (0..count).map(|_| Node::start(&cluster)).collect();
-        let mut world = Self { agent: None, nodes, cluster, dir };
+        let mut world = Self::without_agent(count);
         world.start_agent();
         world
     }
 
+    pub fn without_agent(count: usize) -> Self {
+        let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
+        let nodes = (0..count).map(|_| Node::start(&cluster)).collect();
+        Self { agent: None, nodes, cluster, dir }
+    }
+
     /// Its jobs are like those in an image with a working directory.
-    fn start_agent(&mut self) {
+    pub fn start_agent(&mut self) {
         let image = Container { environment: Default::default(), directory: Some("/".into()) };
+        self.start_agent_with(|options| options.container = Some(image));
+    }
+
+    pub fn start_agent_with(&mut self, change: impl FnOnce(&mut Options)) {
         let servers = vec![self.nodes[0].address.clone()];
-        self.agent =
-            Some(Agent::changed(&self.dir.path().join("agent"), servers, |options| options.container = Some(image)));
+        self.agent = Some(Agent::changed(&self.dir.path().join("agent"), servers, change));
     }
 
     fn send(&self, files: &[(&str, &[u8])]) {
@@ -60,15 +71,21 @@ impl World {
     }
 
     /// The kind of an attempt's reason, its message, and its outputs.
-    async fn end(&self, key: AttemptKey) -> (String, String, Vec<String>) {
+    pub async fn end(&self, key: AttemptKey) -> (String, String, Vec<String>) {
         let result = self.cluster.result(key).await;
-        let (reason, mut outputs) = (result.reason.unwrap(), Vec::new());
-        if !result.outputs.is_empty() {
-            let bytes = self.cluster.seen.lock().bundles.stored[&result.outputs].clone();
+        let reason = result.reason.unwrap();
+        (reason.kind, reason.message, self.entries(&result.outputs))
+    }
+
+    /// The entries of an uploaded bundle; none for an empty digest.
+    pub fn entries(&self, digest: &str) -> Vec<String> {
+        let mut entries = Vec::new();
+        if !digest.is_empty() {
+            let bytes = self.cluster.seen.lock().bundles.stored[digest].clone();
             let mut reader = Reader::new(Cursor::new(bytes)).unwrap();
             for entry in Arc::clone(reader.index()).entries() {
                 let (path, mut content) = (entry.path.display(), Vec::new());
-                outputs.push(match &entry.kind {
+                entries.push(match &entry.kind {
                     EntryKind::Directory => format!("{path}/"),
                     EntryKind::Link(target) => format!("{path} -> {}", target.display()),
                     EntryKind::File => {
@@ -78,7 +95,23 @@ impl World {
                 });
             }
         }
-        (reason.kind, reason.message, outputs)
+        entries
+    }
+
+    pub async fn until_logged(&self, key: AttemptKey, wanted: &str) {
+        let is_logged = |seen: &Seen| {
+            let log = seen.logs.get(&(0, key))?;
+            (text(&log.out).contains(wanted) || text(&log.err).contains(wanted)).then_some(())
+        };
+        self.cluster.until(wanted, is_logged).await;
+    }
+
+    /// Runs a job as a cluster below feature level 7 does, which keeps no outputs of an evicted attempt.
+    async fn run_in_old_cluster(&self, spec: JobSpec) -> AttemptKey {
+        let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 42 };
+        let run = self.cluster.request(key, spec, Duration::from_secs(60)).await;
+        self.cluster.send(Kind::RunJob(RunJob { keeps_all_outputs: false, ..run })).await;
+        key
     }
 
     async fn outputs(&self, key: AttemptKey) -> Vec<String> {
@@ -91,14 +124,14 @@ impl World {
         self.stop(key, "").await;
     }
 
-    async fn stop(&self, key: AttemptKey, reason: &str) {
+    pub async fn stop(&self, key: AttemptKey, reason: &str) {
         let session_id = self.cluster.seen.lock().registrations.last().unwrap().session_id.clone();
         let attempt = Some(key.to_wire());
         let cancel = CancelAttempt { attempt, session_id, reason: reason.to_owned(), ..Default::default() };
         self.cluster.send(Kind::Cancel(cancel)).await;
     }
 
-    async fn until_cleared(&self) {
+    pub async fn until_cleared(&self) {
         fake::until_empty(&self.dir.path().join("agent/work")).await;
     }
 }
@@ -109,7 +142,7 @@ fn keeping(patterns: &[&str], spec: JobSpec) -> JobSpec {
 }
 
 /// The job gets what the fake nodes list.
-fn with_inputs(mut spec: JobSpec) -> JobSpec {
+pub fn with_inputs(mut spec: JobSpec) -> JobSpec {
     spec.files.get_or_insert_default().bundles.push("listed".to_owned());
     spec
 }
@@ -297,25 +330,62 @@ async fn a_success_without_its_outputs_fails_and_a_failure_says_so_in_its_log() 
 }
 
 #[tokio::test]
-async fn a_stopped_attempt_returns_its_outputs_unless_its_job_is_requeued() {
+async fn a_stopped_attempt_returns_its_outputs_if_the_cluster_keeps_them() {
     let world = World::new();
     let cluster = &world.cluster;
-    for (reason, is_kept) in
-        [("enough", true), (hodei_proto::ROUND_ENDED, true), (hodei_proto::requeue::DRAINED, false)]
-    {
-        let key = cluster.run(keeping(&["a"], script("echo 1 >a; echo written; sleep 600"))).await;
-        let has_printed = |seen: &Seen| seen.logs.iter().any(|((_, of), log)| *of == key && !log.out.is_empty());
-        cluster.until("the file is written", |seen| has_printed(seen).then_some(())).await;
+    let job = keeping(&["a", "not yet"], script("echo 1 >a; echo written; exec sleep 600"));
+    for reason in ["enough", hodei_proto::ROUND_ENDED, hodei_proto::requeue::DRAINED] {
+        let key = cluster.run(job.clone()).await;
+        world.until_logged(key, "written").await;
         cluster.change_bundles(|bundles| bundles.hangs = true);
         world.stop(key, reason).await;
-        if is_kept {
-            cluster.until("the upload lasts", |seen| seen.uploading.contains(&key).then_some(())).await;
-            cluster.change_bundles(|bundles| bundles.hangs = false);
-        }
-        let (kind, _, outputs) = world.end(key).await;
-        assert_eq!(kind, "cancelled");
-        assert_eq!(outputs.concat(), if is_kept { "a: 1" } else { "" }, "{reason}");
+        cluster.until("the upload lasts", |seen| seen.uploading.contains(&key).then_some(())).await;
+        cluster.change_bundles(|bundles| bundles.hangs = false);
+
+        assert_eq!(world.end(key).await, ("cancelled".into(), reason.into(), vec!["a: 1".into()]));
+        let is_silent = cluster.complete_log(0, key).await.err.is_empty();
+        assert_eq!(is_silent, hodei_proto::requeue::is_reason(reason));
     }
+
+    let key = world.run_in_old_cluster(job).await;
+    world.until_logged(key, "written").await;
+    world.stop(key, hodei_proto::requeue::DRAINED).await;
+    assert_eq!(cluster.result(key).await.outputs, "");
+}
+
+/// Stops an agent that runs a job with an output, while the nodes refuse uploads.
+async fn stop_agent_during_upload(lifetime: Lifetime) -> (World, AttemptKey) {
+    let mut world = World::without_agent(1);
+    world.start_agent_with(|options| {
+        options.drain_timeout = Duration::ZERO;
+        options.lifetime = lifetime;
+    });
+    let key = world.cluster.run(keeping(&["a"], script("echo 1 >a; echo written; exec sleep 600"))).await;
+    world.until_logged(key, "written").await;
+
+    world.cluster.change_bundles(|bundles| bundles.refusal = Some(Status::unavailable("not now")));
+    world.agent.as_ref().unwrap().shutdown.send(1).unwrap();
+    (world, key)
+}
+
+#[tokio::test]
+async fn a_stopping_agent_waits_for_uploads() {
+    let (mut world, key) = stop_agent_during_upload(Lifetime::UNLIMITED).await;
+    // Without an upload, the agent would give up after 35 seconds.
+    tokio::time::sleep(Duration::from_secs(38)).await;
+    world.cluster.change_bundles(|bundles| bundles.refusal = None);
+
+    assert_eq!(world.end(key).await, ("worker_lost".into(), "the agent was stopped".into(), vec!["a: 1".into()]));
+    assert_eq!(world.agent.as_mut().unwrap().ended().await, Ok(()));
+}
+
+#[tokio::test]
+async fn an_agent_without_time_for_an_upload_still_hands_the_job_back() {
+    let lifetime = Lifetime::new(BootTime::now(), Duration::from_secs(25), Duration::ZERO);
+    let (world, key) = stop_agent_during_upload(lifetime).await;
+
+    assert_eq!(world.cluster.result(key).await.reason.unwrap().cause, "stopped");
+    world.until_logged(key, "outputs are missing: the agent had to exit").await;
 }
 
 #[tokio::test]
@@ -381,7 +451,7 @@ async fn transfers_end_when_they_are_not_wanted_any_more() {
     let world = World::new();
     world.send(&[("data", b"")]);
     world.cluster.change_bundles(|bundles| bundles.hangs = true);
-    let key = world.cluster.run(keeping(&["a"], shell("touch", &["a"]))).await;
+    let key = world.run_in_old_cluster(keeping(&["a"], shell("touch", &["a"]))).await;
     world.cluster.until("an upload", |seen| seen.bundles.uploads.first().copied()).await;
     world.stop(key, hodei_proto::requeue::DRAINED).await;
     assert_eq!(world.end(key).await.0, "cancelled");

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::{
+    host::clock::BootTime,
     log::{Log, NextOutput, SpoolRange, mask::Mask, with_attempt},
     process::notes,
     store::{intent::ResourceRequest, key::AttemptKey},
@@ -63,6 +64,8 @@ pub enum StopRequest {
     HandBack {
         /// The longest grace period.
         within: Duration,
+        /// When to give up the uploads, so that the result still reaches the cluster.
+        upload_deadline: BootTime,
     },
 }
 
@@ -85,6 +88,7 @@ struct State {
     transfer: Option<String>,
     /// Whether uploading the outputs takes so long that the process's exit is reported ahead of the result.
     is_upload_slow: bool,
+    has_checkpoints: bool,
     must_send_process_ended: bool,
     result: Option<JobResult>,
     must_send_result: bool,
@@ -192,6 +196,39 @@ impl Attempt {
     #[must_use]
     pub fn mask(&self) -> Option<&Mask> {
         self.mask.get()
+    }
+
+    /// Hides the job's secrets in a message. File names may contain them.
+    #[must_use]
+    pub fn masked(&self, message: &str) -> String {
+        let mut message = message.as_bytes().to_vec();
+        if let Some(mask) = self.mask() {
+            mask.apply(&mut message);
+        }
+        String::from_utf8_lossy(&message).into_owned()
+    }
+
+    /// Adds a line to the job's log.
+    pub fn remark(&self, message: &str) {
+        self.log.remarks.add(&self.masked(message));
+    }
+
+    pub fn mark_has_checkpoints(&self) {
+        self.state.lock().has_checkpoints = true;
+    }
+
+    /// Whether the job is running, and may have a checkpoint to upload when it is stopped.
+    #[must_use]
+    pub fn runs_with_checkpoints(&self) -> bool {
+        let state = self.state.lock();
+        state.has_checkpoints && state.phase == Phase::Running
+    }
+
+    /// Whether the attempt's result waits for an upload that takes a while.
+    #[must_use]
+    pub fn is_uploading(&self) -> bool {
+        let state = self.state.lock();
+        state.is_upload_slow && state.phase == Phase::Ending
     }
 
     pub fn set_transfer(&self, text: Option<String>) {

@@ -43,8 +43,9 @@ use crate::{
     log::{Log, mask::Mask, progress::Progress, remainder, spool},
     process::notes,
     store::{
+        checkpoint::FinalContent,
         data_dir::{DataDir, discard},
-        intent::{INTENT, Intent, Outputs, PROCESS},
+        intent::{INTENT, Intent, PROCESS},
         key::AttemptKey,
     },
     watchdog::{
@@ -456,11 +457,11 @@ fn recover_ended(
         Err(error) => Err(error),
     };
     match stored_result {
-        Ok(Some(result)) => {
+        Ok(Some((intent, result))) => {
             intent.remove_cgroups();
             let awaits_outputs = dir.journal().awaits_outputs(key);
             return if awaits_outputs {
-                with_pending_outputs(dir, intent.clone(), result)
+                with_pending_outputs(dir, intent, result)
             } else {
                 with_result(record, key, result)
             };
@@ -486,12 +487,13 @@ fn recover_ended(
     without_watchdog(record, intent, if are_gone { Processes::Gone } else { Processes::MayRemain })
 }
 
-/// Builds the result of an attempt that ended without an agent, and writes it durably.
+/// Builds the result of an attempt that ended without an agent, and writes it durably. Also returns the intent with
+/// which to upload its files.
 fn result_from_report(
     dir: &DataDir,
     unfinished: &UnfinishedAttempt,
     final_report: &FinalReport,
-) -> io::Result<JobResult> {
+) -> io::Result<(Intent, JobResult)> {
     let record = unfinished.record.as_path();
     let key = unfinished.intent.key();
     crate::failpoint!("recover::before-inherit");
@@ -516,17 +518,26 @@ fn result_from_report(
         outcome::add_end(end, &unfinished.intent.options, &mut result);
     }
 
-    let has_outputs = unfinished.intent.outputs.is_some() && Outputs::are_kept_after(result.reason.as_ref());
+    let needs_uploads = outcome::needs_uploads(&unfinished.intent, &result);
     outcome::add_values(values, &mut result);
 
+    // No agent has inspected the job's last checkpoint, so only a clean exit shows that it is complete.
     let journal = dir.journal();
-    let unsynced = if has_outputs {
+    let mut intent = unfinished.intent.clone();
+    if let (Some(checkpoint), AttemptOutcome::Ended(end)) = (&mut intent.checkpoint, &final_report.outcome)
+        && end.is_clean()
+    {
+        checkpoint.final_content = FinalContent::Any;
+        journal.sync(journal.write_intent(&intent)?)?;
+    }
+
+    let unsynced = if needs_uploads {
         journal.write_preliminary_result(key, &result, None)?
     } else {
         journal.write_result(key, &result, None)?
     };
     journal.sync(unsynced)?;
-    Ok(result)
+    Ok((intent, result))
 }
 
 /// Appends the output that the watchdog saved to the spool. If that output is missing or damaged, marks the log as

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::{
     sync::watch,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{attempt::StopRequest, roster::Roster};
@@ -23,6 +23,10 @@ use crate::{
 
 /// How long the nodes may take to acknowledge the results of jobs that were killed.
 const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an eviction or a shutdown waits for an attempt's checkpoint and outputs. The stop timeouts in `deploy/` and
+/// of the providers allow for it.
+pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How the process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +81,7 @@ impl Shutdown {
     /// Waits until the jobs have ended and their results are acknowledged, but not beyond `end`.
     ///
     /// Jobs that take longer than `drain_timeout` get SIGTERM, their grace period and SIGKILL, and are handed back to
-    /// the cluster.
+    /// the cluster once their files are uploaded.
     ///
     /// `announcement` reports the drain to the cluster. It has its own timeout, and its time counts towards
     /// `drain_timeout`. New jobs are declined only afterwards, so that jobs already on their way here are not declined
@@ -124,15 +128,66 @@ async fn hand_back(roster: &Roster, drain_timeout: Duration, end: BootTime) {
     }
 
     tracing::warn!("drain timed out: the remaining jobs are stopped and handed back");
-    // Split the time until the agent must exit: at most half for the jobs' grace period, a quarter for delivering their
-    // results, and the rest for unregistering.
-    let remaining = end.duration_since(BootTime::now());
-    let within = MAX_GRACE_PERIOD.min(remaining / 2);
+    let schedule = HandBackSchedule::until(end);
     for attempt in roster.all() {
-        attempt.stop(StopRequest::HandBack { within });
+        attempt.stop(schedule.request());
     }
 
-    if timeout(within + HAND_BACK_TIMEOUT.min(remaining / 4), roster.await_empty()).await.is_err() {
-        tracing::warn!("the nodes have not acknowledged everything; the rest stays on disk for the next start");
+    // Each moment with an upload in progress postpones the exit.
+    let mut exit_at = BootTime::now().plus(schedule.grace + schedule.delivery);
+    while timeout(POLL_INTERVAL, roster.await_empty()).await.is_err() {
+        let now = BootTime::now();
+        if roster.all().iter().any(|attempt| attempt.is_uploading()) {
+            exit_at = exit_at.max(now.min(schedule.upload_deadline).plus(schedule.delivery));
+        }
+        if now >= exit_at {
+            tracing::warn!("the nodes have not acknowledged everything; the rest stays on disk for the next start");
+            return;
+        }
+    }
+}
+
+/// Hands back the jobs with checkpoints when the agent's lifetime requires it, ahead of all others. The agent must
+/// drain for that, or the jobs would come back here. Returns if this has left the agent without jobs.
+pub async fn hand_back_checkpointed(roster: &Roster, lifetime: &Lifetime, announcement: impl Future<Output = ()>) {
+    clock::sleep_until(lifetime.checkpoint_at).await;
+    while !roster.all().iter().any(|attempt| attempt.runs_with_checkpoints()) {
+        sleep(POLL_INTERVAL).await;
+    }
+
+    tracing::info!("the --ends-in deadline is near: draining, and stopping the jobs with checkpoints");
+    if !roster.is_draining() {
+        announcement.await;
+        roster.drain();
+    }
+
+    // Repeat, because another such job may be just starting.
+    while timeout(POLL_INTERVAL, roster.await_empty()).await.is_err() {
+        for attempt in roster.all().iter().filter(|attempt| attempt.runs_with_checkpoints()) {
+            attempt.stop(HandBackSchedule::until(lifetime.end).request());
+        }
+    }
+}
+
+/// Divides the time until the agent must exit: at most half for the jobs' grace period, at most a quarter each for
+/// delivering their results and for unregistering, and the rest for uploads.
+struct HandBackSchedule {
+    grace: Duration,
+    upload_deadline: BootTime,
+    delivery: Duration,
+}
+
+impl HandBackSchedule {
+    fn until(end: BootTime) -> Self {
+        let now = BootTime::now();
+        let remaining = end.duration_since(now);
+        let grace = MAX_GRACE_PERIOD.min(remaining / 2);
+        let delivery = HAND_BACK_TIMEOUT.min(remaining / 4);
+        let upload_deadline = now.plus((grace + UPLOAD_TIMEOUT).min(remaining - 2 * delivery));
+        Self { grace, upload_deadline, delivery }
+    }
+
+    fn request(&self) -> StopRequest {
+        StopRequest::HandBack { within: self.grace, upload_deadline: self.upload_deadline }
     }
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The drain takes at most a quarter of the whole time, and the margin a tenth. So a worker of one minute takes jobs
-//! for 44 s.
+//! for 44 s. Jobs with checkpoints are evicted up to another tenth earlier, so that they have time to upload.
 
 use std::time::Duration;
 
@@ -16,24 +16,34 @@ use super::clock::BootTime;
 /// The worker label that gives the number of seconds, counted from registration, for which the session runs jobs.
 pub const LABEL: &str = "hodei.lifetime";
 const MAX_MARGIN: Duration = Duration::from_secs(60);
+const MAX_CHECKPOINT_MARGIN: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lifetime {
     pub drain_at: BootTime,
     pub evict_at: BootTime,
+    /// When jobs with checkpoints are evicted.
+    pub checkpoint_at: BootTime,
     /// When the agent must have exited.
     pub end: BootTime,
 }
 
 impl Lifetime {
     /// The lifetime of an agent without a known end.
-    pub const UNLIMITED: Self = Self { drain_at: BootTime::MAX, evict_at: BootTime::MAX, end: BootTime::MAX };
+    pub const UNLIMITED: Self =
+        Self { drain_at: BootTime::MAX, evict_at: BootTime::MAX, checkpoint_at: BootTime::MAX, end: BootTime::MAX };
 
     #[must_use]
     pub fn new(start: BootTime, length: Duration, drain_timeout: Duration) -> Self {
         let for_jobs = length - (length / 10).min(MAX_MARGIN);
         let for_new_jobs = for_jobs - drain_timeout.min(length / 4);
-        Self { drain_at: start.plus(for_new_jobs), evict_at: start.plus(for_jobs), end: start.plus(length) }
+        let checkpoint_at = start.plus(for_jobs - (length / 10).min(MAX_CHECKPOINT_MARGIN));
+        Self {
+            drain_at: start.plus(for_new_jobs),
+            evict_at: start.plus(for_jobs),
+            checkpoint_at,
+            end: start.plus(length),
+        }
     }
 
     /// How long jobs may still run.
@@ -63,12 +73,18 @@ mod tests {
 
     #[test]
     fn drain_and_margin_shrink_with_a_short_lifetime() {
-        for (length, drain_timeout, expected) in
-            [(14_400, 10, [14_330, 14_340]), (14_400, 600, [13_740, 14_340]), (60, 10, [44, 54]), (60, 80, [39, 54])]
-        {
+        for (length, drain_timeout, expected) in [
+            (14_400, 10, [14_330, 13_740, 14_340]),
+            (14_400, 600, [13_740, 13_740, 14_340]),
+            (60, 10, [44, 48, 54]),
+            (60, 80, [39, 48, 54]),
+        ] {
             let lifetime =
                 Lifetime::new(BootTime::default(), Duration::from_secs(length), Duration::from_secs(drain_timeout));
-            assert_eq!([lifetime.drain_at, lifetime.evict_at].map(|at| at.0.as_secs()), expected);
+            assert_eq!(
+                [lifetime.drain_at, lifetime.checkpoint_at, lifetime.evict_at].map(|at| at.0.as_secs()),
+                expected
+            );
             assert_eq!(lifetime.end.0.as_secs(), length);
         }
     }

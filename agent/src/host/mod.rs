@@ -19,3 +19,4 @@ pub mod reserve;
 pub mod shortage;
 pub mod socket;
 pub mod users;
+pub mod writers;

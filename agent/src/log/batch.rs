@@ -63,6 +63,17 @@ impl Batcher {
         self.close_if_full();
     }
 
+    /// Adds a line of the agent to stderr. It does not count as consumed, because the job has not written it.
+    pub fn push_remark(&mut self, line: &str, now_ms: i64) {
+        self.push_gap(now_ms);
+        let [_, is_mid_line] = self.totals.unfinished;
+        if is_mid_line {
+            self.append_entry(STDERR, b"\n", now_ms);
+        }
+        self.append_entry(STDERR, line.as_bytes(), now_ms);
+        self.close_if_full();
+    }
+
     /// Drops an entry. It gets no sequence number, and the next gap record counts it.
     pub fn drop_entry(&mut self, kind: u32, entry: &[u8]) {
         self.dropped += 1;

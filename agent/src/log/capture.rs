@@ -153,6 +153,7 @@ impl<F: Fn() + Send> Capture<F> {
         let mut out = Stream { kind: STDOUT, buffer: out_buffer, cutter: self.new_cutter(&mask) };
         let mut err = Stream { kind: STDERR, buffer: err_buffer, cutter: self.new_cutter(&mask) };
         let mut timer = FlushTimer::new(self.has_terminal);
+        self.push_remarks(&mut batcher);
 
         while out.buffer.is_open() || err.buffer.is_open() {
             self.wait_for_space().await;
@@ -172,6 +173,7 @@ impl<F: Fn() + Send> Capture<F> {
                 () = tokio::time::sleep_until(timer.due().unwrap_or_else(Instant::now)), if timer.due().is_some() => {
                     batcher.flush(wall_ms());
                 }
+                () = self.log.remarks.added() => self.push_remarks(&mut batcher),
                 () = self.give_up.cancelled() => break,
             }
 
@@ -196,6 +198,12 @@ impl<F: Fn() + Send> Capture<F> {
             stream.cutter.finish(|entry| batcher.push(kind, entry, wall_ms()));
         }
         self.close(batcher, &progress_file).await
+    }
+
+    fn push_remarks(&self, batcher: &mut Batcher) {
+        for line in self.log.remarks.take() {
+            batcher.push_remark(&line, wall_ms());
+        }
     }
 
     fn new_cutter(&self, mask: &Mask) -> Cutter {

@@ -27,6 +27,7 @@ pub mod output;
 pub mod pending_bytes;
 pub mod progress;
 pub mod remainder;
+pub mod remarks;
 pub mod split;
 pub mod spool;
 pub mod stream_buffer;
@@ -41,6 +42,7 @@ pub use self::entries::{Entry, LogTotals, entries, last_sequence_of, with_attemp
 use self::{
     entries::{starting_at, weight},
     pending_bytes::PendingBytes,
+    remarks::Remarks,
     spool::{FramePosition, Index},
 };
 
@@ -58,6 +60,7 @@ pub struct Log {
     inner: Mutex<Inner>,
     /// Signalled when more of the log has become durable.
     space: Notify,
+    pub remarks: Remarks,
 }
 
 #[derive(Default)]
@@ -124,7 +127,7 @@ impl Log {
 
     fn with(index: Index, last: u64, final_sequence: u64, cursor: Option<u64>) -> Self {
         let inner = Inner { index, cursor, last, final_sequence, ..Inner::default() };
-        Self { inner: Mutex::new(inner), space: Notify::new() }
+        Self { inner: Mutex::new(inner), space: Notify::new(), remarks: Remarks::default() }
     }
 
     pub fn set_index(&self, index: Index) {

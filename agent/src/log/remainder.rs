@@ -51,7 +51,7 @@ pub fn complete_with_gap(dir: &Path) -> io::Result<(Index, LogEnd)> {
     Ok((index, end))
 }
 
-/// A line that [`append_remark`] has added to a finished log. It is on disk, but is not offered for sending yet.
+/// Lines that [`append_remark`] has added to a finished log. They are on disk, but not offered for sending yet.
 pub struct PendingRemark {
     pub end: LogEnd,
     batches: Vec<LogBatch>,
@@ -59,10 +59,12 @@ pub struct PendingRemark {
     index: Index,
 }
 
-/// Appends a line to the stderr of a finished log whose totals are `end`. A `short` log is moved to a new spool.
-pub fn append_remark(dir: &Path, end: LogEnd, short: Option<LogBatch>, line: &str) -> io::Result<PendingRemark> {
+/// Appends lines to the stderr of a finished log whose totals are `end`. A `short` log is moved to a new spool.
+pub fn append_remark(dir: &Path, end: LogEnd, short: Option<LogBatch>, lines: &[String]) -> io::Result<PendingRemark> {
     let mut batcher = Batcher::resume(&Progress::of(&LogTotals { end, ..LogTotals::default() }, 0, [0; 2]));
-    batcher.push(STDERR, line.as_bytes(), wall_ms());
+    for line in lines {
+        batcher.push_remark(line, wall_ms());
+    }
     batcher.flush(wall_ms());
     let batches: Vec<_> = short.into_iter().chain(batcher.take_closed()).collect();
 

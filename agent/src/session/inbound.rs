@@ -106,7 +106,16 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     if run.memory_limit_mb > 0 {
         spec.resources.get_or_insert_default().memory_mb = run.memory_limit_mb;
     }
-    let job = Job { spec, requested, owner: run.owner, secrets, cannot_start: run.cannot_start, lost_after };
+    let job = Job {
+        spec,
+        requested,
+        owner: run.owner,
+        secrets,
+        cannot_start: run.cannot_start,
+        lost_after,
+        resume_from: run.resume_from,
+        always_uploads: run.keeps_all_outputs,
+    };
     shared.tasks.spawn(async move { executor.run(attempt, job).await }.instrument(key.span()));
 }
 

@@ -40,7 +40,16 @@ pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckS
     let Some(RunJob { spec: Some(spec), owner, secrets, missing_secret, cannot_start, .. }) = job else { return };
     let requested = ResourceRequest::of(spec.resources.as_ref());
     let secrets = Secrets::new(secrets, missing_secret);
-    let job = Job { spec, requested, owner, secrets, cannot_start, lost_after: Duration::ZERO };
+    let job = Job {
+        spec,
+        requested,
+        owner,
+        secrets,
+        cannot_start,
+        lost_after: Duration::ZERO,
+        resume_from: Vec::new(),
+        always_uploads: false,
+    };
 
     let Ok(permit) = Arc::clone(&shared.start_checks.running).try_acquire_owned() else { return };
     let shared = Arc::clone(shared);

@@ -34,7 +34,7 @@ mod member;
 mod output_files;
 mod protocol;
 mod steps;
-mod variables;
+pub(crate) mod variables;
 
 use std::{
     collections::BTreeMap,

@@ -26,7 +26,7 @@ use crate::{
         lease_keeper::LeaseKeeper,
         recover::{self, ExitedAttempt, LiveAttempt, Recovered},
         roster::{HeartbeatTrigger, Roster},
-        shutdown::{Shutdown, ShutdownMode},
+        shutdown::{Shutdown, ShutdownMode, hand_back_checkpointed},
         usage,
     },
     host::{
@@ -176,10 +176,13 @@ async fn run_session<D: Dial>(
         let drain_timeout = options.drain_timeout.min(options.lifetime.remaining());
         shutdown.drain(&shared.roster, drain_timeout, options.lifetime.end, session.announce_drain(drain_timeout)).await
     };
+    let early_announcement = async { session.announce_drain(options.lifetime.remaining()).await };
+    let drained_early = hand_back_checkpointed(&shared.roster, &options.lifetime, early_announcement);
     let ended = tokio::select! {
         exit = session.run() => Err(exit),
         exit = session.wait_until_abandoned(options.abandoned_after) => Err(exit),
         ending = drained => Ok(ending),
+        () = drained_early, if options.lifetime != Lifetime::UNLIMITED => Ok(ShutdownMode::Drained),
         never = usage::sample_peaks(&shared.roster) => match never {},
         never = refresh_mirrors(&shared.executor.settings), if options.isolates => match never {},
     };
@@ -319,7 +322,7 @@ fn build_shared(
         capacity_wait: options.capacity_wait,
         shortage: ShortageMonitor::new(dir.work(), dir.homes(), dir.reserve(), clear_cache, on_change),
         disk_queue: BlockingQueue::default(),
-        files,
+        files: Arc::new(files),
     };
 
     Arc::new(Shared {

@@ -11,14 +11,11 @@ use std::{
     time::Duration,
 };
 
-use hodei_proto::{
-    requeue,
-    v1::{JobSpec, Reason, Resources},
-};
+use hodei_proto::v1::{JobSpec, Resources};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use super::key::AttemptKey;
+use super::{checkpoint::CheckpointDir, key::AttemptKey};
 use crate::{
     host::{
         cgroup::Cgroup,
@@ -66,6 +63,11 @@ pub struct Intent {
     container: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outputs: Option<Outputs>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Box<CheckpointDir>>,
+    /// Whether the cluster also wants the files of an attempt that is evicted or lost. It does from feature level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub always_uploads: bool,
 }
 
 /// The settings of a job that the agent needs while the job runs.
@@ -189,16 +191,6 @@ impl Outputs {
             uploaded: None,
         })
     }
-
-    /// Whether output files are uploaded for an attempt that ended for this reason. Pass the original reason: if the
-    /// values that the job wrote are rejected, the reason becomes `could_not_start` although the job ran.
-    #[must_use]
-    pub fn are_kept_after(reason: Option<&Reason>) -> bool {
-        reason.is_some_and(|reason| match reason.kind.as_str() {
-            "cancelled" => !requeue::is_reason(&reason.message),
-            kind => ["exited", "signaled", "out_of_memory", "timeout"].contains(&kind),
-        })
-    }
 }
 
 impl Intent {
@@ -225,7 +217,15 @@ impl Intent {
             private: None,
             container: container::init_start_time(),
             outputs: None,
+            checkpoint: None,
+            always_uploads: false,
         }
+    }
+
+    /// Whether files are uploaded from the job's directory after the job has ended.
+    #[must_use]
+    pub fn has_uploads(&self) -> bool {
+        self.outputs.is_some() || self.checkpoint.is_some()
     }
 
     /// Adds the resources of the attempt.
@@ -400,7 +400,8 @@ mod tests {
                 "when_full":"Drop", "has_terminal":true, "has_secrets":true, "batch":"Script"}, "gpus":["3"],
                 "needs":{"cpu_millis":1, "memory_mb":2, "storage_mb":3}, "slot":"0", "private":"p", "container":4,
                 "outputs":{"patterns":[["*.csv", true]], "excluded":["tmp"], "is_of_rank":true, "max_bytes":9,
-                "user":{"uid":1000, "gid":100, "groups":[4]}, "stays":true, "uploaded":["digest", "missing"]}}"#,
+                "user":{"uid":1000, "gid":100, "groups":[4]}, "stays":true, "uploaded":["digest", "missing"]},
+                "always_uploads":true}"#,
         );
         assert_round_trip::<AttemptOptions>(
             r#"{"lost_after":{"secs":1, "nanos":0}, "when_full":"Block", "batch":"Holder"}"#,

@@ -1,5 +1,6 @@
 //! The agent's state on disk, which survives restarts.
 
+pub mod checkpoint;
 pub mod data_dir;
 pub mod intent;
 pub mod journal;

@@ -19,6 +19,7 @@ use nix::{
     unistd::Pid,
 };
 use parking_lot::Mutex;
+use tokio::{io::AsyncReadExt as _, net::UnixStream, time::timeout};
 
 use super::{
     COMMAND, NAME, SOCKET,
@@ -44,6 +45,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 const GUARDIAN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a watchdog may take to kill its idle process.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest encoded [`Launch`] that is sent inside the message. A larger one is passed as an in-memory file.
 const MAX_INLINE_BYTES: usize = 12 << 10;
 
@@ -78,6 +80,18 @@ impl OrderSender {
     /// Sends [`Order::Enter`].
     pub fn enter(&self, connection: BorrowedFd<'_>) -> io::Result<()> {
         self.send_with(&Order::Enter, &[connection])
+    }
+
+    /// Whether the watchdog confirms that the job runs and has not been told to stop. Only the watchdog knows of
+    /// timeouts, and of signals from outside.
+    pub async fn is_undisturbed(&self) -> bool {
+        let probe = async {
+            let (mut answer, theirs) = UnixStream::pair()?;
+            self.send_with(&Order::Probe, &[theirs.as_fd()])?;
+            drop(theirs);
+            answer.read_u8().await
+        };
+        matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(_)))
     }
 
     pub fn send(&self, order: &Order) {

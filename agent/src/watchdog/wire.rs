@@ -62,6 +62,8 @@ pub enum Order {
     /// Start a process that runs a [command](crate::process::terminal::command) inside the job. The attached socket
     /// becomes its stdin. The watchdog writes one line to that socket: empty on success, or else the error.
     Enter,
+    /// Write a byte to the attached socket if the main process runs and the job has not been told to stop.
+    Probe,
     /// SIGKILL at once.
     Kill(Cause),
     /// Forget the end of the attempt, because its result is on disk.
@@ -130,6 +132,9 @@ pub struct JobEnd {
     /// The job's run time. Watchdogs of earlier releases do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_ms: Option<u64>,
+    /// Whether processes outlived the main process, and had to be killed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub killed_others: bool,
 }
 
 /// Additional facts about the end of a job whose process talks to the watchdog over a socket, either to be reused for
@@ -157,6 +162,12 @@ impl WarmEnd {
 }
 
 impl JobEnd {
+    /// Whether the job has exited with 0, and none of its processes was killed.
+    #[must_use]
+    pub fn is_clean(&self) -> bool {
+        self.status().success() && !self.killed_others && !self.out_of_memory
+    }
+
     #[must_use]
     pub fn status(&self) -> ExitStatus {
         ExitStatus::from_raw(self.status)
@@ -194,7 +205,7 @@ mod tests {
     fn the_json_of_orders_is_stable() {
         assert_round_trip::<Addressed<String, Order>>(r#"{"attempt":"a", "message":"Launch"}"#);
         assert_round_trip::<Vec<Order>>(
-            r#"["Withdraw", "Adopt", {"Extend":{"secs":1, "nanos":0}}, {"Terminate":{"reason":"r",
+            r#"["Withdraw", "Probe", "Adopt", {"Extend":{"secs":1, "nanos":0}}, {"Terminate":{"reason":"r",
                 "grace_ms":2}}, {"HandBack":{"within_ms":3}}, "Enter", {"Kill":"LeaseLost"}, "Forget", "Evict"]"#,
         );
     }
@@ -209,7 +220,7 @@ mod tests {
             r#"{"Ended":{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1,
                 "system_ms":2, "largest_kib":3}, "group_killed":true, "outlived_by":{"secs":4, "nanos":0},
                 "warm":{"stays":true, "keep_files":["f"], "is_reused":true, "is_unread":true, "violation":"v"},
-                "ran_ms":5}}"#,
+                "ran_ms":5, "killed_others":true}}"#,
         );
 
         assert_round_trip::<Vec<Cause>>(

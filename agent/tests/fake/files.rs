@@ -6,8 +6,8 @@ use futures::{StreamExt as _, stream};
 use hodei_bundle::{Digest, Outputs, Pattern};
 use hodei_proto::v1::{
     Bundle, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse, PlacedBundle,
-    ReadBundlesRequest, ReadBundlesResponse, UploadRequest, UploadResponse, file_service_server::FileService,
-    upload_response,
+    ReadBundlesRequest, ReadBundlesResponse, SaveCheckpointRequest, SaveCheckpointResponse, UploadRequest,
+    UploadResponse, file_service_server::FileService, upload_response,
 };
 
 use super::*;
@@ -34,6 +34,9 @@ pub struct Bundles {
     pub hangs: bool,
     /// The answer to every upload.
     pub refusal: Option<Status>,
+    /// The digests that each attempt has recorded, oldest first.
+    pub checkpoints: BTreeMap<AttemptKey, Vec<String>>,
+    pub checkpoint_errors: BTreeMap<AttemptKey, String>,
 }
 
 impl Bundles {
@@ -82,9 +85,22 @@ impl FileService for Service {
 
     async fn save_checkpoint(
         &self,
-        _: Request<hodei_proto::v1::SaveCheckpointRequest>,
-    ) -> Result<Response<hodei_proto::v1::SaveCheckpointResponse>, Status> {
-        Err(Status::permission_denied("the job saves no checkpoints"))
+        request: Request<SaveCheckpointRequest>,
+    ) -> Result<Response<SaveCheckpointResponse>, Status> {
+        let SaveCheckpointRequest { attempt, digest, error, .. } = request.into_inner();
+        let key = AttemptKey::from_wire(attempt.as_ref()).unwrap();
+        if self.cluster.seen.lock().results.contains_key(&key) {
+            return Err(Status::failed_precondition("the attempt has ended"));
+        }
+
+        self.cluster.change_bundles(|bundles| {
+            if digest.is_empty() {
+                bundles.checkpoint_errors.insert(key, error);
+            } else {
+                bundles.checkpoints.entry(key).or_default().push(digest);
+            }
+        });
+        Ok(Response::new(SaveCheckpointResponse {}))
     }
 
     async fn upload(&self, request: Request<Streaming<UploadRequest>>) -> Result<Response<Self::UploadStream>, Status> {

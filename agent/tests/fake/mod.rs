@@ -195,6 +195,7 @@ impl Cluster {
             spec: Some(spec),
             heartbeat,
             lost_after_ms,
+            keeps_all_outputs: true,
             ..RunJob::default()
         }
     }

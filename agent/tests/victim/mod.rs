@@ -138,6 +138,7 @@ pub fn end() -> AttemptOutcome {
         outlived_by: None,
         warm: Default::default(),
         ran_ms: None,
+        killed_others: false,
     })
 }
 

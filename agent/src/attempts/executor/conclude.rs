@@ -48,7 +48,7 @@ impl Executor {
 
         // Clear the private directory before the rest of the log is written, because the job's files may fill the disk.
         let mut values = Values::default();
-        if was_start_reported && job.intent.outputs.is_none() {
+        if was_start_reported && !job.intent.has_uploads() {
             let mask = attempt.mask().cloned();
             (values, job) = blocking(move || (job.take_values_and_clear(mask.as_ref()), job)).await;
         }
@@ -78,6 +78,10 @@ impl Executor {
             None => (outcome::lost("its watchdog died, and its remaining processes were killed"), None),
         };
 
+        if let Some(saver) = &mut job.saver {
+            job.intent.checkpoint = Some(Box::new(saver.job_ended(end.as_ref())));
+        }
+
         let wire = Some(attempt.wire.clone());
         let reason = Some(reason);
         let mut result = JobResult { attempt: wire, reason, log: Some(log), usage, ..JobResult::default() };
@@ -86,7 +90,7 @@ impl Executor {
         }
         outcome::add_values(values, &mut result);
 
-        if job.intent.outputs.is_some() {
+        if job.intent.has_uploads() {
             Box::pin(self.keep_outputs(attempt, PreliminaryResult { result, short }, job, packed)).await;
         } else {
             self.conclude(attempt, result, short, Some(job)).await;
@@ -297,7 +301,7 @@ fn write_result_and_clear(
     // Clear the directory first, because its files may fill the disk. Output files must stay until after the write:
     // without a result, the next agent process would pack them again.
     if let Some(job) = &mut job
-        && job.intent.outputs.is_none()
+        && !job.intent.has_uploads()
     {
         outcome::add_values(job.take_values_and_clear(mask), result);
     }

@@ -86,7 +86,7 @@ pub struct Executor {
     pub shortage: ShortageMonitor,
     /// Runs the small disk writes of short jobs.
     pub disk_queue: BlockingQueue,
-    pub files: Files,
+    pub files: Arc<Files>,
 }
 
 impl Executor {
@@ -108,6 +108,7 @@ impl Executor {
             cgroup_is_dirty: true,
             is_cleared: false,
             is_frozen: false,
+            saver: None,
         };
 
         // An adopted job is already running, so its start cannot be aborted.
@@ -129,18 +130,22 @@ impl Executor {
         let mut reader = output.map(|output| self.start_reader(attempt, &job, output, Spool::Recovered));
         attempt.set_orders(Some(job.orders.clone()));
 
-        // Wait for the job to end. Two side tasks run meanwhile, and never return:
+        // Wait for the job to end. Three side tasks run meanwhile, and never return:
         // - `upload_if_kept` uploads the outputs if the job fails and is kept for inspection.
+        // - `save_periodically` saves its checkpoints.
         // - `round::attach` connects this rank of a Slurm batch job to rank 0.
         let mut packed = None;
+        let mut saver = self.saver(attempt, &job.intent, &job.dirs.private);
         let must_link = job.intent.options.batch == Some(Role::Holder);
         let mut outcome = tokio::select! {
             biased;
             outcome = self.await_outcome(attempt, &job, reports, &mut reader) => outcome,
             never = self.upload_if_kept(attempt, &job, &mut packed) => match never {},
+            never = transfers::save_periodically(saver.as_deref_mut(), &job.orders) => match never {},
             never = async { Box::pin(round::attach(&self.files.nodes, attempt)).await }, if must_link => match never {},
         };
         attempt.set_orders(None);
+        job.saver = saver;
 
         // A job that was kept for inspection had already failed. Stopping it does not change that result.
         if let Some(AttemptOutcome::Ended(end)) = &mut outcome

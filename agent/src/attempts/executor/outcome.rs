@@ -2,7 +2,10 @@
 
 use std::{os::unix::process::ExitStatusExt as _, process::ExitStatus};
 
-use hodei_proto::v1::{AttemptUsage, JobResult, Reason};
+use hodei_proto::{
+    requeue,
+    v1::{AttemptUsage, JobResult, Reason},
+};
 
 use crate::{
     process::{
@@ -10,12 +13,14 @@ use crate::{
         start_error::{StartError, StartErrorKind},
     },
     slurm,
-    store::intent::AttemptOptions,
+    store::intent::{AttemptOptions, Intent},
     watchdog::{
         final_report::AttemptOutcome,
         wire::{Cause, JobEnd, was_killed},
     },
 };
+
+const LEASE_LOST: &str = "the lease was lost";
 
 /// Builds the [`Reason`] for the end of an attempt that ran. It always includes the process's exit code or signal.
 #[must_use]
@@ -33,7 +38,7 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
         Cause::Cancelled(message) => Reason { message, ..of_kind("cancelled") },
         Cause::Timeout => Reason { deadline: "timeout".to_owned(), ..of_kind("timeout") },
         Cause::HandedBack => Reason { cause: "stopped".to_owned(), ..lost("the agent was stopped") },
-        Cause::LeaseLost => lost("the lease was lost"),
+        Cause::LeaseLost => lost(LEASE_LOST),
         Cause::GuardianDied => lost("the guardian of its watchdog died"),
     };
 
@@ -43,6 +48,24 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
 #[must_use]
 pub fn is_success(reason: &Reason) -> bool {
     reason.kind == "exited" && reason.exit_code == Some(0)
+}
+
+/// Whether the attempt was evicted or lost, so that its job could not finish.
+#[must_use]
+pub fn is_interruption(reason: &Reason) -> bool {
+    reason.kind == "worker_lost" || (reason.kind == "cancelled" && requeue::is_reason(&reason.message))
+}
+
+/// Whether files are uploaded for an attempt with this result. Call this before [`add_values`], which may change the
+/// reason to `could_not_start` although the job ran.
+#[must_use]
+pub fn needs_uploads(intent: &Intent, result: &JobResult) -> bool {
+    match &result.reason {
+        _ if !intent.has_uploads() => false,
+        Some(reason) if is_interruption(reason) => intent.always_uploads && reason.message != LEASE_LOST,
+        Some(reason) => reason.kind != "could_not_start",
+        None => false,
+    }
 }
 
 /// The resource usage of an attempt, if it ran. `sampled_kib` is the highest sample of its processes' total memory.

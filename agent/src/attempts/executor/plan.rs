@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_proto::v1::{self, JobOwner, JobSpec, OutputPolicy, command::Kind};
+use hodei_proto::v1::{self, Checkpoint, JobOwner, JobSpec, OutputPolicy, command::Kind};
 use nix::libc;
 
 use super::{
@@ -47,6 +47,7 @@ use crate::{
     },
     slurm,
     store::{
+        checkpoint::CheckpointDir,
         data_dir::{AttemptDirs, discard},
         intent::{AttemptOptions, Intent, Outputs, ResourceRequest},
         journal::{Journal, UnsyncedRecord},
@@ -77,6 +78,10 @@ pub struct Job {
     pub cannot_start: String,
     /// How long the lease lasts after the last extension.
     pub lost_after: Duration,
+    /// The job's checkpoints, newest first.
+    pub resume_from: Vec<Checkpoint>,
+    /// See [`Intent::always_uploads`].
+    pub always_uploads: bool,
 }
 
 /// The settings that apply to all jobs of a session.
@@ -228,7 +233,10 @@ impl Plan {
                 .with_private_dir(&self.dirs.private)
                 .with_resources(self.job.requested, self.gpus.as_deref().unwrap_or_default());
         if let Ok(user) = &user {
-            intent.outputs = Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids));
+            let ids = user.as_ref().map(|user| &user.ids);
+            intent.outputs = Outputs::of(&self.job.spec, ids);
+            intent.checkpoint = CheckpointDir::of(&self.job.spec, ids).map(Box::new);
+            intent.always_uploads = self.job.always_uploads && intent.has_uploads();
         }
 
         let mut allocation = Allocation { slot, workspace, limits };

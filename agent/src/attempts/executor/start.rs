@@ -26,7 +26,7 @@ use crate::{
         account::Account,
         start_error::{StartError, StartErrorKind},
     },
-    store::{journal::UnsyncedRecord, key::AttemptKey},
+    store::{intent::Intent, journal::UnsyncedRecord, key::AttemptKey},
 };
 
 /// The attempt was not started. It goes back to waiting for capacity, and its start is then tried again.
@@ -97,7 +97,7 @@ impl Executor {
         let is_queued = attempt.phase() == Phase::Queued;
         let prepared =
             if is_queued { self.prepare_queued(plan, lane).await } else { self.prepare(attempt, plan, lane).await };
-        let (plan, PreparedAttempt { mut allocation, intent, ready }, unsynced) = match prepared {
+        let (plan, PreparedAttempt { mut allocation, mut intent, ready }, unsynced) = match prepared {
             Ok(Some(prepared)) => prepared,
             Ok(None) => return Err(StartAborted),
             Err(error) => {
@@ -112,7 +112,8 @@ impl Executor {
         let process_spec = match ready {
             Ok(Readiness::Ready(spec)) => Ok(spec),
             Ok(Readiness::AwaitsInputs(user)) => {
-                Box::pin(self.prepare_inputs(attempt, &plan, &mut allocation.workspace, user, unsynced)).await
+                Box::pin(self.prepare_inputs(attempt, &plan, &mut allocation.workspace, &mut intent, user, unsynced))
+                    .await
             }
             Err(error) => Err(error),
         };
@@ -157,6 +158,7 @@ impl Executor {
             cgroup_is_dirty,
             is_cleared: false,
             is_frozen: false,
+            saver: None,
         };
         self.supervise(attempt, job, &mut reports, None).await
     }
@@ -199,6 +201,7 @@ impl Executor {
         attempt: &Attempt,
         plan: &Plan,
         workspace: &mut Workspace,
+        intent: &mut Intent,
         user: Option<Account>,
         unsynced: Option<UnsyncedRecord>,
     ) -> Result<ProcessSpec, StartError> {
@@ -220,6 +223,7 @@ impl Executor {
 
         let remaining_bundles = retained_count..usize::MAX;
         self.fetch_inputs(attempt, plan, remaining_bundles, user.as_ref(), &kept).await?;
+        self.restore_checkpoint(attempt, plan, intent).await?;
 
         let plan = plan.clone();
         let dir = Arc::clone(&self.dir);

@@ -7,7 +7,7 @@ use tokio::task::spawn_blocking;
 
 use super::slots::{Slot, Workspace, scratch_name};
 use crate::{
-    attempts::attempt::StopRequest,
+    attempts::{attempt::StopRequest, files::checkpoint::saver::Saver},
     host::{blocking_queue::blocking, job_dir},
     log::mask::Mask,
     process::notes::Values,
@@ -34,6 +34,8 @@ pub(super) struct SupervisedJob {
     pub is_cleared: bool,
     /// Whether the job's warm process is frozen, and can be reused.
     pub is_frozen: bool,
+    /// Set between the end of a job with checkpoints and its last save.
+    pub saver: Option<Box<Saver>>,
 }
 
 pub(super) enum Supervisor {
@@ -59,7 +61,7 @@ impl SupervisedJob {
             StopRequest::Cancel { reason, grace } => {
                 self.orders.send(&Order::Terminate { reason, grace_ms: millis(grace) });
             }
-            StopRequest::HandBack { within } => self.orders.send(&Order::HandBack { within_ms: millis(within) }),
+            StopRequest::HandBack { within, .. } => self.orders.send(&Order::HandBack { within_ms: millis(within) }),
         }
     }
 

@@ -1,5 +1,5 @@
 //! Transfers an attempt's [files]: the inputs between its intent and its start, the outputs between its exit and its
-//! result.
+//! result. A checkpoint is restored after the other inputs, and saved before the outputs.
 //!
 //! A preliminary result is written to the journal before the outputs are packed, and the directory is cleared only
 //! after the final result is written. So the next agent process can [resume](Executor::resume_outputs) at any point.
@@ -20,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use hodei_proto::{
     requeue,
     v1::{JobFiles, JobResult, LogBatch, Reason, SmallBundle},
@@ -31,10 +32,11 @@ use super::{Executor, SupervisedJob, outcome, plan::Plan};
 use crate::{
     attempts::{
         attempt::{Attempt, StopRequest},
-        files::{self, Destination, TransferError, outputs::PackedOutputs},
+        files::{self, Destination, TransferError, checkpoint::saver::Saver, outputs::PackedOutputs},
         roster::{CANCELLED_BEFORE_START, DRAINING},
+        shutdown::UPLOAD_TIMEOUT,
     },
-    host::blocking_queue::blocking,
+    host::{blocking_queue::blocking, clock::BootTime},
     log::remainder,
     process::{
         account::Account,
@@ -45,6 +47,7 @@ use crate::{
         data_dir::discard,
         intent::{Intent, Outputs},
     },
+    watchdog::handle::OrderSender,
 };
 
 /// How often a transfer checks whether it should stop.
@@ -61,6 +64,7 @@ pub struct PreliminaryResult {
 }
 
 /// Outputs that were uploaded, or that are small enough to be sent with the result.
+#[derive(Default)]
 struct StoredOutputs {
     digest: String,
     inline: Option<Box<SmallBundle>>,
@@ -70,8 +74,7 @@ struct StoredOutputs {
 }
 
 impl Executor {
-    /// Fetches the range `part` of the job's input bundles with [`files::Files::fetch`]. Stops early if the attempt may
-    /// no longer start. An error of kind `Withdrawn` is not the job's fault, so the attempt is declined, not failed.
+    /// Fetches the range `part` of the job's input bundles with [`files::Files::fetch`].
     pub(super) async fn fetch_inputs(
         &self,
         attempt: &Attempt,
@@ -85,8 +88,34 @@ impl Executor {
         let wanted = files::of(&plan.job.spec).unwrap_or(&no_files);
         let task = plan.job.spec.env.get("HODEI_TASK_ID").map(String::as_str);
         let destination = Destination { private: &plan.dirs.private, user: user.map(|user| &user.ids), kept };
-        let mut fetch = Box::pin(self.files.fetch(attempt, wanted, task, part, destination, &stop));
+        let fetch = Box::pin(self.files.fetch(attempt, wanted, task, part, destination, &stop));
+        self.await_fetch(attempt, fetch, &stop).await
+    }
 
+    /// Prepares the job's checkpoint directory, if it has one, and records what the job starts with.
+    pub(super) async fn restore_checkpoint(
+        &self,
+        attempt: &Attempt,
+        plan: &Plan,
+        intent: &mut Intent,
+    ) -> Result<(), StartError> {
+        let Some(dir) = &mut intent.checkpoint else { return Ok(()) };
+        let stop = CancellationToken::new();
+        let restore = Box::pin(self.files.restore(attempt, &plan.dirs.private, dir, &plan.job.resume_from, &stop));
+        self.await_fetch(attempt, restore, &stop).await?;
+
+        self.update_intent(intent.clone()).await;
+        Ok(())
+    }
+
+    /// Runs `fetch`, and cancels `stop` if the attempt may no longer start. An error of kind `Withdrawn` is not the
+    /// job's fault, so the attempt is declined, not failed.
+    async fn await_fetch(
+        &self,
+        attempt: &Attempt,
+        mut fetch: BoxFuture<'_, Result<(), TransferError>>,
+        stop: &CancellationToken,
+    ) -> Result<(), StartError> {
         // Even after a cancellation, wait for the fetch to return, so that nothing writes to the directory afterwards.
         let fetched = loop {
             tokio::select! {
@@ -158,17 +187,29 @@ impl Executor {
         {
             let mut intent = job.intent.clone();
             intent.outputs = Some(Outputs { uploaded: Some((digest, packed.missing.clone())), ..outputs.clone() });
-
-            let dir = Arc::clone(&self.dir);
-            if let Err(error) = self.disk_queue.run(move || dir.journal().write_intent(&intent)).await {
-                tracing::warn!(%error, "cannot record the upload on disk; the next agent process would pack again");
-            }
+            self.update_intent(intent).await;
         }
         attempt.set_transfer(None);
     }
 
-    /// Finishes an attempt that declares outputs: writes a preliminary result, uploads the outputs, and reports the
-    /// final result.
+    /// Records the state of an attempt's transfers for the next agent process.
+    async fn update_intent(&self, intent: Intent) {
+        let dir = Arc::clone(&self.dir);
+        let write = move || dir.reserve().retry_when_full(|| dir.journal().write_intent(&intent));
+        if let Err(error) = self.disk_queue.run(write).await {
+            tracing::warn!(%error, "cannot record the state of an attempt's files for the next agent process");
+        }
+    }
+
+    /// `None` if the job has no checkpoints.
+    pub(super) fn saver(&self, attempt: &Arc<Attempt>, intent: &Intent, private: &Path) -> Option<Box<Saver>> {
+        let dir = intent.checkpoint.as_ref()?;
+        attempt.mark_has_checkpoints();
+        Some(Box::new(Saver::new(&self.files, attempt, private, dir)))
+    }
+
+    /// Finishes an attempt that has outputs or checkpoints: writes a preliminary result, uploads the files, and reports
+    /// the final result.
     pub(super) async fn keep_outputs(
         &self,
         attempt: &Arc<Attempt>,
@@ -176,15 +217,20 @@ impl Executor {
         mut job: SupervisedJob,
         packed: Option<PackedOutputs>,
     ) {
+        let needs_uploads = outcome::needs_uploads(&job.intent, &exit.result);
+        let saver = job.saver.take().filter(|_| needs_uploads);
+        if saver.is_some() {
+            self.update_intent(job.intent.clone()).await;
+        }
+
         let key = attempt.key;
         let dir = Arc::clone(&self.dir);
         let mask = attempt.mask().cloned();
-
         let record_exit = move || {
-            let keeps_outputs = Outputs::are_kept_after(exit.result.reason.as_ref());
             outcome::add_values(job.values(mask.as_ref()), &mut exit.result);
-            if !keeps_outputs {
+            if !needs_uploads {
                 job.intent.outputs = None;
+                job.intent.checkpoint = None;
                 return (exit, job);
             }
 
@@ -197,74 +243,63 @@ impl Executor {
         };
         let (mut exit, job) = self.disk_queue.run(record_exit).await;
 
-        let log_lines = self.save_outputs(attempt, &job.intent, &job.dirs.private, packed, &mut exit.result).await;
-        self.conclude_with_remark(attempt, exit, log_lines, Some(job)).await;
+        if needs_uploads {
+            self.upload_files(attempt, &job.intent, &job.dirs.private, saver, packed, &mut exit.result).await;
+        }
+        self.conclude_with_remarks(attempt, exit, Some(job)).await;
     }
 
-    /// Continues an attempt whose outputs an earlier process has not uploaded.
+    /// Continues an attempt whose files an earlier process has not uploaded.
     pub async fn resume_outputs(&self, attempt: Arc<Attempt>, intent: Intent, mut exit: PreliminaryResult) {
         let private = self.dir.work().join(intent.private_dir());
-        let remark = self.save_outputs(&attempt, &intent, &private, None, &mut exit.result).await;
-        self.conclude_with_remark(&attempt, exit, remark, None).await;
+        let saver = self.saver(&attempt, &intent, &private);
+        self.upload_files(&attempt, &intent, &private, saver, None, &mut exit.result).await;
+        self.conclude_with_remarks(&attempt, exit, None).await;
         blocking(move || discard(&private)).await;
     }
 
-    /// Packs and uploads the outputs, and completes the result. Missing outputs turn a success into a failure, while a
-    /// failed job keeps its reason. Returns lines to append to the job's log.
-    async fn save_outputs(
+    /// Saves the last checkpoint, uploads the outputs, and completes the result. A missing checkpoint never changes
+    /// the result.
+    async fn upload_files(
         &self,
         attempt: &Attempt,
         intent: &Intent,
         private: &Path,
+        mut saver: Option<Box<Saver>>,
         packed: Option<PackedOutputs>,
         result: &mut JobResult,
-    ) -> Option<String> {
-        let outputs = intent.outputs.as_ref()?;
-        let reason = result.reason.as_mut()?;
-
-        // Messages contain file names, which the job chose and which may contain secrets.
-        let masked = |message: String| {
-            let mut message = message.into_bytes();
-            if let Some(mask) = attempt.mask() {
-                mask.apply(&mut message);
+    ) {
+        let uploads = async {
+            // The job's files were not synced, so a reboot may have damaged them.
+            if !intent.is_of_this_boot() {
+                return Err(outcome::lost("the machine was restarted before the outputs were uploaded"));
             }
-            String::from_utf8_lossy(&message).into_owned()
+
+            if let Some(saver) = &mut saver {
+                Box::pin(saver.finish()).await;
+            }
+            // A saver that is left afterwards shows that the save was aborted.
+            saver = None;
+
+            let Some(outputs) = &intent.outputs else { return Ok(StoredOutputs::default()) };
+            let stored = self.store_outputs(attempt, outputs, private, packed).await;
+            stored.map_err(|error| outputs_missing(attempt.masked(&error.to_string())))
         };
-        let missing = |message: String| outputs_missing(masked(message));
 
-        // Store the outputs, unless the machine has rebooted: the job's files were not synced, so they may be damaged.
-        let mut remark = String::new();
-        let failure = if intent.is_of_this_boot() {
-            tokio::select! {
-                biased;
-                stored = self.store_outputs(attempt, outputs, private, packed) => match stored {
-                    Ok(stored) => {
-                        for warning in stored.warnings {
-                            remark.extend(["hodei: warning: ", &masked(warning), "\n"]);
-                        }
-                        result.outputs = stored.digest;
-                        result.bundle = stored.inline;
-                        stored.missing.map(missing)
-                    }
-                    Err(error) => Some(missing(error.to_string())),
-                },
-                abort_reason = self.watch_upload(attempt, private) => Some(abort_reason),
-            }
-        } else {
-            Some(outcome::lost("the machine was restarted before the outputs were uploaded"))
+        let eviction_timeout = if intent.always_uploads { UPLOAD_TIMEOUT } else { Duration::ZERO };
+        let stored = tokio::select! {
+            biased;
+            stored = uploads => stored,
+            abort_reason = self.watch_upload(attempt, private, result, eviction_timeout) => Err(abort_reason),
         };
         attempt.set_transfer(None);
 
-        match failure {
-            Some(failure) if outcome::is_success(reason) => *reason = failure,
-            Some(failure) => {
-                remark.extend(["hodei: outputs are missing: ", &failure.message, "\n"]);
-            }
-            None => {}
+        if let (Some(_), Err(failure)) = (saver, &stored) {
+            attempt.remark(&format!("warning: the last checkpoint was not saved: {}", failure.message));
         }
-
-        let should_append = !remark.is_empty() && !attempt.is_released();
-        should_append.then_some(remark)
+        if intent.outputs.is_some() {
+            add_outputs(attempt, stored, result);
+        }
     }
 
     /// Packs and uploads the outputs, skipping the steps that were done while the job was kept for inspection.
@@ -304,7 +339,7 @@ impl Executor {
                 uploaded = self.files.upload(&attempt, &packed) => {
                     uploaded.err().map(|error| outputs_missing(error.to_string()))
                 }
-                reason = self.watch_upload(&attempt, private) => Some(reason),
+                reason = self.watch_upload(&attempt, private, &result, UPLOAD_TIMEOUT) => Some(reason),
             };
             attempt.set_transfer(None);
 
@@ -319,20 +354,29 @@ impl Executor {
     }
 
     /// Runs beside an upload, and returns when the upload should be aborted. If the upload is slow, reports the
-    /// process's exit to the cluster. A shutdown of the agent does not abort the upload.
-    async fn watch_upload(&self, attempt: &Attempt, private: &Path) -> Reason {
+    /// process's exit to the cluster. An eviction waits `eviction_timeout` for the upload.
+    async fn watch_upload(
+        &self,
+        attempt: &Attempt,
+        private: &Path,
+        result: &JobResult,
+        eviction_timeout: Duration,
+    ) -> Reason {
+        let was_interrupted = result.reason.as_ref().is_some_and(outcome::is_interruption);
         let mut report_at = Some(Instant::now() + PROCESS_ENDED_DELAY);
+        let mut evicted_at = None;
         loop {
             sleep(STOP_POLL_INTERVAL).await;
             if attempt.is_released() {
                 return outcome::lost("it was released before its outputs were uploaded");
             }
 
-            // A requeued job runs again, so its outputs are not needed. A failed job that was kept for inspection does
-            // not run again.
-            if let StopRequest::Cancel { reason, .. } = &*attempt.stop_requests().borrow()
+            // A failed job that was kept for inspection does not run again, so an eviction does not end its upload.
+            let stop = attempt.stop_requests().borrow().clone();
+            if let StopRequest::Cancel { reason, .. } = &stop
                 && requeue::is_reason(reason)
                 && !interactive::was_kept(private)
+                && evicted_at.get_or_insert_with(Instant::now).elapsed() >= eviction_timeout
             {
                 return Reason {
                     kind: "cancelled".to_owned(),
@@ -340,6 +384,15 @@ impl Executor {
                     message: reason.clone(),
                     ..Reason::default()
                 };
+            }
+
+            // An interrupted job must be handed back before the agent exits. The files of any other job stay on disk
+            // for the next agent process.
+            if let StopRequest::HandBack { upload_deadline, .. } = stop
+                && was_interrupted
+                && BootTime::now() >= upload_deadline
+            {
+                return outcome::lost("the agent had to exit before the upload was complete");
             }
 
             if report_at.is_some_and(|at| at <= Instant::now()) {
@@ -350,29 +403,23 @@ impl Executor {
         }
     }
 
-    /// Like [`Executor::conclude`], but appends `remark` to the log. The remark is sent only after the result is on
-    /// disk, because until then recovery would truncate it.
-    async fn conclude_with_remark(
-        &self,
-        attempt: &Arc<Attempt>,
-        exit: PreliminaryResult,
-        remark: Option<String>,
-        job: Option<SupervisedJob>,
-    ) {
+    /// Like [`Executor::conclude`], but appends the waiting remarks to the log. They are sent only after the result is
+    /// on disk, because until then recovery would truncate them.
+    async fn conclude_with_remarks(&self, attempt: &Arc<Attempt>, exit: PreliminaryResult, job: Option<SupervisedJob>) {
         let PreliminaryResult { mut result, mut short } = exit;
         let end = result.log.unwrap_or_default();
 
-        // Append the remark only if the end of the log is available, in memory or in the spool.
+        // Append the remarks only if the end of the log is available, in memory or in the spool.
         let mut added = None;
-        if let Some(remark) = remark
-            && (short.is_some() || attempt.log.ends_at(end.last_sequence))
+        let remarks = attempt.log.remarks.take();
+        if !remarks.is_empty() && !attempt.is_released() && (short.is_some() || attempt.log.ends_at(end.last_sequence))
         {
             let record = self.dir.attempt_dirs(attempt.key).record;
             let reserve = self.dir.reserve();
             let unspooled = short.clone();
             attempt.mark_has_record();
             let append =
-                move || reserve.retry_when_full(|| remainder::append_remark(&record, end, unspooled.clone(), &remark));
+                move || reserve.retry_when_full(|| remainder::append_remark(&record, end, unspooled.clone(), &remarks));
             match blocking(append).await {
                 Ok(remarked) => {
                     result.log = Some(remarked.end);
@@ -389,6 +436,42 @@ impl Executor {
             added.publish(&attempt.log);
             self.roster.mark_ready(attempt);
         }
+    }
+}
+
+/// Saves the checkpoints of a running job, if it has any.
+pub(super) async fn save_periodically(saver: Option<&mut Saver>, watchdog: &OrderSender) -> Infallible {
+    match saver {
+        Some(saver) => Box::pin(saver.watch(watchdog)).await,
+        None => pending().await,
+    }
+}
+
+/// Adds the outputs to a result. Missing outputs turn a success into a failure. Any other result keeps its reason, and
+/// the log says what is missing.
+fn add_outputs(attempt: &Attempt, stored: Result<StoredOutputs, Reason>, result: &mut JobResult) {
+    let Some(reason) = &mut result.reason else { return };
+    let failure = match stored {
+        Ok(stored) => {
+            for warning in stored.warnings {
+                attempt.remark(&format!("warning: {warning}"));
+            }
+            result.outputs = stored.digest;
+            result.bundle = stored.inline;
+
+            // An interrupted job is not expected to have written all its outputs.
+            let is_expected =
+                |message: &str| outcome::is_interruption(reason) && message.starts_with("nothing matches");
+            let missing = stored.missing.filter(|message| !is_expected(message));
+            missing.map(|message| outputs_missing(attempt.masked(&message)))
+        }
+        Err(failure) => Some(failure),
+    };
+
+    match failure {
+        Some(failure) if outcome::is_success(reason) => *reason = failure,
+        Some(failure) => attempt.remark(&format!("outputs are missing: {}", failure.message)),
+        None => {}
     }
 }
 

@@ -90,6 +90,18 @@ impl Files {
             None => Ok(()),
         }
     }
+
+    /// Like [`Files::fetch`], for one bundle that no other attempt needs.
+    pub(super) async fn fetch_uncached(
+        &self,
+        attempt: &Attempt,
+        placed: PlacedBundle,
+        Destination { private, user, kept }: Destination<'_>,
+        stop: &CancellationToken,
+    ) -> Result<(), TransferError> {
+        let mut fetch = Fetch { files: self, attempt, task: None, private, user, kept, stop, matched: BTreeSet::new() };
+        fetch.fetch_batch(&[placed]).await
+    }
 }
 
 impl Fetch<'_> {

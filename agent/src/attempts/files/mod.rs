@@ -8,6 +8,8 @@
 //! heartbeats never wait behind files. Whatever touches the job's directory is a [`task`], and runs as the job's user.
 //! The executor decides when they run, and what their [`TransferError`] means for the attempt.
 //!
+//! A [`checkpoint`] travels both ways, and is also uploaded while its job runs.
+//!
 //! Small bundles need no call: inputs come with `RunJob` into the cache, and outputs leave with the result.
 //!
 //! A job with files works in a folder of its private directory. The agent's own files, such as the script and the
@@ -17,6 +19,7 @@
 //! crash leaves them behind.
 
 pub mod cache;
+pub mod checkpoint;
 mod download;
 mod inputs;
 pub mod nodes;
@@ -99,9 +102,12 @@ pub fn of(spec: &JobSpec) -> Option<&JobFiles> {
     spec.files.as_ref().filter(|files| has_inputs(spec) || !files.outputs.is_empty())
 }
 
+/// Whether the job's directory must be filled before it starts. A checkpoint counts as an input.
 #[must_use]
 pub fn has_inputs(spec: &JobSpec) -> bool {
-    spec.files.as_ref().is_some_and(|files| !files.bundles.is_empty() || !files.inputs.is_empty())
+    let has_any =
+        |files: &JobFiles| !files.bundles.is_empty() || !files.inputs.is_empty() || !files.checkpoint.is_empty();
+    spec.files.as_ref().is_some_and(has_any)
 }
 
 /// Creates an unlinked file on the disk of `dir`. Blocking. Closing a large one blocks too.

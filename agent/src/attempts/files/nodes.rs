@@ -42,6 +42,10 @@ const RETRY_BUDGET: u32 = 1_800;
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// [`NO_SPACE_TIMEOUT`] for a cancelled job, so that its owner can cut the wait short.
 const CANCELLED_NO_SPACE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a periodic checkpoint is retried without progress. The job's owner is then told, and a newer one follows.
+const PERIODIC_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the last checkpoint of an attempt is retried without progress. The outputs and the result wait for it.
+const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The metadata key under which a status carries its `ErrorDetail`.
 const DETAIL_KEY: &str = "hodei-error-bin";
 
@@ -63,10 +67,20 @@ struct Route {
     generation: u64,
 }
 
+/// What a transfer carries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Inputs or outputs.
+    Files,
+    PeriodicCheckpoint,
+    FinalCheckpoint,
+}
+
 /// The retry state of one transfer.
 pub struct RetryState<'a> {
     nodes: &'a Nodes,
     pub attempt: &'a Attempt,
+    pub(super) purpose: Purpose,
     /// The [`Route::generation`] of the last call.
     generation: u64,
     furthest_position: u64,
@@ -103,6 +117,7 @@ impl Nodes {
         RetryState {
             nodes: self,
             attempt,
+            purpose: Purpose::Files,
             generation: 0,
             furthest_position: 0,
             spent_budget: 0,
@@ -113,6 +128,17 @@ impl Nodes {
 }
 
 impl RetryState<'_> {
+    pub(super) fn with_purpose(self, purpose: Purpose) -> Self {
+        Self { purpose, ..self }
+    }
+
+    /// Shows the transfer's status to users, unless that would hide the progress of a running job.
+    pub(super) fn show(&self, status: String) {
+        if self.purpose != Purpose::PeriodicCheckpoint {
+            self.attempt.set_transfer(Some(status));
+        }
+    }
+
     /// Calls a method, and waits for the node to accept the call.
     pub async fn call(
         &mut self,
@@ -201,7 +227,12 @@ impl RetryState<'_> {
             self.spent_budget += cost(status);
         }
 
-        if self.spent_budget >= RETRY_BUDGET {
+        let has_timed_out = match self.purpose {
+            Purpose::Files => false,
+            Purpose::PeriodicCheckpoint => self.advanced_at.elapsed() >= PERIODIC_CHECKPOINT_TIMEOUT,
+            Purpose::FinalCheckpoint => self.advanced_at.elapsed() >= FINAL_CHECKPOINT_TIMEOUT,
+        };
+        if has_timed_out || self.spent_budget >= RETRY_BUDGET {
             let message = message.to_owned();
             return Err(match code {
                 _ if is_too_large => TransferError::TooLarge(message),
@@ -210,7 +241,7 @@ impl RetryState<'_> {
             });
         }
 
-        self.attempt.set_transfer(Some(format!("waiting for a node to transfer files: {message}")));
+        self.show(format!("waiting for a node to transfer files: {message}"));
         sleep(self.backoff.next_jittered(MIN_DELAY_SHARE)).await;
         Ok(())
     }
@@ -263,7 +294,7 @@ mod tests {
     use crate::{log::Log, store::key::AttemptKey};
 
     #[tokio::test(start_paused = true)]
-    async fn outputs_wait_for_space_for_a_day_unless_their_job_is_cancelled() {
+    async fn only_the_outputs_of_a_job_that_is_not_cancelled_wait_a_day_for_space() {
         let nodes = Nodes {
             dial: Box::new(|_| unreachable!("no call is made")),
             route: Mutex::new(Route { servers: Servers::new(vec!["a".into()], &[]), channel: None, generation: 0 }),
@@ -274,12 +305,17 @@ mod tests {
         let mut full = Status::unavailable("full");
         full.metadata_mut().insert_bin(DETAIL_KEY, MetadataValue::from_bytes(&detail.encode_to_vec()));
         let cancel = StopRequest::Cancel { reason: String::new(), grace: Duration::ZERO };
-        for (stop, minutes) in [(StopRequest::No, 24 * 60), (cancel, 10)] {
+        for (stop, purpose, minutes) in [
+            (StopRequest::No, Purpose::Files, 24 * 60),
+            (cancel, Purpose::Files, 10),
+            (StopRequest::No, Purpose::FinalCheckpoint, 5),
+            (StopRequest::No, Purpose::PeriodicCheckpoint, 0),
+        ] {
             let key = AttemptKey { job: uuid::Uuid::nil(), attempt: 1, fence: 1 };
             let attempt = Attempt::recovered(key, Log::new(), None);
             attempt.stop(stop);
             let begun = Instant::now();
-            let mut tries = nodes.retry_state(&attempt);
+            let mut tries = nodes.retry_state(&attempt).with_purpose(purpose);
             while tries.back_off(&full).await.is_ok() {}
             assert_eq!(begun.elapsed().as_secs() / 60, minutes);
         }

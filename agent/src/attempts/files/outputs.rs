@@ -27,7 +27,7 @@ use tonic::Status;
 
 use super::{
     Files, ScratchFile, TransferError,
-    nodes::{self, RetryState, STALL_TIMEOUT},
+    nodes::{self, Purpose, RetryState, STALL_TIMEOUT},
     progress, scratch_file,
     task::{Task, TaskOutput},
 };
@@ -64,12 +64,23 @@ impl From<SmallBundle> for PackedOutputs {
     }
 }
 
-enum Content {
+/// The bytes of a packed bundle.
+pub(super) enum Content {
     Inline(Bytes),
     Streamed(Source),
 }
 
-enum Source {
+impl Content {
+    /// The content of a file that holds a whole bundle. Blocking.
+    pub fn of(file: File, size: u64) -> io::Result<Self> {
+        Ok(match size {
+            ..=MAX_INLINE_BYTES => Self::Inline(read(&file, 0, size)?),
+            _ => Self::Streamed(Source::File(Arc::new(file.into()))),
+        })
+    }
+}
+
+pub(super) enum Source {
     File(Arc<ScratchFile>),
     /// The disk was too full for a scratch file, so the bundle is packed again during the upload.
     Repacked(Arc<Packer>),
@@ -78,7 +89,7 @@ enum Source {
 /// Reads the next chunk of a bundle, given its offset and length. Blocking.
 type ChunkReader = Box<dyn FnMut(u64, u64) -> io::Result<Bytes> + Send>;
 
-struct Packer {
+pub(super) struct Packer {
     private: PathBuf,
     outputs: Outputs,
     program: Program,
@@ -150,10 +161,10 @@ impl Packer {
         let Some((digest, size, unpacked, files)) = output.bundle else {
             return Ok(PackedOutputs { bundle: None, missing: output.missing, warnings: output.warnings });
         };
-        let content = match size {
-            _ if !output.is_written => Content::Streamed(Source::Repacked(Arc::new(self))),
-            ..=MAX_INLINE_BYTES => Content::Inline(read(&file, 0, size)?),
-            _ => Content::Streamed(Source::File(Arc::new(file.into()))),
+        let content = if output.is_written {
+            Content::of(file, size)?
+        } else {
+            Content::Streamed(Source::Repacked(Arc::new(self)))
         };
         let bundle = Some((Bundle { digest, size, unpacked, files }, content));
         Ok(PackedOutputs { bundle, missing: output.missing, warnings: output.warnings })
@@ -206,7 +217,7 @@ impl Source {
 }
 
 /// Uploads a bundle with one call. The node replies with the offset from which it needs the data.
-async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content: &Content) -> Result<(), Status> {
+pub(super) async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content: &Content) -> Result<(), Status> {
     let (data, source) = match content {
         Content::Inline(data) => (data.clone(), None),
         Content::Streamed(source) => (Bytes::new(), Some(source)),
@@ -253,7 +264,8 @@ async fn send(
     };
 
     while offset < size {
-        tries.attempt.set_transfer(Some(progress("uploading outputs", offset, size)));
+        let action = if tries.purpose == Purpose::Files { "uploading outputs" } else { "uploading the checkpoint" };
+        tries.show(progress(action, offset, size));
 
         // Read and encode a chunk on a blocking thread, which hands the reader back.
         let len = CHUNK_BYTES.min(size - offset);

@@ -29,7 +29,7 @@ pub const COMMAND: &str = "move-files";
 const MAX_MESSAGE_BYTES: usize = 1_000;
 const MAX_WARNINGS: usize = 5;
 /// The limits of outputs that are packed in memory.
-const MAX_MEMORY_BYTES: u64 = 1 << 20;
+pub(super) const MAX_MEMORY_BYTES: u64 = 1 << 20;
 const MAX_MEMORY_FILES: u64 = 100;
 /// The folder of an upload that holds per-task files. Each task of an array gets only the entry named after its number.
 pub const TASKS_FOLDER: &str = ".hodei-tasks";
@@ -93,7 +93,7 @@ impl Task {
         stop: &CancellationToken,
     ) -> Result<TaskOutput, TransferError> {
         let Some(user) = user else { return self.run(file, stop) };
-        helper::run((program, COMMAND), user, self, file, stop)?.map_err(|status| {
+        helper::run((program, COMMAND), Some(user), self, file, stop)?.map_err(|status| {
             TransferError::Transient(format!("the file transfer helper exited unexpectedly ({status})"))
         })?
     }
@@ -119,7 +119,7 @@ pub fn main() -> ExitCode {
 }
 
 /// The job's working directory. Fails if the job has removed it or replaced it with a symlink.
-fn folder(private: &Path) -> Result<PathBuf, TransferError> {
+pub(super) fn folder(private: &Path) -> Result<PathBuf, TransferError> {
     let folder = private.join(FOLDER);
     if [private, &folder].iter().all(|dir| fs::symlink_metadata(dir).is_ok_and(|found| found.is_dir())) {
         return Ok(folder);
@@ -198,13 +198,13 @@ fn pack(
     Ok(output)
 }
 
-fn truncated(mut message: String) -> String {
+pub(super) fn truncated(mut message: String) -> String {
     message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
     message
 }
 
 /// Classifies a bundle error. Paths in the message are made relative to the job's working directory.
-fn classify_error(error: &Error, dir: &Path) -> TransferError {
+pub(super) fn classify_error(error: &Error, dir: &Path) -> TransferError {
     let message = truncated(error.to_string().replace(&format!("{}/", dir.display()), ""));
     match error {
         _ if error.is_no_space() => TransferError::NoSpace(message),

@@ -20,13 +20,13 @@ use crate::host::{disk, job_dir::User, socket::Socket};
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs a task in a new process as `user`, and returns its answer. Blocking. The process is killed if `stop` is
-/// cancelled or the calling thread exits.
+/// Runs a task in a new process as `user`, or as the agent's user for `None`, and returns its answer. Blocking. The
+/// process is killed if `stop` is cancelled or the calling thread exits.
 ///
 /// The inner error is the status of a process that has exited without an answer.
 pub fn run<Answer: DeserializeOwned>(
     (program, subcommand): (&Program, &str),
-    user: &User,
+    user: Option<&User>,
     task: &impl Serialize,
     file: &File,
     stop: &CancellationToken,
@@ -70,10 +70,11 @@ pub fn main<Task: DeserializeOwned, Output: Serialize, Error: Serialize + From<i
     let serve = |agent: &Socket| {
         let descriptors = agent.receive()?.and_then(|request| <[_; 2]>::try_from(request.descriptors).ok());
         let [request, file] = descriptors.ok_or_else(|| io::Error::other("received no task"))?;
-        let (user, task) = serde_json::from_slice(&disk::read_all(&request.into())?).map_err(io::Error::other)?;
+        let (user, task): (Option<User>, _) =
+            serde_json::from_slice(&disk::read_all(&request.into())?).map_err(io::Error::other)?;
 
         // Change the user first, because that clears the parent-death signal.
-        let changed = become_user(&user).and_then(|()| die_with_parent());
+        let changed = user.as_ref().map_or(Ok(()), become_user).and_then(|()| die_with_parent());
         changed.map_err(|error| refused(format!("cannot run as the job's user: {error}")))?;
 
         if agent.is_open() { work(task, file.into()) } else { Err(io::Error::other("the agent is gone").into()) }

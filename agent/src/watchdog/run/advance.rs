@@ -157,8 +157,9 @@ impl Watchdog {
     }
 
     fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, lease_deadline: BootTime, now: BootTime) {
+        let killed_others = !job.tree.has_only_main();
         job.tree.kill();
-        let end = job.reap(cause);
+        let end = JobEnd { killed_others, ..job.reap(cause) };
         self.check_killed(KilledJob { job, end, lease_deadline, backoff: POLL_BACKOFF, check_at: now }, now);
     }
 

@@ -1,6 +1,11 @@
 //! Handles the watchdog's connection to the agent, and carries out the agent's orders.
 
-use std::{io, os::fd::OwnedFd, time::Duration};
+use std::{
+    fs::File,
+    io::{self, Write as _},
+    os::fd::OwnedFd,
+    time::Duration,
+};
 
 use super::{KilledJob, Phase, Watchdog, send_report};
 use crate::{
@@ -10,7 +15,7 @@ use crate::{
         ends::EndedAttempt,
         final_report::AttemptOutcome,
         launch::OrderEffect,
-        wire::{Addressed, Order, Report},
+        wire::{Addressed, Cause, Order, Report},
     },
 };
 
@@ -68,6 +73,7 @@ impl Watchdog {
             Order::Launch => self.enqueue(attempt, bytes.get(end + 1..).unwrap_or_default(), descriptors),
             Order::Adopt => self.adoption_deadline = Some(BootTime::now().plus(FINAL_REPORTS_TIMEOUT)),
             Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
+            Order::Probe => self.answer_probe(&attempt, descriptors),
             Order::Forget => self.ends.forget(&attempt),
             Order::Evict => self.evict(),
             // The job is about to start, so there is no need to withdraw it.
@@ -85,6 +91,20 @@ impl Watchdog {
                 self.apply_order(order, BootTime::now());
             }
             OrderEffect::NotQueued | OrderEffect::StillQueued => {}
+        }
+    }
+
+    /// Handles [`Order::Probe`].
+    fn answer_probe(&mut self, attempt: &str, mut descriptors: Vec<OwnedFd>) {
+        let Phase::Running(job, termination) = &mut self.phase else { return };
+        let is_stopping = self.signals.has_sigterm || *termination.cause() != Cause::Exited;
+        if attempt != self.attempt || is_stopping || job.tree.main_has_ended() {
+            return;
+        }
+
+        // The socket is empty, so this does not block.
+        if let Some(socket) = descriptors.pop() {
+            let _ = File::from(socket).write_all(b"\n");
         }
     }
 

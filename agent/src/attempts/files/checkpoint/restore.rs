@@ -1,0 +1,97 @@
+//! Prepares the checkpoint directory before the job starts.
+
+use std::{
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use hodei_proto::v1::{Checkpoint, PlacedBundle};
+use tokio_util::sync::CancellationToken;
+
+use super::task::{Action, Directory, Processes, SaveError};
+use crate::{
+    attempts::{
+        attempt::Attempt,
+        files::{Destination, Files, TransferError},
+    },
+    store::checkpoint::CheckpointDir,
+};
+
+impl Files {
+    /// Creates the directory, or replaces it with the first of `checkpoints` that can be read. Says in the job's log
+    /// which one that is, and notes in `dir` that the content is not new. The job's other inputs must be unpacked.
+    pub async fn restore(
+        &self,
+        attempt: &Attempt,
+        private: &Path,
+        dir: &mut CheckpointDir,
+        checkpoints: &[Checkpoint],
+        stop: &CancellationToken,
+    ) -> Result<(), TransferError> {
+        let directory = Directory::new(private, dir, &self.program);
+        if checkpoints.is_empty() {
+            directory.run(Action::Create).await?;
+            attempt.remark("starting without a checkpoint");
+        } else {
+            let restored = self.unpack_newest(attempt, &directory, dir, checkpoints, stop).await?;
+            attempt.remark(&format!("resuming from {}", describe(restored, attempt)));
+        }
+
+        // Content that cannot be inspected cannot be saved either. The first periodic inspection says why.
+        let content = directory.run(Action::Inspect(Processes::Absent)).await;
+        dir.known = content.ok().map(|content| content.fingerprint);
+        Ok(())
+    }
+
+    async fn unpack_newest<'a>(
+        &self,
+        attempt: &Attempt,
+        directory: &Directory,
+        dir: &CheckpointDir,
+        checkpoints: &'a [Checkpoint],
+        stop: &CancellationToken,
+    ) -> Result<&'a Checkpoint, TransferError> {
+        let destination = Destination { private: directory.private(), user: dir.user.as_ref(), kept: &[] };
+        let mut cause = String::new();
+
+        for checkpoint in checkpoints {
+            cause = "no node has it".to_owned();
+            if !checkpoint.lost {
+                directory.run(Action::Clear).await?;
+                let placed = PlacedBundle {
+                    bundle: checkpoint.bundle.clone(),
+                    job_id: checkpoint.job_id.clone(),
+                    folder: dir.path.clone(),
+                    ..PlacedBundle::default()
+                };
+                match self.fetch_uncached(attempt, placed, destination, stop).await {
+                    Ok(()) => return Ok(checkpoint),
+                    Err(TransferError::Permanent(message) | TransferError::Damaged(message)) => cause = message,
+                    Err(error) => return Err(error),
+                }
+            }
+            attempt.remark(&format!("warning: cannot restore {}: {cause}", describe(checkpoint, attempt)));
+        }
+
+        Err(TransferError::Permanent(format!(
+            "the job's checkpoints are lost ({cause}); to start without one, use `job retry --resume none`"
+        )))
+    }
+}
+
+impl From<SaveError> for TransferError {
+    fn from(error: SaveError) -> Self {
+        match error {
+            SaveError::Busy(message) => Self::Transient(message),
+            SaveError::Failed(error) => error,
+        }
+    }
+}
+
+fn describe(checkpoint: &Checkpoint, attempt: &Attempt) -> String {
+    let saved_at = UNIX_EPOCH + Duration::from_millis(checkpoint.saved_at_ms.unsigned_abs());
+    let saved_at = humantime::format_rfc3339_seconds(saved_at);
+    let is_inherited = checkpoint.job_id != attempt.wire.job_id;
+    let job = if is_inherited { format!(" of job {}", checkpoint.job_id) } else { String::new() };
+    format!("the checkpoint that attempt {}{job} saved at {saved_at}", checkpoint.attempt)
+}
