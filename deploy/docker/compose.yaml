@@ -27,8 +27,8 @@ x-agent: &agent
     bootstrap:
       condition: service_completed_successfully
   restart: unless-stopped
-  # The drain, and the grace period of jobs that still run then.
-  stop_grace_period: 60s
+  # The drain, the grace period of jobs that still run then, and ten minutes for their uploads.
+  stop_grace_period: 11m
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 

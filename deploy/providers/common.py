@@ -177,7 +177,7 @@ setsid sh watch > /dev/null 2>&1 < /dev/null &
 # Units stop in reverse order, so the network and services such as Docker outlast the drain.
 systemd-run --quiet --no-block --unit=hodei-worker \
   --property="After=network-online.target multi-user.target docker.service cloud-final.service" \
-  --property=Delegate=yes --property=KillMode=mixed --property=OOMPolicy=continue --property=TimeoutStopSec=300 \
+  --property=Delegate=yes --property=KillMode=mixed --property=OOMPolicy=continue --property=TimeoutStopSec=900 \
   --property=TasksMax=infinity --property=LimitNOFILE=1048576 --property="ExecStopPost=/bin/sh $PWD/finish" \
   /bin/sh "$PWD/start" 2>> output
 trap - EXIT

@@ -58,6 +58,10 @@ pub use self::{
 /// The result of a provider call. The future is boxed so that the traits are dyn compatible.
 pub type ProviderFuture<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
+/// The time between SIGTERM and SIGKILL if the engine stops a worker on its own, as when its host is drained. The agent
+/// may need ten minutes to upload its jobs' files. Hodei's own `stop` waits less, because it comes after the uploads.
+const SHUTDOWN_GRACE_PERIOD_SECS: i64 = 660;
+
 pub const KINDS: &[Kind] = &[docker::KIND, kubernetes::KIND, process::KIND, custom::KIND, firecracker::KIND];
 
 impl Kind {

@@ -52,6 +52,7 @@ pub(super) fn body(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus
         // Override the image's stop signal and health check, which are meant for its own entrypoint.
         stop_signal: Some("SIGTERM".to_owned()),
         healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() }),
+        stop_timeout: Some(crate::SHUTDOWN_GRACE_PERIOD_SECS),
         host_config: Some(host(settings, spec, limits, gpus)),
         ..ContainerCreateBody::default()
     }

@@ -47,8 +47,8 @@ use crate::{
     WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, worker_name,
 };
 
-/// How long a kubelet may take to stop a worker: the agent's grace period, plus time to notice the deadline.
-const STOP_TIMEOUT: Duration = Duration::from_secs(pod::STOP_GRACE_PERIOD_SECS as u64 + 15);
+/// How long a kubelet may take to stop a worker that has nothing left to upload.
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 /// The longest time that a Pod may wait for capacity. It must be below five minutes, after which Hodei gives up on a
 /// worker that makes no progress.
 const MAX_NODE_WAIT: Duration = Duration::from_secs(240);

@@ -13,8 +13,6 @@ pub(super) const WORKER_ID_LABEL: &str = "hodei.worker.id";
 pub(super) const CONTAINER: &str = "worker";
 /// The resource that NVIDIA's device plugin offers.
 pub(super) const GPU: &str = "nvidia.com/gpu";
-/// The time between SIGTERM and SIGKILL.
-pub(super) const STOP_GRACE_PERIOD_SECS: u32 = 30;
 /// The agent's path in `agent_image`.
 const AGENT_SOURCE: &str = "/hodei-agent";
 /// The directory of the agent binary in workers.
@@ -114,7 +112,7 @@ fn defaults(settings: &Settings) -> Value {
         "spec": {
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": STOP_GRACE_PERIOD_SECS,
+            "terminationGracePeriodSeconds": crate::SHUTDOWN_GRACE_PERIOD_SECS,
             "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}},
             "initContainers": [{
                 "name": "hodei-agent",
