@@ -3,8 +3,9 @@
 # `files` with rsync, `python` with Ray, Dask and loky; these need root, and are no part of `all`. All systems keep their
 # data on the disk of this repository. `fleet` measures large clusters; it needs 20 GB of memory and 20,000 open files for each process,
 # and is no part of `all` either. Nor are `page` and `timing`, which enforce the time limits of the dashboard's and the Rust tests.
+# `checkpoint`, which compares a checkpoint of `--mib` with the same file as an output, also runs only if you name it.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|squeue|backup|python|page|timing|fleet] [OPTION…]      see --help
+# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|checkpoint|squeue|backup|python|page|timing|fleet] [OPTION…]      see --help
 #        scripts/bench.sh replay LOG.swf[.gz|.xz] [OPTION…]      runs a cluster's log through the scheduler, beside EASY backfill
 #        scripts/bench.sh planning      the CPU time of planning a long queue, with one timeout and with individual ones
 #

@@ -41,27 +41,28 @@ pub async fn run(plan: Plan, checkout: &Path) -> String {
     table::render(&["", "median", "beside", "ratio"], &rows)
 }
 
-async fn start() -> Cluster {
+pub(super) async fn start() -> Cluster {
     let mut cluster = Cluster::start(3).await;
     cluster.agent(&[0, 1, 2], &["--capacity", &SLOTS.to_string()]).await;
     cluster
 }
 
 /// The seconds that a command takes.
-fn time(mut command: Command) -> f64 {
+pub(super) fn time(mut command: Command) -> f64 {
     let begun = Instant::now();
     let output = command.output().expect("the command starts");
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     begun.elapsed().as_secs_f64()
 }
 
-fn write_random(path: &Path, len: u64) {
+pub(super) fn write_random(path: &Path, len: u64) {
     let mut random = File::open("/dev/urandom").expect("Linux has it").take(len);
     io::copy(&mut random, &mut File::create(path).expect("a file can be made")).expect("the disk has room");
 }
 
-fn peak_mib(pid: impl std::fmt::Display) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
+/// 0 if the process has exited.
+pub(super) fn peak_mib(pid: impl std::fmt::Display) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim_end_matches("kB").trim().parse().ok());
     kib.unwrap_or(0_u64) / 1024
 }

@@ -17,6 +17,7 @@
 //! - [`http`]: the HTTP API compared with gRPC, a page of a long list, and logs as event streams.
 //! - [`logs`]: lines per second compared with a pipe, and the delay of a line and of a key's echo.
 //! - [`files`]: files in and out of jobs, compared with `rsync` and with tasks that print.
+//! - [`checkpoint`]: time and memory to save a large checkpoint, compared with the same file as an output.
 //! - [`squeue`]: Slurm's commands that list many jobs.
 //! - [`backup`]: a backup of many jobs, submissions meanwhile, and the restore.
 //! - [`fleet`]: thousands of real and simulated workers, a million running jobs, and the death of their leader.
@@ -25,6 +26,7 @@
 //! - [`machine`]: the hardware, and how busy the machine was.
 
 pub mod backup;
+pub mod checkpoint;
 pub mod cpu;
 pub mod etcd;
 pub mod failover;

@@ -4,7 +4,8 @@ use std::{env, path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
 use hodei_tools::bench::{
-    backup, failover, files, fleet, http, images, logs, machine, nomad, noop, squeue, started, submit, table,
+    backup, checkpoint, failover, files, fleet, http, images, logs, machine, nomad, noop, squeue, started, submit,
+    table,
 };
 
 /// The allocator that nodes use, so that the clients cost no more than they do.
@@ -44,6 +45,8 @@ enum Command {
     Logs(Options),
     /// Files in and out of jobs, compared with rsync over ssh. Needs root
     Files(Options),
+    /// Saving a large file as a checkpoint, compared with returning it as an output. No part of `all`
+    Checkpoint(Options),
     /// Slurm's `squeue` and `sacct` of many jobs
     Squeue(Options),
     /// A backup of many jobs, and its restore
@@ -98,7 +101,7 @@ struct Options {
     /// The number of lines in the log that `http` and `logs` read
     #[arg(long, default_value_t = 2_000_000)]
     lines: u64,
-    /// The size of the large file of `files`, in MiB
+    /// The size of the large file of `files` and `checkpoint`, in MiB
     #[arg(long, default_value_t = 1_024)]
     mib: u32,
     /// Measures Hodei without etcd
@@ -140,6 +143,7 @@ fn main() -> std::io::Result<()> {
         Command::Http(options) => run(|| api(&options)),
         Command::Logs(options) => run(|| output(&options)),
         Command::Files(options) => run(|| transfers(&options)),
+        Command::Checkpoint(options) => run(|| checkpoints(&options)),
         Command::Squeue(options) => run(|| listings(&options)),
         Command::Backup(options) => run(|| backups(&options)),
         Command::Fleet(plan) => run(|| async {
@@ -216,6 +220,12 @@ async fn transfers(options: &Options) {
     let plan = files::Plan { rounds: options.rounds, mib: options.mib, tasks: options.jobs };
     let table = files::run(plan, &env::current_dir().expect("there is a working directory")).await;
     println!("\n## Files, three nodes, one agent; the large file has {} MiB\n\n{table}", plan.mib);
+}
+
+async fn checkpoints(options: &Options) {
+    let table = checkpoint::run(options.mib, options.rounds).await;
+    println!("\n## A file of {} MiB as a checkpoint and as an output, three nodes, one agent\n\n{table}", options.mib);
+    println!("Medians of {} rounds, in turns, from the submission to the job's end.", options.rounds);
 }
 
 async fn beside_nomad(options: &Options) {
