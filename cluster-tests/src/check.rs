@@ -1,4 +1,4 @@
-//! Checkers judge whether a history keeps the product's promises: what must always hold (S1 to S19), and what must
+//! Checkers judge whether a history keeps the product's promises: what must always hold (S1 to S20), and what must
 //! happen in time (L1 to L9).
 //!
 //! A checker is a pure function from [`Evidence`] to findings, which it adds to a [`Judge`]. It has no access to a
@@ -26,6 +26,7 @@
 //! | [`identity`] | S15: a removed identity is never served again |
 //! | [`planned`] | S18: a job starts after those that it needs, and no limit is exceeded |
 //! | [`flows`] | S19: outputs are exact or reported as removed; L9: work goes on while a fault lasts |
+//! | [`checkpoints`] | S20: an attempt resumes from the newest recorded checkpoint; an ended attempt records none |
 //! | [`damage`] | S16: a node with damaged files repairs them, is replaced or ends; it never serves wrong data |
 //! | [`liveness`] | L1 to L8: what must happen in time after faults are healed |
 //! | [`coverage`] | the run did what it was planned to do |
@@ -34,6 +35,7 @@
 //! unless the run requires that checker or one of its promises.
 
 pub mod automaton;
+pub mod checkpoints;
 pub mod coverage;
 pub mod damage;
 mod early;
@@ -236,6 +238,7 @@ pub const CHECKERS: &[Checker] = checkers! {
     identity: "S15",
     planned: "S18",
     flows: "S19 L9",
+    checkpoints: "S20",
     damage: "S16",
     liveness: "L1-L8",
     coverage: "run",

@@ -20,6 +20,7 @@ mod evidence;
 mod note;
 mod operation;
 mod record;
+mod training;
 
 use std::{
     collections::BTreeSet,
@@ -41,6 +42,7 @@ pub use self::{
     note::*,
     operation::*,
     record::{Body, Kind, Record},
+    training::{Content, Training, Version},
 };
 
 /// The time in nanoseconds of `CLOCK_MONOTONIC`.

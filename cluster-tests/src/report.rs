@@ -24,7 +24,7 @@ pub struct Summary {
     valid: bool,
     /// Checkers whose verdict was not valid.
     bad: Vec<&'static str>,
-    /// How often a safety promise (S1 to S19) was broken.
+    /// How often a safety promise (S1 to S20) was broken.
     violations: usize,
     /// How often the checker `set` found a lost job, or one that should not exist.
     lost: usize,
@@ -199,7 +199,7 @@ pub fn bars(summaries: &[Summary]) -> Vec<String> {
         ("attempts in reused processes", sum(|run| run.reused)),
         ("tokens raced across a cut", sum(|run| run.raced)),
         ("power cuts", cuts.map(|span| span.nodes).sum()),
-        ("violations of S1-S19", sum(|run| run.violations)),
+        ("violations of S1-S20", sum(|run| run.violations)),
         ("acknowledged writes lost", sum(|run| run.lost)),
     ];
     let promises: BTreeSet<&str> = summaries.iter().flat_map(|run| run.promises.iter().copied()).collect();
@@ -369,7 +369,7 @@ mod tests {
             "failpoints: vote::after-save",
             "promises judged: L8",
             "power cuts: 4",
-            "violations of S1-S19: 1",
+            "violations of S1-S20: 1",
         ];
         assert!(wanted.iter().all(|bar| bars.contains(&format!("bar: {bar}"))), "{bars:?}");
     }

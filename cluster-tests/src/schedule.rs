@@ -17,7 +17,7 @@ const FAULT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_500..=5_000;
 /// The promises that every run allows checkers to judge.
 const ALWAYS: &[&str] = &[
     "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "S10", "S11", "S12", "S13", "S14", "S15", "S17", "S18",
-    "S19", "L1", "L2", "L3", "L5",
+    "S19", "S20", "L1", "L2", "L3", "L5",
 ];
 /// The same under lasting faults.
 const LASTING: &[&str] = &["S11", "S12", "S19", "L9"];

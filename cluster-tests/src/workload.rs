@@ -16,6 +16,7 @@ pub mod polls;
 pub mod printer;
 pub mod probes;
 pub mod tokens;
+pub mod training;
 pub mod waits;
 pub mod witnessed;
 

@@ -20,7 +20,7 @@ const STALLS: [u32; 3] = [1_000, 100, 15];
 pub enum Workload {
     /// The clients of the runs of real processes, with all checkers. Retention comes last
     Jobs,
-    /// Pipelines with arrays, gangs and files, beside jobs for backfill. Cancels and retention go on during the faults
+    /// Pipelines with arrays, gangs and files, beside jobs for backfill and a preempted training. Cancels and retention go on during the faults
     Batch,
 }
 

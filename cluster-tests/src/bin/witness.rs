@@ -3,14 +3,18 @@
 //! `witness DIR --for-ms N` takes the lock `DIR/JOB.lock`. It appends `start`, a `beat` every 10 ms, and `end` to
 //! `DIR/witness-JOB.jsonl`, as lines of a history with times of `CLOCK_MONOTONIC`. It also prints lines from a seed on
 //! both streams. If another attempt has the lock, it appends `refused`. As a warm process, it does all that for each attempt.
+//!
+//! `witness DIR --train` instead records which checkpoint it finds, and writes new ones until it gets SIGTERM.
 
 use std::{
     collections::HashMap,
-    fs::{File, OpenOptions},
+    fs::{self, File, OpenOptions},
     io::{self, Write as _},
     os::fd::RawFd,
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::mpsc,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -18,16 +22,23 @@ use anyhow::Context as _;
 use clap::Parser;
 use cluster_tests::{
     check::logs::seeded::Lines,
-    history::{Body, Mark, MarkKind, Note, Record, now_ns},
+    history::{Body, Content, Mark, MarkKind, Note, Record, Training, Version, now_ns},
+    workload::training,
 };
 use nix::{
     fcntl::{Flock, FlockArg},
-    sys::socket::{MsgFlags, recv, send},
+    sys::{
+        signal::{SigSet, Signal},
+        socket::{MsgFlags, recv, send},
+    },
 };
 use serde::Deserialize;
 use serde_json::json;
 
 const BEAT_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a checkpoint is half written, and how long it is complete.
+const WRITE_DURATION: Duration = Duration::from_millis(300);
+const STEP_DURATION: Duration = Duration::from_millis(1_100);
 /// The exit code if another attempt has the lock.
 const REFUSED: u8 = 99;
 
@@ -37,8 +48,11 @@ struct Options {
     /// The folder for the lock and the records
     dir: PathBuf,
     /// How many milliseconds the job runs
-    #[arg(long)]
+    #[arg(long, default_value_t = 0)]
     for_ms: u64,
+    /// Write checkpoints until SIGTERM
+    #[arg(long)]
+    train: bool,
     /// How many lines the job prints every 10 ms
     #[arg(long, default_value_t = 1)]
     lines: u64,
@@ -66,7 +80,13 @@ struct NextAttempt {
 
 fn main() -> anyhow::Result<ExitCode> {
     let options = Options::parse();
-    let (mut variables, mut is_reused): (Variables, _) = (std::env::vars().collect(), false);
+    let mut variables: Variables = std::env::vars().collect();
+    let mut is_reused = false;
+    if options.train {
+        train(Witness::new(&options.dir, &variables, is_reused)?)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
     loop {
         let code = attempt(&options, Witness::new(&options.dir, &variables, is_reused)?)?;
         let Some(socket) = variables.get("HODEI_WARM_FD") else { return Ok(code.into()) };
@@ -104,10 +124,41 @@ fn attempt(options: &Options, mut witness: Witness) -> anyhow::Result<u8> {
     while begun.elapsed() < Duration::from_millis(options.for_ms) {
         witness.mark(MarkKind::Beat)?;
         is_heard = is_heard && witness.print(options.lines).is_ok();
-        std::thread::sleep(BEAT_INTERVAL);
+        thread::sleep(BEAT_INTERVAL);
     }
     witness.mark(MarkKind::End)?;
     Ok(options.code)
+}
+
+/// Writes each checkpoint slowly and in place, so that a kill or a careless copy tears it.
+fn train(mut witness: Witness) -> anyhow::Result<()> {
+    let signals = SigSet::from(Signal::SIGTERM);
+    signals.thread_block()?;
+    let (stop, stopped) = mpsc::channel();
+    thread::spawn(move || stop.send(signals.wait()));
+
+    let attempt = witness.attempt;
+    let path = Path::new(training::DIRECTORY).join(training::FILE);
+    let found = if path.exists() { training::decode(&witness.job, &fs::read(&path)?) } else { Content::Empty };
+    witness.note(Note::Training(Training::Resumed { attempt, found }))?;
+
+    for step in 1..u32::MAX {
+        let version = Version { attempt, step };
+        witness.note(Note::Training(Training::Written(version)))?;
+        let bytes = training::encode(&witness.job, version);
+        let (first_half, second_half) = bytes.split_at(bytes.len() / 2);
+
+        let mut file = File::create(&path)?;
+        file.write_all(first_half)?;
+        thread::sleep(WRITE_DURATION);
+        file.write_all(second_half)?;
+        drop(file);
+
+        if stopped.recv_timeout(STEP_DURATION).is_ok() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 impl Witness {
@@ -126,13 +177,16 @@ impl Witness {
         })
     }
 
-    /// Writes a mark with a single write, so that marks of two attempts cannot mix.
     fn mark(&mut self, mark: MarkKind) -> anyhow::Result<()> {
         // The lines that are counted here have left this process. So a beat tells how many lines the log must hold,
         // even if there is no end.
         let lines = matches!(mark, MarkKind::Beat | MarkKind::End).then_some(self.lines);
         let (attempt, fence, worker) = (self.attempt, self.fence, self.worker.clone());
-        let note = Note::Witness(Mark { mark, attempt, fence, worker, lines, is_reused: self.is_reused });
+        self.note(Note::Witness(Mark { mark, attempt, fence, worker, lines, is_reused: self.is_reused }))
+    }
+
+    /// Appends a note with a single write, so that notes of two attempts cannot mix.
+    fn note(&mut self, note: Note) -> anyhow::Result<()> {
         let mut line = serde_json::to_vec(&Record::new(now_ns(), 0, &self.job, Body::Note(note)))?;
         line.push(b'\n');
         self.marks.write_all(&line)?;

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::operation::{Capacity, JobState, JobView};
+use super::{
+    operation::{Capacity, JobState, JobView},
+    training::Training,
+};
 
 /// Something that was observed or done. "The process" is the field `proc` of the record, "the key" its field `key`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +47,8 @@ pub enum Note {
     LogRead(LogRead),
     /// A step in the life of a pipeline that passes files; the key is the pipeline.
     Flow(Flow),
+    /// A checkpoint is written, saved, restored or read; the key is the job.
+    Training(Training),
     /// The processes, directories and other things of jobs that were found on the machine.
     Inventory(Inventory),
     /// A failure that the driver of the run noticed.

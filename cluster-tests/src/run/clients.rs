@@ -14,7 +14,7 @@ use super::{
     task::Task,
 };
 use crate::workload::{
-    events, identities, jobs, keys, late, long_job, planned, polls, printer, tokens, waits, witnessed,
+    events, identities, jobs, keys, late, long_job, planned, polls, printer, tokens, training, waits, witnessed,
 };
 
 /// How long clients go on as before after faults are healed.
@@ -80,6 +80,8 @@ impl Clients {
         readers.tasks.extend(streams.enumerate().map(|(index, (pace, kinds))| {
             Task::spawn(format!("reader {index} of events"), events::follow(context.clone(), index, pace, kinds))
         }));
+
+        let trainer = training::run(context.clone(), Uuid::now_v7().to_string(), training::spec(context));
         Self {
             readers,
             submitters: (0..SUBMITTERS)
@@ -90,6 +92,7 @@ impl Clients {
                     Task::spawn("the race for keys", keys::race(context.clone())),
                     Task::spawn("the submitter of planned jobs", planned::submit(context.clone())),
                     Task::spawn("the owner of the job that prints without end", printer::run(context.clone())),
+                    Task::spawn("the owner of the training", trainer),
                 ])
                 .collect(),
             witnessed: Task::spawn("the submitter of witnessed jobs", witnessed::submit(context.clone())),

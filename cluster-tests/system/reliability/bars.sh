@@ -40,9 +40,9 @@ further attempts witnessed | 50 | soak
 attempts in reused processes | 50 | soak
 runs under faults | 50 | soak
 green runs in a row | 50 | soak | longest
-promises judged | 25 | soak
+promises judged | 26 | soak
 runs that were not valid | none | all | timed
-violations of S1-S19 | none | all
+violations of S1-S20 | none | all
 known-bad histories | 54 | mutants
 deliberate bugs caught | 24 | mutants
 deliberate bugs caught in runs | 25 | mutants-in-runs

@@ -2,6 +2,7 @@
 
 mod backfill;
 pub mod flows;
+mod preemptions;
 mod reads;
 
 use std::{sync::Arc, time::Duration};
@@ -37,15 +38,15 @@ const FLOW_USERS: usize = 3;
 /// The checkers that can judge the history of this workload.
 pub fn checkers(workload: Workload) -> impl Iterator<Item = &'static Checker> {
     // The others require that no job is removed.
-    let with_retention = ["order", "raft", "hash", "flows", "liveness", "coverage"];
+    let with_retention = ["order", "raft", "hash", "flows", "checkpoints", "liveness", "coverage"];
     CHECKERS.iter().filter(move |checker| workload == Workload::Jobs || with_retention.contains(&checker.name))
 }
 
 /// The promises that each run of this workload must allow checkers to judge.
 pub fn promises(workload: Workload) -> &'static str {
     match workload {
-        Workload::Jobs => "S1 S2 S3 S5 S6 S7 S9 S10 S11 S12 S13 S14 S15 S18 S19 L1 L2 L3 L5",
-        Workload::Batch => "S11 S12 S19 L1 L3",
+        Workload::Jobs => "S1 S2 S3 S5 S6 S7 S9 S10 S11 S12 S13 S14 S15 S18 S19 S20 L1 L2 L3 L5",
+        Workload::Batch => "S11 S12 S19 S20 L1 L3",
     }
 }
 
@@ -87,9 +88,12 @@ async fn run_batch(world: &World) {
     if let Some(age_ms) = world.plan.retention_ms {
         set_retention(context, age_ms).await;
     }
+
+    let workers = world.agents.borrow().iter().map(|agent| agent.worker.clone()).collect();
     let others = [
         Task::spawn("the owner of wide jobs", backfill::submit(context.clone(), backfill::WIDE)),
         Task::spawn("the owner of narrow jobs", backfill::submit(context.clone(), backfill::NARROW)),
+        Task::spawn("the owner of the training", preemptions::run(context.clone(), workers)),
     ];
     let users: Vec<_> = start_flows(&flows, FLOW_USERS).chain(others).chain(probes::start(context)).collect();
     sleep(WARM_UP_PERIOD).await;

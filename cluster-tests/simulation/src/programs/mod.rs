@@ -2,6 +2,8 @@
 //!
 //! The programs see what really runs. So they report a worker that runs more than it has room for, and two attempts of a job at once.
 
+mod training;
+
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
@@ -13,6 +15,7 @@ use cluster_tests::{
     check::logs::seeded::Lines,
     history::{Capacity, InventoryItem, Mark, MarkKind, Note},
     run::{context::RunContext, world::DRIVER},
+    workload,
 };
 use futures::FutureExt as _;
 use hodei_fleet::{
@@ -20,7 +23,10 @@ use hodei_fleet::{
     sleep_duration,
 };
 use hodei_proto::v1::{AttemptRef, JobSpec, SmallBundle, command::Kind, file_selector::Of};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 use tonic::{Code, Status, transport::Channel};
 
 use crate::files::{self, Files, Packed, SMALL_BYTES};
@@ -39,6 +45,8 @@ pub struct Programs {
     running: RefCell<BTreeMap<String, Running>>,
     /// For each round of a gang, by its array and its fence: the ranks that have arrived.
     rounds: RefCell<BTreeMap<(String, u64), BTreeSet<String>>>,
+    /// The saves of checkpoints, which outlive their attempts.
+    saves: RefCell<JoinSet<()>>,
 }
 
 struct Running {
@@ -70,7 +78,7 @@ struct Attempt {
 
 impl Programs {
     pub fn new(context: RunContext) -> Rc<Self> {
-        Rc::new(Self { context, running: RefCell::default(), rounds: RefCell::default() })
+        Rc::new(Self { context, running: RefCell::default(), rounds: RefCell::default(), saves: RefCell::default() })
     }
 
     pub fn on(self: &Rc<Self>, worker: &str, offered: Capacity) -> Program {
@@ -135,6 +143,7 @@ impl Attempt {
     async fn execute(&self) -> Option<Packed> {
         match self.spec.command.as_ref()?.kind.as_ref()? {
             Kind::Script(script) => return Some(self.step_of_flow(script.content.trim()).await),
+            Kind::Shell(_) if self.spec.name == workload::training::NAME => self.train().await,
             Kind::Shell(_) if self.spec.name == "printer" => loop {
                 self.process.print(1, &"x".repeat(4_000));
                 sleep(PRINT_INTERVAL).await;

@@ -1,0 +1,52 @@
+//! A training that holds all memory of its worker, and urgent jobs that need this memory and so preempt it again and again.
+
+use std::time::Duration;
+
+use cluster_tests::{
+    client::shell,
+    run::context::RunContext,
+    workload::{jobs, training},
+};
+use hodei_proto::v1::{Constraint, JobSpec, Resources};
+use uuid::Uuid;
+
+use super::any_client;
+
+const PREEMPTION_INTERVAL: Duration = Duration::from_secs(4);
+
+/// `workers` has the ids of the model agents, in the order of their numbers.
+pub async fn run(context: RunContext, workers: Vec<String>) {
+    let id = Uuid::now_v7().to_string();
+    let mut spec = JobSpec { preemptible: true, resources: Some(all_memory(&context)), ..training::spec(&context) };
+    let retry = spec.retry.get_or_insert_default();
+    retry.preemption = retry.infrastructure;
+
+    tokio::join!(training::run(context.clone(), id.clone(), spec), preempt(&context, &id, &workers));
+}
+
+async fn preempt(context: &RunContext, victim: &str, workers: &[String]) {
+    let (proc, mut rng) = context.process();
+    loop {
+        RunContext::pause(&mut rng, PREEMPTION_INTERVAL).await;
+        if context.is_quiet() {
+            return;
+        }
+        let Ok(mut job) = training::get(&any_client(context), victim).await else { continue };
+        let Some(attempt) = job.attempts.pop() else { continue };
+        let Some(number) = workers.iter().position(|worker| *worker == attempt.worker_id) else { continue };
+
+        let mut urgent =
+            JobSpec { priority: 1, resources: Some(all_memory(context)), ..jobs::patient(shell("sleep", &["1"])) };
+        urgent.constraints.push(Constraint {
+            attribute: "hostname".to_owned(),
+            operator: "=".to_owned(),
+            value: format!("simulated-{number}"),
+        });
+        let id = Uuid::now_v7().to_string();
+        let _ = jobs::queue(context, proc, context.any_node(&mut rng), &id, None, urgent, ("urgent", None)).await;
+    }
+}
+
+fn all_memory(context: &RunContext) -> Resources {
+    Resources { memory_mb: context.offered().memory_mb, ..Resources::default() }
+}

@@ -1,0 +1,184 @@
+//! A job that saves checkpoints until it is cancelled, and its owner, who downloads them. The checker `checkpoints` judges both.
+//!
+//! The job's program is `witness --train`, or its model in the simulation. A checkpoint is one file, whose bytes follow from the job
+//! and the [`Version`].
+
+use std::{io::Cursor, time::Duration};
+
+use hodei_bundle::Reader;
+use hodei_proto::v1::{
+    AttemptRef, BundleRange, Checkpoint, GetJobRequest, Job, JobFiles, JobSpec, ReadBundlesRequest,
+    file_service_client::FileServiceClient,
+};
+use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use tonic::{Code, Status, transport::Channel};
+
+use super::jobs;
+use crate::{
+    Client,
+    client::shell,
+    history::{Content, Note, Training, Version, now_ns},
+    run::context::{RunContext, Witnesses, within},
+};
+
+/// The name of the job.
+pub const NAME: &str = "training";
+/// The checkpoint's directory, and the file in it.
+pub const DIRECTORY: &str = "ckpt";
+pub const FILE: &str = "state";
+/// The sizes of successive checkpoints. Nodes store small and large bundles differently.
+const SIZES: [usize; 4] = [200, 3_000, 70_000, 1_000];
+/// The timeout ends each attempt after one periodic save, so that attempts resume even if no fault hits their worker.
+const TIMEOUT_MS: u64 = 18_000;
+const SAVE_INTERVAL_MS: u64 = 10_000;
+const READ_INTERVAL: Duration = Duration::from_millis(700);
+
+#[must_use]
+pub fn spec(context: &RunContext) -> JobSpec {
+    let Witnesses { program, dir } = context.witnesses();
+    let mut spec = jobs::patient(shell(program, &[dir, "--train"]));
+    let retry = spec.retry.get_or_insert_default();
+    retry.timeout = retry.infrastructure;
+
+    let files =
+        JobFiles { checkpoint: DIRECTORY.to_owned(), checkpoint_every_ms: SAVE_INTERVAL_MS, ..JobFiles::default() };
+    JobSpec { name: NAME.to_owned(), timeout_ms: TIMEOUT_MS, files: Some(files), ..spec }
+}
+
+/// Submits the job and reads its checkpoints, until clients must begin nothing new. Then cancels it, and reads the last checkpoint.
+pub async fn run(context: RunContext, id: String, spec: JobSpec) {
+    let (proc, mut rng) = context.process();
+    while jobs::queue(&context, proc, context.any_node(&mut rng), &id, None, spec.clone(), (NAME, None)).await.is_err()
+    {
+        RunContext::pause(&mut rng, READ_INTERVAL).await;
+    }
+
+    while !context.is_quiet() {
+        if let Ok(job) = read(&context, proc, &mut rng, &id).await
+            && job.finished_at_ms != 0
+        {
+            return context.violation(format!("S20: the training {id} has ended: {:?}", job.reason));
+        }
+        RunContext::pause(&mut rng, READ_INTERVAL).await;
+    }
+
+    // After a lost answer, the job may have ended, and retention may have removed it.
+    let is_over = |status: Status| matches!(status.code(), Code::FailedPrecondition | Code::NotFound);
+    while !jobs::cancel(&context, proc, context.any_node(&mut rng), &id).await.err().is_none_or(is_over) {
+        RunContext::pause(&mut rng, READ_INTERVAL).await;
+    }
+
+    // If the last checkpoint stays unreadable, this client does not end, which is a violation.
+    loop {
+        match read(&context, proc, &mut rng, &id).await {
+            Ok(job) if job.finished_at_ms != 0 => return,
+            Err(ReadError::JobRemoved) => return,
+            _ => RunContext::pause(&mut rng, READ_INTERVAL).await,
+        }
+    }
+}
+
+enum ReadError {
+    JobRemoved,
+    Unavailable,
+}
+
+/// Downloads the job's newest checkpoint from a random node, and records it.
+async fn read(context: &RunContext, proc: u32, rng: &mut SmallRng, id: &str) -> Result<Job, ReadError> {
+    let client = context.client(context.any_node(rng), proc);
+    let asked_ns = now_ns();
+    let job = get(&client, id).await.map_err(|status| match status.code() {
+        Code::NotFound => ReadError::JobRemoved,
+        _ => ReadError::Unavailable,
+    })?;
+
+    let found = download(client.channel(), &job.checkpoints, None).await.map_err(|_| ReadError::Unavailable)?;
+    context.history().note(proc, id, Note::Training(Training::Read { asked_ns, found }));
+    Ok(job)
+}
+
+/// Reads a job without recording that: `wgl` judges only a few dozen reads of each job.
+///
+/// # Errors
+/// The error of the answer.
+pub async fn get(client: &Client, id: &str) -> Result<Job, Status> {
+    let request = GetJobRequest { job: Some(jobs::selector(id)), ..GetJobRequest::default() };
+    let answer = within(client.jobs().get_job(RunContext::ask(request))).await?;
+    Ok(answer.into_inner().job.unwrap_or_default())
+}
+
+/// Downloads the first of these checkpoints, as a user or for an attempt.
+///
+/// # Errors
+/// The error of the answer.
+pub async fn download(
+    channel: Channel,
+    checkpoints: &[Checkpoint],
+    attempt: Option<AttemptRef>,
+) -> Result<Content, Status> {
+    let Some(Checkpoint { bundle, job_id, lost, .. }) = checkpoints.first().cloned() else { return Ok(Content::Empty) };
+    if lost {
+        return Ok(Content::Damaged("no node has it".to_owned()));
+    }
+
+    let range = BundleRange { digest: bundle.unwrap_or_default().digest, job_id: job_id.clone(), offset: 0, length: 0 };
+    let request = ReadBundlesRequest { ranges: vec![range], attempt };
+    let mut chunks = within(FileServiceClient::new(channel).read_bundles(request)).await?.into_inner();
+    let mut bytes = Vec::new();
+    while let Some(chunk) = within(chunks.message()).await? {
+        bytes.extend_from_slice(&chunk.data);
+    }
+
+    Ok(match unpack(&bytes) {
+        Ok(file) => decode(&job_id, &file),
+        Err(error) => Content::Damaged(error.to_string()),
+    })
+}
+
+/// The content of all files in a bundle.
+fn unpack(bundle: &[u8]) -> hodei_bundle::Result<Vec<u8>> {
+    let mut reader = Reader::new(Cursor::new(bundle))?;
+    let index = reader.index().clone();
+    let mut content = Vec::new();
+    for entry in index.entries().iter().filter(|entry| entry.kind == hodei_bundle::Kind::File) {
+        reader.copy(entry, 0..entry.size, &mut content)?;
+    }
+    Ok(content)
+}
+
+/// The file of a checkpoint: a line that identifies it, and random bytes with that line as their seed.
+#[must_use]
+pub fn encode(job: &str, Version { attempt, step }: Version) -> Vec<u8> {
+    let header = format!("{attempt} {step} {job}\n").into_bytes();
+    let mut weights = vec![0; SIZES[step as usize % SIZES.len()]];
+    SmallRng::seed_from_u64(crc32c::crc32c(&header).into()).fill_bytes(&mut weights);
+    [header, weights].concat()
+}
+
+#[must_use]
+pub fn decode(job: &str, file: &[u8]) -> Content {
+    let mut numbers = file.split(|byte| *byte == b' ').map_while(|word| str::from_utf8(word).ok()?.parse::<u32>().ok());
+    let version = numbers.next().zip(numbers.next()).map(|(attempt, step)| Version { attempt, step });
+    match version {
+        Some(version) if file == encode(job, version) => Content::Whole(version),
+        _ => Content::Damaged(format!("{} bytes that begin as {version:?}", file.len())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_exact_file_of_the_job_is_whole() {
+        let version = Version { attempt: 2, step: 7 };
+        let file = encode("a", version);
+        assert_eq!(decode("a", &file), Content::Whole(version));
+
+        let mut flipped = file.clone();
+        flipped[100] ^= 1;
+        for damaged in [Vec::new(), file[..file.len() - 1].to_vec(), flipped, encode("b", version)] {
+            assert!(matches!(decode("a", &damaged), Content::Damaged(_)));
+        }
+    }
+}
