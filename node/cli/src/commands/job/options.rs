@@ -289,7 +289,7 @@ impl Options {
     /// input is reported even if no server can be reached, and before any upload. [`attach_uploads`] adds the uploads.
     pub fn submission(self, file: JobFile, command: Vec<String>) -> Result<QueueJobRequest, Failure> {
         let run_if = self.run_if.clone();
-        let uploads = self.uploads.placeholders();
+        let uploads = self.uploads.clone();
         let is_here = self.here;
         let stdin = self.stdin;
 
@@ -312,6 +312,7 @@ impl Options {
         let idempotency_key = file.idempotency_key.take().unwrap_or_default();
         let id = Uuid::now_v7().to_string();
         let mut spec = file.into_spec();
+        uploads.note_earlier_bundles(&spec);
         if forwards_stdin {
             here::note_sent_input();
             spec.attended = Some(Attended { input: true, ..spec.attended.take().unwrap_or_default() });
@@ -319,7 +320,7 @@ impl Options {
         spec.run_if = run_if.unwrap_or(spec.run_if);
         let request = QueueJobRequest { id, spec: Some(spec), idempotency_key };
 
-        validate(request.clone(), &uploads)?;
+        validate(request.clone(), &uploads.placeholders())?;
         Ok(request)
     }
 

@@ -5,6 +5,7 @@ use std::{
     fs::File,
     io::{self, BufWriter, Write as _},
     path::{Path, PathBuf},
+    sync::Once,
 };
 
 use hodei_api_types::{convert::files, pipelinefile::Plan};
@@ -46,6 +47,21 @@ impl Uploads {
         used.map(|(number, _)| format!("{number:064}")).collect()
     }
 
+    /// Tells the user if `--send` adds to the bundles of a job file. One note covers all jobs of a command.
+    pub fn note_earlier_bundles(&self, spec: &JobSpec) {
+        static NOTED: Once = Once::new();
+
+        let has_bundles = spec.files.as_ref().is_some_and(|files| !files.bundles.is_empty());
+        if has_bundles && !self.send.is_empty() {
+            NOTED.call_once(|| {
+                output::note(
+                    "hodei: --send adds to the job file's `bundles`, so the job also gets files that you have deleted since; \
+                     remove that key to send only the current files",
+                );
+            });
+        }
+    }
+
     /// Rejects a pipeline if one of its jobs cannot receive uploads.
     pub fn check_plan(&self, plan: &Plan) -> Result<(), Failure> {
         plan.jobs.iter().try_for_each(|job| self.check_job(&format!("jobs.{}.", job.name), &job.spec))
@@ -53,6 +69,8 @@ impl Uploads {
 
     /// Rejects a job that cannot receive uploads. `prefix` is prepended to the field name in the error.
     pub fn check_job(&self, prefix: &str, spec: &JobSpec) -> Result<(), Failure> {
+        self.note_earlier_bundles(spec);
+
         let mut spec = spec.clone();
         files::add_bundles(&mut spec, &self.placeholders());
         files::check_directory(&spec)
