@@ -4,6 +4,7 @@ import codecs
 import os
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
@@ -105,12 +106,22 @@ class Cluster:
         *,
         outputs: str | Sequence[str] = (),
         exclude_outputs: str | Sequence[str] = (),
+        checkpoint: StrPath | None = None,
+        checkpoint_every: float | timedelta | str | None = None,
         machines: int | None = None,
         **options: "Unpack[JobOptions]",
     ) -> Job:
-        """Submits a job. `command` is a program with its arguments, or a Bash script. With `machines`, it runs on so many at once."""
+        """Submits a job. `command` is a program with its arguments, or a Bash script. With `machines`, it runs on so many at once.
+
+        `checkpoint` is a directory of the job that the cluster saves, and restores for the next attempt.
+        """
         _options.check(options, JobOptions)
         spec = _options.merged(_options.job_file(options), {"machines": machines})
+        if checkpoint is not None:
+            spec["checkpoint"] = os.fspath(checkpoint)
+        if checkpoint_every is not None:
+            spec["checkpoint_every"] = _options.duration(checkpoint_every)
+
         _options.extend(spec, "outputs", _options.as_list(outputs))
         if exclude_outputs:
             _options.extend(spec, "exclude_outputs", _options.as_list(exclude_outputs))

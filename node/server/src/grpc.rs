@@ -342,11 +342,11 @@ serve! {
 
 serve! {
     FileService for Files {
+        save_checkpoint(call; SaveCheckpointRequest) -> SaveCheckpointResponse;
         [UploadStream] upload(call; Streaming<UploadRequest>) -> UploadResponse;
         [ListBundlesStream] list_bundles(call; ListBundlesRequest) -> ListBundlesResponse;
         [ListFilesStream] list_files(call; ListFilesRequest) -> ListFilesResponse;
         [ReadBundlesStream] read_bundles(call; ReadBundlesRequest) -> ReadBundlesResponse;
-        save_checkpoint(call; SaveCheckpointRequest) -> SaveCheckpointResponse;
     }
 }
 

@@ -193,7 +193,7 @@ pub fn attempt() -> Attempt {
         ended_by: "result".into(),
         next: Some(Next { kind: "retry".into(), budget: "failure".into(), not_before_ms: NOON + 10_000 }),
         taken_back: "preempted".into(),
-        outputs: Some(hodei_proto::v1::OutputTotals { files: 3, bytes: 12_000 }),
+        outputs: Some(OutputTotals { files: 3, bytes: 12_000 }),
         preempted_for: EARLIER_JOB.into(),
         usage: Some(hodei_proto::v1::AttemptUsage { cpu_ms: 6_500, peak_memory_kib: 300_000 }),
     }

@@ -489,7 +489,7 @@ pub async fn retry(
     let is_known = |field: &str| ["memory", "timeout", "resume"].iter().any(|known| field.starts_with(known));
     let RetryChange { memory_mb, timeout, resume } = match change {
         Ok(Body(change)) => change,
-        Err(failed) if failed.field().is_some_and(is_known) => return Err(failed),
+        Err(failed) if failed.field().as_deref().is_some_and(is_known) => return Err(failed),
         Err(_) => RetryChange::default(),
     };
     let timeout_ms = timeout.map(|timeout| timeout.0);

@@ -199,6 +199,8 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
     files = _download(connection, f"{path}/download", {**params, "partial": True} if missing else params, to)
     for link in (file for file in files if file.is_symlink() and not file.exists()):
         log.warning("hodei: %s is a link whose target was not kept", link)
+    if missing and page.get("attempt"):
+        log.warning("hodei: these are the files of attempt %s", page["attempt"])
     if missing:
         raise missing
     if page.get("unsuccessful"):

@@ -7,9 +7,10 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
-from typing import ClassVar, TypeVar
-from urllib.parse import quote
+from typing import ClassVar, Literal, TypeVar, get_args
+from urllib.parse import quote, urlencode
 
 from .._errors import ApiError, Conflict, HodeiError, InvalidRequest, JobFailed, NotAllowed, NotFound, Unavailable
 from . import _files, _logs, _options
@@ -18,8 +19,12 @@ from ._files import Bundle
 from ._target import StrPath
 
 Self = TypeVar("Self", bound="_Work")
+# The checkpoint from which a retry starts.
+Resume = Literal["newest", "previous", "none"]
 
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
+# Nodes below this feature level may ignore the `timeout` of a retry.
+RETRY_TIMEOUT_LEVEL = 7
 # The longest wait that the API allows.
 MAX_WAIT = 5.0
 # The most ranges of tasks whose files a wait may ask for.
@@ -98,23 +103,31 @@ class _Work(ABC):
         with suppress(Conflict):
             Retry(self._connection, writes=True).json("POST", f"{self._path}/cancel")
 
-    def retry(self: Self) -> Self:
-        """Runs again what did not succeed, as a new job or pipeline."""
-        return self._retry("")
-
-    def _retry(self: Self, query: str) -> Self:
-        info = submit(self._connection, f"{self._path}/retry{query}", {}, [], keep=not self._cancel_on_interrupt)
+    def _retry(self: Self, query: str, changes: Json) -> Self:
+        info = submit(self._connection, f"{self._path}/retry{query}", changes, [], keep=not self._cancel_on_interrupt)
         return type(self)(self._connection, warned(info), cancel_on_interrupt=self._cancel_on_interrupt)
 
     def files(self, pattern: str | None = None) -> list[str]:
         """Waits for its end, and lists its outputs."""
-        files = self.wait()._connection.pages(f"{self._path}/files", **({"pattern": pattern} if pattern else {}))
-        return [file["path"] for file in files if file["kind"] != "directory"]
+        return self._list_files(self._select_files(pattern))
 
     def download(self, to: StrPath = ".", pattern: str | None = None) -> list[Path]:
         """Waits for its end, writes its outputs into a directory, and returns their paths. Raises `NotFound` if any are missing."""
-        params = {"pattern": pattern} if pattern else {}
-        return _files.download(self.wait()._connection, f"{self._path}/files", params, Path(to).expanduser())
+        return self._download_files(self._select_files(pattern), to)
+
+    def _select_files(self, pattern: str | None, *, attempt: int | None = None, checkpoint: bool = False) -> Json:
+        """The query for these files. For the final outputs, it first waits for the end."""
+        query = {"pattern": pattern, "attempt": _options.positive("attempt", attempt), "checkpoint": checkpoint}
+        if attempt is None and not checkpoint:
+            self.wait()
+        return {name: value for name, value in query.items() if value}
+
+    def _list_files(self, query: Json) -> list[str]:
+        files = self._connection.pages(f"{self._path}/files", **query)
+        return [file["path"] for file in files if file["kind"] != "directory"]
+
+    def _download_files(self, query: Json, to: StrPath) -> list[Path]:
+        return _files.download(self._connection, f"{self._path}/files", query, Path(to).expanduser())
 
     @property
     def _has_ended(self) -> bool:
@@ -159,6 +172,30 @@ class Job(_Work):
         """None while it runs, or if no process exited."""
         code: int | None = (self.info["reason"] or {}).get("exit_code")
         return code
+
+    @property
+    def checkpoints(self) -> list[Json]:
+        """The checkpoints that the cluster keeps, the newest first. Each has `attempt`, `saved_at`, `files` and `bytes`."""
+        return list(self.info.get("checkpoints") or [])
+
+    def files(self, pattern: str | None = None, *, attempt: int | None = None, checkpoint: bool = False) -> list[str]:
+        """Waits for its end, and lists its outputs. Those of an `attempt`, or the newest `checkpoint`, are listed at once."""
+        return self._list_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint))
+
+    def download(
+        self, to: StrPath = ".", pattern: str | None = None, *, attempt: int | None = None, checkpoint: bool = False
+    ) -> list[Path]:
+        """Writes what `files` lists into a directory, and returns the paths. Raises `NotFound` if any are missing."""
+        return self._download_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint), to)
+
+    def retry(self: Self, *, timeout: float | timedelta | str | None = None, resume: Resume = "newest") -> Self:
+        """Runs again what did not succeed, as a new job. `timeout` is the new job's, and `resume` chooses its checkpoint."""
+        changes = _resume_option(resume)
+        if timeout is not None:
+            if self._connection.get("/cluster")["feature_level"] < RETRY_TIMEOUT_LEVEL:
+                raise InvalidRequest("timeout: needs a finalized upgrade to release 0.7.0", code="invalid_argument", field="timeout")
+            changes["timeout"] = _options.duration(timeout)
+        return self._retry("", changes)
 
     def logs(self, follow: bool = False) -> Iterator[str]:
         """The lines of stdout and stderr of all attempts. With `follow`, until the job ends. An array's come task by task."""
@@ -237,10 +274,11 @@ class Pipeline(_Work):
         listed = self._connection.pages(f"{self._path}/jobs")
         return {job["name"] or job["id"]: Job(self._connection, self._connection.get(f"/jobs/{job['id']}")) for job in listed}
 
-    def retry(self, *, all: bool = False, force: bool = False) -> "Pipeline":
+    def retry(self, *, all: bool = False, force: bool = False, resume: Resume = "newest") -> "Pipeline":
         """Runs again what did not succeed, or `all` jobs, as a new pipeline. The flags are those of `pipeline retry`."""
-        query = "&".join(f"{name}=true" for name, is_set in (("all", all), ("force", force)) if is_set)
-        return self._retry(query and f"?{query}")
+        flags = {name: "true" for name, is_set in (("all", all), ("force", force)) if is_set}
+        query = urlencode(flags | _resume_option(resume))
+        return self._retry(query and f"?{query}", {})
 
     def _advance(self, deadline: "Deadline") -> None:
         time.sleep(deadline.limit(self._poll_interval))
@@ -311,6 +349,12 @@ def release(connection: Connection, job: Job) -> None:
             with retry:
                 retry.send("POST", f"{job._path}/remove")
                 return
+
+
+def _resume_option(resume: Resume) -> Json:
+    if resume not in get_args(Resume):
+        raise ValueError("resume: expected 'newest', 'previous' or 'none'")
+    return {} if resume == "newest" else {"resume": resume}
 
 
 def warned(info: Json) -> Json:

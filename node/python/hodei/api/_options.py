@@ -92,15 +92,22 @@ def team_of(given: str | None) -> str:
     return os.environ.get("HODEI_TEAM", Inherited(os.environ.get("HODEI_JOB_TEAM", ""))) if given is None else given
 
 
+def duration(value: float | timedelta | str | None) -> str | None:
+    """A duration as job files write it. A number means seconds."""
+    if value is None or isinstance(value, str):
+        return value
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    return f"{round(seconds * 1000)}ms"
+
+
 def job_file(options: JobOptions, base: Json | None = None) -> Json:
     """`base` with these options."""
-    timeout, pool, secrets = options.get("timeout"), options.get("pool"), options.get("secrets") or {}
-    if timeout is not None and not isinstance(timeout, str):
-        timeout = f"{round((timeout.total_seconds() if isinstance(timeout, timedelta) else timeout) * 1000)}ms"
+    pool = options.get("pool")
+    secrets = options.get("secrets") or {}
     fields = {
         **{key: options.get(key) for key in ("name", "team", "exclusive", "image", "priority", "env", "labels")},
         "resources": {field: options.get(name) for name, field in RESOURCES.items()},
-        "timeout": timeout,
+        "timeout": duration(options.get("timeout")),
     }
     spec = merged(merged(base or {}, options.get("spec") or {}), fields)
     # A retry keeps the team of its `base`, or none.
