@@ -6,7 +6,7 @@ const LONGEST_SCRIPT = 500;
 
 const DEFAULTS = {
   priority: 0, gpu: 0, "lost-after": "2m", "grace-period": "10s", "retry-failure": 0, "retry-timeout": 0, "retry-infrastructure": 3,
-  "retry-preemption": 3, "retry-backoff": "1s", "retry-backoff-max": "1m",
+  "retry-preemption": 3, "retry-backoff": "1s", "retry-backoff-max": "1m", "checkpoint-every": "10m",
 };
 
 /** What has no flag, or is long, goes as a job file. @param {Job} job */
@@ -59,6 +59,7 @@ function flags(spec) {
     secret: spec.secrets?.map(({ name, env }) => (env ? `${name}=${env}` : name)),
     "lost-after": spec.lost_after, "grace-period": spec.grace_period, "keep-on-failure": spec.keep_on_failure, user: spec.user,
     "output-file": spec.outputs?.map(({ path }) => path), warm: spec.warm, "setup-timeout": spec.setup_timeout,
+    checkpoint: spec.checkpoint, "checkpoint-every": spec.checkpoint_every,
     "working-directory": spec.working_directory, preemptible: spec.preemptible || null, exclusive: spec.exclusive || null,
     "retry-failure": retry.failure, "retry-exit-codes": retry.exit_codes?.join(",") || null, "retry-timeout": retry.timeout,
     "retry-infrastructure": retry.infrastructure, "retry-preemption": retry.preemption,

@@ -1,17 +1,64 @@
-// The files of a job, an array or a pipeline: what came out, and what went in.
+// The files of a job, an array or a pipeline: outputs, inputs and checkpoints.
 
-import { ago, button, bytes, code, download, el, empty, filterChoice, filterField, filters, pager, plural, table } from "../lib/all.js";
+import {
+  ago, anchor, button, bytes, choice, code, download, el, empty, ended, field, filterField, filters, pager, plural, route, select,
+  setFilter, table,
+} from "../lib/all.js";
+
+/** A link to the outputs of an attempt, if any are kept. @param {Job} job @param {Attempt} attempt */
+export const attemptFiles = (job, { number, outputs }) =>
+  !job.redacted && outputs && anchor(route.to(`jobs/${job.id}`, { tab: "files", attempt: number }), plural(outputs.files, "file"));
+
+/** @param {string} kind @param {Job} [job] */
+function kindChoice(kind, job) {
+  const kinds = [["Outputs", "outputs"], ["Inputs", "inputs"]];
+  if (job?.spec?.checkpoint) kinds.push(["Checkpoint", "checkpoint"]);
+
+  const show = (chosen) => {
+    const parameters = { inputs: chosen === "inputs" || null, checkpoint: chosen === "checkpoint" || null, attempt: null };
+    route.open(route.changed(parameters));
+  };
+  return choice("Which files", kinds, kind, show);
+}
+
+/** Appears only if an earlier attempt has outputs. @param {Job} job */
+function attemptChoice({ attempts }) {
+  const kept = attempts.filter(({ outputs }) => outputs).toReversed();
+  if (kept.every((attempt) => attempt === attempts.at(-1))) return null;
+
+  const options = [["", "Newest"], ...kept.map(({ number }) => [String(number), number])];
+  return field("attempt", select(options, route.parameter("attempt"), { onchange: (event) => setFilter("attempt", event.target.value) }));
+}
+
+/** The number and size of the listed files, and their origin. @param {string} kind @param {Job} job */
+function totals(kind, job, attempt) {
+  const size = (of) => `${plural(of.files, "file")}, ${bytes(of.bytes)} in all`;
+  if (kind === "checkpoint") {
+    const newest = job.checkpoints.find(({ lost }) => !lost);
+    return newest && [`${size(newest)}, saved `, ago(newest.saved_at), ". "];
+  }
+
+  const outputs = job.attempts.find(({ number }) => number === attempt)?.outputs ?? job.outputs;
+  const origin = attempt && job.attempts.length > 1 ? `, from attempt ${attempt}` : "";
+  return kind === "outputs" && outputs && `${size(outputs)}${origin}. `;
+}
 
 /**
  * @param {View} view
  * @param {"jobs" | "pipelines"} list
  */
 export function filesTab(view, list, id) {
-  const query = { inputs: view.query.get("inputs") === "true" || null, pattern: view.query.get("pattern"), cursor: view.query.get("cursor") };
-  const save = (what) => download(`${list}/${id}/files/download`, { inputs: query.inputs, ...what });
+  const kind = ["inputs", "checkpoint"].find((name) => view.query.get(name) === "true") ?? "outputs";
+  const chosenAttempt = Number(view.query.get("attempt")) || null;
+  const selector = { inputs: kind === "inputs" || null, checkpoint: kind === "checkpoint" || null, attempt: chosenAttempt };
+  const query = { ...selector, pattern: view.query.get("pattern"), cursor: view.query.get("cursor") };
+  // The listed attempt is downloaded, even if a later one has ended since.
+  const attempt = () => (kind === "outputs" ? page?.attempt : null);
+  const save = (what) => download(`${list}/${id}/files/download`, { ...selector, attempt: attempt(), ...what });
   /** @type {Schema<"FilePage"> | null} */
   let page = null;
   let problem = "";
+  let isFinal = false;
 
   /** @param {Schema<"File">} file */
   const row = (file) => [
@@ -22,19 +69,22 @@ export function filesTab(view, list, id) {
 
   const nothing = ({ unfinished }, job) => {
     if (query.pattern) return empty("No file matches the pattern.");
-    if (unfinished) return empty("There are no files yet.", "Outputs appear here when their job has ended.");
+    if (kind === "checkpoint") return empty("No checkpoint has been saved.");
+    if (unfinished) return empty("There are no files yet.", "Outputs appear here when an attempt has ended.");
     if (!query.inputs && job?.spec?.outputs.length) return empty("No files came out.", "The job names outputs, but none were kept.");
     return query.inputs ? empty("No files went in.", "Send a directory with ", code("--send DIR"), ", or name the outputs of earlier jobs as ", code("inputs"), ".")
       : empty("No files came out.", "Name the files to keep with ", code("--output-file PATTERN"), ", or as ", code("outputs"), " in a job file.");
   };
 
   return {
-    async load() {
+    /** @param {Job} [job] */
+    async load(job) {
       // Files that will not change are not listed again.
-      if (page && !page.unfinished && list === "jobs") return;
+      if (isFinal) return;
       try {
         page = await (list === "jobs" ? view.get(`jobs/${id}/files`, query) : view.get(`pipelines/${id}/files`, query));
         problem = "";
+        isFinal = Boolean(job && !page?.unfinished && (query.inputs || ended(job.status)));
       } catch (failure) {
         if (view.signal.aborted || !failure.status || failure.status === 401) throw failure;
         [page, problem] = [null, failure.message];
@@ -44,15 +94,16 @@ export function filesTab(view, list, id) {
     /** @param {Job} [job] */
     draw: (job) => el("div", { key: "files" },
       filters(
-        filterChoice("Which files", "inputs", [["Outputs", ""], ["Inputs", "true"]]),
+        kindChoice(kind, job),
+        job && kind === "outputs" && attemptChoice(job),
         filterField("pattern", { placeholder: "dist/*.deb" }),
         page?.items.length ? button(query.pattern ? "Download these" : "Download all", () => save({ pattern: query.pattern, partial: Boolean(page?.unfinished || page?.incomplete) }), { title: "As a tar" }) : null),
-      problem && empty("The files cannot be listed.", problem),
+      problem && empty(query.checkpoint ? "No checkpoint is available." : "The files cannot be listed.", problem),
       page && (page.items.length ? [
         el("p.quiet", [
-          job?.outputs && !query.inputs && `${plural(job.outputs.files, "file")}, ${bytes(job.outputs.bytes)} in all.`,
+          job && totals(kind, job, page.attempt),
           page.unfinished > 0 && `More may come from ${plural(page.unfinished, "unfinished job")}.`,
-        ].filter(Boolean).join(" ")),
+        ]),
         table("Files", ["Name.main", "Size.num", "Modified.num.wide", "Download"], page.items, null, row),
       ] : page.next_cursor ? empty("No file so far matches the pattern.", "The next page may have some.") : nothing(page, job)),
       page && pager(page.next_cursor, "First", "Next")),

@@ -5,7 +5,8 @@ import {
   navLink, pager, post, privateTo, progress, reason, route, stateOf, status, table, tags, took, waiting, who,
 } from "../lib/all.js";
 import { commandLine, pairs, quote } from "../lib/command-line.js";
-import { filesTab } from "./files.js";
+import { checkpointFact, resumeButton } from "./checkpoints.js";
+import { attemptFiles, filesTab } from "./files.js";
 import { jobLog } from "./job-log.js";
 import { liveUsage } from "./job-usage.js";
 import { cancelButton, duration, GROUPS, host, jobLink, jobName, priorityButton, retryButton, statusFilter } from "./jobs.js";
@@ -33,7 +34,7 @@ export function job(view) {
     usage.follow(job);
     if (tab() === "placement" || job.status === "RUNNING" && !job.array) explanation = await view.get(`jobs/${id}/explain`);
     if (tab() === "tasks") tasks = await view.get(`jobs/${id}/tasks`, filter);
-    if (tab() === "files") await files.load();
+    if (tab() === "files") await files.load(job);
     view.title(jobName(job));
     log.update(job);
     draw();
@@ -68,7 +69,7 @@ export function job(view) {
         shown === "placement" && placement(explanation, job),
         shown === "tasks" && taskList(job, tasks),
         shown === "attempts" && (attempts.length
-          ? runs("Attempt", attempts.toReversed(), ({ number }) => !job.redacted && route.to(`jobs/${id}`, { tab: "log", attempt: number }))
+          ? attemptList(job)
           : empty("No worker has been chosen yet.")),
         shown === "files" && files.draw(job),
         shown === "definition" && [definition(job.spec), isWhole(job) && [el("h2", "The same from the command line"), command(commandLine(job))]]));
@@ -92,7 +93,8 @@ function actions(job) {
   if (!job.runs_alone) return null;
   const repeat = () => attempted(async () => route.open(jobLink((await post(`jobs/${job.id}/execute`)).job_id)));
   // What has succeeded cannot be retried, but everything can run once more.
-  return [again, job.status === "COMPLETED" ? button("Run again", repeat) : retryButton("jobs", job.id)];
+  if (job.status === "COMPLETED") return [again, button("Run again", repeat)];
+  return [again, job.spec?.checkpoint ? resumeButton(job) : retryButton("jobs", job.id)];
 }
 
 /** @param {Job} job */
@@ -103,6 +105,7 @@ function summary(job, said, using, reload) {
     ["Progress", ended(job.status) ? null : said],
     ["Reason", job.summary?.reason], ["Host", host(job)], ["Duration", duration(job)],
     ["Requested", job.summary?.requested], ["Using", using], ["Used", job.summary?.used],
+    ["Checkpoint", checkpointFact(job)],
     ["Submitted", ago(job.created_at)],
     ["By", who(job, "submitted_by")], ["Team", job.team], ["Charged to", job.charged_team],
     ["Priority", may("user") && !job.redacted && !ended(job.status) ? [job.priority, " ", priorityButton(job, reload)] : job.priority || null],
@@ -124,16 +127,27 @@ function taskList(job, page) {
   ];
 }
 
-/** Attempts or tasks, each with a log at its `address`. @param {(Attempt | Schema<"Task">)[]} items */
-const runs = (noun, items, address) =>
-  table(`${noun}s`, [[noun, "num"], "Status", "Worker.wide", "Started.num.wide", "Duration.num", "End.main", "Log"],
+/** @param {Job} job */
+function attemptList(job) {
+  const logAddress = ({ number }) => !job.redacted && route.to(`jobs/${job.id}`, { tab: "log", attempt: number });
+  return runs("Attempt", job.attempts.toReversed(), logAddress, (attempt) => attemptFiles(job, attempt));
+}
+
+/**
+ * Attempts or tasks, each with a log at its `address`.
+ * @param {(Attempt | Schema<"Task">)[]} items
+ * @param {(run: any) => any} [outputs]
+ */
+const runs = (noun, items, address, outputs) =>
+  table(`${noun}s`,
+    [[noun, "num"], "Status", "Worker.wide", "Started.num.wide", "Duration.num", "End.main", "Outputs.wide.optional", "Log"],
     items, "number", (run) => {
       const href = address(run);
       return [
         href ? anchor(href, run.number, "name") : run.number, status(run.status, run.reason?.kind === "taken_back" ? "Evicted" : undefined),
         run.worker_id && link("workers", run.worker_id, /** @type {any} */ (run).hostname), ago(run.started_at), took(run.started_at, run.completed_at),
         [reason(run.reason), "entry" in run && run.entry && el("small", `entry: ${run.entry}`)],
-        href && anchor(href, "Log"),
+        outputs?.(run), href && anchor(href, "Log"),
       ];
     });
 
@@ -154,6 +168,7 @@ function definition(spec) {
       ["Uploads", spec.bundles.map((digest) => digest.slice(0, 12)).join(", ")],
       ["Inputs", spec.inputs.length > 0 && spec.inputs.map(({ job, path, to, optional }) =>
         [el("div", link("jobs", `job_${job}`)), el("small", [path ?? "all files", to && `to ${to}`, optional && "(optional)"].filter(Boolean).join(" "))])],
+      ["Checkpoint", spec.checkpoint && [code(spec.checkpoint), ` at most every ${spec.checkpoint_every}`]],
       ["Outputs", spec.outputs.length > 0 && spec.outputs.map(({ path, optional }) => el("div", code(path), optional && " (optional)"))],
     ]),
     el("h2", script ? "Script" : "Command"),

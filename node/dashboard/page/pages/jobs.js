@@ -39,11 +39,13 @@ export const cancelButton = (list, id, name) => askingButton("Cancel", `Cancel $
 });
 
 /** @param {"jobs" | "pipelines"} list */
-export const retryButton = (list, id) => button("Retry", () => attempt(async () => {
-  const retry = /** @type {any} */ (await post(`${list}/${id}/retry`));
+export const startRetry = (list, id, changes = {}) => attempt(async () => {
+  const retry = /** @type {any} */ (await post(`${list}/${id}/retry`, changes));
   route.go(`${list}/${retry.id}`);
   if (retry.warnings?.length) notice(retry.warnings.join("\n"), "bad");
-}), { class: "primary" });
+});
+
+export const retryButton = (list, id) => button("Retry", () => startRetry(list, id), { class: "primary" });
 
 export function priorityButton({ id, priority }, changed) {
   const chosen = el("input", { type: "number", value: priority, required: true });
