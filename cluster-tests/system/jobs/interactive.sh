@@ -68,6 +68,7 @@ printed() {
 }
 shown() { awk -v text="$1" '/^\$ / && index($0, text) { inside = 1 } inside && /^```/ { print last; exit } { last = $0 }' "$page"; }
 documented() { on_laptop bash -c "$(printed "$1")" 2>> commands.log; }
+as_bob() { on_laptop env "HOME=$work/bob" bash -c "$(printed "$1")"; }
 start_documented() { start "$1" "${on_laptop[@]}" bash -c "exec $(printed "$2")"; }
 
 # start_terminal NAME COMMAND: runs it in a terminal. press NAME KEYS types into that.
@@ -109,7 +110,7 @@ http_status() { on_laptop "${@:2}" curl -s -o /dev/null -w '%{http_code}' "http:
 
 test_jupyter() {
   local url output
-  start_documented notebook 'jupyter lab'
+  start_documented notebook 'job run --name notebook'
   wait_for "Jupyter's link" has_said notebook 'http://127.0.0.1:8888/lab?token='
   url=$(grep -om 1 'http://127.0.0.1:8888/lab?token=[0-9a-f]*' notebook.log)
   expect "Jupyter without forwarding" 000 "$(http_status 8888)"
@@ -128,13 +129,24 @@ test_jupyter() {
   expect_in "the port of another job" "does not listen on port 8888" "$output"
   wait_for "the audit log" is_audited 'on gpu1: port 8888'
 
+  start second-notebook as_bob 'job run --name notebook'
+  wait_for "another user's Jupyter on the same worker" has_said second-notebook 'http://127.0.0.1:8888/lab?token='
+  HOME=$work/bob hodei-node job cancel notebook > /dev/null
+  finish second-notebook || true
+
+  hodei worker drain gpu1 --requeue &>> commands.log
+  hodei worker undrain gpu1 > /dev/null
+  wait_for "Jupyter after a drain" is_forwarded
+  expect_in "the notebook after a drain" Untitled.ipynb "$(on_laptop hodei-node job exec notebook -- ls notebooks)"
+
   on_laptop hodei-node job cancel notebook neighbour > /dev/null
   finish forward
   expect_in "the end of the job" "the job has ended" "$(< forward.log)"
   finish notebook || true
-  on_laptop hodei-node job download notebook --to "$work/notebooks" > /dev/null
-  expect_in "the saved notebook" '"cells"' "$(< notebooks/Untitled.ipynb)"
+  documented 'job download notebook' > /dev/null
+  expect_in "the saved notebook" '"cells"' "$(cat saved-*/notebooks/Untitled.ipynb)"
 }
+is_forwarded() { [[ $(http_status 8888) == 200 ]]; }
 is_audited() { [[ $(hodei audit --output json) == *"$1"* ]]; }
 
 # ssh finds its files through the password database, not through HOME.
@@ -147,11 +159,17 @@ start_devbox() {
   expect "the job's user" "$(shown whoami)" "$(documented whoami)"
   sed -n '/^Host devbox/,/^```/p' "$page" | sed '$d' > ana/.ssh/config
 }
-is_logged() { [[ $(on_laptop hodei-node job logs "$1" 2>&1) == *"$2"* ]]; }
+# is_logged JOB TEXT [USER]
+is_logged() { [[ $(on_laptop env "HOME=$work/${3:-ana}" hodei-node job logs "$1" 2>&1) == *"$2"* ]]; }
 
 test_ssh() {
   local command
   start_devbox
+  cp -r ana/.ssh bob
+  as_bob 'job submit --name devbox' > /dev/null
+  wait_for "another user's sshd on the same worker" is_logged devbox 'Server listening' bob
+  HOME=$work/bob hodei-node job cancel devbox > /dev/null
+
   read -ra command <<< "$(printed 'ssh devbox')"
   expect ssh "$(shown 'ssh devbox')" "$(on_laptop ssh "${ssh_files[@]}" "${command[@]:1}")"
   head -c 50M /dev/urandom > large
