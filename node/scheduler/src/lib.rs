@@ -34,6 +34,7 @@ pub use self::{
     disk_space::{SpaceRequest, free_disk_space},
     placement::{
         explain::{self, backlog, misfit, waits},
+        extension::reserving_job,
         liveness::{Grants, Liveness},
         memory::LeaderMemory,
         order::report::{JobCounts, ShareNode},

@@ -30,7 +30,7 @@
 //! - **Command**: a requested change of the state. Its proposer has already put all ids and random choices into it.
 //!   **Envelope**: a command and its caller. **Outcome**: the result of a command; a refusal is an outcome too.
 //! - **Stamp**: the time of a log entry, set by the leader. `apply` knows no other time ([`ids::Millis`]).
-//! - **Job**: what a user wants to run. **Spec**: the description of a job; it never changes. **Attempt**: one
+//! - **Job**: what a user wants to run. **Spec**: the description of a job. **Attempt**: one
 //!   execution of a job on one worker. **Fence**: the log index of an attempt's Assign; every message about an attempt
 //!   carries it.
 //! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until a user starts it
@@ -98,8 +98,8 @@ pub use format::{extensions, invalid};
 pub use hodei_common::{armed, failpoint};
 pub use model::{
     access, agent, array, ca, captured, checkpoint, clock_step, condition, delivery, dependencies, events, files, fit,
-    flapping, footprint, gang, ids, interactive, job, key, limit, notification, outcome, pipeline, provider, registry, retention,
-    schedule, score, secret, secret_link, secrets_key, spec, start_time, team, template, usage,
+    flapping, footprint, gang, ids, interactive, job, key, limit, notification, outcome, pipeline, provider, registry,
+    retention, schedule, score, secret, secret_link, secrets_key, spec, start_time, team, template, timeout, usage,
 };
 pub use model::{fit::architecture_name, ids::Now};
 pub use state::{

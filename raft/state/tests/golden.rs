@@ -205,6 +205,7 @@ fn kind(command: &Command) -> &'static str {
         Command::PutLimit(_) => "PutLimit",
         Command::RemoveLimit(_) => "RemoveLimit",
         Command::SetPriority(_) => "SetPriority",
+        Command::UpdateJob(_) => "UpdateJob",
         Command::PutSchedule(_) => "PutSchedule",
         Command::RemoveSchedule(_) => "RemoveSchedule",
         Command::PauseSchedule(_) => "PauseSchedule",

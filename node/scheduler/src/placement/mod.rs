@@ -18,6 +18,7 @@
 
 pub(crate) mod demand;
 pub mod explain;
+pub(crate) mod extension;
 pub(crate) mod liveness;
 pub(crate) mod memory;
 pub(crate) mod order;

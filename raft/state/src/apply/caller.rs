@@ -133,6 +133,7 @@ fn required_right(command: &Command) -> Right<'_> {
         Command::HoldJob { job, .. } => Right::Owner(OwnedObject::Job(*job)),
         Command::StartJob(start) => Right::Owner(OwnedObject::Job(start.job)),
         Command::SetPriority(set) => Right::Owner(OwnedObject::Job(set.job)),
+        Command::UpdateJob(update) => Right::Owner(OwnedObject::Job(update.job)),
         Command::SubmitWithOptions(submission) => owner_or_any_user(submission.pipeline.map(OwnedObject::Pipeline)),
         // Retrying a pipeline needs access to the original. If the field that names the original is malformed, the
         // handler retries nothing, so no access is needed.

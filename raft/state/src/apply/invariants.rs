@@ -15,7 +15,7 @@ use crate::model::{
     ids::Caller,
     job::{Attempt, EndedBy, Job, JobState},
     key::Scope,
-    pipeline::{JobCounts, PipelineState},
+    pipeline::{JobCounts, JobOptions, PipelineState},
     provider::ProvisionedWorker,
     registry::{Worker, WorkerState},
 };
@@ -195,7 +195,10 @@ fn check_arrays(state: &State, violations: &mut Violations) {
         let counts_match = (array.tasks.waiting, array.tasks.live) == (counted.waiting, counted.live);
         violations.check(counts_match, || format!("array {id} has {counted:?}, not {:?}", array.tasks));
         let is_within_limit = array.max_parallel == 0 || array.tasks.active() <= array.max_parallel;
-        violations.check(is_within_limit, || format!("array {id} runs too many tasks: {:?}", array.tasks));
+        // Lowering the limit stops no task.
+        let was_updated = state.job_options(*id).is_some_and(|options| options.extensions.has(JobOptions::UPDATED));
+        violations
+            .check(is_within_limit || was_updated, || format!("array {id} runs too many tasks: {:?}", array.tasks));
 
         let Some(job) = state.job(*id) else { continue };
         violations.check(job.state.is_terminal() || !array.is_finished(), || {

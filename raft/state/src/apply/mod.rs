@@ -237,6 +237,7 @@ impl State {
             Command::PutLimit(put) => self.put_limit(context, put),
             Command::RemoveLimit(limit) => self.remove_limit(context, limit),
             Command::SetPriority(set) => self.set_priority(context, set),
+            Command::UpdateJob(update) => self.apply_update(context, update),
             Command::PutSchedule(put) => self.put_schedule(context, put),
             Command::RemoveSchedule(schedule) => self.remove_schedule(context, schedule),
             Command::PauseSchedule(pause) => self.pause_schedule(context, pause),

@@ -149,6 +149,10 @@ command_fields! {
     PutLimit in PutLimit(command) => command.extensions, PutLimit {
         /// The resource bounds to change. `None`: unlimited.
         1, level 5, pub RESOURCES: BTreeMap<Measure, Option<u64>>;
+        /// The timeout of new jobs that have none, in milliseconds. `None` removes it.
+        2, level 7, pub DEFAULT_TIMEOUT: Option<u64>;
+        /// The longest timeout, in milliseconds. `None` removes it.
+        3, level 7, pub MAX_TIMEOUT: Option<u64>;
     };
     PutTemplate in PutTemplate(command) => command.extensions, PutTemplate {
         1, level 5, pub TEAM: String;

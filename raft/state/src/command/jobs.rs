@@ -44,6 +44,47 @@ pub struct SetPriority {
     pub extensions: Extensions,
 }
 
+/// Changes a job that has not ended. A field that is `None` stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateJob {
+    pub job: JobId,
+    /// `Some(None)` removes the timeout.
+    pub timeout_ms: Option<Option<u64>>,
+    pub priority: Option<i32>,
+    pub cpu_millis: Option<u64>,
+    pub memory_mb: Option<u64>,
+    pub gpu: Option<u32>,
+    /// 0 means unlimited.
+    pub max_parallel: Option<u32>,
+    pub clearance: Clearance,
+    pub extensions: Extensions,
+}
+
+impl UpdateJob {
+    /// The spec with the new timeout and resources.
+    #[must_use]
+    pub fn applied_to(&self, mut spec: JobSpec) -> JobSpec {
+        spec.timeout_ms = self.timeout_ms.unwrap_or(spec.timeout_ms);
+        spec.resources.cpu_millis = self.cpu_millis.unwrap_or(spec.resources.cpu_millis);
+        spec.resources.memory_mb = self.memory_mb.unwrap_or(spec.resources.memory_mb);
+        spec.resources.gpu = self.gpu.unwrap_or(spec.resources.gpu);
+        spec
+    }
+}
+
+/// What the proposing node has established about an update. `apply` knows neither reservations nor the scope of an API
+/// key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Clearance {
+    /// The update must not extend a running attempt.
+    #[default]
+    Unchecked,
+    /// No waiting job has reserved the job's workers or limits.
+    Unreserved,
+    /// The caller acts as an administrator, so neither reservations nor maximum timeouts apply.
+    Administrator,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutLimit {
     /// See [`crate::limit`] for the forms of the name.

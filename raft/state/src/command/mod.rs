@@ -39,7 +39,7 @@ use crate::model::{
 
 pub use access::{AccessCommand, CreateKey, UsersChange};
 pub use cas::{AddCa, CaChange};
-pub use jobs::{PutLimit, RemoveByName, SetPriority, SubmitJob};
+pub use jobs::{Clearance, PutLimit, RemoveByName, SetPriority, SubmitJob, UpdateJob};
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
 pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitWithOptions};
 pub use providers::{OrderWorker, PutPool, PutProvider};
@@ -499,6 +499,8 @@ pub enum Command {
     /// Records a checkpoint of a live attempt and frees the oldest, or records why a save has failed. Needs feature
     /// level 7.
     SaveCheckpoint(Box<SaveCheckpoint>),
+    /// Needs feature level 7.
+    UpdateJob(Box<UpdateJob>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -134,8 +134,7 @@ pub fn spec(spec: &JobSpec) -> Result<(), InvalidField> {
     resources(&spec.resources)?;
     labels(&spec.labels)?;
 
-    let is_timeout_valid = spec.timeout_ms.is_none_or(|ms| (1..=366 * DAY_MS).contains(&ms));
-    check(is_timeout_valid, "timeout", "1 ms to 366 days")?;
+    timeout(spec.timeout_ms, "timeout")?;
     let is_lease_valid = (defaults::MIN_LOST_AFTER_MS..=7 * DAY_MS).contains(&spec.lost_after_ms);
     check(is_lease_valid, "lost_after", "5 s to 7 days")?;
     check(spec.grace_period_ms <= HOUR_MS, "grace_period", "at most 1 h")?;
@@ -155,6 +154,10 @@ pub fn spec(spec: &JobSpec) -> Result<(), InvalidField> {
     let other_bytes = codec::encoded_len(spec) - inline_bytes;
     check(other_bytes <= MAX_SPEC_ROW, "labels, constraints and the like", "at most 2,000 bytes together")?;
     check(body_bytes <= (MAX_SPEC - other_bytes) as u64, "command", "at most 1 MiB for the whole job")
+}
+
+pub(crate) fn timeout(timeout_ms: Option<u64>, field: &str) -> Result<(), InvalidField> {
+    check(timeout_ms.is_none_or(|ms| (1..=366 * DAY_MS).contains(&ms)), field, "1 ms to 366 days")
 }
 
 /// Checks a job's name. A complete job id and `last` are not allowed, because they would select another job.

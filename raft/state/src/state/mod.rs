@@ -31,6 +31,7 @@ mod start_time;
 mod store;
 mod templates;
 pub mod tenancy;
+mod timeouts;
 pub(crate) mod usage;
 
 use std::{collections::BTreeMap, iter};

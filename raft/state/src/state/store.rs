@@ -303,7 +303,11 @@ impl State {
 
         let stamp = self.stamp();
         let job = self.with_recovery_delay(job, spec);
-        let options = options.map(|options| self.with_deadline(&job, options));
+        let mut options = options.map(|options| self.with_deadline(&job, options));
+        if let Some(timeout_ms) = self.default_timeout_ms(&job, spec, options.as_ref()) {
+            let options = options.get_or_insert_with(|| JobOptions { job: job.id, ..JobOptions::default() });
+            options.extensions.set(JobOptions::DEFAULT_TIMEOUT, &timeout_ms);
+        }
 
         self.indexes.add_job(&job, spec, options.as_ref(), stamp);
         self.specs.insert(job.id, spec, &mut self.dirty);

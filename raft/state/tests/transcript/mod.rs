@@ -14,6 +14,7 @@ mod secret_links;
 mod secrets_keys;
 mod show;
 mod templates;
+mod updates;
 
 use std::{error::Error, fmt::Write as _};
 
@@ -155,6 +156,11 @@ impl Runner {
             "plan" | "schedule" => self.plan(line.name == "schedule"),
             "provision" | "decide" => self.provision(line.name == "decide"),
             "explain" => self.explain(&arguments),
+            "settings" => updates::settings(&view, &arguments),
+            "reserved-by" => {
+                let now = Now { mono: self.mono(), stamp: Millis(self.now) };
+                updates::reserved_by(&view, self.liveness()?.memory(), now, &arguments)
+            }
             "queue" => Ok(self.queue(&arguments)),
             "retain" => self.retain(&arguments),
             "use-many" => self.use_many(&arguments),

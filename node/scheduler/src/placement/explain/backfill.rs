@@ -56,7 +56,7 @@ pub(super) fn reservations(
         Some(job) => memory.estimates.of(state, job, spec),
         None => memory.estimates.of_spec(owner, spec),
     };
-    (reservations_until(Context { state, memory, now }, (precedence.order, class)), precedence)
+    (reservations_until(Context { state, memory, now }, Some((precedence.order, class))), precedence)
 }
 
 /// Chooses between two predictions: `start`, and the expected start of the job's reservation. The reservation wins,

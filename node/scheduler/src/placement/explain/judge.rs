@@ -339,7 +339,7 @@ impl<'a> Judge<'a> {
             self.now.stamp.plus(spec.grace_period_ms)
         } else {
             let started = attempt.started_at.unwrap_or(self.now.stamp);
-            started.plus(spec.timeout_ms?).plus(spec.grace_period_ms).max(self.now.stamp)
+            started.plus(self.state.timeout_ms(attempt.id.job)?).plus(spec.grace_period_ms).max(self.now.stamp)
         };
         Some((by, self.state.footprint_on(attempt.id.job, &spec, attempt.worker)))
     }

@@ -104,11 +104,11 @@ pub(crate) fn plan(cx: Context<'_>) -> Plan {
     planner.finish()
 }
 
-/// Plans up to the first job of `last`'s class and returns the reservations, for explanations. Unlike [`plan`], it
-/// computes them even if no job could overtake.
-pub(crate) fn reservations_until(cx: Context<'_>, last: QueueItem) -> Reservations {
+/// Plans up to the first job of `last`'s class, or to the end of the queue, and returns the reservations. Unlike
+/// [`plan`], it computes them even if no job could overtake.
+pub(crate) fn reservations_until(cx: Context<'_>, last: Option<QueueItem>) -> Reservations {
     let mut planner = Planner::new(cx);
-    planner.walk(Some(last));
+    planner.walk(last);
     planner.waitlist.settle(&planner.decisions);
     planner.waitlist.reserved
 }

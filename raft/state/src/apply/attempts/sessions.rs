@@ -65,6 +65,7 @@ impl State {
         if let Some(opened_at) = lost_since {
             set_aside = worker.record_loss(Loss::Session, opened_at, self.stamp(), self.set_aside_policy());
         }
+        self.record_updatable(&open.adopted);
         self.put_worker(worker);
         self.record_delivery(id);
         self.emit(&Event::WorkerRegistered { worker: id, session });

@@ -156,6 +156,7 @@ impl State {
         }
         .with(JobOptions::TEAM, &self.team_of(array_id))
         .with(JobOptions::CHARGED_TEAM, &array_options.and_then(JobOptions::only_charged_team))
+        .with(JobOptions::DEFAULT_TIMEOUT, &array_options.and_then(JobOptions::default_timeout))
         .with(JobOptions::SETUP_TIMEOUT, &array_options.and_then(JobOptions::setup_timeout))
         .with(JobOptions::EXCLUSIVE, self.is_exclusive(array_id).then_some(&()))
         .with(JobOptions::MACHINES, &machines);

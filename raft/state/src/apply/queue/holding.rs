@@ -11,10 +11,12 @@ use crate::{
         gang,
         ids::{Caller, JobId},
         job::{Job, JobState},
+        limit::groups_of,
         outcome::{Outcome, Refusal},
         pipeline::{Hold, HoldRelease, JobOptions},
         spec::JobSpec,
         team::HANDOVER_LEVEL,
+        timeout::UPDATE_LEVEL,
     },
     state::State,
 };
@@ -46,6 +48,7 @@ impl State {
         }
         self.check_secrets(&submitted.spec, context.caller)?;
         self.check_queued_bytes(&submitted.spec)?;
+        self.check_submitted_timeout(context.caller, &submission)?;
 
         let idempotency_key = submitted.idempotency_key.clone();
         let mut job = Job { idempotency_key, ..self.pending_job(context, id, submitted.digest) };
@@ -58,7 +61,7 @@ impl State {
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
-    /// Takes a pending job out of the queue until a user starts it.
+    /// Takes a pending job out of the queue until a user starts it. The started tasks of an array continue.
     pub(in crate::apply) fn hold_job(&mut self, context: Context, id: JobId) -> Result {
         let job = self.known_job(id)?;
         if job.state.is_terminal() {
@@ -70,8 +73,12 @@ impl State {
         if self.hold(job).is_some() {
             return Ok(Outcome::Unchanged);
         }
-        check(self.array(id).is_none_or(Array::is_gang) && self.task(id).is_none(), "job", "a job without tasks")?;
-        if self.is_round_live(id) {
+        let is_array = self.array(id).is_some_and(|array| !array.is_gang());
+        if self.feature_level() < UPDATE_LEVEL {
+            check(!is_array && self.task(id).is_none(), "job", "a job without tasks")?;
+        }
+        check(self.task(id).is_none(), "job", "a whole job, not one of its tasks")?;
+        if !is_array && self.is_round_live(id) {
             return Err(Refusal::NotPending { job: id, state: JobState::Running });
         }
 
@@ -139,8 +146,11 @@ impl State {
         check(spec.is_none() || may_change_spec, "spec", "no new spec, because the job has already been queued")?;
         let mut options = JobOptions { start_request: Some(request), ..self.options_or_default(id) };
         // The priority of a new spec replaces any priority that was set for the job since its submission.
-        if spec.is_some() {
+        if let Some(spec) = spec {
             options.priority = None;
+            options.extensions.remove(JobOptions::DEFAULT_TIMEOUT);
+            let default_timeout_ms = self.default_timeout_ms(job, spec, Some(&options));
+            options = options.with(JobOptions::DEFAULT_TIMEOUT, &default_timeout_ms);
         }
         if hold.is_some() {
             self.check_releasable(context.caller, job, &options, spec)?;
@@ -179,6 +189,7 @@ impl State {
         if matches!(caller, Caller::User(_)) {
             self.check_secret_users(spec, caller)?;
         }
+        self.check_max_timeout(groups_of(job.owner, Some(options)), spec.timeout_ms)?;
         self.check_queued_bytes(spec)
     }
 

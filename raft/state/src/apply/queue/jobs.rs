@@ -10,6 +10,7 @@ use crate::{
         events::{EndReason, Event},
         ids::{Caller, JobId},
         job::{CancelRequest, Job, JobState, RetriesUsed, cancelled, finish},
+        limit::groups_of,
         outcome::{Outcome, Refusal},
         pipeline::JobOptions,
         registry::Tombstone,
@@ -44,10 +45,12 @@ impl State {
         self.check_id(submission.job)?;
         self.check_secrets(&submission.spec, context.caller)?;
         self.check_queued_bytes(&submission.spec)?;
+        let options = self.default_options(submission.job, context.caller);
+        self.check_max_timeout(groups_of(context.caller, options.as_ref()), submission.spec.timeout_ms)?;
 
         let idempotency_key = submission.idempotency_key.clone();
         let job = Job { idempotency_key, ..self.pending_job(context, submission.job, submission.digest) };
-        self.insert_job(job, &submission.spec, self.default_options(submission.job, context.caller));
+        self.insert_job(job, &submission.spec, options);
         Ok(Outcome::Submitted { job: submission.job, existing: false })
     }
 

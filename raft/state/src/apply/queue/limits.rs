@@ -2,7 +2,7 @@
 
 use crate::{
     apply::{Context, Result},
-    command::{PutLimit, RemoveByName, SetPriority},
+    command::{PutLimit, RemoveByName, SetPriority, validate},
     format::{extensions::Extensions, invalid::check},
     model::{
         events::Event,
@@ -12,6 +12,7 @@ use crate::{
         outcome::{Outcome, Refusal},
         pipeline::JobOptions,
         team,
+        timeout::LimitTimeouts,
     },
     state::State,
 };
@@ -29,9 +30,11 @@ impl State {
         let known = self.limit(&name);
         check(known.is_some() || self.limits.len() < MAX_LIMITS, "name", "at most 10,000 limits")?;
 
+        let old_timeouts = known.and_then(Limit::timeouts);
+        let new_timeouts = changed_timeouts(put, old_timeouts.unwrap_or_default())?;
         let changes = put.extensions.get(PutLimit::RESOURCES)?.unwrap_or_default();
         let is_empty = put.running.is_none() && put.weight.is_none() && changes.is_empty();
-        check(!is_empty, "running", "a number of jobs, or a weight")?;
+        check(!is_empty || new_timeouts.is_some(), "running", "a number of jobs, or a weight")?;
         check(!changes.contains_key(&Measure::Jobs), "resources", "cores, memory or GPUs")?;
         check(put.weight.is_none_or(|weight| (1..=MAX_WEIGHT).contains(&weight)), "weight", "1 to 1,000")?;
         let is_named = matches!(group, Group::Named(_));
@@ -57,6 +60,7 @@ impl State {
             weight: put.weight.or(known.and_then(|known| known.weight)),
             extensions: Extensions::default(),
         }
+        .with(Limit::TIMEOUTS, &new_timeouts.or(old_timeouts))
         .with(Limit::RESOURCES, Some(&resources).filter(|resources| !resources.is_empty()));
 
         // A user's limit that has only a weight falls back to the bounds of `user:*`. If the user's bounds were removed
@@ -134,4 +138,15 @@ impl State {
         self.emit(&Event::PriorityChanged { job: id, priority, by: context.caller });
         Ok(Outcome::Done)
     }
+}
+
+/// A limit's timeouts after the command; `None` if the command sets neither.
+fn changed_timeouts(put: &PutLimit, old: LimitTimeouts) -> Result<Option<LimitTimeouts>> {
+    let default_ms = put.extensions.get(PutLimit::DEFAULT_TIMEOUT)?;
+    let max_ms = put.extensions.get(PutLimit::MAX_TIMEOUT)?;
+    validate::timeout(default_ms.flatten(), "default_timeout")?;
+    validate::timeout(max_ms.flatten(), "max_timeout")?;
+
+    let new = LimitTimeouts { default_ms: default_ms.unwrap_or(old.default_ms), max_ms: max_ms.unwrap_or(old.max_ms) };
+    Ok((default_ms.is_some() || max_ms.is_some()).then_some(new))
 }

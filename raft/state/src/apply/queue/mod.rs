@@ -8,3 +8,4 @@ pub(super) mod jobs;
 pub(super) mod limits;
 pub(super) mod retries;
 pub(super) mod upcoming;
+pub(super) mod updates;

@@ -100,6 +100,7 @@ impl State {
             self.check_secret_users(&retry.job.spec, context.caller)?;
         }
         self.check_queued_bytes(&retry.job.spec)?;
+        self.check_submitted_timeout(owner, &retry)?;
 
         let can_resume = resume != Resume::Previous || self.has_previous_checkpoint(original);
         check(can_resume, "resume", "newest or none, because the job has no previous checkpoint")?;

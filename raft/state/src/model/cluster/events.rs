@@ -160,6 +160,8 @@ pub enum Event {
     RightsSet { rights: crate::model::access::Rights, by: Caller },
     /// The last job of a pipeline has ended. Needs feature level 5.
     PipelineEnded { pipeline: PipelineId, result: RunEnd },
+    /// A job's timeout, resources or `max_parallel` were changed. Needs feature level 7.
+    JobUpdated { job: JobId, by: Caller },
 }
 
 /// Why an attempt ended, in short. The job's row has the details.
@@ -226,6 +228,7 @@ impl Event {
             | Self::JobHeld { job, .. }
             | Self::JobReleased { job, .. }
             | Self::PriorityChanged { job, .. }
+            | Self::JobUpdated { job, .. }
             | Self::JobEnded { job, .. } => Some(*job),
             _ => None,
         }

@@ -42,7 +42,7 @@ impl JobState {
     }
 }
 
-/// The changing part of a job. Its spec never changes and is a row of its own.
+/// The changing part of a job. Its spec rarely changes and is a row of its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     pub id: JobId,

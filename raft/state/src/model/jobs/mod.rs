@@ -9,3 +9,4 @@ pub mod interactive;
 pub mod job;
 pub mod spec;
 pub mod start_time;
+pub mod timeout;

@@ -5,7 +5,7 @@
 //! | `deploy` | the jobs that name this limit. Until it is set, it allows one job at a time |
 //! | `queue:ci` | the jobs in this queue. Jobs that name no queue are in `default` |
 //! | `user:ID` | the jobs of a user or an administrator |
-//! | `user:*` | the jobs of each user separately, unless the user has a limit ([`Limit::replaces_default`]). Likewise for the weight |
+//! | `user:*` | the jobs of each user separately, unless the user has a limit ([`Limit::replaces_default`]). Likewise for the weight and each timeout |
 //! | `team:web` | the jobs that are charged to a team |
 //!
 //! Only live attempts count, so an ended job never occupies a limit. `apply` checks the limits for each assignment.
@@ -34,6 +34,7 @@ use crate::{
         provider::name_key,
         registry::Capacity,
         spec::Resources,
+        timeout::LimitTimeouts,
     },
 };
 
@@ -197,14 +198,16 @@ row_fields!(Limit {
     /// The user's limit was explicitly set to `any` (unlimited), so the default limit `user:*` does not apply. Without
     /// this flag, the row would look like one that only sets a weight.
     2, level 6, pub(crate) LIFTED: ();
+    /// Stays set after both timeouts are removed, so that the row does not begin to replace `user:*`.
+    3, level 7, pub TIMEOUTS: LimitTimeouts => timeouts;
 });
 
 impl Limit {
     /// Whether this limit of a single user replaces the default limit for all users ([`EACH_USER`]). A limit that only
-    /// sets a weight leaves the default in force.
+    /// sets a weight or timeouts leaves the default in force.
     #[must_use]
     pub fn replaces_default(&self) -> bool {
-        self.weight.is_none()
+        (self.weight.is_none() && !self.extensions.has(Self::TIMEOUTS))
             || self.max_running.is_some()
             || self.extensions.has(Self::RESOURCES)
             || self.extensions.has(Self::LIFTED)

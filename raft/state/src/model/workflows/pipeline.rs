@@ -37,7 +37,7 @@ pub const MAX_PIPELINES: usize = 100_000;
 /// concurrency limits. Also, the end of a pipeline emits an event.
 pub const SCHEDULED_PIPELINES_LEVEL: u32 = 5;
 
-/// The options that apply to a job besides its spec. Unlike the spec, they can change.
+/// The options that apply to a job besides its spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobOptions {
     pub job: JobId,
@@ -107,6 +107,12 @@ row_fields!(JobOptions {
     15, level 6, pub(crate) SPARED: ();
     /// Which results the owner is notified of. Not copied to tasks.
     16, level 7, pub NOTIFY: NotifyOn => notify;
+    /// The timeout in milliseconds that the job's limits gave it, because its spec has none. Copied to tasks.
+    17, level 7, pub DEFAULT_TIMEOUT: u64 => default_timeout;
+    /// The job was updated, so its attempts or tasks may have started with other values.
+    18, level 7, pub UPDATED: ();
+    /// The number of an attempt that has survived a restart of its agent, and whose watchdog accepts a new timeout.
+    19, level 7, pub(crate) UPDATABLE_ATTEMPT: u32 => updatable_attempt;
 });
 
 impl JobOptions {

@@ -9,6 +9,7 @@ use crate::model::{
     pipeline::JobOptions,
     registry::{Capacity, SessionRef},
     spec::JobSpec,
+    timeout::timeout_ms,
 };
 use crate::state::State;
 
@@ -36,7 +37,7 @@ pub struct LiveAttempt {
 /// The maximum run time of an attempt: the sum of the job's timeout, setup timeout and grace period.
 pub fn allowed_ms(spec: &JobSpec, options: Option<&JobOptions>) -> Option<u64> {
     let extra_ms = spec.grace_period_ms.saturating_add(options.and_then(JobOptions::setup_timeout).unwrap_or(0));
-    spec.timeout_ms.map(|timeout| timeout.saturating_add(extra_ms))
+    timeout_ms(spec, options).map(|timeout| timeout.saturating_add(extra_ms))
 }
 
 impl LiveAttempt {
@@ -154,6 +155,13 @@ impl Indexes {
         successors(first_from(Bound::Unbounded), move |worker| {
             first_from(Bound::Excluded((*worker, JobId(u128::MAX), u32::MAX)))
         })
+    }
+
+    /// Updates the maximum run time of an attempt, if it is live.
+    pub(crate) fn set_allowed_ms(&mut self, attempt: &Attempt, allowed_ms: Option<u64>) {
+        if let Some(live) = self.live.get_mut(&(attempt.worker, attempt.id.job, attempt.id.attempt)) {
+            live.allowed_ms = allowed_ms;
+        }
     }
 
     /// Records that the attempt's job is cancelled.

@@ -9,6 +9,7 @@ use crate::model::{
     limit::{BlockingLimit, EACH_USER, Group, Limit, LimitBound, LimitKey, Measure, SLOT_MEMORY_LEVEL, groups_of},
     pipeline::JobOptions,
     registry::Capacity,
+    timeout::LimitTimeouts,
 };
 use crate::state::State;
 
@@ -63,6 +64,7 @@ struct Bounds {
     /// The maxima, indexed by [`Measure`].
     max: [Option<u64>; 4],
     weight: Option<u32>,
+    timeouts: LimitTimeouts,
     /// See [`Limit::replaces_default`].
     replaces_default: bool,
 }
@@ -88,6 +90,7 @@ impl Groups {
                 let bounds = Bounds {
                     max: Measure::ALL.map(|measure| limit.max_of(measure)),
                     weight: limit.weight,
+                    timeouts: limit.timeouts().unwrap_or_default(),
                     replaces_default: limit.replaces_default(),
                 };
                 self.limits.insert(group, bounds);
@@ -185,6 +188,12 @@ impl Groups {
     /// and counts as at most this much.
     pub(crate) fn lowest_memory_bound(&self, groups: impl Iterator<Item = Group>) -> Option<u64> {
         groups.filter_map(|group| self.bounds(group)[Measure::Memory as usize]).min()
+    }
+
+    /// The timeouts of a group's limit. A user gets each unset value from [`Group::EachUser`].
+    pub(crate) fn timeouts(&self, group: Group) -> LimitTimeouts {
+        let of = |group: Group| self.limits.get(&group).map(|bounds| bounds.timeouts).unwrap_or_default();
+        if matches!(group, Group::User(_)) { of(group).or(of(Group::EachUser)) } else { of(group) }
     }
 
     /// The maximum number of concurrent jobs of a group; `None` means unlimited.

@@ -86,6 +86,7 @@ fn hash_fit(spec: &JobSpec, options: Option<&JobOptions>) -> u64 {
     // A job that a team pays for but may not read can run on fewer of the team's workers. Inverting the hash separates
     // it from the team's own jobs.
     hash ^= options.and_then(JobOptions::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
+    hash ^= options.and_then(JobOptions::default_timeout).map_or(0, |ms| xxh3_64(&ms.to_le_bytes()));
     hash ^= options.and_then(JobOptions::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
     hash
 }

@@ -1,4 +1,4 @@
-//! The table of specs. Specs never change and are rarely read, but there can be a million of them. Each spec is
+//! The table of specs. Specs are rarely changed or read, but there can be a million of them. Each spec is
 //! therefore kept as the bytes of its row, which take a third of the memory of the value, and is decoded when it is
 //! read.
 

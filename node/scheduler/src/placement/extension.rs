@@ -1,0 +1,26 @@
+//! Whether a running job may get a longer timeout.
+//!
+//! Backfill lets a job overtake a reservation because its timeout is short. If the job could then extend that timeout,
+//! every job could overtake.
+
+use hodei_state::{
+    State,
+    ids::{JobId, Now},
+};
+
+use super::{
+    memory::LeaderMemory,
+    planner::{Context, reservations_until, reserved::Resource},
+};
+
+/// The first waiting job that has reserved a worker or a limit of the job `running`.
+#[must_use]
+pub fn reserving_job(state: &State, memory: &LeaderMemory, now: Now, running: JobId) -> Option<JobId> {
+    let workers = state.live_attempts_of(running).map(|attempt| Resource::Worker(attempt.worker));
+    let limits = state.limits_on(state.job(running)?).map(|bound| Resource::Limit(bound.key));
+    let held: Vec<_> = workers.chain(limits).collect();
+
+    let reserved = reservations_until(Context { state, memory, now }, None);
+    let first = reserved.all().find(|reservation| reservation.resources().any(|resource| held.contains(&resource)))?;
+    Some(first.job)
+}

@@ -1,0 +1,142 @@
+//! Changes a job that has not ended. All checks come first, so a refused update changes nothing.
+//!
+//! Tasks copy their array's spec when they start, so an array's update reaches only unstarted tasks. A gang and its
+//! members change together. The gateway passes a new timeout on to a running attempt.
+
+use crate::{
+    apply::{Context, Result, attempts::scheduling::out_of_date},
+    command::{Clearance, SetPriority, UpdateJob, validate},
+    format::{extensions::Extensions, invalid::check},
+    model::{
+        array::Array,
+        events::Event,
+        ids::{AttemptRef, JobId},
+        job::{Attempt, Job},
+        limit::groups_of,
+        outcome::{Outcome, Refusal},
+        pipeline::JobOptions,
+        timeout::{UPDATE_LEVEL, duration_text},
+    },
+    state::{State, index::allowed_ms},
+};
+
+impl State {
+    pub(in crate::apply) fn apply_update(&mut self, context: Context, update: &UpdateJob) -> Result {
+        let id = self.gang_of(update.job).unwrap_or(update.job);
+        let job = self.known_job(id)?;
+        if job.state.is_terminal() {
+            return Err(Refusal::AlreadyTerminal { job: id, state: job.state });
+        }
+
+        // Only values that differ are checked, so a repeated command succeeds.
+        let old = self.spec(id).ok_or(Refusal::UnknownJob { job: id })?;
+        let new = update.applied_to(old.clone());
+        validate::spec(&new)?;
+        let changes_resources = new.resources != old.resources;
+        let is_running = self.live_attempts_of(id).next().is_some();
+        check(!(changes_resources && is_running), "resources", "no change, because the job is running")?;
+
+        let changes_timeout = update.timeout_ms.is_some_and(|timeout_ms| timeout_ms != self.timeout_ms(id));
+        if changes_timeout {
+            self.check_new_timeout(job, new.timeout_ms, update.clearance)?;
+        }
+        let changed_array = self.array_with_max_parallel(id, update.max_parallel)?;
+
+        let mut outcome = Outcome::Unchanged;
+        if let Some(priority) = update.priority {
+            let set = SetPriority { job: id, priority, extensions: Extensions::default() };
+            outcome = self.set_priority(context, &set)?;
+        }
+        if !changes_resources && !changes_timeout && changed_array.is_none() {
+            return Ok(outcome);
+        }
+
+        let members: Vec<_> = self.gang_members(id).map(|member| member.id).collect();
+        for affected in members.into_iter().chain([id]) {
+            self.write_update(affected, update);
+        }
+        if let Some(array) = changed_array {
+            self.update_array(array);
+        }
+        self.emit(&Event::JobUpdated { job: id, by: context.caller });
+        Ok(Outcome::Done)
+    }
+
+    fn check_new_timeout(&self, job: &Job, timeout_ms: Option<u64>, clearance: Clearance) -> Result<()> {
+        if clearance != Clearance::Administrator {
+            let groups = groups_of(job.owner, self.job_options(job.id));
+            self.check_max_timeout(groups, Some(timeout_ms.unwrap_or(u64::MAX)))?;
+        }
+        for attempt in self.live_attempts_of(job.id) {
+            self.check_attempt_timeout(attempt, timeout_ms)?;
+        }
+
+        if clearance == Clearance::Unchecked && self.is_extension(job.id, timeout_ms) {
+            return Err(out_of_date("the job has just started or changed; repeat the update"));
+        }
+        Ok(())
+    }
+
+    /// Checks that a live attempt can get this timeout.
+    fn check_attempt_timeout(&self, attempt: &Attempt, timeout_ms: Option<u64>) -> Result<()> {
+        let id = attempt.id.job;
+        check(self.accepts_new_timeout(attempt), "timeout", "no change, because an older agent started the job")?;
+
+        // Once the old timeout has passed, the watchdog is stopping the job, and the leader may declare it overdue.
+        let started_at = attempt.started_at.unwrap_or(self.stamp());
+        let elapsed_ms = self.stamp().0.saturating_sub(started_at.0);
+        let setup_ms = self.job_options(id).and_then(JobOptions::setup_timeout).unwrap_or(0);
+        let has_timed_out = self.timeout_ms(id).is_some_and(|old_ms| old_ms.saturating_add(setup_ms) <= elapsed_ms);
+        check(!has_timed_out, "timeout", "no change, because the job has already reached its timeout")?;
+
+        let Some(timeout_ms) = timeout_ms else { return Ok(()) };
+        let in_seconds = |ms: u64| duration_text(ms - ms % 1_000);
+        let expected = format!("more than the {} that the attempt has already run", in_seconds(elapsed_ms));
+        check(timeout_ms > elapsed_ms, "timeout", &expected)?;
+
+        if let Some(max_ms) = self.worker(attempt.worker).and_then(|worker| worker.time_left_ms(started_at)) {
+            let expected = format!("at most {}, because the job's worker ends then", in_seconds(max_ms));
+            check(timeout_ms <= max_ms, "timeout", &expected)?;
+        }
+        Ok(())
+    }
+
+    /// The array's changed row; `None` if it stays as it is.
+    fn array_with_max_parallel(&self, id: JobId, max_parallel: Option<u32>) -> Result<Option<Array>> {
+        let Some(max_parallel) = max_parallel else { return Ok(None) };
+        let array = self.array(id).filter(|array| !array.is_gang());
+        check(array.is_some(), "max_parallel", "no value, because the job is not an array")?;
+
+        let changed = array.filter(|array| array.max_parallel != max_parallel);
+        Ok(changed.map(|array| Array { max_parallel, ..array.clone() }))
+    }
+
+    /// Stores the new timeout and resources of one job.
+    fn write_update(&mut self, id: JobId, update: &UpdateJob) {
+        let Some(spec) = self.specs.get(&id).map(|spec| update.applied_to(spec)) else { return };
+        let mut options = self.options_or_default(id).with(JobOptions::UPDATED, &());
+        if update.timeout_ms.is_some() {
+            options.extensions.remove(JobOptions::DEFAULT_TIMEOUT);
+        }
+
+        if let Some(attempt) = self.job(id).and_then(|job| self.attempt(id, job.attempt)).cloned() {
+            self.indexes.set_allowed_ms(&attempt, allowed_ms(&spec, Some(&options)));
+        }
+        self.update_job_options(options, Some(&spec));
+    }
+
+    /// Records which of the attempts that a new session adopts accept a new timeout. This must precede the change of
+    /// the worker's row, which has the version of the previous agent.
+    pub(in crate::apply) fn record_updatable(&mut self, adopted: &[AttemptRef]) {
+        if self.feature_level() < UPDATE_LEVEL {
+            return;
+        }
+
+        for id in adopted {
+            if self.known_attempt(*id).is_ok_and(|attempt| attempt.is_live() && self.accepts_new_timeout(attempt)) {
+                let options = self.options_or_default(id.job).with(JobOptions::UPDATABLE_ATTEMPT, &id.attempt);
+                self.update_job_options(options, None);
+            }
+        }
+    }
+}
