@@ -21,6 +21,7 @@ mod process;
 mod renewal;
 mod slots;
 mod spans;
+mod timeouts;
 mod victim;
 mod warm;
 mod watchdog;

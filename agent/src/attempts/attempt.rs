@@ -93,6 +93,8 @@ struct State {
     result: Option<JobResult>,
     must_send_result: bool,
     released: Option<Instant>,
+    /// The timeout from the newest update of the job.
+    updated_timeout: Option<Duration>,
 }
 
 /// One attempt, as this process knows it.
@@ -111,6 +113,7 @@ pub struct Attempt {
     stop: watch::Sender<StopRequest>,
     /// Notified when the attempt leaves [`Phase::Waiting`].
     wait_ended: Notify,
+    timeout_changed: Notify,
 }
 
 /// The next step for an attempt when the stream is ready to send.
@@ -165,6 +168,7 @@ impl Attempt {
             state: Mutex::new(state),
             stop: watch::Sender::new(StopRequest::No),
             wait_ended: Notify::new(),
+            timeout_changed: Notify::new(),
         }
     }
 
@@ -466,6 +470,18 @@ impl Attempt {
             }
             replaces
         });
+    }
+
+    /// Asks the executor to replace the timeout of the running job. `None` removes it.
+    pub fn set_timeout(&self, timeout: Option<Duration>) {
+        self.state.lock().updated_timeout = timeout;
+        self.timeout_changed.notify_one();
+    }
+
+    /// Waits for [`Self::set_timeout`], and returns the newest timeout. Only one task may wait.
+    pub async fn next_timeout(&self) -> Option<Duration> {
+        self.timeout_changed.notified().await;
+        self.state.lock().updated_timeout
     }
 
     /// Subscribes to stop requests.

@@ -12,3 +12,4 @@ pub mod sessions;
 pub mod spawn;
 pub mod start_error;
 pub mod terminal;
+pub mod timeout_file;

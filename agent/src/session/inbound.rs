@@ -6,7 +6,7 @@ use std::{
 };
 
 use hodei_proto::v1::{
-    Ack, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, UploadOutputs, node_message::Kind,
+    Ack, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, SetTimeout, UploadOutputs, node_message::Kind,
 };
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -24,6 +24,7 @@ use crate::{
         files,
         roster::{Admission, CANCELLED_BEFORE_START, Decline, HeartbeatTrigger},
     },
+    slurm,
     store::{data_dir::discard, intent::ResourceRequest, key::AttemptKey},
 };
 
@@ -35,6 +36,7 @@ pub fn handle_message(shared: &Arc<Shared>, kind: Kind) {
     match kind {
         Kind::RunJob(run) => run_job(shared, run),
         Kind::Cancel(cancel) => cancel_attempt(shared, cancel),
+        Kind::SetTimeout(order) => set_timeout(shared, &order),
         Kind::Ack(ack) => acknowledged(shared, &ack),
         Kind::KeepAlive(_) => shared.roster.schedule_heartbeat(HeartbeatTrigger::Requested),
         Kind::LeaseExtended(grants) => lease_extended(shared, &grants),
@@ -103,6 +105,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     }
 
     let secrets = Secrets::new(run.secrets, run.missing_secret);
+    slurm::sync_time_limit(&mut spec);
     if run.memory_limit_mb > 0 {
         spec.resources.get_or_insert_default().memory_mb = run.memory_limit_mb;
     }
@@ -135,6 +138,12 @@ fn cancel_attempt(shared: &Shared, cancel: CancelAttempt) {
         }
         // `RunJob` may still arrive, and must then be declined too.
         None => shared.roster.decline_unseen(key, CANCELLED_BEFORE_START),
+    }
+}
+
+fn set_timeout(shared: &Shared, order: &SetTimeout) {
+    if let Some(attempt) = AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| shared.roster.get(key)) {
+        attempt.set_timeout((order.timeout_ms > 0).then(|| Duration::from_millis(order.timeout_ms)));
     }
 }
 

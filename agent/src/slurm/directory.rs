@@ -23,10 +23,13 @@ use std::{
         },
     },
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-use hodei_slurm::batch::{DIRECTORY_VARIABLE, REFUSED_FILE};
+use hodei_slurm::batch::{Batch, DIRECTORY_VARIABLE, REFUSED_FILE};
 use nix::libc;
+
+use crate::process::timeout_file;
 
 /// All of Slurm's user commands. Each is shadowed, so that a script never reaches a real Slurm on the worker.
 pub const COMMANDS: [&str; 20] = [
@@ -66,6 +69,12 @@ impl Directory {
 
     pub fn script(&self) -> PathBuf {
         self.0.join("slurm_script")
+    }
+
+    /// The job's current time limit, which an update may have changed since the start.
+    pub fn time_limit(&self, batch: &Batch) -> Option<Duration> {
+        let initial = (batch.limit_seconds > 0).then(|| Duration::from_secs(batch.limit_seconds));
+        timeout_file::read(self.0.parent()?, initial)
     }
 
     /// Calls `open` with a path of the socket that fits the length limit of socket addresses.

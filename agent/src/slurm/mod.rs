@@ -45,7 +45,7 @@ use std::{
 };
 
 use hodei_proto::v1::Reason;
-use hodei_slurm::batch::{DIRECTORY_VARIABLE, REQUEUE_CODE, VARIABLE};
+use hodei_slurm::batch::{Batch, DIRECTORY_VARIABLE, REQUEUE_CODE, VARIABLE};
 use serde::{Deserialize, Serialize};
 
 use crate::process::spawn::c_string;
@@ -107,6 +107,16 @@ pub fn main() -> Option<ExitCode> {
         [command, rest @ ..] if command == member::COMMAND => Some(member::main(rest)),
         [command, rest @ ..] if command == exec::COMMAND => Some(exec::main(rest)),
         _ => None,
+    }
+}
+
+/// Sets a batch job's time limit to the timeout of its spec. They differ after an update, after a retry with a new
+/// timeout, and if the timeout is the default of a limit.
+pub fn sync_time_limit(spec: &mut hodei_proto::v1::JobSpec) {
+    if let Some(encoded) = spec.env.get_mut(VARIABLE)
+        && let Ok(batch) = Batch::decode(encoded)
+    {
+        *encoded = Batch { limit_seconds: spec.timeout_ms.div_ceil(1_000), ..batch }.encode();
     }
 }
 

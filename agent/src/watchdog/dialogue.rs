@@ -113,6 +113,14 @@ impl Dialogue {
         }
     }
 
+    /// Replaces the job's timeout. During the setup, the setup timeout stays in force.
+    pub fn set_timeout(&mut self, timeout: Option<Duration>, termination: &mut Termination) {
+        self.timeout = timeout;
+        if !self.is_in_setup {
+            termination.set_timeout(timeout);
+        }
+    }
+
     #[must_use]
     pub fn has_answered(&self) -> bool {
         self.answer.is_some()

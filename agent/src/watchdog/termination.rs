@@ -28,6 +28,8 @@ pub struct Termination {
     /// The end of the lease.
     deadline: BootTime,
     timeout: Option<BootTime>,
+    /// The moment from which the timeout counts.
+    timer_start: BootTime,
     grace: Duration,
     kill_at: Option<BootTime>,
     is_sigterm_due: bool,
@@ -39,7 +41,16 @@ impl Termination {
     #[must_use]
     pub fn new(deadline: BootTime, timeout: Option<Duration>, grace: Duration, now: BootTime) -> Self {
         let timeout = timeout.map(|timeout| now.plus(timeout));
-        Self { deadline, timeout, grace, kill_at: None, is_sigterm_due: false, has_killed: false, cause: Cause::Exited }
+        Self {
+            deadline,
+            timeout,
+            timer_start: now,
+            grace,
+            kill_at: None,
+            is_sigterm_due: false,
+            has_killed: false,
+            cause: Cause::Exited,
+        }
     }
 
     /// Until when the job may run.
@@ -68,7 +79,13 @@ impl Termination {
 
     /// Replaces the setup timeout with the job's own, which counts from `now`.
     pub fn restart_timeout(&mut self, timeout: Option<Duration>, now: BootTime) {
-        self.timeout = timeout.map(|timeout| now.plus(timeout));
+        self.timer_start = now;
+        self.set_timeout(timeout);
+    }
+
+    /// Replaces the timeout without restarting it. A job that is already being stopped is not affected.
+    pub fn set_timeout(&mut self, timeout: Option<Duration>) {
+        self.timeout = timeout.map(|timeout| self.timer_start.plus(timeout));
     }
 
     /// Schedules SIGKILL without changing the cause.
@@ -176,6 +193,20 @@ mod tests {
         assert_eq!(termination.due_signal(at(120)), Some(DueSignal::Kill));
         termination.extend(at(200));
         assert_eq!(termination.due_signal(at(121)), Some(DueSignal::Kill));
+    }
+
+    #[test]
+    fn a_new_timeout_counts_from_the_same_start_and_revives_nothing() {
+        let mut termination = termination(Some(5));
+        termination.restart_timeout(Some(Duration::from_secs(5)), at(2));
+        termination.set_timeout(None);
+        assert_eq!((termination.due_signal(at(20)), termination.next_due()), (None, at(100)));
+
+        termination.set_timeout(Some(Duration::from_secs(30)));
+        assert_eq!(termination.due_signal(at(31)), None);
+        assert_eq!(termination.due_signal(at(32)), Some(DueSignal::Terminate));
+        termination.set_timeout(None);
+        assert_eq!(termination.due_signal(at(42)), Some(DueSignal::Kill));
     }
 
     #[test]

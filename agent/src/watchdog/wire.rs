@@ -46,6 +46,8 @@ pub enum Order {
     Adopt,
     /// The lease was extended to this moment.
     Extend(BootTime),
+    /// Replaces the timeout of the running job. `None` removes it.
+    SetTimeout(Option<std::time::Duration>),
     /// SIGTERM, then SIGKILL.
     Terminate {
         /// The reason given when the job was cancelled.
@@ -206,7 +208,8 @@ mod tests {
         assert_round_trip::<Addressed<String, Order>>(r#"{"attempt":"a", "message":"Launch"}"#);
         assert_round_trip::<Vec<Order>>(
             r#"["Withdraw", "Probe", "Adopt", {"Extend":{"secs":1, "nanos":0}}, {"Terminate":{"reason":"r",
-                "grace_ms":2}}, {"HandBack":{"within_ms":3}}, "Enter", {"Kill":"LeaseLost"}, "Forget", "Evict"]"#,
+                "grace_ms":2}}, {"HandBack":{"within_ms":3}}, "Enter", {"Kill":"LeaseLost"}, "Forget", "Evict",
+                {"SetTimeout":{"secs":4, "nanos":0}}, {"SetTimeout":null}]"#,
         );
     }
 

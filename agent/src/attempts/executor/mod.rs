@@ -221,6 +221,8 @@ impl Executor {
 
                 Ok(()) = stops.changed() => job.request_stop(stops.borrow_and_update().clone()),
 
+                timeout = attempt.next_timeout(), if reader.is_some() => job.set_timeout(timeout).await,
+
                 // The job has not started in time. On the first timeout, ask the watchdog to drop the job from its
                 // queue. On the second timeout, or if the watchdog is suspended, kill the watchdog.
                 () = sleep_until(reply_deadline.unwrap_or_else(Instant::now)), if reply_deadline.is_some() => {

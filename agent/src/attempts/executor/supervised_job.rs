@@ -10,7 +10,7 @@ use crate::{
     attempts::{attempt::StopRequest, files::checkpoint::saver::Saver},
     host::{blocking_queue::blocking, job_dir},
     log::mask::Mask,
-    process::notes::Values,
+    process::{notes::Values, timeout_file},
     store::{
         data_dir::{AttemptDirs, discard},
         intent::Intent,
@@ -62,6 +62,16 @@ impl SupervisedJob {
                 self.orders.send(&Order::Terminate { reason, grace_ms: millis(grace) });
             }
             StopRequest::HandBack { within, .. } => self.orders.send(&Order::HandBack { within_ms: millis(within) }),
+        }
+    }
+
+    /// Passes a new timeout to the watchdog, and to the agent's helpers inside the job.
+    pub(super) async fn set_timeout(&self, timeout: Option<Duration>) {
+        self.orders.send(&Order::SetTimeout(timeout));
+
+        let private = self.dirs.private.clone();
+        if let Err(error) = blocking(move || timeout_file::write(&private, timeout)).await {
+            tracing::warn!(%error, "cannot write the new timeout into the job's directory");
         }
     }
 

@@ -36,7 +36,7 @@ use nix::{
     libc,
     unistd::{Gid, geteuid, getgroups, setfsgid, setfsuid},
 };
-use rustix::fs::{CWD, Mode, OFlags, llistxattr, mkdirat, openat};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, fchmod, llistxattr, mkdirat, openat, renameat, unlinkat};
 use serde::{Deserialize, Serialize};
 
 pub use self::{folder::PristineFolder, removal::remove, snapshot::Snapshot};
@@ -90,6 +90,17 @@ impl JobDir {
         let mut file = open(&self.0, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
         file.write_all(content)?;
         set_owner(&file, user)
+    }
+
+    /// Atomically creates or replaces a file that the job can read.
+    pub fn replace(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let temporary = format!("{name}.new");
+        let _ = unlinkat(&self.0, &temporary, AtFlags::empty());
+
+        let mut file = open(&self.0, &temporary, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        file.write_all(content)?;
+        fchmod(&file, Mode::from_raw_mode(0o644))?;
+        Ok(renameat(&self.0, &temporary, &self.0, name)?)
     }
 
     /// Opens a regular file for reading.

@@ -41,6 +41,7 @@ use crate::{
         exit::die_of_signal,
         notes,
         sessions::{self, STRAY_POLL_INTERVAL, Strays},
+        timeout_file,
     },
 };
 
@@ -188,7 +189,8 @@ async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<Ex
 
     let failed_by_itself = !status.success() && !is_terminated;
     if failed_by_itself && !settings.keep.is_zero() {
-        let remaining = settings.timeout.map(|timeout| timeout.saturating_sub(started_at.elapsed() + TIMEOUT_MARGIN));
+        let job_timeout = timeout_file::read(&settings.private, settings.timeout);
+        let remaining = job_timeout.map(|timeout| timeout.saturating_sub(started_at.elapsed() + TIMEOUT_MARGIN));
         let keep = remaining.map_or(settings.keep, |remaining| remaining.min(settings.keep));
         keep_for_inspection(&settings.private, &job, status, keep, &mut terminate).await;
     }

@@ -97,7 +97,8 @@ fn run_blocking(name: &str, arguments: &[OsString], directory: &Directory) -> Ou
 
 async fn run(name: &str, arguments: &[OsString], directory: Directory) -> Outcome {
     let mut member = Connection::open(&directory).await?;
-    let (job, rank) = member.describe().await?;
+    let (mut job, rank) = member.describe().await?;
+    job.batch.limit_seconds = directory.time_limit(&job.batch).map_or(0, |limit| limit.as_secs());
     let words = arguments.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let call = Call { name: name.to_owned(), arguments: arguments.to_vec(), words, directory, job, rank, member };
 

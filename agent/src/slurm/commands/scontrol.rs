@@ -83,10 +83,12 @@ fn update(call: &Call, fields: &[String]) -> Outcome {
 
     match changes.next() {
         None => ignore(call),
-        // Slurm does not let users extend the limit either, so return an ordinary error, which does not fail the job.
+        // Slurm does not let users extend their limit, so scripts expect an error here. It must not fail the job.
         Some(name) if is_own && name.starts_with("timelimit") => {
-            Err("a job cannot change its time limit".to_owned().into())
+            let mut command = call.hodei_node_command().ok_or_else(|| call.missing_hodei_node_error())?;
+            Ok(u8::from(!command.status()?.success()))
         }
+        Some(name) if name.starts_with("timelimit") || name == "arraytaskthrottle" => call.delegate(),
         Some(_) => Err(call.refusal()),
     }
 }

@@ -43,6 +43,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 const STOP_TIMEOUT: Duration = Duration::from_secs(GRACE_SECONDS - 2);
 /// How long rank 0 waits for the other ranks to acknowledge `Exit`. A rank that misses it is notified by its agent.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a job with `--signal` checks whether its time limit was updated.
+const TIME_LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The exit code of a process that SIGTERM has ended.
 const TERMINATED: u8 = 128 + Signal::SIGTERM as u8;
 
@@ -94,8 +96,10 @@ struct Member {
     joined: BTreeMap<Rank, Machine>,
     /// Set on rank 0 once all ranks have joined.
     running: Option<(Script, Coordinator)>,
-    /// When the script or the tasks get the signal of `--signal`.
-    notice_at: Option<Instant>,
+    /// When to check next whether the signal of `--signal` is due.
+    notice_check_at: Option<Instant>,
+    /// Whether that signal was sent. It is sent again if an extension moves its time into the future.
+    has_sent_notice: bool,
     stopped_at: Option<Instant>,
     requeues: bool,
     /// Whether the script has exited. Used only on ranks other than 0.
@@ -163,7 +167,8 @@ impl Member {
             steps: BTreeMap::new(),
             joined: BTreeMap::new(),
             running: None,
-            notice_at: None,
+            notice_check_at: None,
+            has_sent_notice: false,
             stopped_at: None,
             requeues: false,
             is_script_done: false,
@@ -201,13 +206,23 @@ impl Member {
     fn due(&self) -> Option<Instant> {
         let poll = self.stopped_at.map(|_| Instant::now() + STRAY_POLL_INTERVAL);
         let join = self.awaits_peers().then(|| self.started_at + JOIN_TIMEOUT);
-        poll.or(join).or(self.notice_at)
+        poll.or(join).or(self.notice_check_at)
     }
 
     fn send_due_notice(&mut self) {
-        let is_due = self.notice_at.take_if(|at| *at <= Instant::now()).is_some();
+        let Some(notice) = self.batch.notice.filter(|_| self.stopped_at.is_none()) else { return };
+        let now = Instant::now();
+        let lead = Duration::from_secs(notice.seconds_before);
+        let limit = self.allocation.directory.time_limit(&self.batch);
+        let due_at = limit.map(|limit| self.started_at + limit.saturating_sub(lead));
+
+        let poll_at = now + TIME_LIMIT_POLL_INTERVAL;
+        self.notice_check_at = Some(due_at.filter(|at| (now..poll_at).contains(at)).unwrap_or(poll_at));
+
+        let is_due = due_at.is_some_and(|at| at <= now);
+        let was_sent = std::mem::replace(&mut self.has_sent_notice, is_due);
         if is_due
-            && let Some(notice) = self.batch.notice
+            && !was_sent
             && let Some((_, coordinator)) = &mut self.running
         {
             let orders = coordinator.give_notice(notice);
@@ -220,9 +235,9 @@ impl Member {
         if self.stopped_at.is_none()
             && let Some((script, _)) = &self.running
         {
-            let limit = Duration::from_secs(self.batch.limit_seconds);
+            let limit = self.allocation.directory.time_limit(&self.batch);
             // Allow a second of slack, because the watchdog's timer started before this process.
-            let has_expired = !limit.is_zero() && self.started_at.elapsed() + Duration::from_secs(1) >= limit;
+            let has_expired = limit.is_some_and(|limit| self.started_at.elapsed() + Duration::from_secs(1) >= limit);
             let id = self.allocation.environment.text("HODEI_JOB_ID").unwrap_or_default();
             script.report(&match has_expired {
                 true => "the job has reached its time limit".to_owned(),
@@ -334,11 +349,8 @@ impl Member {
         let (script, job) = Script::start(&self.allocation, &self.batch, self.joined.values().cloned().collect())?;
         self.running = Some((script, Coordinator::new(job)));
 
-        self.notice_at = self.batch.notice.filter(|_| self.batch.limit_seconds > 0).map(|notice| {
-            let delay = Duration::from_secs(self.batch.limit_seconds.saturating_sub(notice.seconds_before));
-            // Wait at least a second, so that the script can install its signal handler.
-            (self.started_at + delay).max(Instant::now() + Duration::from_secs(1))
-        });
+        // Wait at least a second, so that the script can install its signal handler.
+        self.notice_check_at = self.batch.notice.map(|_| Instant::now() + Duration::from_secs(1));
         Ok(())
     }
 

@@ -128,9 +128,16 @@ impl Watchdog {
             killed.lease_deadline = killed.lease_deadline.max(*to);
         }
 
+        if let (Order::SetTimeout(timeout), Phase::Running(job, termination)) = (&order, &mut self.phase)
+            && let Some(dialogue) = &mut job.dialogue
+        {
+            return dialogue.set_timeout(*timeout, termination);
+        }
+
         let Some(termination) = self.phase.termination() else { return };
         match order {
             Order::Extend(to) => termination.extend(to),
+            Order::SetTimeout(timeout) => termination.set_timeout(timeout),
             Order::Terminate { reason, grace_ms } => {
                 termination.cancel(reason, Duration::from_millis(grace_ms), now);
             }
