@@ -49,6 +49,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
         },
         duration_ms: duration_ms(job, now_ms),
         checkpoint: checkpoint_text(job, now_ms).unwrap_or_default(),
+        time_left_ms: (job.times_out_at_ms > 0).then(|| u64::try_from(job.times_out_at_ms - now_ms).unwrap_or(0)),
         requested: job.spec.as_ref().map(|spec| requested_text(spec, job.task.is_some())).unwrap_or_default(),
         used: live.as_ref().map(live_text).or_else(|| total.map(total_text)).unwrap_or_default(),
         live,
@@ -82,6 +83,12 @@ fn checkpoint_text(job: &v1::Job, now_ms: i64) -> Option<String> {
         None => "lost".to_owned(),
     };
     Some(format!("{directory}, {status}"))
+}
+
+/// The timeout that applies to a job: its own, or else the default of its limits.
+#[must_use]
+pub fn timeout_ms(job: &v1::Job) -> Option<u64> {
+    [job.spec.as_ref()?.timeout_ms, job.default_timeout_ms].into_iter().find(|ms| *ms > 0)
 }
 
 fn array_limit(job: &v1::Job) -> Option<String> {

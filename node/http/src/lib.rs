@@ -70,6 +70,7 @@ fn all_routes() -> OpenApiRouter<Api> {
         .routes(routes!(retention::set_retention))
         .routes(routes!(jobs::retry))
         .routes(routes!(jobs::set_priority))
+        .routes(routes!(jobs::update::update))
         .routes(routes!(jobs::explain))
         .routes(routes!(jobs::check))
         .routes(routes!(wait::jobs))

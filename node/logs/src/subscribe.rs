@@ -11,6 +11,7 @@ use hodei_proto::v1::{AttemptLogEnd, LogBatch, LogEvent, LogNotice, SubscribeLog
 use hodei_state::{
     State,
     ids::{AttemptRef, JobId, NodeId},
+    job::RetryDecision,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -476,6 +477,9 @@ impl Subscriber {
         self.finish_lines().await?;
         let attempt = state.attempt(key.job, key.attempt);
         let end = attempt.and_then(|attempt| attempt.end.as_ref());
+        let has_started = attempt.is_some_and(|attempt| attempt.started_at.is_some());
+        let is_requeued =
+            end.is_some_and(|end| matches!(end.next, RetryDecision::Retry { .. } | RetryDecision::Requeue));
         let event = AttemptLogEnd {
             attempt: attempt.map(|attempt| to_proto::attempt_ref(&attempt.id)),
             complete,
@@ -483,6 +487,7 @@ impl Subscriber {
             missing_holders: missing.iter().map(ToString::to_string).collect(),
             gone: gone.is_some(),
             lost: gone.unwrap_or_default(),
+            restarts: has_started && is_requeued,
             reason: end.map(|end| to_proto::reason(&end.reason)),
         };
         self.unreached.record(&event);

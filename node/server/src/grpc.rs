@@ -245,6 +245,7 @@ serve! {
         queue_job(call; QueueJobRequest) -> QueueJobResponse;
         submit_job(call; JobSubmission) -> QueueJobResponse;
         set_priority(call; SetPriorityRequest) -> SetPriorityResponse;
+        update_job(call; UpdateJobRequest) -> UpdateJobResponse;
         get_job(call; GetJobRequest) -> GetJobResponse;
         list_jobs(call; ListJobsRequest) -> ListJobsResponse;
         list_tasks(call; ListTasksRequest) -> ListTasksResponse;
@@ -411,6 +412,7 @@ serve! {
     PeerService for Peer {
         hello(call; HelloRequest) -> HelloResponse;
         explain(call; GetSchedulingDecisionRequest) -> GetSchedulingDecisionResponse;
+        find_reservation(call; FindReservationRequest) -> FindReservationResponse;
         explain_for_user(call; ExplainForUserRequest) -> GetSchedulingDecisionResponse;
         shares(call; GetSharesRequest) -> GetSharesResponse;
         queue_status(call; GetQueueStatusRequest) -> GetQueueStatusResponse;

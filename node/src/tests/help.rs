@@ -24,7 +24,8 @@ fn help(line: &str) -> String {
 fn every_command_is_in_one_group() {
     let root = Cli::command();
     for (path, groups) in COMMAND_GROUPS {
-        let mut commands: Vec<_> = find(&root, path).get_subcommands().map(Command::get_name).collect();
+        let visible = find(&root, path).get_subcommands().filter(|command| !command.is_hide_set());
+        let mut commands: Vec<_> = visible.map(Command::get_name).collect();
         let mut grouped = names(groups);
         commands.sort_unstable();
         grouped.sort_unstable();

@@ -127,6 +127,7 @@ impl Objects {
             }
             "RetryJob" => jobs(&|job| one!(RetryJobRequest { id: id(), job: job })),
             "StartJob" => jobs(&|job| one!(StartJobRequest { id: id(), job: job, again: true })),
+            "UpdateJob" => vec![one!(UpdateJobRequest { job: selector(&self.waiting), gpu: Some(1_u32) })],
             "CancelJob" | "HoldJob" | "SetPriority" | "AddEntries" => {
                 vec![one!(HoldJobRequest { job: selector(&self.waiting) })]
             }

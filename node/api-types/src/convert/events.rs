@@ -66,6 +66,7 @@ pub const KINDS: &[&str] = &[
     "limit_put",
     "limit_removed",
     "job_priority_changed",
+    "job_updated",
     "schedule_put",
     "schedule_removed",
     "schedule_paused",
@@ -131,6 +132,7 @@ pub fn kind(event: &Event) -> &'static str {
         Event::LimitPut { .. } => "limit_put",
         Event::LimitRemoved { .. } => "limit_removed",
         Event::PriorityChanged { .. } => "job_priority_changed",
+        Event::JobUpdated { .. } => "job_updated",
         Event::SchedulePut { .. } => "schedule_put",
         Event::ScheduleRemoved { .. } => "schedule_removed",
         Event::SchedulePaused { .. } => "schedule_paused",
@@ -206,6 +208,7 @@ fn by(event: &Event) -> Option<Caller> {
         | Event::LimitPut { by, .. }
         | Event::LimitRemoved { by, .. }
         | Event::PriorityChanged { by, .. }
+        | Event::JobUpdated { by, .. }
         | Event::SchedulePut { by, .. }
         | Event::ScheduleRemoved { by, .. }
         | Event::SchedulePaused { by, .. }
@@ -326,6 +329,7 @@ fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
         | Event::JobSubmitted { .. }
         | Event::JobCancelRequested { .. }
         | Event::JobHeld { .. }
+        | Event::JobUpdated { .. }
         | Event::JobReleased { .. }
         | Event::WorkerDetached { .. }
         | Event::WorkerClosed { .. }

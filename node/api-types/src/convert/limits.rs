@@ -9,6 +9,7 @@ use hodei_state::{
     extensions::Extensions,
     ids::Caller,
     limit::{BlockingLimit, EACH_USER, Group, Limit, Measure, is_valid_name},
+    timeout::UPDATE_LEVEL,
     usage::USAGE_LEVEL,
 };
 
@@ -46,11 +47,19 @@ pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32)
     // rejecting them, so that a client can send back a limit exactly as it has read it.
     changes.retain(|_, max| max.is_some() || level >= USAGE_LEVEL);
 
-    let extensions = if changes.is_empty() {
+    let mut extensions = if changes.is_empty() {
         Extensions::default()
     } else {
         Extensions::default().with(PutLimit::RESOURCES, &changes)
     };
+
+    let timeouts =
+        [(PutLimit::DEFAULT_TIMEOUT, request.default_timeout_ms), (PutLimit::MAX_TIMEOUT, request.max_timeout_ms)];
+    for (field, bound) in timeouts {
+        if let Some(bound) = bound.filter(|bound| bound.most.is_some() || level >= UPDATE_LEVEL) {
+            extensions = extensions.with(field, &bound.most);
+        }
+    }
     PutLimit { name, running, weight: limit.weight, extensions }
 }
 
@@ -62,10 +71,13 @@ pub fn limit(state: &State, limit: &Limit) -> v1::Limit {
 /// Converts a limit, together with the current usage of `group`.
 fn limit_with_usage(state: &State, limit: &Limit, group: Option<Group>) -> v1::Limit {
     let counted = |measure| group.map_or(0, |group| state.counted_in(group, measure));
+    let timeouts = limit.timeouts().unwrap_or_default();
     v1::Limit {
         name: limit.name.clone(),
         running: limit.max_running,
         weight: limit.weight,
+        default_timeout_ms: timeouts.default_ms,
+        max_timeout_ms: timeouts.max_ms,
         now: group.map_or(0, |group| state.running_in(group)),
         user_name: group.map(|group| user_name(state, group)).unwrap_or_default(),
         cpu_millis: limit.max_of(Measure::Cpu),

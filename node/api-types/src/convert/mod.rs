@@ -21,6 +21,7 @@ pub mod shares;
 pub mod submissions;
 pub mod templates;
 pub mod to_proto;
+pub mod updates;
 pub mod users;
 
 #[cfg(test)]

@@ -163,6 +163,7 @@ pub const OMITTED_ENTRIES: &str = "array.entries";
 /// hold, dependencies and tasks.
 pub fn add_job_options(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.runs_alone = true;
+    wire.times_out_at_ms = state.times_out_at(job.id).map_or(0, ms);
     wire.outputs = files::totals(state, job.id);
     let Some(options) = state.job_options(job.id) else { return };
 
@@ -175,6 +176,7 @@ pub fn add_job_options(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.runs_alone = !is_from_file && task.is_none() && !has_stdin && !is_pipeline_cancelled;
 
     wire.pipeline_id = options.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
+    wire.default_timeout_ms = options.default_timeout().unwrap_or_default();
     wire.description = options.description.clone().unwrap_or_default();
     let hold = |Hold { by, since, never_queued }| v1::JobHold {
         by: Some(named_identity(state, &by)),

@@ -90,6 +90,10 @@ view! {
         pub open_needs: u32,
         /// The values that the job wrote for later jobs of its pipeline.
         pub values: BTreeMap<String, String>,
+        /// The timeout that applies: that of `spec`, or else the default of the job's limits.
+        pub timeout: Option<String> = crate::summary::timeout_ms(job).and_then(super::spec::duration),
+        /// When the running attempt reaches its timeout.
+        pub times_out_at: Option<String> = time(job.times_out_at_ms),
         /// The start deadline: the job times out if it has not started by then.
         pub start_by: Option<String> = time(job.start_by_ms),
         /// The totals of the stored outputs of the job or its tasks; null if there are none.

@@ -26,6 +26,10 @@ view! {
         pub memory_mb: Option<u64>,
         /// The maximum number of GPUs in use; null: unlimited.
         pub gpus: Option<u64>,
+        /// The timeout of new jobs that have none, such as `1d`.
+        pub default_timeout: Option<String> = limit.default_timeout_ms.and_then(super::spec::duration),
+        /// The longest timeout that a job may request; null: unlimited.
+        pub max_timeout: Option<String> = limit.max_timeout_ms.and_then(super::spec::duration),
         /// The cores of the jobs that have a worker now.
         pub cpu_cores_now: f64 = cores(limit.cpu_millis_now),
         /// The memory of the jobs that have a worker now, in MiB.

@@ -237,6 +237,8 @@ pub fn job(command: Command) -> Job {
             lost: false,
         }],
         checkpoint_error: "ckpt/log is open for writing".into(),
+        default_timeout_ms: 0,
+        times_out_at_ms: 0,
         spec: Some(spec(command)),
         submitted_by: admin(),
         attempts: vec![attempt()],

@@ -8,6 +8,7 @@ pub fn limit() -> Limit {
         running: Some(20),
         weight: Some(3),
         now: 17,
+        max_timeout_ms: Some(604_800_000),
         cpu_millis: Some(64_500),
         gpus: Some(4),
         cpu_millis_now: 17_000,

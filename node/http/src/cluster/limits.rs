@@ -5,7 +5,7 @@ use axum::{
     extract::{Path, State},
 };
 use hodei_api_types::{
-    jobfile::{Cores, Size},
+    jobfile::{Cores, Duration, Size},
     json,
 };
 use hodei_proto::v1::{
@@ -14,14 +14,14 @@ use hodei_proto::v1::{
 };
 use hodei_server::api::Call;
 use hodei_web::error::HttpError;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{
     Api,
     wire::{
-        input::{Object, Params, Writable},
+        input::{Object, Params, Writable, given},
         reply::{Page, about},
     },
 };
@@ -36,6 +36,14 @@ pub struct NewLimit {
     running: Option<Option<u32>>,
     /// The fair-share weight of a queue, a team or a user, from 1 to 1,000.
     weight: Option<u32>,
+    /// The timeout of new jobs that have none; null: no default.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<String>, example = "1d")]
+    default_timeout: Option<Option<Duration>>,
+    /// The longest timeout that a job may request; null: unlimited.
+    #[serde(default, deserialize_with = "given")]
+    #[schema(value_type = Option<String>, example = "7d")]
+    max_timeout: Option<Option<Duration>>,
     /// The CPU quota of a queue, a team or a user, in cores; null: unlimited.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<f64>)]
@@ -52,11 +60,6 @@ pub struct NewLimit {
 
 impl Writable for NewLimit {
     const READ_ONLY: &[&str] = &["name", "now", "user_name", "cpu_cores_now", "memory_mb_now", "gpus_now", "reason"];
-}
-
-/// Distinguishes a null field (`Some(None)`) from an absent one (`None`).
-fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
-    Option::deserialize(deserializer).map(Some)
 }
 
 /// List the configured limits.
@@ -78,11 +81,13 @@ pub async fn put(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Object(NewLimit { running, weight, cpu_cores, memory_mb, gpus }): Object<NewLimit>,
+    Object(NewLimit { running, weight, default_timeout, max_timeout, cpu_cores, memory_mb, gpus }): Object<NewLimit>,
 ) -> Result<Json<Value>, HttpError> {
     let most = running.map(|running| running.map_or(Most::Unlimited(true), Most::Running));
     let request = PutResourceLimitRequest {
         limit: Some(PutLimitRequest { name: name.clone(), most, weight }),
+        default_timeout_ms: default_timeout.map(|most| Bound { most: most.map(|timeout| timeout.0) }),
+        max_timeout_ms: max_timeout.map(|most| Bound { most: most.map(|timeout| timeout.0) }),
         cpu_millis: cpu_cores.map(|most| Bound { most: most.map(|cores| cores.0) }),
         memory_mb: memory_mb.map(|most| Bound { most: most.map(|size| size.0) }),
         gpus: gpus.map(|most| Bound { most }),

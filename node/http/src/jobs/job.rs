@@ -86,6 +86,10 @@ pub struct Job {
     pub checkpoint_error: Option<String>,
     /// The start deadline: the job ends if it has not started by then.
     pub start_by: Option<String>,
+    /// The timeout that applies: that of `spec`, or else the default of the job's limits.
+    pub timeout: Option<String>,
+    /// When the running attempt reaches its timeout.
+    pub times_out_at: Option<String>,
     /// Whether the job can be rerun separately. Tasks, jobs of pipeline files and jobs that read stdin cannot.
     pub runs_alone: bool,
     /// The submitted spec. It can be submitted again as `spec`.
@@ -265,6 +269,8 @@ impl From<&v1::Job> for Job {
                 .collect(),
             checkpoint_error: view.checkpoint_error,
             start_by: view.start_by,
+            timeout: view.timeout,
+            times_out_at: view.times_out_at,
             runs_alone: job.runs_alone,
             spec: json::value(view.spec),
         }

@@ -4,6 +4,7 @@ pub mod job;
 pub mod start;
 mod summary;
 pub mod tasks;
+pub mod update;
 pub mod wait;
 
 use std::collections::BTreeMap;
@@ -57,6 +58,10 @@ pub struct JobQuery {
     status: Option<String>,
     /// The exact name, whoever owns the job.
     name: Option<String>,
+    /// A glob that the whole name matches, with `*`, `?` and `[a-z]`.
+    name_pattern: Option<String>,
+    /// A part of the name, in upper or lower case.
+    name_contains: Option<String>,
     /// Labels as `KEY=VALUE`, separated by commas; a job must have all of them.
     label: Option<String>,
     /// The worker of the newest attempt: its id, an id suffix, or its host name.
@@ -186,6 +191,7 @@ pub async fn list(
         query.status.map(|text| job::parse_statuses(&text)).transpose()?.unwrap_or_default();
     let filter = Filter {
         name: query.name,
+        name_part: query.name_contains.map(|part| part.to_lowercase()),
         worker,
         pipeline,
         held,
@@ -200,6 +206,7 @@ pub async fn list(
         labels: query.label.map(|text| labels(&text)).transpose()?.unwrap_or_default(),
         page_token: query.cursor.clone().unwrap_or_default(),
         user: query.user.unwrap_or_default(),
+        name_pattern: query.name_pattern.unwrap_or_default(),
         summary,
         ..ListJobsRequest::default()
     };

@@ -19,6 +19,8 @@ pub struct Summary {
     host: Option<String>,
     /// How long it has run.
     duration_ms: Option<u64>,
+    /// How long it may still run before its timeout.
+    time_left_ms: Option<u64>,
     /// The resources that it requested.
     requested: Option<String>,
     /// Its checkpoint directory, with the age and size of the newest checkpoint.
@@ -61,6 +63,7 @@ impl From<&v1::JobSummary> for Summary {
             fits_nothing: summary.fits_nothing,
             host: text(&summary.host),
             duration_ms: summary.duration_ms,
+            time_left_ms: summary.time_left_ms,
             requested: text(&summary.requested),
             checkpoint: text(&summary.checkpoint),
             used: text(&summary.used),

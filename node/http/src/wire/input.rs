@@ -10,7 +10,7 @@ use axum::{
 use hodei_api_types::error;
 use hodei_state::ids::Caller;
 use hodei_web::error::HttpError;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
@@ -155,6 +155,11 @@ fn field_error(path: &str, problem: &str, input_name: &str) -> HttpError {
         None => format!("another value: {problem}"),
     };
     HttpError::invalid(field, expected)
+}
+
+/// Distinguishes a null field (`Some(None)`) from an absent one (`None`).
+pub fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
+    Option::deserialize(deserializer).map(Some)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! heard from. If the leader does not answer, the node answers from the state alone.
 
 mod follow;
+mod reservations;
 mod shares;
 mod waits;
 
@@ -24,7 +25,9 @@ use hodei_scheduler::{
 use hodei_state::{
     Now, State,
     access::Rights,
-    agent, gang,
+    agent,
+    command::{Submission, SubmitJob},
+    gang,
     ids::{Caller, JobId, Mono, NodeId, UserId},
     limit::{BlockingLimit, NewJob},
     spec::JobSpec,
@@ -201,6 +204,15 @@ impl Explainer {
             state.check_member(call.viewer(), team).map_err(refused)?;
         }
         state.check_secrets(&job.spec, call.caller).map_err(refused)?;
+
+        let submission = Submission {
+            job: SubmitJob { spec: (*job.spec).clone(), ..SubmitJob::default() },
+            queuing: request.spec.as_ref().map(submissions::queue_options).transpose()?.unwrap_or_default(),
+            team: job.teams.shared.clone(),
+            charged_team: job.teams.charged.clone(),
+            ..Submission::default()
+        };
+        state.check_submitted_timeout(call.caller, &submission).map_err(from_proto::FieldError::from)?;
 
         if let Some(full) = self.handle.full() {
             return Err(error::full(&full));

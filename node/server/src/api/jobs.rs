@@ -1,10 +1,12 @@
 //! `JobExecutionService`: submits, shows, cancels, retries and watches jobs.
 
 mod events;
+mod glob;
 mod list;
 mod submissions;
 mod summaries;
 mod tasks;
+mod update;
 pub mod wait;
 mod watch;
 

@@ -8,13 +8,14 @@ use hodei_common::background::Background;
 use hodei_logs::{bulk, bundles::Bundles, copies::receive, hub::Hub, pull};
 use hodei_proto::v1::{
     CopyLogsRequest, CopyLogsResponse, CopySmallBundlesRequest, CopySmallBundlesResponse, ExplainForUserRequest,
-    FlushArchiveRequest, FlushArchiveResponse, GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse,
-    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetSharesRequest, GetSharesResponse,
-    GetTimeSeriesMetricsRequest, HelloRequest, HelloResponse, LivenessRequest, LivenessResponse, MeasureLogsRequest,
-    MeasureLogsResponse, MetricPartsResponse, PullBundlesResponse, PullLogRequest, PullLogResponse,
-    PullSmallLogsRequest, PullSmallLogsResponse, ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest,
-    StreamMetricsResponse, TerminalInput, TerminalOutput, UndeliveredLogsRequest, UndeliveredLogsResponse,
-    UploadRequest, UploadResponse, WaitsRequest, WaitsResponse,
+    FindReservationRequest, FindReservationResponse, FlushArchiveRequest, FlushArchiveResponse,
+    GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest,
+    GetSchedulingDecisionResponse, GetSharesRequest, GetSharesResponse, GetTimeSeriesMetricsRequest, HelloRequest,
+    HelloResponse, LivenessRequest, LivenessResponse, MeasureLogsRequest, MeasureLogsResponse, MetricPartsResponse,
+    PullBundlesResponse, PullLogRequest, PullLogResponse, PullSmallLogsRequest, PullSmallLogsResponse,
+    ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse, TerminalInput,
+    TerminalOutput, UndeliveredLogsRequest, UndeliveredLogsResponse, UploadRequest, UploadResponse, WaitsRequest,
+    WaitsResponse,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -117,6 +118,20 @@ impl Peer {
     ) -> Result<GetSchedulingDecisionResponse, Status> {
         let owner = Caller::User(from_proto::id(&user_id, "user_id")?);
         self.jobs.explainer.answer_peer(request.unwrap_or_default(), Some(owner), call.deadline).await
+    }
+
+    /// Tells a follower which waiting job has reserved what a running job holds.
+    ///
+    /// # Errors
+    /// Bad input, or this node does not lead.
+    pub async fn find_reservation(
+        &self,
+        call: Call,
+        request: FindReservationRequest,
+    ) -> Result<FindReservationResponse, Status> {
+        let running = from_proto::id(&request.job_id, "job_id")?;
+        let waiting = self.jobs.explainer.reserving_job_as_leader(running, call.deadline).await?;
+        Ok(FindReservationResponse { waiting_job_id: waiting.map(|job| job.to_string()).unwrap_or_default() })
     }
 
     /// Returns the queue status to a follower.

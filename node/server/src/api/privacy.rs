@@ -174,7 +174,7 @@ impl Redact for v1::Job {
         keep!(self, Job {
             id, name, state, reason, attempt, exit_code, worker_id, submitted_at_ms, started_at_ms, finished_at_ms, spec,
             submitted_by, attempts, cancel_requested, cancel, retry_of, not_before_ms, retries_used, pipeline_id, hold, array, task,
-            open_needs, start_by_ms,
+            open_needs, start_by_ms, default_timeout_ms, times_out_at_ms,
         });
         if let Some(spec) = &mut self.spec {
             #[rustfmt::skip]

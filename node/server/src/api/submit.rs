@@ -165,10 +165,13 @@ fn seems_to_fit_nothing(state: &hodei_state::State, owner: Caller, submission: &
 }
 
 /// A warning if a job fits no worker or pool. Waits until the job is applied, since a lagging state may lack workers.
-async fn fit_warning(handle: &Handle, job: JobId, submitted: Position) -> Option<String> {
+pub(super) async fn fit_warning(handle: &Handle, job: JobId, submitted: Position) -> Option<String> {
     handle.wait_applied(submitted.index, Instant::now() + APPLY_TIMEOUT).await.ok()?;
     let state = handle.view().state;
-    state.job(job).filter(|job| state.display_state(job) == JobState::Pending)?;
+    // A running array counts as waiting while it has unstarted tasks.
+    let has_open_tasks = state.array(job).is_some_and(|array| array.next_position < array.tasks.all);
+    let unfinished = state.job(job).filter(|job| !job.state.is_terminal());
+    unfinished.filter(|job| has_open_tasks || state.display_state(job) == JobState::Pending)?;
     misfit(&state, Subject::Job(job)).as_ref().map(misfit_warning)
 }
 

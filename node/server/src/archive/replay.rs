@@ -195,6 +195,8 @@ impl Replay {
             reason: attempt.and_then(|attempt| attempt.reason.clone()),
             gone: !end.missing_nodes.is_empty(),
             missing_holders: end.missing_nodes,
+            restarts: self.attempt < self.archived.job.attempt
+                && attempt.is_some_and(|attempt| attempt.started_at_ms > 0),
             lost,
         }));
 

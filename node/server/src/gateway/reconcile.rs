@@ -95,6 +95,8 @@ pub struct SentOrders {
     pub run: Option<Instant>,
     /// When the order to cancel was last sent.
     pub cancel: Option<Instant>,
+    /// The timeout that was last sent after an update of the job. 0 means no timeout.
+    pub timeout_ms: Option<u64>,
     /// Whether the agent was told that the attempt no longer belongs to its session.
     pub released: bool,
 }

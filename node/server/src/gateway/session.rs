@@ -13,6 +13,7 @@ mod redirect;
 mod secrets;
 mod small_bundles;
 mod spread;
+mod timeouts;
 mod turnstile;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};

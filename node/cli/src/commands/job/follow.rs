@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::{
     completeness::{Completeness, report_gap},
-    selector,
+    restarts, selector,
     session::terminal,
 };
 use crate::{client::Client, exit::Failure, output};
@@ -183,6 +183,7 @@ impl<'a> Follower<'a> {
         }
 
         if self.selection.follow {
+            restarts::report_log_end("", end);
             self.move_to_attempt(number + 1);
         } else if self.attempt != number {
             self.move_to_attempt(number);

@@ -12,7 +12,7 @@ use crate::{
     output::Output,
 };
 
-/// Hold pending jobs: they do not start until `job release`.
+/// Hold pending jobs: they do not start until `job release`. A held array starts no further tasks.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node job hold nightly\n  hodei-node job release nightly")]
 pub struct Args {

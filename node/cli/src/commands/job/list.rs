@@ -3,7 +3,7 @@
 use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::{Job, JobState, ListJobsRequest};
 
-use super::{options::Pair, show::JobList};
+use super::{options::Pair, past_time, show::JobList};
 use crate::{
     Global,
     client::Client,
@@ -18,11 +18,19 @@ const MAX_JOBS: u32 = 1_000_000;
 
 /// List jobs, newest first.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  hodei-node job list --state running --label team=ci --limit 20")]
+#[command(
+    after_help = "Example:\n  hodei-node job list --state running --label team=ci --limit 20\n  hodei-node job list --name 'resnet*' --since 7d"
+)]
 pub struct Args {
     /// Only jobs in this state; may be repeated
     #[arg(long, value_name = "S", value_delimiter = ',', value_parser = state)]
     state: Vec<JobState>,
+    /// Only jobs whose name matches this pattern, with *, ? and sets of characters in brackets
+    #[arg(long, value_name = "GLOB", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: Option<String>,
+    /// Only jobs submitted since then: a time ago such as 7d, or a date such as 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = past_time)]
+    since: Option<i64>,
     /// Only jobs with this label; may be repeated
     #[arg(long, value_name = "K=V")]
     label: Vec<Pair>,
@@ -32,7 +40,7 @@ pub struct Args {
     /// Only your own jobs
     #[arg(long, conflicts_with = "user")]
     mine: bool,
-    /// Also show the host and the number of GPUs
+    /// Also show the host, the number of GPUs and, on a terminal, the time left
     #[arg(long)]
     wide: bool,
     /// Show at most this many jobs
@@ -88,12 +96,15 @@ impl Args {
     async fn list(self, client: &Client, summary: bool) -> Result<Vec<Job>, Failure> {
         let states = self.state.iter().map(|state| (*state).into()).collect();
         let limit = self.limit.saturating_add(1).min(MAX_JOBS);
+        let is_search = self.name.is_some() || self.since.is_some();
         let mut message = ListJobsRequest {
             states,
             labels: Pair::map(self.label),
             limit,
             stale: self.stale,
             user: self.user.unwrap_or_default(),
+            name_pattern: self.name.unwrap_or_default(),
+            submitted_since_ms: self.since.unwrap_or_default(),
             summary,
             ..Default::default()
         };
@@ -105,6 +116,11 @@ impl Args {
             if page.user_id.is_empty() && !message.user.is_empty() {
                 return Err(Failure::other(
                     "--user: the node runs a release without this filter; upgrade the cluster first",
+                ));
+            }
+            if is_search && !page.knows_search {
+                return Err(Failure::other(
+                    "--name, --since: the node runs a release without these filters; upgrade the cluster first",
                 ));
             }
 

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{
     completeness::{Completeness, report_gap},
     follow::is_rejection,
-    selector,
+    restarts, selector,
 };
 use crate::{client::Client, exit::Failure, output};
 
@@ -119,7 +119,9 @@ impl MergedLogs {
             }
             Some(Kind::AttemptEnd(end)) => {
                 completeness.attempt_end(&name, &end);
-                printers.get_mut(&job_id).map_or(Ok(()), JobPrinter::finish_lines)
+                printers.get_mut(&job_id).map_or(Ok(()), JobPrinter::finish_lines)?;
+                restarts::report_log_end(&format!("{name}: "), &end);
+                Ok(())
             }
             Some(Kind::Notice(notice)) => {
                 completeness.notice(&format!("{name}: "), &notice);

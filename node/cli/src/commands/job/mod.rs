@@ -22,6 +22,7 @@ pub mod options;
 mod priority;
 mod release;
 pub mod remove;
+mod restarts;
 mod retry;
 pub mod run;
 mod schema;
@@ -30,6 +31,7 @@ pub mod session;
 pub mod show;
 pub mod submit;
 mod tasks;
+mod update;
 pub mod wait;
 
 use clap::Subcommand;
@@ -70,7 +72,10 @@ pub enum Command {
     Cancel(cancel::Args),
     /// Explain why a job is pending, or why its worker was chosen
     Explain(explain::Args),
+    /// Change the timeout, priority or resources of unfinished jobs
+    Update(update::Args),
     /// Change the priority of an unfinished job
+    #[command(hide = true)]
     Priority(priority::Args),
     /// Hold pending jobs so that they do not start
     Hold(hold::Args),
@@ -102,6 +107,7 @@ impl Command {
             Self::Forward(args) => Box::pin(args.run(global)),
             Self::Cancel(args) => Box::pin(args.run(global)),
             Self::Explain(args) => Box::pin(args.run(global)),
+            Self::Update(args) => Box::pin(args.run(global)),
             Self::Priority(args) => Box::pin(args.run(global)),
             Self::Hold(args) => Box::pin(args.run(global)),
             Self::Release(args) => Box::pin(args.run(global)),

@@ -1,4 +1,4 @@
-//! `job priority`.
+//! `job priority`, a hidden alias of `job update --priority`.
 
 use hodei_proto::v1::SetPriorityRequest;
 

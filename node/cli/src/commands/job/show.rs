@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 pub use hodei_api_types::reason::reason_text;
 use hodei_api_types::{
     clock,
+    jobfile::units::DurationText,
     json::{self, state},
-    summary::{Context, duration_text, summarize},
+    summary::{Context, duration_text, summarize, timeout_ms},
 };
 use hodei_proto::v1::{Job, JobFiles, JobSpec, JobState, JobSummary, Reason, command};
 use serde::Serialize;
@@ -46,6 +47,7 @@ impl Output for JobDetails {
             ("+reason", summary.reason),
             ("host", summary.host),
             ("+duration", summary.duration_ms.map(duration_text).unwrap_or_default()),
+            ("+timeout", timeout_text(job, summary.time_left_ms).unwrap_or_default()),
             ("requested", summary.requested),
             (if summary.live.is_some() { "using" } else { "+used" }, summary.used),
             (
@@ -126,6 +128,14 @@ fn summary(job: &Job) -> JobSummary {
     job.summary.as_deref().cloned().unwrap_or_else(summarize_locally)
 }
 
+/// Formats a job's timeout, such as `3d, 17h 05m left`.
+fn timeout_text(job: &Job, time_left_ms: Option<u64>) -> Option<String> {
+    let timeout = DurationText(timeout_ms(job)?);
+    let source = if job.default_timeout_ms > 0 { " (from its limits)" } else { "" };
+    let left = time_left_ms.map(|ms| format!(", {} left", duration_text(ms))).unwrap_or_default();
+    Some(format!("{timeout}{source}{left}"))
+}
+
 fn team(job: &Job) -> Option<String> {
     json::text(&job.spec.as_ref()?.team)
 }
@@ -173,7 +183,7 @@ pub fn entry(job: &Job) -> Option<String> {
 }
 
 impl JobList {
-    /// Formats the table. `hosts` maps worker ids to host names; if it is given, the table shows hosts and GPUs.
+    /// Formats the table. `hosts` maps worker ids to host names; if it is given, the table is the wide one.
     pub fn table_with(&self, hosts: Option<&BTreeMap<String, String>>) -> String {
         let rows = self.0.iter().map(|job| {
             let summary = summary(job);
@@ -199,6 +209,7 @@ impl JobList {
                 // The host is unknown if the cluster has forgotten the worker, or the node runs an older release.
                 json::text(&summary.host).unwrap_or_else(|| placed_on(job)),
                 summary.duration_ms.map(duration_text).unwrap_or_default(),
+                hosts.and(summary.time_left_ms).map(duration_text).unwrap_or_default(),
                 summary.requested,
                 summary.used,
                 time(job.submitted_at_ms),
@@ -212,7 +223,7 @@ impl JobList {
         #[rustfmt::skip]
         let header = [
             "ID", "NAME", "-STATE", "+STATE", "-REASON", "-ATTEMPT", "-WORKER", "-HOST?", "GPUS?", "+HOST?", "+DURATION?",
-            "+REQUESTED?", "+USED?", "SUBMITTED", "OWNER?", "TEAM?", "+REASON?",
+            "+LEFT?", "+REQUESTED?", "+USED?", "SUBMITTED", "OWNER?", "TEAM?", "+REASON?",
         ];
         output::table(header, rows)
     }

@@ -11,6 +11,7 @@ use super::{
     array,
     ending::{TIMED_OUT, exit_code, has_ended},
     get::get_with_retries,
+    restarts::Restarts,
     selection::Jobs,
     selector,
     show::{JobList, private_text},
@@ -122,6 +123,7 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
     ended.extend(jobs.into_iter().filter(has_ended).map(|job| (job.id.clone(), job)));
 
     // Each round watches a batch of unfinished jobs, until they have ended or the stream breaks.
+    let mut restarts = Restarts::default();
     let outlasts_outages = true;
     let mut stream = ResumingStream::new(client, outlasts_outages, output::note_reconnect);
     while ids.iter().any(|id| !ended.contains_key(id)) {
@@ -130,7 +132,11 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
         loop {
             match stream.next(|| request.clone()).await? {
                 StreamItem::Message(answer) => {
-                    if let Some(job) = answer.job.filter(has_ended) {
+                    let Some(job) = answer.job else { continue };
+                    for note in restarts.notes(&job) {
+                        output::note(format_args!("hodei: job {}: {note}", output::short(&job.id)));
+                    }
+                    if has_ended(&job) {
                         ended.insert(job.id.clone(), job);
                     }
                 }

@@ -1,6 +1,6 @@
 //! `limit list`.
 
-use hodei_api_types::json::Limit;
+use hodei_api_types::{jobfile::units::DurationText, json::Limit};
 use hodei_proto::v1::{self, ListLimitsRequest};
 use hodei_state::limit::EACH_USER;
 
@@ -16,7 +16,18 @@ impl Args {
         let answer = global.client()?.read(&ListLimitsRequest {}).await?;
         let limits: Vec<_> = answer.limits.iter().map(Limit::from).collect();
 
-        let header = ["NAME", "RUNNING", "MOST", "WEIGHT", "USER?", "CPU?", "MEMORY?", "GPUS?"];
+        let header = [
+            "NAME",
+            "RUNNING",
+            "MOST",
+            "WEIGHT",
+            "USER?",
+            "CPU?",
+            "MEMORY?",
+            "GPUS?",
+            "+DEFAULT TIMEOUT?",
+            "+MAX TIMEOUT?",
+        ];
         let names: Vec<_> = limits.iter().map(|limit| limit.name.as_str()).collect();
         output::print_value(
             global.output,
@@ -27,10 +38,23 @@ impl Args {
     }
 }
 
-fn row(limit: &v1::Limit) -> [String; 8] {
+fn row(limit: &v1::Limit) -> [String; 10] {
     let max = limit.running.map_or_else(|| "any".to_owned(), |max| max.to_string());
     let weight = limit.weight.map(|weight| weight.to_string()).unwrap_or_default();
     let [cpu, memory, gpus] = super::resources(limit);
+    let [default_timeout, max_timeout] = [limit.default_timeout_ms, limit.max_timeout_ms]
+        .map(|timeout_ms| timeout_ms.map(|ms| DurationText(ms).to_string()).unwrap_or_default());
     let user = if limit.name == EACH_USER { "(each)" } else { &limit.user_name };
-    [limit.name.clone(), limit.now.to_string(), max, weight, user.to_owned(), cpu, memory, gpus]
+    [
+        limit.name.clone(),
+        limit.now.to_string(),
+        max,
+        weight,
+        user.to_owned(),
+        cpu,
+        memory,
+        gpus,
+        default_timeout,
+        max_timeout,
+    ]
 }

@@ -2,9 +2,9 @@
 
 use hodei_api_types::{jobfile::units, json::Limit};
 use hodei_proto::v1::{
-    PutLimitRequest, PutResourceLimitRequest, put_limit_request::Most, put_resource_limit_request::Bound,
+    PutLimitRequest, PutResourceLimitRequest, StatusRequest, put_limit_request::Most, put_resource_limit_request::Bound,
 };
-use hodei_state::limit::EACH_USER;
+use hodei_state::{limit::EACH_USER, timeout::UPDATE_LEVEL};
 
 use super::limit_help;
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 /// Create or update a limit. Running jobs are not affected. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3\n  hodei-node limit put team:web --weight 2\n  hodei-node limit put user:ana --gpus 4 --memory 256G\n  hodei-node limit put 'user:*' --gpus 2"
+    after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3\n  hodei-node limit put team:web --weight 2\n  hodei-node limit put user:ana --gpus 4 --memory 256G\n  hodei-node limit put 'user:*' --gpus 2 --default-timeout 1d --max-timeout 7d"
 )]
 pub struct Args {
     #[arg(value_name = "NAME", help = limit_help!())]
@@ -27,6 +27,12 @@ pub struct Args {
     /// Fair-share weight of a queue, a team or a user (1 to 1,000; default 1)
     #[arg(long, value_name = "N")]
     weight: Option<u32>,
+    /// Timeout of new jobs that have none, or `any` for no default
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| bound(text, units::duration_ms))]
+    default_timeout: Option<Bound>,
+    /// Longest timeout that a job may request, or `any`
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| bound(text, units::duration_ms))]
+    max_timeout: Option<Bound>,
     /// Maximum number of cores of a queue, a team or a user, or `any`; a job without --cpu counts as one
     #[arg(long, value_name = "CORES", value_parser = |text: &str| bound(text, units::cores_millis))]
     cpu: Option<Bound>,
@@ -56,12 +62,28 @@ fn parse_max_running(text: &str) -> Result<Most, &'static str> {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
+        let client = global.client()?;
+        let has_timeouts = self.default_timeout.is_some() || self.max_timeout.is_some();
+        // An old node would ignore the setting.
+        if has_timeouts && client.read(&StatusRequest {}).await?.feature_level < UPDATE_LEVEL {
+            return Err(Failure::other(
+                "--default-timeout and --max-timeout need a cluster whose upgrade to release 0.7.0 is finalized",
+            ));
+        }
+
         let message = PutLimitRequest { name: self.name, most: self.running, weight: self.weight };
         let answer = match [self.cpu, self.memory, self.gpus] {
-            [None, None, None] => global.client()?.write(&message).await?,
+            [None, None, None] if !has_timeouts => client.write(&message).await?,
             [cpu_millis, memory_mb, gpus] => {
-                let request = PutResourceLimitRequest { limit: Some(message), cpu_millis, memory_mb, gpus };
-                global.client()?.write(&request).await?
+                let request = PutResourceLimitRequest {
+                    limit: Some(message),
+                    default_timeout_ms: self.default_timeout,
+                    max_timeout_ms: self.max_timeout,
+                    cpu_millis,
+                    memory_mb,
+                    gpus,
+                };
+                client.write(&request).await?
             }
         };
         let stored_limit =
@@ -73,11 +95,16 @@ impl Args {
         let max = limit.running.map_or_else(|| "any number of".to_owned(), |max| max.to_string());
         let weight = limit.weight.map(|weight| format!(", weight {weight}")).unwrap_or_default();
         let name = limit.user_name.as_ref().map_or_else(|| limit.name.clone(), |user| format!("user:{user}"));
-        let text = if name == EACH_USER {
+        let mut text = if name == EACH_USER {
             format!("{name}: {max} jobs at once for each user{weight}; the busiest runs {} now{resources}", limit.now)
         } else {
             format!("{name}: {max} jobs at once{weight}; {} run now{resources}", limit.now)
         };
+        for (kind, timeout) in [("default", &limit.default_timeout), ("maximum", &limit.max_timeout)] {
+            if let Some(timeout) = timeout {
+                text = format!("{text}; {kind} timeout {timeout}");
+            }
+        }
 
         let has_bound = limit.running.is_some() || !resources.is_empty();
         if has_bound && let Some(team) = name.strip_prefix("team:") {

@@ -14,6 +14,7 @@ use prost::Message as _;
 use tokio::task::coop::consume_budget;
 use tonic::Status;
 
+use super::glob::Glob;
 use crate::{
     api::{Call, find, paging},
     describe, error,
@@ -32,6 +33,8 @@ const MAX_SCANNED_JOBS: usize = 100_000;
 pub struct Filter {
     /// The exact name.
     pub name: Option<String>,
+    /// A part of the name, in lower case. The case of the name is ignored.
+    pub name_part: Option<String>,
     /// The worker of the newest attempt, or of a running task.
     pub worker: Option<WorkerId>,
     pub pipeline: Option<PipelineId>,
@@ -58,6 +61,8 @@ pub struct Query {
     user: String,
     is_brief: bool,
     ended_since: Millis,
+    submitted_since: Millis,
+    name_pattern: Option<Glob>,
     limit: usize,
     before: Option<(u64, u32)>,
     filter: Filter,
@@ -74,6 +79,8 @@ impl Query {
         }
         let limit = if request.limit == 0 { DEFAULT_LIMIT } else { request.limit };
         let before = paging::parse_log_position(&request.page_token)?;
+        let name_pattern = (!request.name_pattern.is_empty()).then(|| Glob::parse(&request.name_pattern));
+        let name_pattern = name_pattern.transpose().map_err(|expected| error::invalid("name_pattern", expected))?;
 
         Ok(Self {
             stale: request.stale,
@@ -83,6 +90,8 @@ impl Query {
             user: request.user,
             is_brief: request.brief,
             ended_since: Millis(u64::try_from(request.ended_since_ms).unwrap_or(0)),
+            submitted_since: Millis(u64::try_from(request.submitted_since_ms).unwrap_or(0)),
+            name_pattern,
             limit: limit as usize,
             before,
             filter: Filter { page_size: MAX_PAGE_JOBS, ..Filter::default() },
@@ -107,7 +116,7 @@ impl Query {
     }
 
     fn selects(&self, state: &State, job: &Row) -> bool {
-        let Filter { name, worker, held, since, until, .. } = &self.filter;
+        let Filter { worker, held, since, until, .. } = &self.filter;
         let by_state = self.states.is_empty() || self.states.contains(&state.display_state(job));
         let has_labels = || {
             state
@@ -121,8 +130,20 @@ impl Query {
             && until.is_none_or(|until| job.submitted_at < until)
             && held.is_none_or(|held| job.state != JobState::Pending || state.hold(job).is_some() == held)
             && worker.is_none_or(|worker| is_on_worker(state, job, worker))
-            && (name.is_none() || state.spec(job.id).is_some_and(|spec| spec.name == *name))
+            && self.selects_name(state, job)
             && (self.labels.is_empty() || has_labels())
+    }
+
+    fn selects_name(&self, state: &State, job: &Row) -> bool {
+        let Filter { name: exact, name_part, .. } = &self.filter;
+        if exact.is_none() && name_part.is_none() && self.name_pattern.is_none() {
+            return true;
+        }
+
+        let Some(name) = state.spec(job.id).and_then(|spec| spec.name) else { return false };
+        exact.as_ref().is_none_or(|exact| *exact == name)
+            && name_part.as_ref().is_none_or(|part| name.to_lowercase().contains(part))
+            && self.name_pattern.as_ref().is_none_or(|pattern| pattern.matches(&name))
     }
 }
 
@@ -148,6 +169,11 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
     let mut has_more = false;
     for (scanned, job) in query.candidates(&state).enumerate() {
         consume_budget().await;
+        if job.submitted_at < query.submitted_since {
+            // All further candidates are older.
+            break;
+        }
+
         let is_page_full = rows.len() == query.limit.min(query.filter.page_size);
         let is_at_scan_limit = scanned == query.filter.scan_limit.unwrap_or(MAX_SCANNED_JOBS);
         if is_page_full || is_at_scan_limit {
@@ -193,5 +219,11 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
         _ => String::new(),
     };
     let user_id = user.map(|user| user.to_string()).unwrap_or_default();
-    Ok(ListJobsResponse { jobs, position: Some(describe::position(position)), next_page_token, user_id })
+    Ok(ListJobsResponse {
+        jobs,
+        position: Some(describe::position(position)),
+        next_page_token,
+        user_id,
+        knows_search: true,
+    })
 }

@@ -17,6 +17,7 @@ use super::{
     CommittedState, ReportedPhase, Session, SessionEnd,
     additions::{add_resources, add_values, add_variables, owner},
     secrets::NotReady,
+    timeouts::default_timeout_ms,
 };
 use crate::gateway::{
     attempt::{START_DELAY, span},
@@ -47,6 +48,7 @@ impl Session {
         };
 
         self.execute_action(state, id, action, now).await?;
+        self.reconcile_timeout(state, id).await?;
         self.run_proposals(id, now);
         self.request_log_if_due(id, now).await?;
         self.acknowledge(id).await?;
@@ -156,6 +158,7 @@ impl Session {
         let footprint = state.footprint_on(id.job, &spec, attempt.worker);
         add_resources(footprint, state.worker(attempt.worker)?.capacity, &mut wire_spec);
         add_options(state, id.job, &mut wire_spec);
+        wire_spec.timeout_ms = spec.timeout_ms.or_else(|| default_timeout_ms(state, attempt)).unwrap_or(0);
 
         let needed_files = if cannot_start.is_empty() { wire_spec.files.as_ref() } else { None };
         let bundles = self.small_inputs(state, needed_files).await;

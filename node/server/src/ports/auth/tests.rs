@@ -190,6 +190,7 @@ const EXPECTED: &str = "\
 /hodei.v1.JobExecutionService/QueueJobs: user admin
 /hodei.v1.JobExecutionService/SubmitJob: user admin
 /hodei.v1.JobExecutionService/SetPriority: user admin
+/hodei.v1.JobExecutionService/UpdateJob: user admin
 /hodei.v1.JobExecutionService/GetJob: user admin
 /hodei.v1.JobExecutionService/ListJobs: user admin
 /hodei.v1.JobExecutionService/CancelJob: user admin
@@ -261,6 +262,7 @@ const EXPECTED: &str = "\
 /hodei.v1.PeerService/Shares: node
 /hodei.v1.PeerService/ExplainForUser: node
 /hodei.v1.PeerService/Waits: node
+/hodei.v1.PeerService/FindReservation: node
 /hodei.v1.PeerService/PullLog: node
 /hodei.v1.PeerService/PullSmallLogs: node
 /hodei.v1.PeerService/CopyLogs: node

@@ -14,6 +14,7 @@ pub mod sinfo;
 pub mod squeue;
 mod table;
 mod targets;
+mod update;
 
 use std::env;
 

@@ -149,7 +149,7 @@ impl Translator {
             partition: first_non_empty(&[&spec.queue, partition]).to_owned(),
             priority: spec.priority.into(),
             submitted_at: job.submitted_at_ms / 1_000,
-            limit_seconds: limit_seconds(spec),
+            limit_seconds: limit_seconds(spec).max(job.default_timeout_ms.div_ceil(1_000)),
             nodes,
             cpus,
             tasks,

@@ -20,6 +20,7 @@ use super::{
     squeue::report_invalid_job,
     table::{self, Entry, Scope},
     targets::{self, Target},
+    update::Update,
 };
 use crate::{
     Global,
@@ -31,6 +32,7 @@ const HELP: &str = "Usage: scontrol [--oneliner] COMMAND
   show job [ID]   show node [HOSTS]   show partition [NAME]   show config
   show hostnames [LIST]   show hostlist HOSTS   show hostlistsorted HOSTS
   hold IDS   release IDS   requeue IDS   ping   version
+  update JobId=IDS [TimeLimit[+|-]=TIME] [ArrayTaskThrottle=N]
 ";
 const OPTIONS: [Opt; 8] = [
     Opt::switch("all").short('a'),
@@ -74,6 +76,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
         "sho" | "show" => show(global, &rest.join(" "), parsed.has("oneliner")).await,
         "hold" | "uhold" => change_hold(global, rest, HoldAction::Hold).await,
         "release" => change_hold(global, rest, HoldAction::Release).await,
+        "update" => update(global, rest).await,
         "ping" => ping(global).await,
         "version" => output::line(VERSION).map(|()| 0),
         "requeue" => requeue(global, rest).await,
@@ -215,6 +218,23 @@ async fn change_hold(global: &Global, words: &[String], action: HoldAction) -> C
             }
         };
         match answer {
+            Err(failure) if failure.exit == code::UNREACHABLE => return Err(failure),
+            Err(failure) => errors.push(format!("job {id}: {failure}")),
+            Ok(()) => {}
+        }
+    }
+    Ok(report(&errors))
+}
+
+async fn update(global: &Global, words: &[String]) -> CommandResult {
+    let update = Update::parse(words).map_err(Failure::bad_input)?;
+    let (filter, entries) = read_named(global, &update.jobs).await?;
+    let (targets, missing) = targets::select(&entries, &filter)?;
+    let mut errors: Vec<_> = missing.iter().map(|number| format!("{INVALID_JOB} for job {number}")).collect();
+
+    let client = global.client()?;
+    for Target { id, selector, .. } in targets {
+        match update.apply(&client, selector).await {
             Err(failure) if failure.exit == code::UNREACHABLE => return Err(failure),
             Err(failure) => errors.push(format!("job {id}: {failure}")),
             Ok(()) => {}

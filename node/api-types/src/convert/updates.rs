@@ -1,0 +1,51 @@
+//! Converts the update of a job, and checks it against the job's body, which the core cannot read.
+
+use hodei_proto::v1::UpdateJobRequest;
+use hodei_state::{
+    command::UpdateJob,
+    ids::JobId,
+    spec::{Action, Execution, JobSpec},
+    validate,
+};
+
+use super::from_proto::FieldError;
+
+/// The command for a request, without a clearance.
+///
+/// # Errors
+/// The request changes nothing.
+pub fn update(job: JobId, request: &UpdateJobRequest) -> Result<UpdateJob, FieldError> {
+    let UpdateJobRequest { job: _, timeout_ms, priority, cpu_millis, memory_mb, gpu, max_parallel } = *request;
+    let timeout_ms = timeout_ms.map(|ms| (ms > 0).then_some(ms));
+
+    let empty = UpdateJob { job, ..UpdateJob::default() };
+    let update = UpdateJob { timeout_ms, priority, cpu_millis, memory_mb, gpu, max_parallel, ..empty.clone() };
+    if update == empty {
+        return Err(FieldError::new("update", "a timeout, a priority, resources or max_parallel"));
+    }
+    Ok(update)
+}
+
+/// Checks that a job's command and variables agree with its updated spec.
+///
+/// # Errors
+/// The body has a copy of a changed value, or sets a variable that Hodei would now set.
+pub fn check_execution(update: &UpdateJob, old: &JobSpec, execution: &Execution) -> Result<(), FieldError> {
+    let new = update.applied_to(old.clone());
+    let is_batch_job = execution.env.get("SLURM_CLUSTER_NAME").is_some_and(|name| name == "hodei");
+
+    // For agents before 0.6, `sbatch` writes the time limit into a wrapper script.
+    let is_script = matches!(execution.action, Action::Script { .. });
+    let is_wrapped = is_batch_job && is_script && !execution.env.contains_key("HODEI_SLURM_BATCH");
+    if is_wrapped && new.timeout_ms != old.timeout_ms {
+        return Err(FieldError::new("timeout", "no change, because the batch script was submitted for an older agent"));
+    }
+
+    if new.resources == old.resources {
+        return Ok(());
+    }
+    if is_batch_job {
+        return Err(FieldError::new("resources", "no change, because the job is a batch script; submit it again"));
+    }
+    Ok(validate::variables(execution, &new.resources, &new.extras.unwrap_or_default())?)
+}

@@ -1,0 +1,87 @@
+//! `UpdateJob`. The core checks and applies an update. This handler adds the checks that need more than the state: of
+//! the job's body, and of the leader's reservations.
+
+use async_recursion::async_recursion as boxed;
+use hodei_api_types::convert::{limits, updates};
+use hodei_proto::v1::{Position, UpdateJobRequest, UpdateJobResponse};
+use hodei_state::{
+    State,
+    access::OwnedObject,
+    command::{Clearance, Command, SetPriority, UpdateJob},
+    extensions::Extensions,
+    ids::JobId,
+    outcome::Outcome,
+};
+use tonic::Status;
+
+use super::Jobs;
+use crate::{
+    api::{Call, find, submit::fit_warning},
+    error,
+};
+
+impl Jobs {
+    /// Changes a job that has not ended.
+    ///
+    /// # Errors
+    /// Bad input, no such job, a refused command, no quorum.
+    #[boxed]
+    pub async fn update_job(&self, call: Call, request: UpdateJobRequest) -> Result<UpdateJobResponse, Status> {
+        let state = call.view(&self.handle, false).await?.state;
+        let selected = find::job(&state, request.job.as_ref(), call.caller)?;
+        let job = state.gang_of(selected).unwrap_or(selected);
+        let update = updates::update(job, &request)?;
+        // This check comes first, because the errors of the others may reveal private content.
+        call.check_owner(&state, OwnedObject::Job(job))?;
+
+        let command = self.update_command(call, &state, update).await?;
+        let (outcome, position) = call.commit(&self.handle, command).await?;
+
+        let changed = outcome != Outcome::Unchanged;
+        let warnings = self.update_warnings(job, position).await;
+        Ok(UpdateJobResponse { id: job.to_string(), changed, position: Some(position), warnings })
+    }
+
+    async fn update_command(&self, call: Call, state: &State, update: UpdateJob) -> Result<Command, Status> {
+        // A priority alone can also be changed before an upgrade is finalized.
+        let UpdateJob { job, priority, .. } = update;
+        let is_only_priority = update == UpdateJob { job, priority, ..UpdateJob::default() };
+        if let Some(priority) = priority.filter(|_| is_only_priority) {
+            return Ok(Command::SetPriority(SetPriority { job, priority, extensions: Extensions::default() }));
+        }
+
+        if let Some(spec) = state.spec(job) {
+            let execution = self.handle.execution(&spec).await.map_err(error::internal)?;
+            updates::check_execution(&update, &spec, &execution)?;
+        }
+        let clearance = self.clearance(call, state, &update).await?;
+        Ok(Command::UpdateJob(Box::new(UpdateJob { clearance, ..update })))
+    }
+
+    async fn clearance(&self, call: Call, state: &State, update: &UpdateJob) -> Result<Clearance, Status> {
+        if call.is_admin() {
+            return Ok(Clearance::Administrator);
+        }
+        let is_extension = update.timeout_ms.is_some_and(|timeout_ms| state.is_extension(update.job, timeout_ms));
+        if !is_extension {
+            return Ok(Clearance::Unchecked);
+        }
+
+        match self.summaries.explainer.reserving_job(update.job, call.deadline).await? {
+            None => Ok(Clearance::Unreserved),
+            Some(waiting) => Err(error::not_allowed(format!(
+                "only an administrator may extend this job, because job {waiting} has reserved its worker or limit"
+            ))),
+        }
+    }
+
+    /// Warns if the updated job fits no worker, or alone exceeds a limit.
+    async fn update_warnings(&self, job: JobId, position: Position) -> Vec<String> {
+        let misfit = fit_warning(&self.handle, job, position).await;
+        let over_limit = self.handle.inspect(|state| {
+            let is_waiting = state.live_attempts_of(job).next().is_none();
+            limits::warning(state, &state.blocking_limit(job).filter(|_| is_waiting)?)
+        });
+        misfit.into_iter().chain(over_limit).collect()
+    }
+}
