@@ -111,3 +111,25 @@ async fn the_rollback_of_a_revoked_user_is_held_and_is_a_finding() {
     cluster.wait_state("back", "Succeeded").await;
     assert!(!is_found().await);
 }
+
+#[tokio::test]
+async fn a_download_on_a_terminal_asks_before_a_name_means_another_users_job() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let ana = enrol(&cluster, "ana").await;
+    let bob = enrol(&cluster, "bob").await;
+    ana.ok(&["job", "run", "--name", "train", "--output-file", "model", "--", "touch", "model"]).await;
+
+    for (user, answer, is_downloaded) in [(&bob, "n", false), (&bob, "y", true), (&ana, "n", true)] {
+        // `script` gives the download a terminal.
+        let download = user.command(&[]);
+        let mut shell = tokio::process::Command::new("/bin/sh");
+        shell.arg("-c").arg(format!(r#"echo {answer} | script -qec '"$PROGRAM" job download train' /dev/null"#));
+        shell.env("PROGRAM", download.get_program()).current_dir(cluster.dir()).kill_on_drop(true);
+        shell.envs(download.get_envs().filter_map(|(name, value)| Some((name, value?))));
+
+        let output = tokio::time::timeout(SETTLE_TIMEOUT, shell.output()).await.unwrap().unwrap();
+        assert_eq!(output.status.success(), is_downloaded, "{output:?}");
+        assert_eq!(fs::remove_file(cluster.dir().join("model")).is_ok(), is_downloaded);
+    }
+}

@@ -4,6 +4,7 @@ mod access;
 mod alerts;
 mod audit;
 mod cas;
+mod checkpoints;
 mod files;
 mod keys;
 mod limits;

@@ -33,7 +33,7 @@ fn commands() {
     let all =
         released.iter().chain(&level_2).chain(&level_3).chain(&level_4).chain(&level_5).chain(&level_6).chain(&level_7);
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
-    assert_eq!(kinds.len(), 90, "each kind of command has a sample: {kinds:?}");
+    assert_eq!(kinds.len(), 91, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
@@ -67,7 +67,7 @@ fn rows() {
     kinds.extend(check_rows("rows_5.hex", samples::level_5::history(), samples::level_5::HASH));
     kinds.extend(check_rows("rows_6.hex", samples::level_6::history(), samples::level_6::HASH));
     kinds.extend(check_rows("rows_7.hex", samples::level_7::history(), samples::level_7::HASH));
-    assert_eq!(kinds, (0..60).collect(), "each kind of row has a sample");
+    assert_eq!(kinds, (0..63).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.

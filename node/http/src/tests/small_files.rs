@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{Node, output::Agent};
 
-fn bundle(path: &str, content: &[u8]) -> SmallBundle {
+pub(super) fn bundle(path: &str, content: &[u8]) -> SmallBundle {
     let mut data = Vec::new();
     let summary = hodei_bundle::from_contents(&[(path.to_owned(), content.to_vec())], &mut data).unwrap();
     SmallBundle { bundle: Some(files::bundle(&files::bundle_info_from_summary(summary))), data: data.into() }
@@ -29,7 +29,7 @@ fn result(run: &v1::RunJob, small: SmallBundle) -> Up {
     Up::JobResult(v1::JobResult { attempt, reason, outputs, bundle: Some(Box::new(small)), ..Default::default() })
 }
 
-fn order(kind: Down) -> Option<v1::RunJob> {
+pub(super) fn order(kind: Down) -> Option<v1::RunJob> {
     if let Down::RunJob(run) = kind { Some(run) } else { None }
 }
 

@@ -1,6 +1,8 @@
 //! A sample of each command, field and row that level 7 adds. Once a release writes level 7, this history is frozen, and the
 //! next level gets its own.
 
+mod checkpoints;
+
 use hodei_state::{
     command::{AccessCommand, Command, CreatePipeline, Envelope, NodeHello, SubmitWithOptions},
     extensions::Extensions,
@@ -24,6 +26,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.push(ADMIN, Command::SetFeatureLevel { level: 7 });
     history.workers();
     notifications(&mut history);
+    checkpoints::add(&mut history);
     history.entries
 }
 

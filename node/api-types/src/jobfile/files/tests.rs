@@ -4,7 +4,7 @@ use hodei_state::command::{Command, Submission, SubmitWithOptions};
 use crate::{
     convert::{
         files::{hex, keep_submitted},
-        submissions::{features, submission},
+        submissions::{check_immutable_fields, features, submission},
     },
     jobfile,
 };
@@ -101,4 +101,38 @@ fn a_new_spec_keeps_the_files() {
         [Err("spec".into()), Err("spec".into())]
     );
     assert_eq!(start("working_directory = '/srv'", kept()), Err("working_directory".into()));
+}
+
+#[test]
+fn a_checkpoint_is_a_subdirectory_that_old_nodes_cannot_ignore() {
+    let spec = spec("checkpoint = './runs//ckpt/'").unwrap();
+    assert_eq!(features(&spec), ["files", "checkpoint"]);
+
+    let submission = submit(spec).unwrap();
+    let options = submission.checkpoint.clone().unwrap();
+    assert_eq!((options.directory.as_str(), options.interval_ms), ("runs/ckpt", 600_000));
+    assert_eq!(submission.into_command().feature_level(), 7);
+}
+
+#[test]
+fn a_bad_checkpoint_names_its_field() {
+    let field = |keys: &str| spec(keys).and_then(submit).unwrap_err().split(':').next().unwrap().to_owned();
+    for directory in ["", ".", "/data", "~/ckpt", "a/../..", "ckpt/*", "$HOME/ckpt", &"a".repeat(256)] {
+        assert_eq!(field(&format!("checkpoint = '{directory}'")), "checkpoint", "{directory}");
+    }
+    for (key, value) in
+        [("checkpoint_every", "9s"), ("checkpoint_every", "0s"), ("warm", "a"), ("working_directory", "/srv")]
+    {
+        assert_eq!(field(&format!("checkpoint = 'ckpt'\n{key} = '{value}'")), key);
+    }
+    assert_eq!(field("checkpoint_every = '1m'"), "checkpoint_every");
+}
+
+#[test]
+fn a_new_spec_keeps_the_checkpoint() {
+    let old = submit(spec("checkpoint = 'ckpt'").unwrap()).unwrap();
+    let start = |keys| check_immutable_fields(&mut spec(keys).unwrap(), old.clone()).map_err(|bad| bad.field);
+    assert_eq!([start(""), start("checkpoint = 'ckpt/'")], [Ok(()), Ok(())]);
+    assert_eq!(start("checkpoint = 'other'"), Err("spec.checkpoint".into()));
+    assert_eq!(start("working_directory = '/srv'"), Err("working_directory".into()));
 }

@@ -7,8 +7,9 @@ use hodei_scheduler::explain::{Subject, explain};
 use hodei_state::{
     Now,
     array::task_id,
+    checkpoint::{CHECKPOINT_LEVEL, Resume},
     codec,
-    command::{Command, JobFinished},
+    command::{Command, JobFinished, SaveCheckpoint},
     dependencies::planned_job_id,
     extensions::Extensions,
     files::{BundleInfo, FILES_LEVEL},
@@ -175,4 +176,43 @@ fn an_explanation_says_why_the_job_was_declined() {
     let JobFinished { attempt, by, .. } = cluster.result(build, true, false);
     cluster.apply(NODE, Command::JobDeclined { attempt, by, reason: "the disk is full".to_owned() });
     assert_eq!(note(&cluster), "attempt 1 was declined: the disk is full");
+}
+
+#[test]
+fn a_retry_resumes_from_the_chosen_checkpoint() {
+    let plan = || parse("name = 'p'\njobs.train = {run = 'x', checkpoint = 'ckpt'}", &BTreeMap::new()).unwrap();
+    for (resume, expected) in [(Resume::Newest, &[2_u8, 1][..]), (Resume::Previous, &[1]), (Resume::None, &[])] {
+        let mut cluster = Cluster::new(CHECKPOINT_LEVEL);
+        let first = Run::new(plan(), v1::PipelineSource::default()).unwrap();
+        let job = planned_job_id(PIPELINE, "train");
+        cluster.submit(PIPELINE, &first);
+        cluster.start(job);
+        save_checkpoint(&mut cluster, job, 1);
+        save_checkpoint(&mut cluster, job, 2);
+        cluster.exit(job, false, false);
+
+        let new = PipelineId(PIPELINE.0 + 1);
+        let mut retry = Run::retry(&cluster.state, PIPELINE, plan(), first.source).unwrap();
+        retry.resume = resume;
+        cluster.submit(new, &retry);
+
+        let inherited = cluster.state.checkpoints(planned_job_id(new, "train"));
+        assert_eq!(inherited.iter().map(|saved| saved.digest[0]).collect::<Vec<_>>(), expected);
+    }
+}
+
+fn save_checkpoint(cluster: &mut Cluster, job: JobId, number: u8) {
+    let info = BundleInfo { digest: [number; 32], size: 100, unpacked: 100, files: 1 };
+    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], extensions: Extensions::default() });
+
+    let attempt = cluster.state.attempt(job, 1).unwrap();
+    let save = SaveCheckpoint {
+        attempt: attempt.id,
+        worker: attempt.worker,
+        sequence: number.into(),
+        digest: Some(info.digest),
+        error: None,
+        extensions: Extensions::default(),
+    };
+    cluster.apply(save.worker.into(), Command::SaveCheckpoint(Box::new(save)));
 }
