@@ -181,7 +181,7 @@ class Cluster:
         return list(answer["items"])
 
     def put_limit(self, name: str, **settings: float | str | None) -> dict[str, Any]:
-        """Sets `running`, `weight`, `gpus`, `cpu` or `memory` of a limit, and returns the limit. `None` or `"any"` lifts a bound."""
+        """Sets `running`, `weight`, `gpus`, `cpu`, `memory` or `borrow` of a limit, and returns it. `None` or `"any"` lifts a bound."""
         fields = {"cpu": "cpu_cores", "memory": "memory_mb"}
         body = {fields.get(key, key): None if value == "any" else value for key, value in settings.items()}
         return Retry(self._connection).json("PUT", f"/limits/{quote(name, safe='')}", json=body)

@@ -47,11 +47,13 @@ pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32)
     // rejecting them, so that a client can send back a limit exactly as it has read it.
     changes.retain(|_, max| max.is_some() || level >= USAGE_LEVEL);
 
-    let mut extensions = if changes.is_empty() {
-        Extensions::default()
-    } else {
-        Extensions::default().with(PutLimit::RESOURCES, &changes)
-    };
+    let mut extensions = Extensions::default();
+    if !changes.is_empty() {
+        extensions = extensions.with(PutLimit::RESOURCES, &changes);
+    }
+    if let Some(borrow) = request.borrow {
+        extensions = extensions.with(PutLimit::BORROW, &borrow);
+    }
 
     let timeouts =
         [(PutLimit::DEFAULT_TIMEOUT, request.default_timeout_ms), (PutLimit::MAX_TIMEOUT, request.max_timeout_ms)];
@@ -72,6 +74,7 @@ pub fn limit(state: &State, limit: &Limit) -> v1::Limit {
 fn limit_with_usage(state: &State, limit: &Limit, group: Option<Group>) -> v1::Limit {
     let counted = |measure| group.map_or(0, |group| state.counted_in(group, measure));
     let timeouts = limit.timeouts().unwrap_or_default();
+    let borrowed = |measure| group.map_or(0, |group| state.borrowed_in(group, measure));
     v1::Limit {
         name: limit.name.clone(),
         running: limit.max_running,
@@ -86,6 +89,10 @@ fn limit_with_usage(state: &State, limit: &Limit, group: Option<Group>) -> v1::L
         cpu_millis_now: counted(Measure::Cpu),
         memory_mb_now: counted(Measure::Memory),
         gpus_now: counted(Measure::Gpus),
+        borrow: limit.allows_borrowing(),
+        cpu_millis_borrowed: borrowed(Measure::Cpu),
+        memory_mb_borrowed: borrowed(Measure::Memory),
+        gpus_borrowed: borrowed(Measure::Gpus),
         reason: String::new(),
     }
 }

@@ -36,6 +36,14 @@ view! {
         pub memory_mb_now: u64,
         /// The GPUs of the jobs that have a worker now.
         pub gpus_now: u64,
+        /// Whether fillers (preemptible jobs with a negative priority) may exceed the quotas; null: it was not set.
+        pub borrow: Option<bool>,
+        /// The cores that fillers have borrowed. They are not part of `cpu_cores_now`.
+        pub cpu_cores_borrowed: f64 = cores(limit.cpu_millis_borrowed),
+        /// The memory that fillers have borrowed, in MiB. It is not part of `memory_mb_now`.
+        pub memory_mb_borrowed: u64,
+        /// The GPUs that fillers have borrowed. They are not part of `gpus_now`.
+        pub gpus_borrowed: u64,
         /// In an explanation: why the limit blocks the job. Null if the job only waits for one free slot under
         /// `running`.
         pub reason: Option<String> = super::text(&limit.reason),

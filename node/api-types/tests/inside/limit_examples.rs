@@ -14,6 +14,10 @@ pub fn limit() -> Limit {
         cpu_millis_now: 17_000,
         memory_mb_now: 2_048,
         gpus_now: 3,
+        borrow: Some(true),
+        cpu_millis_borrowed: 2_500,
+        memory_mb_borrowed: 512,
+        gpus_borrowed: 2,
         ..Limit::default()
     }
 }

@@ -5,6 +5,12 @@ import { actionsColumn, askingButton, code, count, empty, head, input, may, requ
 /** @type {any[]} */
 const RESOURCES = [["Cores", "cpu_cores"], ["Memory", "memory_mb", size], ["GPUs", "gpus"]];
 
+function quotaText(limit, key, write) {
+  const used = `${write(limit[`${key}_now`])} of ${write(limit[key])}`;
+  const borrowed = limit[`${key}_borrowed`];
+  return limit.borrow || borrowed ? `${used}, ${write(borrowed)} borrowed` : used;
+}
+
 /** @param {View} view */
 export function limits(view) {
   const remove = (name) => askingButton("Remove", `Remove the limit ${name}?`, () => request("DELETE", `limits/${name}`).then(() => void view.reload()), name);
@@ -19,7 +25,7 @@ export function limits(view) {
       items.length ? table("Limits", ["Limit.main", "Run now.num", "At most.num", ...RESOURCES.map(([name]) => `${name}.num.optional`), "Weight.num", actionsColumn()], items, "name", (one) => [
         one.user_name ? `user:${one.user_name}` : one.name.replace("*", "* (each user)"),
         count(one.now), one.running === null ? "any number" : count(one.running),
-        ...RESOURCES.map(([, key, write = count]) => one[key] !== null && `${write(one[`${key}_now`])} of ${write(one[key])}`),
+        ...RESOURCES.map(([, key, write = count]) => one[key] !== null && quotaText(one, key, write)),
         count(one.weight),
         may(/^(queue|team|user):/.test(one.name) ? "admin" : "user") && remove(one.name),
       ]) : empty("No limits are set.", "Jobs that name a limit run one at a time until somebody sets it: ", code("hodei-node job submit --limit deploy")),

@@ -56,10 +56,23 @@ pub struct NewLimit {
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u64>)]
     gpus: Option<Option<u64>>,
+    /// Whether fillers (preemptible jobs with a negative priority) may exceed the quotas of a queue, a team or a user.
+    borrow: Option<bool>,
 }
 
 impl Writable for NewLimit {
-    const READ_ONLY: &[&str] = &["name", "now", "user_name", "cpu_cores_now", "memory_mb_now", "gpus_now", "reason"];
+    const READ_ONLY: &[&str] = &[
+        "name",
+        "now",
+        "user_name",
+        "cpu_cores_now",
+        "memory_mb_now",
+        "gpus_now",
+        "cpu_cores_borrowed",
+        "memory_mb_borrowed",
+        "gpus_borrowed",
+        "reason",
+    ];
 }
 
 /// List the configured limits.
@@ -81,7 +94,9 @@ pub async fn put(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Object(NewLimit { running, weight, default_timeout, max_timeout, cpu_cores, memory_mb, gpus }): Object<NewLimit>,
+    Object(NewLimit { running, weight, default_timeout, max_timeout, cpu_cores, memory_mb, gpus, borrow }): Object<
+        NewLimit,
+    >,
 ) -> Result<Json<Value>, HttpError> {
     let most = running.map(|running| running.map_or(Most::Unlimited(true), Most::Running));
     let request = PutResourceLimitRequest {
@@ -91,6 +106,7 @@ pub async fn put(
         cpu_millis: cpu_cores.map(|most| Bound { most: most.map(|cores| cores.0) }),
         memory_mb: memory_mb.map(|most| Bound { most: most.map(|size| size.0) }),
         gpus: gpus.map(|most| Bound { most }),
+        borrow,
     };
 
     let response = api.limits.put_resource_limit(call, request).await?;

@@ -368,7 +368,6 @@ fn blocking_limit(
 ) -> Result<Option<BlockingLimit>, Status> {
     let Some(spec) = &request.spec else { return Ok(None) };
     let queuing = &submissions::queue_options(spec)?;
-    let resources = &parse_spec(request)?.resources;
     let Teams { shared, charged } = teams(request);
     let team = shared.or_else(|| state.team_to_charge(owner, charged, None));
     Ok(state.blocking_limit_for_new(NewJob {
@@ -376,7 +375,7 @@ fn blocking_limit(
         queuing,
         team: team.as_ref(),
         machines: Some(machines(request)),
-        resources,
+        spec: &parse_spec(request)?,
     }))
 }
 

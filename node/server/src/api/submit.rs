@@ -142,7 +142,7 @@ fn limit_warning(state: &hodei_state::State, owner: Caller, submission: &Submiss
     let Submission { job, queuing, team, charged_team, machines, pipeline, .. } = submission;
     let team = team.clone().or_else(|| state.pipeline((*pipeline)?)?.team());
     let team = team.or_else(|| state.team_to_charge(owner, charged_team.clone(), *pipeline));
-    let job = NewJob { owner, queuing, team: team.as_ref(), machines: *machines, resources: &job.spec.resources };
+    let job = NewJob { owner, queuing, team: team.as_ref(), machines: *machines, spec: &job.spec };
     limits::warning(state, &state.blocking_limit_for_new(job)?)
 }
 

@@ -153,6 +153,8 @@ command_fields! {
         2, level 7, pub DEFAULT_TIMEOUT: Option<u64>;
         /// The longest timeout, in milliseconds. `None` removes it.
         3, level 7, pub MAX_TIMEOUT: Option<u64>;
+        /// See [`crate::limit::Limit::BORROW`].
+        4, level 7, pub BORROW: bool;
     };
     PutTemplate in PutTemplate(command) => command.extensions, PutTemplate {
         1, level 5, pub TEAM: String;

@@ -2,8 +2,9 @@
 
 use super::State;
 use crate::model::{
-    ids::{JobId, UserId},
-    limit::{BlockingLimit, Group, Limit, Measure, NewJob, groups_of},
+    borrowing::Lenders,
+    ids::{JobId, UserId, WorkerId},
+    limit::{BlockingLimit, Group, Limit, LimitKey, Measure, NewJob, groups_of},
     pipeline::JobOptions,
     provider::name_key,
     registry::Capacity,
@@ -45,6 +46,27 @@ impl State {
         groups.users_without_limit().map(|user| groups.counted((user, measure))).max().unwrap_or_default()
     }
 
+    /// What a live attempt with this footprint counts against each bound that is set for its queue, user and team.
+    pub fn charges_of(&self, job: JobId, worker: WorkerId, mut footprint: Capacity) -> Vec<(LimitKey, u64)> {
+        let Some(owner) = self.job(job).map(|job| job.owner).filter(|_| self.limits.len() > 0) else {
+            return Vec::new();
+        };
+        if footprint.memory_mb == 0 {
+            footprint.memory_mb = self.slot_memory_mb(job, worker).unwrap_or_default();
+        }
+
+        let lenders = self.lenders_of(job);
+        let mut charges = Vec::new();
+        for group in groups_of(owner, self.job_options(job)).filter(|group| !matches!(group, Group::Named(_))) {
+            for (measure, max) in Measure::ALL.into_iter().zip(self.indexes.groups.bounds(group)) {
+                if max.is_some() && !lenders.covers((group, measure)) {
+                    charges.push(((group, measure), measure.of(&footprint)));
+                }
+            }
+        }
+        charges
+    }
+
     /// The limit that keeps a job from starting.
     #[must_use]
     pub fn blocking_limit(&self, job: JobId) -> Option<BlockingLimit> {
@@ -55,7 +77,7 @@ impl State {
     #[must_use]
     pub fn blocking_limit_for_new(
         &self,
-        NewJob { owner, queuing, team, machines, resources }: NewJob<'_>,
+        NewJob { owner, queuing, team, machines, spec }: NewJob<'_>,
     ) -> Option<BlockingLimit> {
         if self.limits.len() == 0 && queuing.limits.is_empty() {
             return None;
@@ -64,14 +86,17 @@ impl State {
         let options =
             JobOptions { queue: queuing.queue.clone(), limits: queuing.limits.clone(), ..JobOptions::default() };
         let options = options.with(JobOptions::TEAM, team).with(JobOptions::MACHINES, &machines);
-        let bounds = self.bounds_on(owner, Some(&options), || Capacity::needed(resources));
+        let is_filler =
+            spec.preemptible && spec.priority < 0 && spec.retry.preemption > 0 && spec.retry.max_attempts != 1;
+        let lenders = if is_filler { self.indexes.groups.lenders(owner, Some(&options)) } else { Lenders::NONE };
+        let bounds = self.bounds_on(owner, Some(&options), lenders, || Capacity::needed(&spec.resources));
         self.first_blocking_limit(bounds, Some(&options), |_, free| free)
     }
 
     /// The memory in MiB that an attempt may use if its job requests none; `None` if no limit bounds its memory.
     #[must_use]
     pub fn memory_limit_mb(&self, job: JobId) -> Option<u64> {
-        let lowest = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.job_options(job)))?;
+        let lowest = self.indexes.groups.lowest_memory_bound(self.charged_groups(self.job(job)?))?;
         Some(lowest.div_ceil(self.job_options(job).and_then(JobOptions::machines).unwrap_or(1).into()))
     }
 

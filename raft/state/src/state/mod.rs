@@ -3,6 +3,7 @@
 mod access;
 mod arrays;
 mod attempt_outputs;
+mod borrowing;
 mod cas;
 mod charging;
 mod checkpoints;

@@ -152,6 +152,7 @@ impl State {
             {
                 let gang = options.and_then(JobOptions::gang);
                 self.indexes.groups.count(groups_of(job.owner, options), &needed, gang, Change::Add);
+                self.indexes.groups.count_borrowed(job.owner, options, &needed, Change::Add);
             }
 
             self.indexes.set_attempt(attempt, options, spec_and_footprint);

@@ -242,6 +242,7 @@ impl State {
             let groups = groups_of(job.owner, options);
             let gang = options.and_then(JobOptions::gang);
             self.indexes.groups.count(groups, &footprint, gang, change);
+            self.indexes.groups.count_borrowed(job.owner, options, &footprint, change);
             if footprint.memory_mb == 0 {
                 self.count_slot_memory(job_id, attempt.worker, change);
             }

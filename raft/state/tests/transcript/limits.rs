@@ -33,11 +33,13 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
                     bounds.insert(measure, (most != "any").then(|| most.parse()).transpose()?);
                 }
             }
-            let extensions = if bounds.is_empty() {
-                Extensions::default()
-            } else {
-                Extensions::default().with(PutLimit::RESOURCES, &bounds)
-            };
+            let mut extensions = Extensions::default();
+            if !bounds.is_empty() {
+                extensions = extensions.with(PutLimit::RESOURCES, &bounds);
+            }
+            if let Some(borrow) = arguments.text("borrow") {
+                extensions = extensions.with(PutLimit::BORROW, &borrow.parse::<bool>()?);
+            }
             let put = PutLimit { name: name()?, running: running.transpose()?, weight, extensions };
             ("a1", Command::PutLimit(Box::new(put)))
         }
@@ -60,6 +62,10 @@ pub(super) fn show(state: &State) -> Option<String> {
         for (measure, most) in RESOURCES.iter().filter_map(|(_, measure)| Some((*measure, limit.max_of(*measure)?))) {
             let counted = state.counted_in(Group::of_limit(&limit.name).ok()?, measure);
             writeln!(shown, "  {} of {}", measure.format(counted), measure.format(most)).ok()?;
+            let borrowed = state.borrowed_in(Group::of_limit(&limit.name).ok()?, measure);
+            if borrowed > 0 {
+                writeln!(shown, "  {} borrowed", measure.format(borrowed)).ok()?;
+            }
         }
     }
     Some(names::shorten(&shown))

@@ -2,7 +2,7 @@
 
 use hodei_api_types::{jobfile::units::DurationText, json::Limit};
 use hodei_proto::v1::{self, ListLimitsRequest};
-use hodei_state::limit::EACH_USER;
+use hodei_state::limit::{EACH_USER, Measure};
 
 use crate::{Global, exit::CommandResult, output};
 
@@ -25,6 +25,7 @@ impl Args {
             "CPU?",
             "MEMORY?",
             "GPUS?",
+            "BORROWED?",
             "+DEFAULT TIMEOUT?",
             "+MAX TIMEOUT?",
         ];
@@ -38,7 +39,7 @@ impl Args {
     }
 }
 
-fn row(limit: &v1::Limit) -> [String; 10] {
+fn row(limit: &v1::Limit) -> [String; 11] {
     let max = limit.running.map_or_else(|| "any".to_owned(), |max| max.to_string());
     let weight = limit.weight.map(|weight| weight.to_string()).unwrap_or_default();
     let [cpu, memory, gpus] = super::resources(limit);
@@ -54,7 +55,23 @@ fn row(limit: &v1::Limit) -> [String; 10] {
         cpu,
         memory,
         gpus,
+        borrowed_text(limit),
         default_timeout,
         max_timeout,
     ]
+}
+
+/// What fillers have borrowed of the resources that have a quota. Empty for a limit that lends nothing and may not.
+fn borrowed_text(limit: &v1::Limit) -> String {
+    let resources = [
+        (Measure::Cpu, limit.cpu_millis_borrowed, limit.cpu_millis),
+        (Measure::Memory, limit.memory_mb_borrowed, limit.memory_mb),
+        (Measure::Gpus, limit.gpus_borrowed, limit.gpus),
+    ];
+    // A user's limit without quotas may borrow beyond those of `user:*`, so it shows all resources.
+    let has_quotas = resources.iter().any(|(.., quota)| quota.is_some());
+    let shown = resources.iter().filter(|(_, amount, quota)| *amount > 0 && (quota.is_some() || !has_quotas));
+    let amounts: Vec<_> = shown.map(|(measure, amount, _)| measure.format(*amount)).collect();
+
+    if amounts.is_empty() && limit.borrow == Some(true) { "nothing".to_owned() } else { amounts.join(", ") }
 }

@@ -4,7 +4,7 @@ use hodei_api_types::{jobfile::units, json::Limit};
 use hodei_proto::v1::{
     PutLimitRequest, PutResourceLimitRequest, StatusRequest, put_limit_request::Most, put_resource_limit_request::Bound,
 };
-use hodei_state::{limit::EACH_USER, timeout::UPDATE_LEVEL};
+use hodei_state::{borrowing::BORROWING_LEVEL, limit::EACH_USER, timeout::UPDATE_LEVEL};
 
 use super::limit_help;
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 /// Create or update a limit. Running jobs are not affected. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3\n  hodei-node limit put team:web --weight 2\n  hodei-node limit put user:ana --gpus 4 --memory 256G\n  hodei-node limit put 'user:*' --gpus 2 --default-timeout 1d --max-timeout 7d"
+    after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3\n  hodei-node limit put team:web --weight 2 --gpus 8 --borrow\n  hodei-node limit put user:ana --gpus 4 --memory 256G\n  hodei-node limit put 'user:*' --gpus 2 --default-timeout 1d --max-timeout 7d"
 )]
 pub struct Args {
     #[arg(value_name = "NAME", help = limit_help!())]
@@ -42,6 +42,12 @@ pub struct Args {
     /// Maximum number of GPUs of a queue, a team or a user, or `any`
     #[arg(long, alias = "gpu", value_name = "N", value_parser = |text: &str| bound(text, gpus))]
     gpus: Option<Bound>,
+    /// Let fillers (preemptible jobs with a negative priority) exceed --cpu, --memory and --gpus; other jobs preempt them
+    #[arg(long)]
+    borrow: bool,
+    /// Count fillers that start from now on against the limit again
+    #[arg(long, conflicts_with = "borrow")]
+    no_borrow: bool,
 }
 
 fn bound(text: &str, amount: fn(&str) -> Result<u64, units::UnitError>) -> Result<Bound, String> {
@@ -64,16 +70,23 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let has_timeouts = self.default_timeout.is_some() || self.max_timeout.is_some();
-        // An old node would ignore the setting.
+        // An old node would ignore the timeouts, and borrowing.
         if has_timeouts && client.read(&StatusRequest {}).await?.feature_level < UPDATE_LEVEL {
             return Err(Failure::other(
                 "--default-timeout and --max-timeout need a cluster whose upgrade to release 0.7.0 is finalized",
             ));
         }
 
+        let borrow = (self.borrow || self.no_borrow).then_some(self.borrow);
+        if borrow.is_some() && client.read(&StatusRequest {}).await?.feature_level < BORROWING_LEVEL {
+            return Err(Failure::other(
+                "--borrow and --no-borrow need a cluster whose upgrade to release 0.7.0 is finalized",
+            ));
+        }
+
         let message = PutLimitRequest { name: self.name, most: self.running, weight: self.weight };
         let answer = match [self.cpu, self.memory, self.gpus] {
-            [None, None, None] if !has_timeouts => client.write(&message).await?,
+            [None, None, None] if !has_timeouts && borrow.is_none() => client.write(&message).await?,
             [cpu_millis, memory_mb, gpus] => {
                 let request = PutResourceLimitRequest {
                     limit: Some(message),
@@ -82,6 +95,7 @@ impl Args {
                     cpu_millis,
                     memory_mb,
                     gpus,
+                    borrow,
                 };
                 client.write(&request).await?
             }
@@ -104,6 +118,9 @@ impl Args {
             if let Some(timeout) = timeout {
                 text = format!("{text}; {kind} timeout {timeout}");
             }
+        }
+        if limit.borrow == Some(true) {
+            text += "; fillers may borrow";
         }
 
         let has_bound = limit.running.is_some() || !resources.is_empty();

@@ -7,6 +7,7 @@ use crate::{
     format::invalid::check,
     model::{
         agent::STOP_EVICTS_LEVEL,
+        borrowing::BORROWING_LEVEL,
         delivery::{Defect, ENDED_MACHINE_BACKOFF_RANGE_MS, SHORT_ATTEMPT_MS},
         events::{EndReason, Event},
         flapping::{Loss, SetAside},
@@ -175,7 +176,7 @@ impl State {
                 return self.requeue_declined(job, eviction, worker, reason);
             }
             if let Some(eviction) = eviction {
-                return requeue_evicted(job, retry, eviction, reason.clone(), can_retry, now);
+                return self.requeue_evicted(job, retry, eviction, reason.clone(), can_retry);
             }
             if retry_cold && can_retry && self.warm_key(job.id).is_some() {
                 job.state = JobState::Pending;
@@ -257,7 +258,9 @@ impl State {
         // Collect the attempts that have lost their machine, with their end times. `times` counts the short ones.
         let earlier = self.attempts(attempt.id.job).filter(|attempt| !attempt.was_declined()).filter_map(|attempt| {
             let end = attempt.end.as_ref().filter(|end| end.next == RetryDecision::Requeue)?;
-            self.may_have_ended_by_itself(attempt.worker).then_some((attempt, end.at))
+            let was_reclaimed =
+                self.feature_level() >= BORROWING_LEVEL && matches!(attempt.eviction, Some(Eviction::Preempted { .. }));
+            (!was_reclaimed && self.may_have_ended_by_itself(attempt.worker)).then_some((attempt, end.at))
         });
         let ended: Vec<_> = earlier.chain([(attempt, now)]).collect();
         let times = ended.iter().filter(|(attempt, end)| *end < attempt.assigned_at.plus(SHORT_ATTEMPT_MS)).count();
@@ -367,6 +370,37 @@ impl State {
         RetryDecision::Requeue
     }
 
+    /// Requeues a job whose attempt was evicted, or ends the job if it may not start again. A job that its worker
+    /// rejected is always requeued, because its process never started.
+    pub(in crate::apply) fn requeue_evicted(
+        &self,
+        job: &mut Job,
+        retry: &Retry,
+        eviction: Eviction,
+        reason: Reason,
+        can_retry: bool,
+    ) -> RetryDecision {
+        let now = self.stamp();
+        let next = match eviction {
+            Eviction::WorkerShortage | Eviction::NoCapacity | Eviction::RoundEnded => RetryDecision::Requeue,
+            Eviction::Drained if can_retry => RetryDecision::Requeue,
+            Eviction::Drained => RetryDecision::MaxAttempts,
+            Eviction::Preempted { .. } if can_retry && self.is_borrowing(job.id) => RetryDecision::Requeue,
+            Eviction::Preempted { .. } => spend_retry(&mut job.retries, RetryBudget::Preemption, retry, can_retry),
+        };
+
+        match next {
+            RetryDecision::Requeue | RetryDecision::Retry { .. } => {
+                job.state = JobState::Pending;
+                job.not_before = (eviction == Eviction::WorkerShortage).then(|| now.plus(REJECTION_BACKOFF_MS));
+            }
+            RetryDecision::End | RetryDecision::BudgetExhausted { .. } | RetryDecision::MaxAttempts => {
+                finish(job, reason, now);
+            }
+        }
+        next
+    }
+
     /// Whether a job may have another attempt after its newest one.
     pub(in crate::apply) fn may_start_again(&self, job: &Job, retry: &Retry) -> bool {
         let free_attempts = || match self.feature_level() {
@@ -456,35 +490,6 @@ struct WorkerEffect {
 /// How long a job waits after a worker has rejected it, for example for lack of disk space. By then a heartbeat has
 /// reported the shortage, so the leader chooses another worker.
 const REJECTION_BACKOFF_MS: u64 = 2_000;
-
-/// Requeues a job whose attempt was evicted, or ends the job if it may not start again. A job that its worker rejected
-/// is always requeued, because its process never started.
-pub(in crate::apply) fn requeue_evicted(
-    job: &mut Job,
-    retry: &Retry,
-    eviction: Eviction,
-    reason: Reason,
-    can_retry: bool,
-    now: Millis,
-) -> RetryDecision {
-    let next = match eviction {
-        Eviction::WorkerShortage | Eviction::NoCapacity | Eviction::RoundEnded => RetryDecision::Requeue,
-        Eviction::Drained if can_retry => RetryDecision::Requeue,
-        Eviction::Drained => RetryDecision::MaxAttempts,
-        Eviction::Preempted { .. } => spend_retry(&mut job.retries, RetryBudget::Preemption, retry, can_retry),
-    };
-
-    match next {
-        RetryDecision::Requeue | RetryDecision::Retry { .. } => {
-            job.state = JobState::Pending;
-            job.not_before = (eviction == Eviction::WorkerShortage).then(|| now.plus(REJECTION_BACKOFF_MS));
-        }
-        RetryDecision::End | RetryDecision::BudgetExhausted { .. } | RetryDecision::MaxAttempts => {
-            finish(job, reason, now);
-        }
-    }
-    next
-}
 
 /// Decides the job's next state after an attempt that was not evicted.
 pub(in crate::apply) fn retry_or_finish(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    ending::{requeue_evicted, retry_budget, retry_or_finish},
+    ending::{retry_budget, retry_or_finish},
     scheduling::{CapacityCheck, out_of_date},
 };
 use crate::{
@@ -50,6 +50,7 @@ impl State {
         let needed = |member: &Assignment| self.footprint_on(id, &spec, member.session.worker);
         let largest = members.iter().fold(Capacity::default(), |largest, member| largest.max_each(&needed(member)));
         self.check_limits(job, largest, CapacityCheck::Free)?;
+        let lenders = self.lenders_for(job);
         let tenant = self.tenant(job);
         let mut workers = Vec::new();
         for member in members {
@@ -80,6 +81,7 @@ impl State {
             }
             let Some(member_job) = self.job(task_id(id, rank)).cloned() else { continue };
             self.values.remove(&member_job.id, &mut self.dirty);
+            self.set_lenders(member_job.id, lenders);
             self.begin_attempt(member_context, member_job, &spec, &tenant, worker, *member);
         }
         Ok(Outcome::Assigned { attempt: AttemptRef { job: task_id(id, 0), attempt: round, fence: context.index } })
@@ -178,7 +180,7 @@ impl State {
         } else if let Some(eviction) = eviction {
             let (exit_code, signal) = exit_status_of(reason);
             let reason = Reason::Evicted { eviction, exit_code, signal };
-            requeue_evicted(&mut job, &retry, eviction, reason, can_retry, now)
+            self.requeue_evicted(&mut job, &retry, eviction, reason, can_retry)
         } else {
             retry_or_finish(&mut job, &retry, reason.clone(), cause.worker, can_retry, now)
         };

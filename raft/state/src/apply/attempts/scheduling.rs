@@ -22,6 +22,8 @@ use crate::{
 
 /// Maximum number of attempts that a worker may have beyond its slots.
 pub const MAX_AHEAD: u32 = 64;
+/// From this feature level on, preempting a gang member marks all members as preempted.
+const WHOLE_GANG_PREEMPTION_LEVEL: u32 = 7;
 
 /// What capacity a worker must have for another attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +68,10 @@ impl State {
         let tenant = self.tenant(job);
         let worker = self.check_worker(assignment.session, &needed, &tenant, check)?;
 
-        let attempt = self.begin_attempt(context, job.clone(), &spec, &tenant, worker.clone(), assignment);
+        let job = job.clone();
+        let worker = worker.clone();
+        self.set_lenders(id, self.lenders_for(&job));
+        let attempt = self.begin_attempt(context, job, &spec, &tenant, worker, assignment);
         Ok(Outcome::Assigned { attempt })
     }
 
@@ -142,7 +147,8 @@ impl State {
     /// it waits.
     pub(in crate::apply) fn check_limits(&self, job: &Job, needed: Capacity, check: CapacityCheck) -> Result<()> {
         let options = self.job_options(job.id);
-        let bounds = || self.bounds_on(job.owner, options, move || needed);
+        let lenders = self.lenders_for(job);
+        let bounds = || self.bounds_on(job.owner, options, lenders, move || needed);
         if check == CapacityCheck::Total && self.is_exclusive(job.id) {
             return Err(out_of_date("an exclusive job is not assigned ahead"));
         }
@@ -196,8 +202,8 @@ impl State {
         Ok(worker)
     }
 
-    /// Marks an attempt as preempted by a job of higher priority. This frees no capacity yet: the agent stops the
-    /// attempt as for a cancel, and its job returns to the queue when the attempt has ended.
+    /// Marks an attempt as preempted for another job. This frees no capacity yet: the agent stops the attempt
+    /// as for a cancel, and its job returns to the queue when the attempt has ended.
     pub(in crate::apply) fn preempt(&mut self, id: AttemptRef, for_job: JobId) -> Result {
         let attempt = self.known_attempt(id)?;
         let (Some(victim), Some(spec)) = (self.job(id.job), self.spec(id.job)) else {
@@ -216,7 +222,8 @@ impl State {
         if preempting_job.state != JobState::Pending || self.hold(preempting_job).is_some() {
             return Err(out_of_date("the preempting job is not pending"));
         }
-        if preempting_spec.priority <= spec.priority {
+        let reclaims = self.is_borrowing(id.job) && !self.is_filler(preempting_job, &preempting_spec);
+        if preempting_spec.priority <= spec.priority && !reclaims {
             return Err(out_of_date("its priority is not lower"));
         }
         if !self.may_be_preempted(victim, &spec) {
@@ -226,9 +233,22 @@ impl State {
         let attempt = Attempt { eviction: Some(Eviction::Preempted { for_job }), ..attempt.clone() };
         let event = Event::JobPreempted { job: id.job, attempt: id.attempt, worker: attempt.worker, for_job };
         self.put_attempt(attempt);
+        if self.feature_level() >= WHOLE_GANG_PREEMPTION_LEVEL {
+            self.preempt_round_of(id.job, for_job);
+        }
         self.end_round_of(id.job);
         self.emit(&event);
         Ok(Outcome::Done)
+    }
+
+    /// If the job is a gang member, marks the other members as preempted too. The waiting job may need the workers and
+    /// the quota of all of them, so it must keep its reservation until the last one has ended.
+    fn preempt_round_of(&mut self, member: JobId, for_job: JobId) {
+        let Some(gang) = self.gang_of(member) else { return };
+        let running = self.round(gang).filter(|attempt| attempt.is_live() && attempt.eviction.is_none());
+        for attempt in running.cloned().collect::<Vec<_>>() {
+            self.put_attempt(Attempt { eviction: Some(Eviction::Preempted { for_job }), ..attempt });
+        }
     }
 
     /// Ends an attempt whose lease has expired: no agent runs it any more, and none ever will.

@@ -33,12 +33,14 @@ impl State {
         let old_timeouts = known.and_then(Limit::timeouts);
         let new_timeouts = changed_timeouts(put, old_timeouts.unwrap_or_default())?;
         let changes = put.extensions.get(PutLimit::RESOURCES)?.unwrap_or_default();
-        let is_empty = put.running.is_none() && put.weight.is_none() && changes.is_empty();
+        let borrow = put.extensions.get(PutLimit::BORROW)?;
+        let is_empty = put.running.is_none() && put.weight.is_none() && changes.is_empty() && borrow.is_none();
         check(!is_empty || new_timeouts.is_some(), "running", "a number of jobs, or a weight")?;
         check(!changes.contains_key(&Measure::Jobs), "resources", "cores, memory or GPUs")?;
         check(put.weight.is_none_or(|weight| (1..=MAX_WEIGHT).contains(&weight)), "weight", "1 to 1,000")?;
         let is_named = matches!(group, Group::Named(_));
         check(!is_named || put.weight.is_none(), "weight", "no weight: only queues, users and teams have weights")?;
+        check(!is_named || borrow.is_none(), "borrow", "no value: only queues, users and teams can borrow")?;
 
         // Merge the changes into the existing resource bounds. A change to `None` removes a bound.
         let mut resources = known.and_then(Limit::resources).unwrap_or_default();
@@ -61,7 +63,8 @@ impl State {
             extensions: Extensions::default(),
         }
         .with(Limit::TIMEOUTS, &new_timeouts.or(old_timeouts))
-        .with(Limit::RESOURCES, Some(&resources).filter(|resources| !resources.is_empty()));
+        .with(Limit::RESOURCES, Some(&resources).filter(|resources| !resources.is_empty()))
+        .with(Limit::BORROW, &borrow.or(known.and_then(Limit::allows_borrowing)));
 
         // A user's limit that has only a weight falls back to the bounds of `user:*`. If the user's bounds were removed
         // explicitly, mark the limit as `LIFTED`, so that the user is unlimited instead.

@@ -33,7 +33,7 @@ use crate::{
         pipeline::JobOptions,
         provider::name_key,
         registry::Capacity,
-        spec::Resources,
+        spec::JobSpec,
         timeout::LimitTimeouts,
     },
 };
@@ -200,14 +200,17 @@ row_fields!(Limit {
     2, level 6, pub(crate) LIFTED: ();
     /// Stays set after both timeouts are removed, so that the row does not begin to replace `user:*`.
     3, level 7, pub TIMEOUTS: LimitTimeouts => timeouts;
+    /// Whether fillers may exceed the quotas ([`crate::borrowing`]). If it is unset, a user to whom the bounds of
+    /// `user:*` apply also follows that limit in this.
+    4, level 7, pub BORROW: bool => allows_borrowing;
 });
 
 impl Limit {
     /// Whether this limit of a single user replaces the default limit for all users ([`EACH_USER`]). A limit that only
-    /// sets a weight or timeouts leaves the default in force.
+    /// sets a weight, timeouts or borrowing leaves the default in force.
     #[must_use]
     pub fn replaces_default(&self) -> bool {
-        (self.weight.is_none() && !self.extensions.has(Self::TIMEOUTS))
+        (self.weight.is_none() && !self.extensions.has(Self::TIMEOUTS) && !self.extensions.has(Self::BORROW))
             || self.max_running.is_some()
             || self.extensions.has(Self::RESOURCES)
             || self.extensions.has(Self::LIFTED)
@@ -231,7 +234,7 @@ pub struct NewJob<'a> {
     /// The team that the job is charged to.
     pub team: Option<&'a String>,
     pub machines: Option<u32>,
-    pub resources: &'a Resources,
+    pub spec: &'a JobSpec,
 }
 
 /// A limit that keeps a job from starting.

@@ -1,5 +1,6 @@
 //! The values that decide where and when a job may run.
 
+pub mod borrowing;
 pub mod fit;
 pub mod footprint;
 pub mod limit;

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     format::extensions::{Extensions, RowExtensions, row_fields},
     model::{
+        borrowing::Lenders,
         condition::Condition,
         dependencies::{DependencyState, PipelineProgress, RunWhen},
         ids::{Caller, JobId, LogPosition, Millis, PipelineId, WallTime},
@@ -113,6 +114,8 @@ row_fields!(JobOptions {
     18, level 7, pub UPDATED: ();
     /// The number of an attempt that has survived a restart of its agent, and whose watchdog accepts a new timeout.
     19, level 7, pub(crate) UPDATABLE_ATTEMPT: u32 => updatable_attempt;
+    /// The limits that have lent to the job's newest attempt. Never empty.
+    20, level 7, pub(crate) LENDERS: Lenders => lenders;
 });
 
 impl JobOptions {

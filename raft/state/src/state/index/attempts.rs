@@ -31,7 +31,7 @@ pub struct LiveAttempt {
     /// The attempt's processes have exited, and only the upload of its outputs remains.
     pub(crate) is_uploading: bool,
     /// The job's priority, if the attempt is preemptible.
-    pub(crate) preemptible: Option<i32>,
+    pub preemptible: Option<i32>,
 }
 
 /// The maximum run time of an attempt: the sum of the job's timeout, setup timeout and grace period.

@@ -4,6 +4,7 @@ use imbl::{OrdMap, OrdSet};
 
 use super::{Change, slot_memory::SlotMemory};
 use crate::model::{
+    borrowing::Lenders,
     ids::{Caller, JobId},
     job::Job,
     limit::{BlockingLimit, EACH_USER, Group, Limit, LimitBound, LimitKey, Measure, SLOT_MEMORY_LEVEL, groups_of},
@@ -18,7 +19,11 @@ pub struct Groups {
     limits: OrdMap<Group, Bounds>,
     /// The groups that have a weight.
     weighted: OrdSet<Group>,
+    /// The setting of each limit that allows or forbids borrowing.
+    allows_borrowing: OrdMap<Group, bool>,
     running: OrdMap<Group, GroupUsage>,
+    /// The part of `running` that is borrowed. There are no entries with 0.
+    borrowed: OrdMap<LimitKey, u64>,
     /// The resources that live attempts occupy, for each combination of queue, user and team.
     by_payer: OrdMap<Payer, Capacity>,
     /// The number of live members of each gang that has any.
@@ -102,6 +107,49 @@ impl Groups {
             Some(_) => self.weighted.insert(group),
             None => self.weighted.remove(&group),
         };
+        match limit.and_then(Limit::allows_borrowing) {
+            Some(is_allowed) => self.allows_borrowing.insert(group, is_allowed),
+            None => self.allows_borrowing.remove(&group),
+        };
+    }
+
+    /// The limits that would lend to a filler with this owner and these options.
+    pub(crate) fn lenders(&self, owner: Caller, options: Option<&JobOptions>) -> Lenders {
+        if self.allows_borrowing.is_empty() {
+            return Lenders::NONE;
+        }
+
+        let setting = |group: Group| self.allows_borrowing.get(&group).copied();
+        let lends = |group: &Group| setting(*group).or_else(|| setting(self.limiting_group(*group))) == Some(true);
+        Lenders::of(groups_of(owner, options).filter(lends))
+    }
+
+    /// Adds a starting attempt to what its lenders have lent, or removes an ended one.
+    pub(crate) fn count_borrowed(
+        &mut self,
+        owner: Caller,
+        options: Option<&JobOptions>,
+        needed: &Capacity,
+        change: Change,
+    ) {
+        let Some(lenders) = options.and_then(JobOptions::lenders) else { return };
+        let keys = groups_of(owner, options).flat_map(|group| Measure::ALL.map(|measure| (group, measure)));
+
+        for key @ (_, measure) in keys.filter(|key| lenders.covers(*key)) {
+            let old = self.borrowed.remove(&key).unwrap_or_default();
+            let new = match change {
+                Change::Add => old.saturating_add(measure.of(needed)),
+                Change::Remove => old.saturating_sub(measure.of(needed)),
+            };
+            if new > 0 {
+                self.borrowed.insert(key, new);
+            }
+        }
+    }
+
+    /// Whether any live attempt is borrowing.
+    pub fn has_borrowers(&self) -> bool {
+        !self.borrowed.is_empty()
     }
 
     /// Adds or removes a live member of a gang. Returns whether the gang has no other live member.
@@ -225,14 +273,32 @@ impl Groups {
     }
 
     /// The amount of a measure that a group's running jobs count against its limit.
-    pub fn counted(&self, (group, measure): LimitKey) -> u64 {
+    pub fn counted(&self, key: LimitKey) -> u64 {
+        self.held(key).saturating_sub(self.borrowed(key))
+    }
+
+    /// The amount of a measure that a group's running jobs have borrowed.
+    pub fn borrowed(&self, key @ (group, measure): LimitKey) -> u64 {
+        let requested = self.borrowed.get(&key).copied().unwrap_or_default();
+        if measure != Measure::Memory || !self.has_borrowers() {
+            return requested;
+        }
+        requested.saturating_add(self.slot_memory_mb(group, |lenders| lenders.contains(group)))
+    }
+
+    /// The memory of a group's attempts without a memory request whose lenders pass `filter`.
+    fn slot_memory_mb(&self, group: Group, filter: impl Fn(Lenders) -> bool) -> u64 {
+        self.slot_memory.counted(group, filter, |groups| self.lowest_memory_bound(groups.iter().copied()))
+    }
+
+    /// The amount of a measure that a group's running jobs hold, whether it is borrowed or not.
+    pub fn held(&self, (group, measure): LimitKey) -> u64 {
         self.running.get(&group).map_or(0, |running| match measure {
             Measure::Jobs => running.jobs.into(),
             Measure::Cpu => running.cpu_millis,
             Measure::Gpus => running.used.gpu.into(),
             Measure::Memory if self.counts_slots => {
-                let slots = self.slot_memory.counted(group, |groups| self.lowest_memory_bound(groups.iter().copied()));
-                running.used.memory_mb.saturating_add(slots)
+                running.used.memory_mb.saturating_add(self.slot_memory_mb(group, |_| true))
             }
             Measure::Memory => {
                 let own = self.without_memory.iter().filter(|(groups, _)| groups.contains(&group));
@@ -259,7 +325,7 @@ impl Groups {
             None
         } else if self.counts_slots {
             let requested = self.running.get(&group).map_or(0, |running| running.used.memory_mb);
-            (self.counted(key) > requested)
+            (self.held(key) > requested)
                 .then_some("a job without --memory counts with its slot's part of the worker's memory")
         } else {
             (needed == max || self.counted(key) >= max).then_some("a job without --memory takes the whole limit")
@@ -295,7 +361,7 @@ impl Groups {
 impl State {
     /// The concurrency limits and resource quotas that apply to a job, each with the amount that the job needs.
     pub fn limits_on<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = LimitBound> + 'a {
-        self.bounds_on(job.owner, self.job_options(job.id), || self.max_footprint(job))
+        self.bounds_on(job.owner, self.job_options(job.id), self.lenders_for(job), || self.max_footprint(job))
     }
 
     /// The concurrency limits and resource quotas that apply to a job with this owner and these options, each with the
@@ -307,6 +373,7 @@ impl State {
         &'a self,
         owner: Caller,
         options: Option<&'a JobOptions>,
+        lenders: Lenders,
         capacity: impl Fn() -> Capacity + 'a,
     ) -> impl Iterator<Item = LimitBound> + 'a {
         let groups = &self.indexes.groups;
@@ -323,7 +390,7 @@ impl State {
         let machines = u64::from(options.and_then(JobOptions::machines).unwrap_or(1));
         let mut footprint = None;
         maxima.filter_map(move |((group, measure), max)| {
-            let max = max?;
+            let max = max.filter(|_| !lenders.covers((group, measure)))?;
             let requested = match measure {
                 Measure::Jobs => 1,
                 _ => measure.of(footprint.get_or_insert_with(&capacity)).saturating_mul(machines),

@@ -9,6 +9,7 @@ use imbl::{OrdMap, OrdSet};
 
 use super::Change;
 use crate::model::{
+    borrowing::Lenders,
     ids::{JobId, WorkerId},
     job::Attempt,
     limit::{Group, groups_of},
@@ -21,8 +22,8 @@ use crate::state::State;
 pub(crate) struct SlotMemory {
     /// The workers that are not terminated, by their memory per slot in MiB.
     workers: OrdSet<(u64, WorkerId)>,
-    /// The number of live attempts without a memory request, by their groups and their slot.
-    attempts: OrdMap<Vec<Group>, OrdMap<Slot, u32>>,
+    /// The number of live attempts without a memory request, by their groups, their slot and their lenders.
+    attempts: OrdMap<Vec<Group>, OrdMap<(Slot, Lenders), u32>>,
 }
 
 /// A slot that one attempt uses.
@@ -70,17 +71,24 @@ impl SlotMemory {
     }
 
     /// The total memory that a group's live attempts without a memory request count as. `limit_mb` returns the lowest
-    /// memory limit of a job with the given groups.
-    pub(super) fn counted(&self, group: Group, limit_mb: impl Fn(&[Group]) -> Option<u64>) -> u64 {
+    /// memory limit of a job with the given groups. Only attempts whose lenders pass `filter` count.
+    pub(super) fn counted(
+        &self,
+        group: Group,
+        filter: impl Fn(Lenders) -> bool,
+        limit_mb: impl Fn(&[Group]) -> Option<u64>,
+    ) -> u64 {
+        let filter = &filter;
         let own = self.attempts.iter().filter(|(groups, _)| groups.contains(&group));
         own.filter_map(|(groups, slots)| Some((limit_mb(groups)?, slots)))
             .flat_map(|(limit_mb, slots)| {
-                slots.iter().map(move |(slot, count)| slot.counted_mb(limit_mb).saturating_mul((*count).into()))
+                let slots = slots.iter().filter(move |((_, lenders), _)| filter(*lenders));
+                slots.map(move |((slot, _), count)| slot.counted_mb(limit_mb).saturating_mul((*count).into()))
             })
             .fold(0, u64::saturating_add)
     }
 
-    fn count(&mut self, groups: Vec<Group>, slot: Slot, change: Change) {
+    fn count(&mut self, groups: Vec<Group>, slot: (Slot, Lenders), change: Change) {
         let mut slots = self.attempts.remove(&groups).unwrap_or_default();
         let old = slots.remove(&slot).unwrap_or_default();
         let new = change.apply(old, 1);
@@ -137,6 +145,7 @@ impl State {
         let options = self.job_options(job);
         let groups = groups_of(owner, options).filter(|group| !matches!(group, Group::Named(_))).collect();
         let machines = options.and_then(JobOptions::machines).unwrap_or(1).max(1).into();
-        self.indexes.groups.slot_memory.count(groups, Slot { mb_per_slot, machines }, change);
+        let lenders = self.lenders_of(job);
+        self.indexes.groups.slot_memory.count(groups, (Slot { mb_per_slot, machines }, lenders), change);
     }
 }
