@@ -10,6 +10,7 @@ pub mod http;
 mod lifecycle;
 mod notifications;
 mod pipelines;
+mod preemption;
 mod sbatch;
 pub mod schedules;
 mod scheduling;

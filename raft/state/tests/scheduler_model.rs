@@ -6,15 +6,17 @@
 //! - a job for which attempts were preempted starts as soon as they have ended,
 //! - a quota of GPUs holds, and holds back no job without a GPU,
 //! - usage approaches the weights,
-//! - a gang starts as a whole, on distinct workers and with a port of its own, preempts nothing, and neither starves nor deadlocks,
+//! - a gang starts as a whole, on distinct workers and with a port of its own, and neither starves nor deadlocks,
 //! - an exclusive job never runs beside another attempt, and starts in the end,
 //! - with true timeouts and no estimates, backfill never delays the reserving job ([`backfill`]),
 //! - with wrong estimates or no timeouts, no job starves,
+//! - preemption keeps its promises under shares, quotas and borrowing together ([`sharing`]),
 //! - `explain` never says that a job starts now if the plan leaves it waiting.
 //!
 //! The checks know nothing of reservations. They see only what was submitted and what runs.
 
 mod backfill;
+mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -285,7 +287,6 @@ impl Model {
             }
             for (id, command) in plan.jobs().zip(plan.commands.clone()) {
                 if let Command::Preempt { attempt, .. } = command {
-                    assert!(self.work[&id].machines.is_none(), "seed {}: a gang preempts", self.seed);
                     self.preempted.insert(attempt, id);
                 }
                 let Outcome::Assigned { attempt } = self.world.apply(NODE, command) else { continue };
