@@ -117,7 +117,9 @@ fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<
         }
         Some(Blocker::NoneSuits) => outdated_agent_note(&explanation.workers),
         Some(Blocker::TooSmall) => large_inputs_note(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
-        _ => None,
+        _ => explanation
+            .protected
+            .map(|other| format!("job {other} has a lower priority, but its better share protects it from preemption")),
     };
 
     blocker_note.or_else(|| {
@@ -361,6 +363,7 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
             unsuitable("the job is exclusive, and its limits allow no worker of this size")
         }
         S::Restricted(_) => unsuitable("private rights require each worker to be a separate container or machine"),
+        S::OverQuota => unsuitable("the job would borrow beyond a quota, and pools do not grow for that"),
         S::Declines => unsuitable("its machines lack the job's working directory, account or program"),
         S::TooSmall(lacks) => {
             let lacks: Vec<_> =

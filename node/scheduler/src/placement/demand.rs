@@ -9,6 +9,7 @@ use hodei_state::{
     ids::{Caller, Millis, WorkerId},
     index::queue::{FitHash, JobClass, fit_of},
     job::Job,
+    limit::LimitBound,
     provider::{Pool, with_default_size},
     registry::{Capacity, Worker},
     spec::JobSpec,
@@ -20,6 +21,8 @@ pub(crate) struct Demand {
     pub(crate) spec: JobSpec,
     pub(crate) footprint: Footprint,
     pub(crate) max_worker_size: MaxWorkerSize,
+    /// Whether the job can start only because it borrows. No pool grows for such a job.
+    pub(crate) is_over_quota: bool,
     pub(crate) tenant: Tenant,
     /// How many workers the job needs at once: 1, unless it is a gang.
     pub(crate) machines: usize,
@@ -104,10 +107,13 @@ impl Demand {
     /// Builds a job's demand from the state alone. [`crate::LeaderMemory::demand`] also fills in the unfit workers.
     pub(crate) fn of(state: &State, job: &Job) -> Option<Self> {
         let spec = state.spec(job.id)?;
+        let is_exceeded =
+            |bound: &LimitBound| state.indexes().groups.held(bound.key).saturating_add(bound.needed) > bound.max;
         Some(Self {
             footprint: Footprint::of(&spec, state.job_options(job.id)),
             spec,
             max_worker_size: state.max_worker_size(job),
+            is_over_quota: state.waived_bounds(job).iter().any(is_exceeded),
             tenant: state.tenant(job),
             machines: state.machines(job.id) as usize,
             unfit: UnfitWorkers::default(),

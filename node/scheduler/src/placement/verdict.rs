@@ -37,7 +37,7 @@ pub enum Blocker {
     },
     /// Other jobs hold the capacity of the workers on which the job would fit.
     NoCapacity,
-    /// Attempts of lower priority are being preempted for the job.
+    /// Attempts are being preempted for the job.
     Preempting,
     /// The job fits on a worker that must send a heartbeat first.
     Heartbeat,
@@ -255,6 +255,8 @@ pub enum PoolVerdict {
         /// The longest timeout that fits.
         max_timeout_ms: u64,
     },
+    /// The job would borrow beyond a quota, so the pool does not grow for it.
+    OverQuota,
     /// None of the pool's providers is active.
     NoProvider,
     /// The pool has its maximum number of workers, and other jobs need them.

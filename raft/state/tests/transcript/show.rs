@@ -205,6 +205,7 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
         starting_worker: making,
         progress,
         limit,
+        protected,
         outage,
     } = explanation;
     let span = |at: &Millis| format!("in {} ms", at.0.saturating_sub(now));
@@ -235,6 +236,9 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
         _ => write!(shown, " {}: {full}", full.name).unwrap(),
     });
     outage.iter().for_each(|down| write!(shown, " {} of {}: {}", down.source, down.secret, down.error).unwrap());
+    if let Some(job) = protected {
+        write!(shown, ", a better share protects {job}").unwrap();
+    }
     making.iter().for_each(|worker| write!(shown, " of {worker}").unwrap());
     ahead.iter().for_each(|ahead| write!(shown, ", {ahead} ahead").unwrap());
     match start {

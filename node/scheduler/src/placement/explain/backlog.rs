@@ -258,7 +258,7 @@ fn class_status(
         blocker,
         others: others_blocker,
         behind,
-        start: start_of(blocker, is_first.then_some(0), &first_verdicts),
+        start: start_of(blocker, is_first.then_some(0), &first_verdicts, &demand),
     })
 }
 

@@ -174,7 +174,7 @@ impl<'a> Judge<'a> {
                 lacks: shortages(&worker.free(), &needed),
                 held_by: if self.holders { self.held_by(worker) } else { Vec::new() },
                 is_reserved: false,
-                free_by: if self.holders && self.demand.machines == 1 { self.free_by(worker) } else { None },
+                free_by: if self.holders { self.free_by(worker) } else { None },
             });
         }
 
@@ -222,7 +222,8 @@ impl<'a> Judge<'a> {
                 return Some(Blocker::Heartbeat);
             }
             if eligible >= self.demand.machines {
-                return Some(Blocker::NoCapacity);
+                let is_preempting = self.job.is_some_and(|job| preempts_for(self.state, job.id));
+                return Some(if is_preempting { Blocker::Preempting } else { Blocker::NoCapacity });
             }
             if eligible > 0 {
                 let is_declined = any(|verdict| matches!(verdict, WorkerVerdict::Declines));

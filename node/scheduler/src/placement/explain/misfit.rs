@@ -71,6 +71,7 @@ fn may_provide(verdict: &PoolVerdict) -> bool {
     match verdict {
         PoolVerdict::Serves { .. }
         | PoolVerdict::NoProvider
+        | PoolVerdict::OverQuota
         | PoolVerdict::Full { .. }
         | PoolVerdict::ProviderFails { .. }
         | PoolVerdict::ImageFails { .. } => true,

@@ -12,6 +12,7 @@ mod backfill;
 pub mod backlog;
 pub(crate) mod judge;
 pub mod misfit;
+mod protection;
 pub mod waits;
 
 use std::cmp::Reverse;
@@ -36,7 +37,7 @@ use crate::placement::{
     demand::{Demand, UnfitWorkers},
     memory::LeaderMemory,
     order::{is_behind_by_share, shares::Shares},
-    planner::{Context, overdue_jobs},
+    planner::{Context, overdue_jobs, preemption::preempts_for},
     pools,
     verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
@@ -70,6 +71,7 @@ impl Subject<'_> {
                 spec: spec.clone(),
                 footprint: Footprint { is_exclusive, ..Footprint::of(spec, None) },
                 max_worker_size: MaxWorkerSize::default(),
+                is_over_quota: false,
                 tenant: Tenant::new(owner, team.map(str::to_owned), charged_team.map(str::to_owned)),
                 machines: machines as usize,
                 unfit: UnfitWorkers::default(),
@@ -110,6 +112,8 @@ pub struct Explanation {
     pub progress: Option<String>,
     /// The limit that the job waits for.
     pub limit: Option<BlockingLimit>,
+    /// A job of lower priority in this job's way, which only its better share protects from preemption.
+    pub protected: Option<JobId>,
     /// The secret source that the job waits for.
     pub outage: Option<Outage>,
     /// Whether the newest heartbeats of the workers were known. Only a leader knows them.
@@ -199,6 +203,7 @@ fn explain_not_pending(memory: Option<&LeaderMemory>, standing: JobStanding) -> 
         starting_worker: None,
         progress: progress.map(str::to_string),
         limit: None,
+        protected: None,
         outage: None,
         has_heartbeats: memory.is_some(),
     }
@@ -266,7 +271,7 @@ fn explain_pending(
             StartEstimate::AfterBackoff(until)
         }
         Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => StartEstimate::AfterBackoff(Millis(at.0)),
-        _ => backfill::expected_start(start_of(blocker, ahead, &workers), blocker, &reserved, precedence),
+        _ => backfill::expected_start(start_of(blocker, ahead, &workers, demand), blocker, &reserved, precedence),
     };
     if let (Some(Blocker::Limit), Some(job), Some(memory)) = (blocker, job, memory) {
         start = backfill::after_limit(start, Context { state, memory, now }, job, demand);
@@ -277,6 +282,9 @@ fn explain_pending(
         !waits_as_pipeline && matches!(blocker, Some(Blocker::NoCapacity | Blocker::Share | Blocker::Limit));
     let backfill_timeout_ms =
         if may_backfill { backfill::backfill_timeout_ms(state, &judge, &reserved, job, demand) } else { None };
+    let protected = memory.filter(|_| may_backfill).and_then(|memory| {
+        protection::protected_job(Context { state, memory, now }, precedence, demand, full_limit.as_ref())
+    });
     let awaited = if blocker == Some(Blocker::Provisioning) { pools::awaited(state, demand, now.stamp) } else { None };
 
     Explanation {
@@ -293,6 +301,7 @@ fn explain_pending(
         starting_worker: awaited.map(|provisioned| provisioned.id),
         progress: None,
         limit: full_limit.filter(|_| blocker == Some(Blocker::Limit)),
+        protected,
         outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
         has_heartbeats: memory.is_some(),
     }
@@ -328,6 +337,7 @@ fn job_blocker(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has
             Some(at) if until == DEFERRED || until.0 == at.0 => Some(Blocker::StartAt { at }),
             _ => Some(Blocker::of_delay(state, job, until)),
         },
+        None if has_full_limit && job.is_some_and(|job| preempts_for(state, job.id)) => Some(Blocker::Preempting),
         None => has_full_limit.then_some(Blocker::Limit),
     }
 }
@@ -365,10 +375,11 @@ pub(crate) fn start_of(
     blocker: Option<Blocker>,
     ahead: Option<u64>,
     workers: &[(WorkerId, WorkerVerdict)],
+    demand: &Demand,
 ) -> StartEstimate {
     match blocker {
         None | Some(Blocker::AwaitsBetter) => StartEstimate::Now,
-        Some(Blocker::NoCapacity | Blocker::Preempting) if ahead == Some(0) => {
+        Some(Blocker::NoCapacity | Blocker::Preempting) if ahead == Some(0) && demand.machines == 1 => {
             earliest_fit(workers).map_or(StartEstimate::Unknown, StartEstimate::ByTimeouts)
         }
         _ => StartEstimate::Unknown,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use hodei_state::{
     State,
+    borrowing::Lenders,
     command::Command,
     extensions::Extensions,
     gang::Assignment,
@@ -22,6 +23,7 @@ pub(super) const MAX_COMMANDS: usize = 1_024;
 #[derive(Clone, Copy)]
 pub(crate) struct PlannedAttempt {
     pub(crate) payer: Payer,
+    pub(crate) lenders: Lenders,
     pub(crate) span: Span,
     pub(crate) needed: Capacity,
 }
@@ -66,9 +68,10 @@ impl Decisions {
         let Request { job, precedence, .. } = request;
         self.limits.add(cx.state, job, 1);
         let payer = cx.state.payer(job);
+        let lenders = cx.state.lenders_for(job);
         let span = Span::planned(precedence.run_time.limit_ms, cx.now.stamp);
         for &(worker, needed) in workers {
-            self.started.insert((worker, self.started.len()), PlannedAttempt { payer, span, needed });
+            self.started.insert((worker, self.started.len()), PlannedAttempt { payer, lenders, span, needed });
         }
     }
 

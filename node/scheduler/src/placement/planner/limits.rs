@@ -50,6 +50,28 @@ impl PlannedUsage {
     }
 }
 
+/// What provisioning has planned for borrowing jobs, by the bounds from which they are exempt.
+#[derive(Debug, Default)]
+pub(crate) struct PlannedBorrowing(BTreeMap<LimitKey, u64>);
+
+impl PlannedBorrowing {
+    /// For how many more jobs like this one a pool may grow: its lenders' quotas must hold with all borrowers counted.
+    pub(crate) fn allowed_starts(&self, state: &State, job: &Job, others: &PlannedUsage) -> u32 {
+        let free = |LimitBound { key, max, .. }: LimitBound| {
+            let planned = self.0.get(&key).copied().unwrap_or_default();
+            others.free(state, key, max).saturating_sub(state.indexes().groups.borrowed(key)).saturating_sub(planned)
+        };
+        start_count(state.waived_bounds(job).into_iter().map(|bound| (bound, free(bound))))
+    }
+
+    pub(crate) fn add(&mut self, state: &State, job: &Job, jobs: u32) {
+        for bound in state.waived_bounds(job) {
+            let planned = self.0.entry(bound.key).or_default();
+            *planned = planned.saturating_add(bound.max_used.saturating_mul(jobs.into()));
+        }
+    }
+}
+
 /// How many copies of a job can start, given the amount that is left of each of its limits.
 pub(crate) fn start_count(left: impl Iterator<Item = (LimitBound, u64)>) -> u32 {
     let start_count =

@@ -14,6 +14,9 @@
 //!   at once, and could block a later job until its last task. So once only such arrays of the same priority are in the
 //!   way, the reservation binds them too.
 //!
+//! A reservation of workers does not bind the fillers that its job can preempt, unless it is guaranteed or its job is
+//! about to start. Forecasts treat such fillers as if they ended now.
+//!
 //! A reservation never binds a job with an earlier reservation, so two jobs never wait for each other.
 //!
 //! Backfill, preemption and gangs share this one kind of reservation. Placement, provisioning and explanations all ask
@@ -34,7 +37,7 @@ use hodei_state::{
         position,
         queue::{JobClass, QueuePosition, class_of},
     },
-    job::{Attempt, Job, JobState},
+    job::{Attempt, Job},
     limit::{BlockingLimit, Group, LimitBound, LimitKey, Measure},
     registry::{Capacity, Worker},
     spec::defaults::BACKOFF_MAX_MS,
@@ -49,6 +52,7 @@ use super::{
     },
     decisions::Decisions,
     pipelines::claims,
+    preemption::{holdings::Holdings, preempts_for, rule::gives_way, stopping::reserve_for_preemptions},
 };
 use crate::placement::{memory::LeaderMemory, order::shares::ShareKey};
 
@@ -64,6 +68,8 @@ pub(crate) struct Precedence {
     /// `None` unless fair share is enabled.
     pub(crate) share_key: Option<ShareKey>,
     pub(crate) is_filler: bool,
+    /// Whether the job's next attempt would borrow.
+    pub(crate) is_borrowing: bool,
     pub(crate) run_time: RunTime,
 }
 
@@ -73,7 +79,18 @@ impl Precedence {
     pub(crate) fn of(state: &State, job: &Job, order: QueuePosition) -> Self {
         let is_filler = state.is_filler_at(job, order);
         let share_key = state.indexes().groups.has_weights().then(|| ShareKey::new(state, state.payer(job), is_filler));
-        Self { job: Some(job.id), order, share_key, is_filler, run_time: RunTime::default() }
+        let is_borrowing = is_filler && !state.lenders_for(job).is_empty();
+        Self { job: Some(job.id), order, share_key, is_filler, is_borrowing, run_time: RunTime::default() }
+    }
+
+    pub(crate) fn priority(self) -> i32 {
+        let (Reverse(priority), ..) = self.order;
+        priority
+    }
+
+    /// Whether this job is a filler that the other job could preempt at any time.
+    fn gives_way_to(self, other: Self) -> bool {
+        self.is_filler && gives_way(self.priority(), self.is_borrowing, other)
     }
 
     /// Whether this job waits behind the other one, however the shares change.
@@ -88,6 +105,7 @@ impl Precedence {
             order: (Reverse(priority), u64::MAX, u32::MAX),
             share_key: None,
             is_filler: false,
+            is_borrowing: false,
             run_time: RunTime::default(),
         }
     }
@@ -114,6 +132,10 @@ pub(crate) struct Reservation {
     /// The reserved workers, each with the free capacity that is withheld from jobs that would run past the expected
     /// start. Empty while the job waits for a limit or a pool. Only a gang has several.
     pub(crate) workers: BTreeMap<WorkerId, Capacity>,
+    /// The capacity that running attempts will release on each reserved worker by the expected start.
+    pub(crate) expected_release: BTreeMap<WorkerId, Capacity>,
+    /// Whether the fillers that the job can preempt may use the reserved workers.
+    pub(crate) admits_fillers: bool,
     /// All workers from which `workers` were chosen, sorted by id.
     pub(crate) eligible: Arc<[WorkerId]>,
     /// The reserved limits, each with the amount that is withheld from later jobs.
@@ -136,6 +158,8 @@ impl Reservation {
             precedence,
             footprint,
             workers: BTreeMap::new(),
+            expected_release: BTreeMap::new(),
+            admits_fillers: false,
             eligible: Arc::default(),
             limits: Vec::new(),
             expected_start: None,
@@ -146,19 +170,22 @@ impl Reservation {
         }
     }
 
-    /// Creates a reservation on which no job may backfill. `releasing` is the capacity that preempted attempts still
-    /// hold. The job will get that capacity, so only the rest of its needs is withheld from what is free now.
-    pub(crate) fn guaranteed(state: &State, job: &Job, workers: &[WorkerId], releasing: &Capacity) -> Option<Self> {
+    /// Creates a reservation on which no job may backfill. `releasing` is what preempted attempts still hold.
+    /// The job will get that, so only the rest of its needs is withheld from what is free now.
+    pub(crate) fn guaranteed(state: &State, job: &Job, workers: &[WorkerId], releasing: &Holdings) -> Option<Self> {
         let spec = state.spec(job.id)?;
         let footprint = Footprint::of(&spec, state.job_options(job.id));
         let precedence = Precedence::of(state, job, state.queue_position(job, &spec));
-        let withheld = |worker| state.footprint_on(job.id, &spec, worker).minus(releasing);
+        let withheld = |worker| state.footprint_on(job.id, &spec, worker).minus(&releasing.on_worker(worker));
         let workers: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, withheld(*worker))).collect();
 
         Some(Self {
             eligible: workers.keys().copied().collect(),
             workers,
-            limits: state.limits_on(job).map(|bound| (bound, bound.needed)).collect(),
+            limits: state
+                .limits_on(job)
+                .map(|bound| (bound, bound.needed.saturating_sub(releasing.of_limit(bound.key))))
+                .collect(),
             is_guaranteed: true,
             outranks_shares: true,
             ..Self::new(job.id, class_of(job, &spec, state.job_options(job.id)), precedence, footprint)
@@ -178,7 +205,7 @@ impl Reservation {
             state.round(gang).filter(|attempt| !attempt.is_live() && RoundCause::of(attempt) > RoundCause::Lost);
         let workers: Vec<_> = ended.map(|attempt| attempt.worker).collect();
 
-        let on_workers = Self::guaranteed(state, state.job(gang)?, &workers, &Capacity::default())?;
+        let on_workers = Self::guaranteed(state, state.job(gang)?, &workers, &Holdings::default())?;
         (!workers.is_empty()).then_some(Self { limits: Vec::new(), ..on_workers })
     }
 
@@ -190,7 +217,24 @@ impl Reservation {
     /// users, but a filler's only before fillers. Otherwise the queue positions decide, unless the job is one of
     /// `bound_arrays`.
     fn goes_before(&self, precedence: Precedence) -> bool {
-        !self.precedence.is_always_behind(precedence) || self.binds_array(precedence)
+        let is_ahead = !self.precedence.is_always_behind(precedence) && !self.precedence.gives_way_to(precedence);
+        is_ahead || self.binds_array(precedence) || self.has_reclaimed_from(precedence)
+    }
+
+    /// Whether the reservation is guaranteed against a filler. A borrower may be ahead in the queue of the job that has
+    /// preempted it, and must not take the capacity back.
+    fn has_reclaimed_from(&self, precedence: Precedence) -> bool {
+        self.is_guaranteed && precedence.gives_way_to(self.precedence)
+    }
+
+    /// Whether a job may use a reserved resource, because it would not delay the reserving job.
+    fn admits(&self, resource: Resource, precedence: Precedence, now: Millis) -> bool {
+        match resource {
+            // A limit on the number of jobs allows no backfill, so even a short job must respect its reservations.
+            Resource::Limit((_, Measure::Jobs)) => false,
+            Resource::Worker(_) if self.admits_fillers && precedence.gives_way_to(self.precedence) => true,
+            _ => self.finishes_in_time(precedence, now),
+        }
     }
 
     fn binds_array(&self, precedence: Precedence) -> bool {
@@ -237,7 +281,7 @@ impl Reservation {
         };
         let is_queued = state.indexes().queue.contains(self.class, self.precedence.order);
         let job = state.job(self.job).filter(|job| is_queued || is_due(job))?;
-        if !self.workers.is_empty() && state.blocking_limit_of(job).is_some() {
+        if !self.workers.is_empty() && state.blocking_limit_of(job).is_some() && !preempts_for(state, job.id) {
             return None;
         }
 
@@ -246,6 +290,9 @@ impl Reservation {
             // The preempted attempts may have ended, so withhold everything that the job needs.
             for (worker, withheld) in &mut renewed.workers {
                 *withheld = self.needed_on(state, *worker);
+            }
+            for (bound, withheld) in &mut renewed.limits {
+                *withheld = bound.needed;
             }
         }
 
@@ -305,7 +352,7 @@ impl Reservations {
             reserved.put(reservation);
         }
 
-        reserved.add_preemptions(state);
+        reserve_for_preemptions(&mut reserved, state, now.stamp);
         for &gang in &state.indexes().paused_gangs {
             let reservation =
                 Reservation::stopping(state, gang).or_else(|| reserved.in_backoff(state, memory?, now, gang));
@@ -314,28 +361,6 @@ impl Reservations {
             }
         }
         reserved
-    }
-
-    /// Reserves the capacity that preemptions are freeing. Preemptions are replicated, so these reservations survive an
-    /// election.
-    fn add_preemptions(&mut self, state: &State) {
-        let mut releasing: BTreeMap<(JobId, WorkerId), Capacity> = BTreeMap::new();
-        for &(for_job, (worker, victim, _)) in &state.indexes().preempted {
-            let holds =
-                state.spec(victim).map_or_else(Capacity::default, |spec| state.footprint_on(victim, &spec, worker));
-            let sum = releasing.entry((for_job, worker)).or_default();
-            *sum = sum.plus(&holds);
-        }
-
-        let may_start = |job: &&Job| {
-            job.state == JobState::Pending && state.hold(job).is_none() && state.blocking_limit_of(job).is_none()
-        };
-        for ((job, worker), releasing) in releasing {
-            let job = state.job(job).filter(may_start);
-            if let Some(reservation) = job.and_then(|job| Reservation::guaranteed(state, job, &[worker], &releasing)) {
-                self.put(reservation);
-            }
-        }
     }
 
     /// Reserves workers for a gang that is in backoff before its next round (its next attempt as a whole). Returns
@@ -360,14 +385,15 @@ impl Reservations {
         let precedence = Precedence::of(state, job, state.queue_position(job, &demand.spec));
         let cx = Context { state, memory, now };
         let earliest = |workers| {
-            Forecast::new(cx, &demand, workers, None, &Decisions::default()).earliest(Ends::Expected, Ends::Expected)
+            Forecast::new(cx, &demand, workers, None, None, &Decisions::default())
+                .earliest(Ends::Expected, Ends::Expected)
         };
 
         // Take the workers that become free first, preferring those that no job ahead has reserved.
         let is_unreserved = |worker: WorkerId| self.ahead(Resource::Worker(worker), precedence).next().is_none();
         let unreserved = eligible_workers(cx, &demand).filter(|worker| is_unreserved(worker.id)).collect();
         let (_, workers) = earliest(unreserved).or_else(|| earliest(eligible_workers(cx, &demand).collect()))?;
-        let guaranteed = Reservation::guaranteed(state, job, &workers, &Capacity::default())?;
+        let guaranteed = Reservation::guaranteed(state, job, &workers, &Holdings::default())?;
         Some(Reservation { outranks_shares: precedence.share_key.is_some(), ..guaranteed })
     }
 
@@ -390,7 +416,10 @@ impl Reservations {
             reservation.resources().flat_map(|resource| self.by_resource.range((resource, 0)..=(resource, usize::MAX)));
         let numbers: BTreeSet<usize> = numbers.map(|(_, number)| *number).collect();
         let others = numbers.iter().filter_map(|number| self.all.get(number));
-        let later = others.filter(|other| other.precedence.is_always_behind(reservation.precedence));
+        let later = others.filter(|other| {
+            other.precedence.is_always_behind(reservation.precedence)
+                || reservation.has_reclaimed_from(other.precedence)
+        });
         let must_yield = |other: &&Reservation| {
             reservation.is_guaranteed || !(other.is_guaranteed || other.binds_array(reservation.precedence))
         };
@@ -427,16 +456,33 @@ impl Reservations {
         Precedence { run_time, ..Precedence::of(state, job, order) }
     }
 
-    /// The capacity of a worker that a preempting job must leave to the jobs ahead. A reservation that is not
-    /// guaranteed counts with its whole footprint, because its job may be waiting for the capacity of the same attempts
-    /// that would be preempted.
-    pub(crate) fn on_worker(&self, worker: &Worker, precedence: Precedence) -> Capacity {
-        self.ahead(Resource::Worker(worker.id), precedence).fold(Capacity::default(), |sum, reservation| {
-            match reservation.workers.get(&worker.id) {
-                Some(withheld) if reservation.is_guaranteed => sum.plus(withheld),
-                _ => sum.plus(&reservation.footprint.on(&worker.capacity)),
-            }
+    /// The capacity of a worker that a job must leave to the jobs ahead, once preemption has freed `released`. Those
+    /// jobs may have counted on the end of the same attempts, so they no longer expect that much.
+    pub(crate) fn withheld_after_preemption(
+        &self,
+        worker: &Worker,
+        released: &Capacity,
+        precedence: Precedence,
+    ) -> Capacity {
+        self.binding(Resource::Worker(worker.id), precedence).fold(Capacity::default(), |sum, reservation| {
+            let expected = reservation.expected_release.get(&worker.id).copied().unwrap_or_default();
+            sum.plus(&reservation.footprint.on(&worker.capacity).minus(&expected.minus(released)))
         })
+    }
+
+    /// Like [`Self::usable_amount`], if `free` includes the amount `released` that preemption frees.
+    pub(crate) fn usable_after_preemption(
+        &self,
+        bound: LimitBound,
+        free: u64,
+        released: u64,
+        precedence: Precedence,
+    ) -> u64 {
+        let expected = self
+            .binding(Resource::Limit(bound.key), precedence)
+            .map(|reservation| reservation.needed_of(bound.key).saturating_sub(reservation.withheld_of(bound.key)))
+            .fold(0, u64::saturating_add);
+        self.usable_amount(bound, free, precedence).saturating_sub(expected.min(released))
     }
 
     /// The part of a worker's free capacity that a job may use.
@@ -558,10 +604,7 @@ impl Reservations {
 
     /// The reservations on `resource` that the job could delay by starting now.
     fn binding(&self, resource: Resource, precedence: Precedence) -> impl Iterator<Item = &Reservation> {
-        // A limit on the number of jobs allows no backfill, so even a short job must respect its reservations.
-        let keeps_order = matches!(resource, Resource::Limit((_, Measure::Jobs)));
-        self.ahead(resource, precedence)
-            .filter(move |reservation| keeps_order || !reservation.finishes_in_time(precedence, self.now))
+        self.ahead(resource, precedence).filter(move |reservation| !reservation.admits(resource, precedence, self.now))
     }
 }
 

@@ -1,12 +1,12 @@
 //! The walk through the queue: what the plan does with each job.
 
-use hodei_state::{gang::PORTS, ids::WorkerId};
+use hodei_state::{gang::PORTS, ids::WorkerId, job::Job};
 
 use super::{
     Context, Planner, Request, WalkStep, fleet::Placement, overdue_jobs, preemption::preempts_for, reserved::Precedence,
 };
 use crate::placement::{
-    demand::key_of,
+    demand::{DemandKey, key_of},
     order::{QueueItem, families::Timeouts},
 };
 
@@ -135,7 +135,7 @@ impl<'a> Planner<'a> {
         // Reservations are expensive, so those of the jobs ahead are computed only if this job could start or preempt.
         // Those reservations may cover the chosen worker, so choose again afterwards.
         let mut placement = self.choose(&request);
-        let may_preempt = !placement.takes_capacity() && self.preemption.may_serve(self.cx, &request);
+        let may_preempt = !placement.takes_capacity() && self.preemption.may_serve(self.cx.state, request.precedence);
         if self.waitlist.has_claims() && (placement.has_capacity() || may_preempt) {
             self.waitlist.settle(&self.decisions);
             placement = self.choose(&request);
@@ -176,13 +176,14 @@ impl<'a> Planner<'a> {
         }
 
         // Run the cheap checks before decoding the spec: is a limit full, or has an equal demand already failed to fit?
-        if self.decisions.limits.allowed_starts(state, job) == 0 {
+        let may_free_limits = self.preemption.may_serve(state, precedence) || preempts_for(state, job.id);
+        if !may_free_limits && self.decisions.limits.allowed_starts(state, job) == 0 {
             self.waitlist.await_limits(job, item, precedence, &self.decisions);
             return Err(self.skipped.class(class));
         }
 
         let key = key_of(state, job, class, self.fleet.outlasted_ms(class.timeout_ms()));
-        if self.skipped.demands.contains(&key) && self.waitlist.reserved.of(job.id).is_none() {
+        if self.is_known_not_to_fit(job, key, precedence) {
             return Err(self.skipped.class(class));
         }
 
@@ -194,8 +195,7 @@ impl<'a> Planner<'a> {
             self.waitlist.settle(&self.decisions);
         }
         if self.waitlist.allowed_starts(job, precedence, &self.decisions) == 0 {
-            self.waitlist.await_limits(job, item, precedence, &self.decisions);
-            return Err(self.skipped.class_behind(class, self.waitlist.reserved.missed_gap_ms(precedence)));
+            return Err(self.await_limits(&Request { job, item, demand, key, precedence }, turn));
         }
 
         if demand.unfit.awaits_check {
@@ -205,6 +205,39 @@ impl<'a> Planner<'a> {
             return Err(WalkStep::NextInClass);
         }
         Ok(Request { job, item, demand, key, precedence })
+    }
+
+    /// Whether a job is within its limits, but has no better chance of a worker than an equal demand that got none.
+    fn is_known_not_to_fit(&self, job: &Job, key: DemandKey, precedence: Precedence) -> bool {
+        let state = self.cx.state;
+        self.skipped.demands.contains(&key)
+            && self.waitlist.reserved.of(job.id).is_none()
+            && !self.preemption.may_serve_better(state, key, precedence)
+            && self.decisions.limits.allowed_starts(state, job) > 0
+    }
+
+    /// Handles a job that a limit blocks: preempts attempts for it, or else claims a reservation.
+    fn await_limits(&mut self, request: &Request<'_>, turn: Turn) -> WalkStep {
+        let state = self.cx.state;
+        let Request { job, item, precedence, .. } = *request;
+        let (_, class) = item;
+        if preempts_for(state, job.id) {
+            return self.skipped.job();
+        }
+
+        let may_preempt = self.preemption.may_serve(state, precedence)
+            && !request.demand.unfit.awaits_check
+            && self.decisions.startable(state, job) > 0
+            && self.fleet.heartbeats.awaiting_better.is_empty();
+        if may_preempt && turn == Turn::InOrder && !self.overtakers.is_empty() {
+            return WalkStep::AfterOvertakers;
+        }
+        if may_preempt && self.preempt(request) {
+            return self.skipped.class(class);
+        }
+
+        self.waitlist.await_limits(job, item, precedence, &self.decisions);
+        self.skipped.class_behind(class, self.waitlist.reserved.missed_gap_ms(precedence))
     }
 
     fn choose(&mut self, request: &Request<'_>) -> Placement {
@@ -270,10 +303,11 @@ impl<'a> Planner<'a> {
             Placement::Nowhere { fits_after_heartbeat, reserved } => {
                 self.await_capacity(request, fits_after_heartbeat);
                 // Skip equal demands too, unless only a reservation is in the way: a shorter job might still backfill.
-                if reserved {
+                if reserved || self.preemption.held_back == Some(job.id) {
                     return self.skipped.class_behind(class, self.waitlist.reserved.missed_gap_ms(request.precedence));
                 }
                 self.skipped.demands.insert(request.key);
+                self.preemption.record_unplaced(self.cx.state, request);
                 self.skipped.class(class)
             }
         }
@@ -308,22 +342,18 @@ impl<'a> Planner<'a> {
         } else {
             self.preempt(request)
         };
-        if !has_guarantee {
-            self.waitlist.await_capacity(request);
+        if has_guarantee {
+            return;
         }
 
-        if !fits_after_heartbeat {
-            self.preemption.add_rival(self.cx, request);
+        // A guarantee also binds the borrowers ahead of a job with a negative priority. The walk has passed them, so
+        // drop the guarantee now, and plan again.
+        let frees_borrowers = request.precedence.priority() < 0
+            && self.waitlist.reserved.of(request.job.id).is_some_and(|reservation| reservation.is_guaranteed);
+        self.waitlist.await_capacity(request);
+        if frees_borrowers {
+            self.waitlist.reserved.release(request.job.id);
+            self.waitlist.has_released = true;
         }
-    }
-
-    /// Preempts attempts of lower priority if that lets the job start. Returns whether it has preempted any.
-    fn preempt(&mut self, request: &Request<'_>) -> bool {
-        let found =
-            self.preemption.preempt_for(self.cx, request, &mut self.fleet, &self.waitlist.reserved, &self.order);
-        let Some((commands, reservation)) = found else { return false };
-        self.decisions.commands.extend(commands);
-        self.waitlist.reserved.put_before_later_jobs(reservation);
-        true
     }
 }

@@ -148,6 +148,7 @@ pub(crate) fn verdicts(state: &State, demand: &Demand, now: Millis) -> Vec<(Stri
 /// reports that error instead, because failed workers fill the pool until the engine confirms their deletion.
 fn verdict_or_full(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> PoolVerdict {
     match verdict(state, pool, demand, now) {
+        PoolVerdict::Serves { .. } if demand.is_over_quota => PoolVerdict::OverQuota,
         PoolVerdict::Serves { provider, .. } if counted_pool_size(state, pool, &provider) >= pool.max as usize => {
             match state.provider(&provider).and_then(|provider| provider.error.clone()) {
                 // The time of the retry is unknown: a failed worker must be deleted first.
@@ -227,9 +228,10 @@ pub(crate) fn blocker(state: &State, demand: &Demand, now: Millis) -> Option<Blo
     let verdicts = state.pools().map(|pool| verdict_or_full(state, pool, demand, now));
     let blockers = verdicts.filter_map(|verdict| match verdict {
         PoolVerdict::Serves { .. } => Some(Blocker::Provisioning),
-        PoolVerdict::Full { .. } | PoolVerdict::ProviderFails { .. } | PoolVerdict::ImageFails { .. } => {
-            Some(Blocker::CannotProvision)
-        }
+        PoolVerdict::Full { .. }
+        | PoolVerdict::OverQuota
+        | PoolVerdict::ProviderFails { .. }
+        | PoolVerdict::ImageFails { .. } => Some(Blocker::CannotProvision),
         PoolVerdict::Missing
         | PoolVerdict::OtherImages
         | PoolVerdict::Unsuitable

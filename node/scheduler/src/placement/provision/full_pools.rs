@@ -5,7 +5,7 @@
 //!
 //! 1. A worker that is about to be deleted.
 //! 2. An idle or starting worker, which is released.
-//! 3. A worker whose jobs all allow preemption and have a lower priority. These jobs are preempted.
+//! 3. A worker on which the job may preempt all jobs. These jobs are preempted.
 //! 4. A worker that is already draining.
 //! 5. A busy worker, which is drained, but only if none of the pool's workers can run the job. Otherwise later jobs
 //!    would keep them all busy forever. Under fair share, a worker is spared while it is new, or if its own jobs would
@@ -37,7 +37,13 @@ use crate::placement::{
     demand::Demand,
     memory::Claims,
     order::shares::{ShareKey, Shares},
-    planner::preemption::preempts_for,
+    planner::{
+        preemption::{
+            preempts_for,
+            rule::{Preemptible, can_await_victims, may_have_victims},
+        },
+        reserved::Precedence,
+    },
     pools::orders::will_fit,
 };
 
@@ -113,6 +119,14 @@ struct Claimant<'c, 'a> {
     demand: &'c Demand,
     offer: &'c Offer<'a>,
     shares: Option<&'c Shares<'c>>,
+}
+
+impl Claimant<'_, '_> {
+    fn precedence(&self, state: &State) -> Option<Precedence> {
+        // `demand` belongs to the first job of the class, whose priority may be higher.
+        let spec = state.spec(self.job.id)?;
+        Some(Precedence::of(state, self.job, state.queue_position(self.job, &spec)))
+    }
 }
 
 /// One way to pick a worker that a full pool gives up for a job. Returns whether it has found one.
@@ -276,21 +290,15 @@ impl<'a> Provisioner<'a> {
         true
     }
 
-    fn may_preempt(&self, Claimant { job, offer, .. }: &Claimant<'_, 'a>) -> bool {
+    fn may_preempt(&self, claimant: &Claimant<'_, 'a>) -> bool {
         let state = self.state;
-        let lowest_priority = state.indexes().preemptible.get_min().map(|(priority, _)| *priority);
-        // A job that must start immediately would fail before the new worker is ready.
-        let must_start_now =
-            state.job_options(job.id).is_some_and(|options| options.start_within() == Some(0)) && job.attempt == 0;
-
+        let Claimant { job, offer, .. } = claimant;
         self.full.preemptions < MAX_PREEMPTIONS
-            && lowest_priority
-                .is_some_and(|lowest_priority| state.spec(job.id).is_some_and(|spec| lowest_priority < spec.priority))
+            && claimant.precedence(state).is_some_and(|precedence| may_have_victims(state, precedence))
             && !self.full.claims.pools.contains(&offer.pool.name)
             && !offer.is_trial
             && self.is_replaceable(offer)
-            && !must_start_now
-            && !state.missed_start_deadline(job)
+            && can_await_victims(state, job)
     }
 
     fn claim_draining(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
@@ -345,23 +353,20 @@ fn running(state: &State, worker: WorkerId) -> impl Iterator<Item = &Attempt> {
 /// The cost of emptying a worker: the highest priority and the number of its running attempts. Returns `None` if any of
 /// them may not be preempted.
 fn preemption_cost(state: &State, worker: &ProvisionedWorker, claimant: &Claimant<'_, '_>) -> Option<(i32, usize)> {
-    let priority = state.spec(claimant.job.id)?.priority;
-    let own = ShareKey::of(state, claimant.job);
+    let precedence = claimant.precedence(state)?;
 
     let mut highest = i32::MIN;
     let mut freed = Capacity::default();
     for attempt in running(state, worker.id) {
-        let job = state.job(attempt.id.job)?;
-        let spec = state.spec(job.id)?;
-        freed = freed.plus(&state.footprint_on(job.id, &spec, worker.id));
+        let job = attempt.id.job;
+        freed = freed.plus(&state.footprint_on(job, &state.spec(job)?, worker.id));
 
-        // Spare a running job that would get the replacement worker itself, by fair share.
-        let is_spared =
-            claimant.shares.is_some_and(|shares| shares.goes_first((ShareKey::of(state, job), &freed), own));
-        if spec.priority >= priority || !state.may_be_preempted(job, &spec) || is_spared {
+        // The pool's next worker is not reserved, so a borrower that is ahead in the queue would take it.
+        let victim = Preemptible::of(state, job).filter(|victim| victim.priority < precedence.priority())?;
+        if !victim.yields_to(precedence, claimant.shares, &freed) {
             return None;
         }
-        highest = highest.max(spec.priority);
+        highest = highest.max(victim.priority);
     }
     Some((highest, running(state, worker.id).count()))
 }

@@ -28,7 +28,12 @@ use crate::placement::{
     demand::{Demand, UnfitWorkers},
     memory::{LeaderMemory, WalkProgress},
     order::{QueueItem, QueueOrder, shares::Shares},
-    planner::{Context, limits::PlannedUsage, overdue_jobs, reserved::Precedence},
+    planner::{
+        Context,
+        limits::{PlannedBorrowing, PlannedUsage},
+        overdue_jobs,
+        reserved::Precedence,
+    },
     pools::{self, next_try, ranked},
     verdict::PoolVerdict,
 };
@@ -81,6 +86,7 @@ impl<'a> Provisioner<'a> {
         // For each array that the walk will visit again, how many of its tasks are already handled.
         let mut served_tasks = BTreeMap::<JobId, u64>::new();
         let mut limits = PlannedUsage::default();
+        let mut borrowing = PlannedBorrowing::default();
         let mut attempts_left = memory.attempts_left(state);
 
         while let Some(item @ (position, class)) = order.next() {
@@ -105,14 +111,17 @@ impl<'a> Provisioner<'a> {
             let declined_tasks = waiting_tasks.min(search.in_doubt);
             search.in_doubt -= declined_tasks;
 
-            let allowed_starts = attempts_left.min(limits.allowed_starts(state, job).into());
+            let within_limits = limits.allowed_starts(state, job).min(borrowing.allowed_starts(state, job, &limits));
+            let allowed_starts = attempts_left.min(within_limits.into());
             let max_per_turn = if order.shares().is_some() { 1 } else { u64::MAX };
             let tasks = (waiting_tasks - declined_tasks).min(allowed_starts).min(max_per_turn);
 
             // Find their workers, and charge the tasks as if they had started.
             let allocation = self.serve(job, item, search, order.shares(), tasks);
             attempts_left -= allocation.tasks;
-            limits.add(state, job, u32::try_from(allocation.tasks).unwrap_or(u32::MAX));
+            let starts = u32::try_from(allocation.tasks).unwrap_or(u32::MAX);
+            limits.add(state, job, starts);
+            borrowing.add(state, job, starts);
             order.charge(job, &search.demand.requested(), usize::try_from(allocation.tasks).unwrap_or(usize::MAX));
 
             // Close the class, or return to this array later, or continue with the next job of the class.
@@ -285,6 +294,7 @@ impl<'a> Provisioner<'a> {
                 | PoolVerdict::OtherImages
                 | PoolVerdict::Restricted(_)
                 | PoolVerdict::Declines
+                | PoolVerdict::OverQuota
                 | PoolVerdict::NoProvider
                 | PoolVerdict::Full { .. } => {}
             }

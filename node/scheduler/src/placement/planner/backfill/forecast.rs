@@ -4,15 +4,18 @@ use std::collections::BTreeMap;
 
 use hodei_state::{
     ids::{JobId, Millis, WorkerId},
+    index::LiveAttempt,
     job::Job,
-    limit::{Group, LimitBound, Measure, groups_of},
+    limit::{Group, LimitBound, Measure},
     registry::{Capacity, Worker},
 };
 
 use super::timeline::{Ends, Span, Timeline};
 use crate::placement::{
     demand::Demand,
-    planner::{Context, blocked::BlockedJob, decisions::Decisions},
+    planner::{
+        Context, blocked::BlockedJob, decisions::Decisions, preemption::rule::attempt_gives_way, reserved::Precedence,
+    },
 };
 
 /// Maximum number of attempts that one forecast reads. It prefers workers with few attempts, and exceeds this bound
@@ -24,7 +27,7 @@ pub(crate) fn eligible_workers<'a>(cx: Context<'a>, demand: &'a Demand) -> impl 
     cx.state.known_workers().filter(move |worker| is_eligible(cx, demand, worker))
 }
 
-pub(super) fn is_eligible(cx: Context<'_>, demand: &Demand, worker: &Worker) -> bool {
+pub(crate) fn is_eligible(cx: Context<'_>, demand: &Demand, worker: &Worker) -> bool {
     demand.accepts(cx.state, worker, cx.now.stamp)
         && cx.memory.may_take_jobs(cx.state, worker)
         && cx.memory.may_answer(worker, &demand.spec, cx.now.mono)
@@ -38,7 +41,8 @@ pub(crate) fn has_workers(cx: Context<'_>, demand: &Demand) -> bool {
 /// When a job is expected to fit both its workers and its resource quotas, if no other job starts meanwhile.
 pub(crate) fn fits_at(cx: Context<'_>, job: &Job, demand: &Demand) -> Option<Millis> {
     let decisions = Decisions::default();
-    let workers = Forecast::new(cx, demand, eligible_workers(cx, demand).collect(), None, &decisions);
+    let precedence = Precedence::of(cx.state, job, cx.state.queue_position(job, &demand.spec));
+    let workers = Forecast::new(cx, demand, eligible_workers(cx, demand).collect(), None, Some(precedence), &decisions);
 
     let charged = ChargedAttempts::read(cx);
     let bounds = cx.state.limits_on(job).filter(|bound| bound.key.1 != Measure::Jobs);
@@ -59,17 +63,23 @@ pub(crate) struct Forecast {
 }
 
 impl Forecast {
-    /// Builds the workers' timelines from their live attempts and the plan's `decisions` so far.
+    /// Builds the workers' timelines from their live attempts and the plan's `decisions` so far. The fillers that give
+    /// way to `preempting` end now.
     pub(crate) fn new(
         cx: Context<'_>,
         demand: &Demand,
         mut workers: Vec<&Worker>,
         waiting: Option<&BlockedJob>,
+        preempting: Option<Precedence>,
         decisions: &Decisions,
     ) -> Self {
         let mut forecast = Self { workers: BTreeMap::new(), machines: demand.machines, now: cx.now.stamp };
         let kept = waiting.map(|waiting| &waiting.workers[..]).unwrap_or_default();
         let since = waiting.and_then(|waiting| waiting.since);
+        let span_of = |job: JobId, live: &LiveAttempt| match preempting {
+            Some(waiting) if attempt_gives_way(cx.state, job, live, waiting) => Span::giving_way(live, cx.now.stamp),
+            _ => with_estimate(cx, job, Span::of(live, cx.now.stamp), since),
+        };
 
         // The workers that the reservation already keeps come first, so that `MAX_ATTEMPTS` never excludes them.
         let mut attempts = 0;
@@ -81,9 +91,7 @@ impl Forecast {
             }
 
             // Each attempt contributes the period for which it runs, and the capacity that it holds.
-            let live = cx.state.indexes().live_on(worker.id);
-            let live =
-                live.map(|(id, live)| (with_estimate(cx, id.job, Span::of(live, cx.now.stamp), since), live.needed));
+            let live = cx.state.indexes().live_on(worker.id).map(|(id, live)| (span_of(id.job, live), live.needed));
             let planned = decisions.started_on(worker.id).map(|started| (started.span, started.needed));
             let timeline = Timeline::new(worker.capacity, demand.needed_on(worker), live.chain(planned).collect());
             forecast.workers.insert(worker.id, timeline);
@@ -136,8 +144,13 @@ impl Forecast {
         fit_times.collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
+    /// See [`Timeline::released_by`].
+    pub(super) fn released_by(&self, worker: WorkerId, start: Millis, ends: Ends) -> Capacity {
+        self.workers.get(&worker).map(|timeline| timeline.released_by(start, ends)).unwrap_or_default()
+    }
+
     /// See [`Timeline::withheld`].
-    pub(super) fn withheld(&self, worker: WorkerId, start: Millis, ends: Ends) -> Capacity {
+    fn withheld(&self, worker: WorkerId, start: Millis, ends: Ends) -> Capacity {
         self.workers.get(&worker).map(|timeline| timeline.withheld(start, ends)).unwrap_or_default()
     }
 }
@@ -149,13 +162,13 @@ impl ChargedAttempts {
     pub(super) fn read(Context { state, now, .. }: Context<'_>) -> Self {
         let mut by_group = BTreeMap::<_, Vec<_>>::new();
         for (&(worker, job, _), live) in state.indexes().live.iter().take(MAX_ATTEMPTS) {
-            let Some(owner) = state.job(job).map(|job| job.owner) else { continue };
+            let Some(row) = state.job(job) else { continue };
             // A job that requests no memory is charged the memory of its slot.
             let mut counted = live.needed;
             if counted.memory_mb == 0 {
                 counted.memory_mb = state.slot_memory_mb(job, worker).unwrap_or_default();
             }
-            for group in groups_of(owner, state.job_options(job)) {
+            for group in state.charged_groups(row) {
                 by_group.entry(group).or_default().push((job, Span::of(live, now.stamp), counted));
             }
         }
@@ -173,7 +186,8 @@ impl ChargedAttempts {
         let (group, measure) = bound.key;
         let live = self.0.get(&group).into_iter().flatten();
         let live = live.map(|(job, span, counted)| (with_estimate(cx, *job, *span, since), *counted));
-        let planned = decisions.started().filter(|started| started.payer.is_in(group));
+        let planned =
+            decisions.started().filter(|started| started.payer.is_in(group) && !started.lenders.contains(group));
         let all = live.chain(planned.map(|started| (started.span, started.needed)));
         let held: Vec<_> = all.map(|(span, needed)| (span, measure.of(&needed))).collect();
 

@@ -8,7 +8,7 @@ use hodei_state::{
     ids::{JobId, Millis, Mono},
     job::Job,
     limit::{Group, LimitBound, Measure},
-    registry::Worker,
+    registry::{Capacity, Worker},
     score::Backfill,
 };
 
@@ -182,7 +182,8 @@ impl Forecaster {
             });
         }
 
-        let forecast = Forecast::new(cx, demand, workers, Some(waiting), decisions);
+        let precedence = Precedence::of(cx.state, job, cx.state.queue_position(job, &demand.spec));
+        let forecast = Forecast::new(cx, demand, workers, Some(waiting), Some(precedence), decisions);
         self.probes += forecast.attempts();
         Some(forecast)
     }
@@ -244,11 +245,13 @@ impl JobForecast {
         // backfill is off or the start is unknown, keep everything that the job needs.
         let may_overtake_until = start.filter(|_| overtaking != Overtaking::Never);
         for worker in workers {
-            let withheld = match (&self.workers, may_overtake_until) {
-                (Some(forecast), Some(start)) => forecast.withheld(worker, start, ends),
-                _ => reservation.needed_on(state, worker),
+            let released = match (&self.workers, may_overtake_until) {
+                (Some(forecast), Some(start)) => forecast.released_by(worker, start, ends),
+                _ => Capacity::default(),
             };
+            let withheld = reservation.needed_on(state, worker).minus(&released);
             reservation.workers.insert(worker, withheld);
+            reservation.expected_release.insert(worker, released);
         }
         for bound in bounds {
             let timeline = self.limits.iter().find(|(other, _)| other == bound);
@@ -260,6 +263,7 @@ impl JobForecast {
         }
 
         reservation.expected_start = start;
+        reservation.admits_fillers = start.is_some_and(|start| start > now.stamp);
         reservation.overtaking = overtaking;
         reservation.outranks_shares = !is_tentative && reservation.precedence.share_key.is_some();
         Some(())

@@ -56,20 +56,27 @@ pub(crate) struct Span {
     /// The end according to the attempt's estimate. Set only if the attempt is newer than the reservation and has not
     /// overrun the estimate.
     estimated_end: Option<Millis>,
+    /// Whether the waiting job can preempt the attempt at any time.
+    gives_way: bool,
 }
 
 impl Span {
     pub(crate) fn of(live: &LiveAttempt, now: Millis) -> Self {
         let assigned_at = live.assigned_at;
         if live.must_stop() {
-            return Self { assigned_at, end: now, is_certain: true, estimated_end: None };
+            return Self { assigned_at, end: now, is_certain: true, estimated_end: None, gives_way: false };
         }
 
         let end = match live.allowed_ms {
             Some(allowed_ms) => live.started_at.unwrap_or(now).plus(allowed_ms).max(now),
             None => now.plus(now.0.saturating_sub(assigned_at.0).max(1)),
         };
-        Self { assigned_at, end, is_certain: live.allowed_ms.is_some(), estimated_end: None }
+        Self { assigned_at, end, is_certain: live.allowed_ms.is_some(), estimated_end: None, gives_way: false }
+    }
+
+    /// The span of a filler that the waiting job can preempt. It ends as soon as that job needs it to.
+    pub(crate) fn giving_way(live: &LiveAttempt, now: Millis) -> Self {
+        Self { assigned_at: live.assigned_at, end: now, is_certain: true, estimated_end: None, gives_way: true }
     }
 
     /// Adds the estimated end if the attempt was assigned after `since`.
@@ -86,7 +93,13 @@ impl Span {
     /// The span of an attempt that this plan assigns.
     pub(crate) fn planned(limit_ms: Option<u64>, now: Millis) -> Self {
         let end = now.plus(limit_ms.unwrap_or(1));
-        Self { assigned_at: now.plus(PROPOSAL_DELAY_MS), end, is_certain: limit_ms.is_some(), estimated_end: None }
+        Self {
+            assigned_at: now.plus(PROPOSAL_DELAY_MS),
+            end,
+            is_certain: limit_ms.is_some(),
+            estimated_end: None,
+            gives_way: false,
+        }
     }
 }
 
@@ -159,14 +172,19 @@ impl<A: Amount> Timeline<A> {
 
     /// Whether the job would fit beside the attempts that were assigned up to `until`, ignoring newer ones.
     pub(crate) fn fits_beside_older(&self, until: Millis) -> bool {
-        self.total.minus(&self.used(|span| span.assigned_at <= until)).holds(&self.needed)
+        self.total.minus(&self.used(|span| span.assigned_at <= until && !span.gives_way)).holds(&self.needed)
     }
 
     /// How much of the currently free amount must stay free for the job to start at `start`. The attempts that end by
     /// then supply the rest.
     pub(crate) fn withheld(&self, start: Millis, ends: Ends) -> A {
+        self.needed.minus(&self.released_by(start, ends))
+    }
+
+    /// How much the attempts release that end by `start`.
+    pub(crate) fn released_by(&self, start: Millis, ends: Ends) -> A {
         let free_now = self.total.minus(&self.used(|_| true));
         let free_then = self.total.minus(&self.used(|span| span.end > start || !ends.count(span)));
-        self.needed.minus(&free_then.minus(&free_now))
+        free_then.minus(&free_now)
     }
 }
