@@ -1,6 +1,7 @@
 //! A sample of each command, field and row that level 7 adds. Once a release writes level 7, this history is frozen, and the
 //! next level gets its own.
 
+mod borrowing;
 mod checkpoints;
 
 use hodei_state::{
@@ -27,6 +28,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.workers();
     notifications(&mut history);
     checkpoints::add(&mut history);
+    borrowing::add(&mut history);
     history.entries
 }
 
