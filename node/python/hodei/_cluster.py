@@ -3,8 +3,8 @@
 import codecs
 import os
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import timedelta
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
@@ -138,6 +138,10 @@ class Cluster:
     def job(self, name: str) -> Job:
         """The job with this id, or your newest one with this name. If you have none, it is another user's, with a warning."""
         return Job(self._connection, _jobs.find(self._connection, "job", name))
+
+    def jobs(self, name: str | None = None, *, since: datetime | timedelta | None = None) -> Iterator[Job]:
+        """The jobs of all users, newest first. `name` is a glob, and `since` the earliest submission, or how long ago that was."""
+        return _jobs.search(self._connection, name, since)
 
     def run_pipeline(
         self,

@@ -7,7 +7,7 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import ClassVar, Literal, TypeVar, get_args
 from urllib.parse import quote, urlencode
@@ -197,6 +197,33 @@ class Job(_Work):
             changes["timeout"] = _options.duration(timeout)
         return self._retry("", changes)
 
+    @property
+    def time_left(self) -> timedelta | None:
+        """How long it may still run. None unless it runs and has a timeout."""
+        left_ms = (self._connection.get(self._path, summary=True).get("summary") or {}).get("time_left_ms")
+        return None if left_ms is None else timedelta(milliseconds=left_ms)
+
+    def update(
+        self: Self,
+        *,
+        timeout: float | timedelta | str | None = None,
+        priority: int | None = None,
+        cpu: float | None = None,
+        memory: str | None = None,
+        gpu: int | None = None,
+        max_parallel: int | None = None,
+        task: int | None = None,
+    ) -> Self:
+        """Changes it as `job update` does, all or nothing. `timeout="none"` removes the timeout, and `task` selects a running task."""
+        given = {"priority": priority, "cpu_cores": cpu, "memory_mb": memory, "gpu": gpu, "max_parallel": max_parallel}
+        changes: Json = {name: value for name, value in given.items() if value is not None}
+        if timeout is not None:
+            changes["timeout"] = None if timeout == "none" else _options.duration(timeout)
+
+        path = self._path if task is None else self._path + quote(f"[{task}]")
+        Retry(self._connection, writes=True).json("PATCH", path, json=changes)
+        return self
+
     def logs(self, follow: bool = False) -> Iterator[str]:
         """The lines of stdout and stderr of all attempts. With `follow`, until the job ends. An array's come task by task."""
         with self._interruptible():
@@ -207,7 +234,8 @@ class Job(_Work):
                 jobs = [self.id]
             for job in jobs:
                 retry = Retry(self._connection, self._connection.outage if follow else None)
-                yield from _logs.lines(_logs.events(retry, job, follow, on_idle=self._explain_if_stuck))
+                events = _logs.events(retry, job, follow, on_idle=self._explain_if_stuck)
+                yield from _logs.lines(_logs.warn_of_restarts(events, str(self)) if follow else events)
 
     def _advance(self, deadline: "Deadline") -> None:
         wait_for_any(self._connection, [self], deadline)
@@ -427,6 +455,14 @@ def find(connection: Connection, noun: str, name: str) -> Json:
         if info["name"] == name and not info.get("redacted"):
             return dict(info)
     raise NotFound(f"no {noun} named {name!r}", code=f"unknown_{noun}")
+
+
+def search(connection: Connection, name: str | None, since: datetime | timedelta | None) -> Iterator[Job]:
+    query = {"name_pattern": name} if name else {}
+    if since is not None:
+        start = datetime.now(timezone.utc) - since if isinstance(since, timedelta) else since
+        query["since"] = start.astimezone(timezone.utc).isoformat()
+    return (Job(connection, info) for info in connection.pages("/jobs", **query))
 
 
 def try_to_cancel(connection: Connection, noun: str, id: str, patience: float = CANCEL_TIMEOUT) -> None:

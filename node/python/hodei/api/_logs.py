@@ -61,6 +61,17 @@ def _fields(response: Response) -> Iterator[dict[str, str]]:
             yield {name: value for name, separator, value in fields if name and separator}
 
 
+def warn_of_restarts(output: Iterable[Event], job: str) -> Iterator[Event]:
+    """Passes the events on, with a warning before the output of each further attempt."""
+    current = ""
+    for event in output:
+        attempt = event.id.partition(".")[0]
+        if current and attempt != current:
+            log.warning("hodei: %s has started again, as attempt %s", job, attempt)
+        current = attempt
+        yield event
+
+
 def lines(output: Iterable[Event]) -> Iterator[str]:
     """Joins the parts of lines."""
     begun: dict[str, list[str]] = {}
