@@ -87,6 +87,23 @@ describe("what starts when", { concurrency: 3 }, () => {
     assert.equal(await page.getByRole("link", { name: "by-hand" }).count(), 0);
   });
 
+  use("a running job is found by a part of its name, and extended", "jobs", async (page) => {
+    const job = await run({ name: "ResNet-fifty", command: "exec sleep 600", spec: { timeout: "1h" } }, "running");
+    await page.getByLabel("name", { exact: true }).fill("net-fif");
+    await page.keyboard.press("Enter");
+    await page.locator("tbody tr:only-child").getByRole("link", { name: "ResNet-fifty" }).click();
+
+    await page.getByRole("button", { name: "Update" }).click();
+    const dialog = page.getByRole("dialog");
+    await dialog.getByLabel("Timeout").fill("1ms");
+    await page.keyboard.press("Enter");
+    await dialog.getByText("has already run").waitFor();
+    await dialog.getByLabel("Timeout").fill("4d");
+    await page.keyboard.press("Enter");
+    await page.locator(".facts", { hasText: "Timeout4dTime left3d 23h" }).waitFor();
+    await api(`jobs/${job.id}/cancel`, {});
+  });
+
   use("a job waits for a limit until it is raised", "", async (page) => {
     const spec = { command: { shell: { cmd: "sleep", args: ["600"] } }, limits: ["licence"] };
     const first = await run({ name: "first", spec }, "running");
@@ -94,9 +111,9 @@ describe("what starts when", { concurrency: 3 }, () => {
     await page.go(`jobs/${second.id}`);
     await page.getByText("limit reached").waitFor();
     await page.locator(".facts", { hasText: "licence: 1 of 1 job" }).waitFor();
-    await page.getByRole("button", { name: "Change the priority" }).click();
+    await page.getByRole("button", { name: "Update" }).click();
     await page.getByRole("dialog").getByLabel("Priority").fill("7");
-    await page.getByRole("dialog").getByRole("button", { name: "Change" }).click();
+    await page.getByRole("dialog").getByRole("button", { name: "Update" }).click();
     await page.locator(".facts", { hasText: "Priority7" }).waitFor();
     await page.go("limits");
     await page.getByLabel("limit", { exact: true }).fill("licence");

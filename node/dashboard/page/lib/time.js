@@ -19,6 +19,8 @@ export const now = () => Date.now() + ahead;
 
 export const ago = (at) => (at ? clocked("ago", at) : "–");
 
+export const timeLeft = (until) => (until ? clocked("left", until) : null);
+
 export function took(from, to) {
   if (!from) return "–";
   return to ? span(Date.parse(to) - Date.parse(from)) : clocked("since", from);
@@ -37,6 +39,7 @@ function clocked(kind, at) {
 function text(kind, at) {
   const passed = now() - Date.parse(at);
   if (kind === "since") return span(Math.max(0, Math.floor(passed / 1000) * 1000) || 0);
+  if (kind === "left") return span(Math.max(0, Math.floor(-passed / 1000) * 1000));
   if (passed < -1000) return `in ${span(-passed)}`;
   if (passed < 5000) return "just now";
   return `${coarse(passed)} ago`;

@@ -2,14 +2,15 @@
 
 import {
   ago, anchor, attempt as attempted, button, code, command, constraints, count, el, empty, ended, exact, facts, filters, heading, link, may,
-  navLink, pager, post, privateTo, progress, reason, route, stateOf, status, table, tags, took, waiting, who,
+  navLink, pager, post, privateTo, progress, reason, route, stateOf, status, table, tags, timeLeft, took, waiting, who,
 } from "../lib/all.js";
 import { commandLine, pairs, quote } from "../lib/command-line.js";
 import { checkpointFact, resumeButton } from "./checkpoints.js";
 import { attemptFiles, filesTab } from "./files.js";
 import { jobLog } from "./job-log.js";
+import { updateButton } from "./job-update.js";
 import { liveUsage } from "./job-usage.js";
-import { cancelButton, duration, GROUPS, host, jobLink, jobName, priorityButton, retryButton, statusFilter } from "./jobs.js";
+import { cancelButton, duration, GROUPS, host, jobLink, jobName, retryButton, statusFilter } from "./jobs.js";
 import { placement } from "./placement.js";
 
 const PRIVATE_TABS = new Set(["log", "files", "definition"]);
@@ -56,9 +57,9 @@ export function job(view) {
     const { array, attempts } = job;
     const waits = waiting(job.status) || array;
     view.show(
-      heading("Jobs", jobName(job), status(stateOf(job)), actions(job)),
+      heading("Jobs", jobName(job), status(stateOf(job)), actions(job, view.reload)),
       job.redacted && privateTo(who(job, "submitted_by"), job.team, "command, output and files"),
-      summary(job, explanation?.progress, usage.text(), view.reload),
+      summary(job, explanation?.progress, usage.text()),
       usage.draw(job),
       el("nav.tabs", { "aria-label": "Parts of the job" },
         array ? link("tasks", `${part(job)}s`) : link("log", "Log"), !(array && ended(job.status) || job.spec?.machines && !waiting(job.status)) && link("placement", waits ? "Why it waits" : "Placement"),
@@ -80,7 +81,7 @@ export function job(view) {
 }
 
 /** @param {Job} job */
-function actions(job) {
+function actions(job, reload) {
   if (!may("user") || job.redacted) return null;
   const again = isWhole(job) && el("a.button", { href: route.to("submit", { from: job.id }) }, "Change and run");
   if (!ended(job.status)) {
@@ -88,7 +89,10 @@ function actions(job) {
       await post(`jobs/${job.id}/execute`);
       return "Started";
     });
-    return [job.status === "HELD" && button("Start", start, { class: "primary" }), again, cancelButton("jobs", job.id, jobName(job))];
+    return [
+      job.status === "HELD" && button("Start", start, { class: "primary" }), updateButton(job, reload), again,
+      cancelButton("jobs", job.id, jobName(job)),
+    ];
   }
   if (!job.runs_alone) return null;
   const repeat = () => attempted(async () => route.open(jobLink((await post(`jobs/${job.id}/execute`)).job_id)));
@@ -98,17 +102,18 @@ function actions(job) {
 }
 
 /** @param {Job} job */
-function summary(job, said, using, reload) {
+function summary(job, said, using) {
   return facts([
     ["Task", job.array_id && [`${job.task} of `, link("jobs", job.array_id, jobName({ ...job, task: null }))]],
     [`${part(job)}s`, job.array && progress(job)],
     ["Progress", ended(job.status) ? null : said],
     ["Reason", job.summary?.reason], ["Host", host(job)], ["Duration", duration(job)],
+    ["Timeout", job.timeout], ["Time left", timeLeft(job.times_out_at)],
     ["Requested", job.summary?.requested], ["Using", using], ["Used", job.summary?.used],
     ["Checkpoint", checkpointFact(job)],
     ["Submitted", ago(job.created_at)],
     ["By", who(job, "submitted_by")], ["Team", job.team], ["Charged to", job.charged_team],
-    ["Priority", may("user") && !job.redacted && !ended(job.status) ? [job.priority, " ", priorityButton(job, reload)] : job.priority || null],
+    ["Priority", job.priority || null],
     ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
     ["Pipeline", job.pipeline_id && link("pipelines", job.pipeline_id)],
     ["Runs again", job.retry_of && link("jobs", job.retry_of)],
@@ -161,7 +166,7 @@ function definition(spec) {
   return [
     facts([
       ["Tasks", spec.array?.ids ?? spec.array?.count], ["Machines", spec.machines], ["Image", spec.image], ["Cores", cpu], ["Memory", memory && `${memory} MiB`], ["Disk", storage && `${storage} MiB`],
-      ["GPUs", gpu || null], ["Architecture", architecture], ["Time-out", spec.timeout], ["User", spec.user],
+      ["GPUs", gpu || null], ["Architecture", architecture], ["Timeout", spec.timeout], ["User", spec.user],
       ["Directory", spec.working_directory], ["Must hold", constraints(spec.constraints)], ["Preferred", constraints(spec.preferences)],
       ["Secrets", spec.secrets?.map((secret) => secret.name).join(", ")],
       ["Depends on", spec.depends_on.length > 0 && spec.depends_on.map((id) => [link("jobs", `job_${id}`), " "])], ["If", spec.if],

@@ -1,8 +1,8 @@
 // The list of jobs. Its filters are in the address.
 
 import {
-  ago, anchor, ask, askingButton, attempt, button, code, dialog, el, empty, ended, field, filterChoice, filtered, filterField, filters, head,
-  hoursAgo, link, may, notice, pager, plural, post, progress, route, session, short, sinceField, stateOf, status, table, tags, took, who,
+  ago, anchor, ask, askingButton, attempt, button, code, el, empty, ended, filterChoice, filtered, filterField, filters, head, hoursAgo,
+  link, may, notice, pager, plural, post, progress, route, session, short, sinceField, stateOf, status, table, tags, timeLeft, took, who,
 } from "../lib/all.js";
 
 /** @type {[string, string][]} */
@@ -47,17 +47,6 @@ export const startRetry = (list, id, changes = {}) => attempt(async () => {
 
 export const retryButton = (list, id) => button("Retry", () => startRetry(list, id), { class: "primary" });
 
-export function priorityButton({ id, priority }, changed) {
-  const chosen = el("input", { type: "number", value: priority, required: true });
-  const change = (value) => value === "change" && attempt(async () => {
-    await post(`jobs/${id}/priority`, { priority: Number(chosen.value) });
-    changed();
-    return "Jobs with a higher priority start first";
-  });
-  return button("Change", () => dialog("Priority", change, el("form", { method: "dialog" }, field("Priority", chosen),
-    el("div.actions", button("Keep", (event) => event.target.closest("dialog").close("")), el("button", { value: "change", class: "primary" }, "Change")))), { class: "small", "aria-label": "Change the priority" });
-}
-
 /** @param {View} view */
 export function jobs(view) {
   const filter = Object.fromEntries(view.query);
@@ -66,8 +55,11 @@ export function jobs(view) {
   let page = { items: [], next_cursor: null };
 
   const load = async () => {
-    const { hours, ...query } = filter;
-    page = await filtered(view.get("jobs", { ...query, since: hoursAgo(hours), summary: true }));
+    const { hours, name_contains: part, ...query } = filter;
+    const search = (name) => filtered(view.get("jobs", { ...query, ...name, since: hoursAgo(hours), summary: true }));
+    page = await search(part && { name_contains: part });
+    // Nodes before 0.7.0 find only whole names.
+    if (part && page.problem) page = await search({ name: part });
     draw();
   };
 
@@ -76,7 +68,8 @@ export function jobs(view) {
     for (const id of chosen) if (!there.has(id)) chosen.delete(id);
     view.show(head("Jobs", null, actions(page.items, chosen, draw)),
       filters(statusFilter(), filterChoice("Whose", "user", [["Anyone's", ""], ["Mine", session.caller.id]]),
-        filterField("name", { "data-key": "/" }), filterField("label", { placeholder: "team=ci" }),
+        filterField(filter.name ? "name" : "name_contains", { "data-key": "/" }, "name"),
+        filterField("label", { placeholder: "team=ci" }),
         filterField("worker", { class: "wide" }), filterField("pipeline", { class: "wide" }), sinceField("submitted")),
       list(), pager(page.next_cursor));
   };
@@ -127,14 +120,15 @@ export function jobTable(/** @type {Job[]} */ items, chosen = /** @type {any} */
   };
   const all = chosen && box(chosen.size === items.length, "Select all", choose(items));
   const columns = [
-    [all, "box", "optional"], "Status.state", "Job.main", "Submitted.num", "Duration.num.wide", "Requested.wide.optional",
-    "Used.wide.optional", "Host.wide", "By.wide", "Id.wide.id",
+    [all, "box", "optional"], "Status.state", "Job.main", "Submitted.num", "Duration.num.wide", "Left.num.wide.optional",
+    "Requested.wide.optional", "Used.wide.optional", "Host.wide", "By.wide", "Id.wide.id",
   ];
   return table("Jobs", columns, items, "id", (job) => [
     chosen && box(chosen.has(job.id), `Select ${jobName(job)}`, choose([job])), status(stateOf(job)),
     [link("jobs", job.id, jobName(job), "name"), " ", tags(job.labels, (name, value) => route.to("jobs", { label: `${name}=${value}` })),
       job.array && progress(job), job.summary?.reason && el("small", { class: job.summary.fits_nothing && "bad" }, job.summary.reason)],
-    ago(job.created_at), duration(job) ?? "–", job.summary?.requested, job.summary?.used, host(job) ?? "–", who(job, "submitted_by"),
+    ago(job.created_at), duration(job) ?? "–", timeLeft(job.times_out_at),
+    job.summary?.requested, job.summary?.used, host(job) ?? "–", who(job, "submitted_by"),
     el("span", { title: job.id }, short(job.id)),
   ]);
 }

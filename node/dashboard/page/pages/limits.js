@@ -4,6 +4,9 @@ import { actionsColumn, askingButton, code, count, empty, head, input, may, requ
 
 /** @type {any[]} */
 const RESOURCES = [["Cores", "cpu_cores"], ["Memory", "memory_mb", size], ["GPUs", "gpus"]];
+const TIMEOUTS = [["Default timeout", "default_timeout"], ["Maximum timeout", "max_timeout"]];
+const OPTIONAL_COLUMNS = [...RESOURCES, ...TIMEOUTS].map(([name]) => `${name}.num.optional`);
+const columns = () => ["Limit.main", "Run now.num", "At most.num", ...OPTIONAL_COLUMNS, "Weight.num", actionsColumn()];
 
 function quotaText(limit, key, write) {
   const used = `${write(limit[`${key}_now`])} of ${write(limit[key])}`;
@@ -22,17 +25,18 @@ export function limits(view) {
   view.keep(async () => {
     const { items } = await view.get("limits");
     view.show(head("Limits"),
-      items.length ? table("Limits", ["Limit.main", "Run now.num", "At most.num", ...RESOURCES.map(([name]) => `${name}.num.optional`), "Weight.num", actionsColumn()], items, "name", (one) => [
+      items.length ? table("Limits", columns(), items, "name", (one) => [
         one.user_name ? `user:${one.user_name}` : one.name.replace("*", "* (each user)"),
         count(one.now), one.running === null ? "any number" : count(one.running),
         ...RESOURCES.map(([, key, write = count]) => one[key] !== null && quotaText(one, key, write)),
-        count(one.weight),
+        ...TIMEOUTS.map(([, key]) => one[key]), count(one.weight),
         may(/^(queue|team|user):/.test(one.name) ? "admin" : "user") && remove(one.name),
       ]) : empty("No limits are set.", "Jobs that name a limit run one at a time until somebody sets it: ", code("hodei-node job submit --limit deploy")),
       may("user") && rowForm("Set a limit", "Set", put,
         input("limit", "name", { required: true, placeholder: may("admin") ? "deploy, queue:ci, user:*" : "deploy" }),
         input("jobs at once", "running", { type: "number", min: 0 }),
         may("admin") && RESOURCES.map(([name, key, write]) => input(name, key, { placeholder: write && "64GiB" })),
+        TIMEOUTS.map(([name, key]) => input(name, key, { placeholder: "1d" })),
         may("admin") && input("weight", "weight", { type: "number", min: 1, max: 1000 })));
   }, "");
 }
