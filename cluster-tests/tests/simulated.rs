@@ -25,6 +25,11 @@ fn a_gateway_cut_off_with_its_agent_extends_no_lease() {
 }
 
 #[test]
+fn updates_of_jobs_reach_their_agents_through_elections() {
+    simulate("--workload batch --kind kill_leader,isolate_leader,transfer_leader,leader_deaf");
+}
+
+#[test]
 fn five_nodes_survive_faults_that_need_five() {
     simulate("--workload jobs --kind majorities_ring,bridge,halves");
 }

@@ -15,7 +15,7 @@ use hodei_agent::{
     store::key::AttemptKey,
 };
 use hodei_proto::v1::{
-    Ack, AttemptRef, AttemptStatus, JobDeclined, JobResult, JobSpec, JobStarted, LogEnd, Reason, RunJob,
+    Ack, AttemptRef, AttemptStatus, JobDeclined, JobResult, JobSpec, JobStarted, LogEnd, Reason, RunJob, SetTimeout,
     WorkerHeartbeat, WorkerStats, attempt_status::Phase, command, node_message, worker_message::Kind,
 };
 
@@ -41,6 +41,9 @@ pub struct Attempts {
 }
 
 struct Attempt {
+    started_at: BootTime,
+    /// Whether `ends_at` is a timeout.
+    times_out: bool,
     ends_at: BootTime,
     outcome: Option<Outcome>,
 }
@@ -48,6 +51,7 @@ struct Attempt {
 #[derive(Clone, Copy)]
 enum Outcome {
     Succeeded,
+    TimedOut,
     Cancelled,
     /// The cluster has released the attempt, or refused to extend its lease.
     Refused,
@@ -108,7 +112,8 @@ impl Attempts {
         while let Some(&(at, key)) = self.ends.first()
             && at <= now
         {
-            self.end(key, Outcome::Succeeded, now);
+            let outcome = if self.held[&key].times_out { Outcome::TimedOut } else { Outcome::Succeeded };
+            self.end(key, outcome, now);
         }
         self.reap(now);
         if self.heartbeat_at <= now {
@@ -135,6 +140,7 @@ impl Attempts {
         self.reap(now);
         match order {
             RunJob(run) => self.start(run, now),
+            node_message::Kind::SetTimeout(order) => self.shorten(&order),
             Ack(ack) => self.acknowledged(&ack, now),
             KeepAlive(_) => self.heartbeat_at = now,
             LeaseExtended(answer) => {
@@ -172,6 +178,20 @@ impl Attempts {
         }
     }
 
+    /// Ends an attempt at its new timeout, if it would run longer. The timeouts of specs are not modelled.
+    fn shorten(&mut self, order: &SetTimeout) {
+        let Some(key) = AttemptKey::from_wire(order.attempt.as_ref()) else { return };
+        let Some(attempt) = self.held.get_mut(&key).filter(|attempt| attempt.outcome.is_none()) else { return };
+
+        let times_out_at = attempt.started_at.plus(Duration::from_millis(order.timeout_ms));
+        if order.timeout_ms > 0 && times_out_at < attempt.ends_at {
+            self.ends.remove(&(attempt.ends_at, key));
+            self.ends.insert((times_out_at, key));
+            attempt.ends_at = times_out_at;
+            attempt.times_out = true;
+        }
+    }
+
     fn child(&mut self, attempt: Option<&AttemptRef>) -> Option<&mut Child> {
         self.children.get_mut(&AttemptKey::from_wire(attempt)?)
     }
@@ -196,7 +216,7 @@ impl Attempts {
             }
             None => now.plus(run.spec.as_ref().and_then(sleep_duration).unwrap_or_default()),
         };
-        self.held.insert(key, Attempt { ends_at, outcome: None });
+        self.held.insert(key, Attempt { started_at: now, times_out: false, ends_at, outcome: None });
         self.unsent.push_back(self.report(key));
         self.ends.insert((ends_at, key));
         self.answered_at = now;
@@ -236,7 +256,7 @@ impl Attempts {
         *running -= 1;
         match outcome {
             Outcome::Succeeded => {}
-            Outcome::Cancelled | Outcome::Refused => *stopped += 1,
+            Outcome::TimedOut | Outcome::Cancelled | Outcome::Refused => *stopped += 1,
             Outcome::Expired => *expired += 1,
         }
     }
@@ -292,6 +312,7 @@ impl Attempts {
         };
         let (kind, exit_code) = match outcome {
             Outcome::Succeeded => ("exited", Some(0)),
+            Outcome::TimedOut => ("timeout", None),
             Outcome::Cancelled => ("cancelled", None),
             Outcome::Refused | Outcome::Expired => ("worker_lost", None),
         };

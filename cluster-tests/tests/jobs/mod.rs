@@ -15,4 +15,5 @@ mod sbatch;
 pub mod schedules;
 mod scheduling;
 mod summary;
+mod updates;
 mod warm;

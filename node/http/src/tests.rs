@@ -19,6 +19,7 @@ mod secret_links;
 mod secrets_key;
 mod small_files;
 mod teams;
+mod updates;
 mod wait;
 
 use std::{

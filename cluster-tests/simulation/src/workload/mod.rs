@@ -4,6 +4,7 @@ mod backfill;
 pub mod flows;
 mod preemptions;
 mod reads;
+mod updates;
 
 use std::{sync::Arc, time::Duration};
 
@@ -92,6 +93,7 @@ async fn run_batch(world: &World) {
     let workers = world.agents.borrow().iter().map(|agent| agent.worker.clone()).collect();
     let others = [
         Task::spawn("the owner of wide jobs", backfill::submit(context.clone(), backfill::WIDE)),
+        Task::spawn("the owner of updated jobs", updates::run(context.clone())),
         Task::spawn("the owner of narrow jobs", backfill::submit(context.clone(), backfill::NARROW)),
         Task::spawn("the owner of the training", preemptions::run(context.clone(), workers)),
     ];

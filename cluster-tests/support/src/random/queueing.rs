@@ -2,8 +2,8 @@
 
 use hodei_state::{
     command::{
-        Command, FireSchedule, PauseSchedule, PutLimit, PutSchedule, PutTemplate, RemoveByName, ScheduleFired,
-        SetPriority, SettleRuns, SubmitWithOptions,
+        Clearance, Command, FireSchedule, PauseSchedule, PutLimit, PutSchedule, PutTemplate, RemoveByName,
+        ScheduleFired, SetPriority, SettleRuns, SubmitWithOptions, UpdateJob,
     },
     extensions::Extensions,
     ids::{Caller, JobId, WallTime},
@@ -46,6 +46,17 @@ impl Dice {
             7 => {
                 let name = LIMITS[usize::from(self.c % 5)].to_string();
                 (ADMIN, Command::RemoveLimit(RemoveByName { name, extensions: extensions() }))
+            }
+            9 if self.a > 99 => {
+                let update = UpdateJob {
+                    job,
+                    timeout_ms: self.a.is_multiple_of(2).then(|| Some(self.number(20_000))),
+                    cpu_millis: self.a.is_multiple_of(3).then(|| self.number(2_000)),
+                    max_parallel: self.a.is_multiple_of(5).then_some(u32::from(self.c % 3)),
+                    clearance: Clearance::Unreserved,
+                    ..UpdateJob::default()
+                };
+                (ADMIN, Command::UpdateJob(Box::new(update)))
             }
             8 | 9 => (
                 ADMIN,

@@ -19,7 +19,7 @@ use tower::ServiceExt as _;
 
 use super::{ADMIN, Node, as_admin};
 
-fn request(method: &str, path: &str, body: &Value) -> Request<Body> {
+pub(super) fn request(method: &str, path: &str, body: &Value) -> Request<Body> {
     let request = Request::builder().method(method).uri(format!("/api/v1{path}"));
     request.header(header::CONTENT_TYPE, "application/json").body(Body::from(body.to_string())).unwrap()
 }

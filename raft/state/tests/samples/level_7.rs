@@ -3,6 +3,7 @@
 
 mod borrowing;
 mod checkpoints;
+mod updates;
 
 use hodei_state::{
     command::{AccessCommand, Command, CreatePipeline, Envelope, NodeHello, SubmitWithOptions},
@@ -29,6 +30,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     notifications(&mut history);
     checkpoints::add(&mut history);
     borrowing::add(&mut history);
+    updates::add(&mut history);
     history.entries
 }
 

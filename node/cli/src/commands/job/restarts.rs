@@ -31,6 +31,15 @@ struct Progress {
 }
 
 impl Restarts {
+    /// Ignores the restarts that these views already show.
+    pub fn after(jobs: &[Job]) -> Self {
+        let mut restarts = Self::default();
+        for job in jobs {
+            restarts.notes(job);
+        }
+        restarts
+    }
+
     /// The notes on what has happened since the previous view of this job.
     pub fn notes(&mut self, job: &Job) -> Vec<String> {
         let ended_attempts = job.attempts.iter().filter(|attempt| attempt.reason.is_some()).count();

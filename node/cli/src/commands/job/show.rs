@@ -322,4 +322,19 @@ mod tests {
         assert_eq!(text(&["A=1", "x"]), "'A=1' x");
         assert_eq!(text(&["echo", "a\n'b'\\\u{1b}\u{202e}"]), r"echo $'a\n\'b\'\\\x1b\U0000202e'");
     }
+
+    #[test]
+    fn only_a_terminal_shows_the_time_left() {
+        let job = Job {
+            spec: Some(JobSpec { timeout_ms: 17 * 3_600_000, ..JobSpec::default() }),
+            summary: Some(Box::new(JobSummary { time_left_ms: Some(3_900_000), ..JobSummary::default() })),
+            ..Job::default()
+        };
+        let tables =
+            || JobDetails(job.clone()).table() + &JobList(vec![job.clone()]).table_with(Some(&BTreeMap::new()));
+
+        let shown = output::as_on_terminal(tables);
+        assert!(shown.contains("17h, 1h 05m left") && shown.contains("LEFT"), "{shown}");
+        assert!(!tables().contains("1h 05m"));
+    }
 }

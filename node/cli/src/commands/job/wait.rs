@@ -119,11 +119,11 @@ async fn wait(client: &Client, selectors: &[String], fetch: &Fetch) -> Result<Ve
 /// The cluster rejects the request.
 pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job>, Failure> {
     let ids: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
+    let mut restarts = Restarts::after(&jobs);
     let mut ended: BTreeMap<String, Job> = BTreeMap::new();
     ended.extend(jobs.into_iter().filter(has_ended).map(|job| (job.id.clone(), job)));
 
     // Each round watches a batch of unfinished jobs, until they have ended or the stream breaks.
-    let mut restarts = Restarts::default();
     let outlasts_outages = true;
     let mut stream = ResumingStream::new(client, outlasts_outages, output::note_reconnect);
     while ids.iter().any(|id| !ended.contains_key(id)) {

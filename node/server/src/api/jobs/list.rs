@@ -117,7 +117,9 @@ impl Query {
 
     fn selects(&self, state: &State, job: &Row) -> bool {
         let Filter { worker, held, since, until, .. } = &self.filter;
-        let by_state = self.states.is_empty() || self.states.contains(&state.display_state(job));
+        // A held array is displayed as running once a task has started.
+        let is_wanted_as_held = *held == Some(true) && state.hold(job).is_some();
+        let by_state = self.states.is_empty() || is_wanted_as_held || self.states.contains(&state.display_state(job));
         let has_labels = || {
             state
                 .spec(job.id)
