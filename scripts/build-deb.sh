@@ -83,7 +83,7 @@ CONTROL
 root=$work/hodei-node
 put 644 deploy/systemd/hodei-node.service usr/lib/systemd/system
 put 644 deploy/debian/drop-ins/*.conf usr/share/hodei-node/drop-ins
-put 755 deploy/alerts/webhook usr/share/hodei-node/alerts
+put 755 deploy/alerts/{mail,webhook} usr/share/hodei-node/alerts
 put 755 deploy/secret-sources/vault usr/share/hodei-node/secret-sources
 put 644 deploy/debian/node.toml etc/hodei
 put 755 deploy/providers/{azure-vm,cloud-run,ec2,lambda,slurm,ssh} etc/hodei/providers

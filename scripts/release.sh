@@ -35,6 +35,7 @@ install_licences "$work/$name" hodei-node hodei-agent
 install -m 644 README.md "$work/$name"
 install -m 755 deploy/providers/{azure-vm,cloud-run,conformance,ec2,lambda,slurm,ssh} "$work/$name/deploy/providers"
 install -m 644 deploy/systemd/* "$work/$name/deploy/systemd"
+install -D -m 755 -t "$work/$name/deploy/alerts" deploy/alerts/{mail,webhook}
 install -D -m 755 deploy/secret-sources/vault "$work/$name/deploy/secret-sources/vault"
 tar --create --directory "$work" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$(commit_time)" "$name" |
   gzip --no-name "-$gzip_level" > "$work/files/$name.tar.gz"

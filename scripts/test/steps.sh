@@ -53,7 +53,7 @@ readonly packages=(
   mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl wget:wget jq:jq pgrep:procps
   dockerd:docker.io docker-registry:docker-registry openssl:openssl prometheus:prometheus :python3-venv git:git make:make
   strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd shellcheck:shellcheck node:nodejs npm:npm
-  zstd:zstd tmux:tmux zsh:zsh fish:fish "${HODEI_CHROMIUM:-chromium}:chromium"
+  msmtp:msmtp aiosmtpd:python3-aiosmtpd zstd:zstd tmux:tmux zsh:zsh fish:fish "${HODEI_CHROMIUM:-chromium}:chromium"
 )
 
 run_packages() {
@@ -78,7 +78,7 @@ run_features() {
 run_scripts() {
   need shellcheck shellcheck
   find scripts cluster-tests docs/examples/snakemake node/cli node/providers -name '*.sh' -exec \
-    shellcheck --severity=warning -x .ci/run deploy/alerts/webhook docs/examples/post-receive {} +
+    shellcheck --severity=warning -x .ci/run deploy/alerts/* docs/examples/post-receive {} +
   ! git grep -nE 'return e?println!|println!\("skipped' -- '*.rs' || die 'a test must not skip itself: give it #[ignore = "needs …"]'
   cluster-tests/system/repository/runner.sh
   cluster-tests/system/repository/parts.sh

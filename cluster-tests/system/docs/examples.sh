@@ -24,7 +24,7 @@ documented() {
 
 say "==> the configuration reference"
 # A node rejects an unknown key with a list of the valid ones.
-for table in "" raft audit backup archive alerts; do
+for table in "" raft audit backup archive alerts notify; do
   printf '%s\nno_such_key = 1\n' "${table:+[$table]}" > "$work/node.toml"
   error=$(hodei-node run --config "$work/node.toml" --data-dir "$work/none" --dump-config 2>&1) && die "an unknown key was accepted"
   keys=$(grep -oE '`[a-z_]+`' <<< "$error" | tr -d '`' | grep -vx no_such_key) || die "no keys in: $error"
