@@ -15,6 +15,8 @@ use("the work of a team says that it is private to others", "users", async (admi
   await submit("Set the members", { team: "web", members: "eva" });
   await submit("Set the account", { user: "eva", account: "eva_unix" });
   await admin.locator("tr", { hasText: "eva_unix" }).getByRole("cell", { name: "web", exact: true }).waitFor();
+  await submit("Set the email address", { user: "eva", email: "eva@example.org" });
+  await admin.getByRole("cell", { name: "eva@example.org" }).waitFor();
 
   await api("cluster", { rights: "private" }, "PATCH");
   try {
@@ -37,4 +39,15 @@ use("the work of a team says that it is private to others", "users", async (admi
     await api("cluster", { rights: "shared" }, "PATCH");
     await Promise.all([eva, tom].map(({ page }) => page.context().close()));
   }
+});
+
+use("a pipeline's form sends the choice of a notification", "users", async (page) => {
+  const status = await api("cluster");
+  await page.route("**/api/v1/cluster", (route) => route.fulfill({ json: { ...status, can_notify: true } }));
+  await page.go("pipelines");
+  await page.getByText("Run a pipeline file").click();
+  await page.getByLabel("notify me").selectOption("failure");
+  await page.getByRole("button", { name: "Check" }).click();
+  // These nodes have no notify command.
+  await page.getByText("[notify] command").waitFor();
 });

@@ -14,7 +14,7 @@ from ._local import DevCluster
 from .api import _files, _jobs, _options, _target
 from .api._connection import Connection, Retry
 from .api._jobs import Job, Pipeline
-from .api._options import CallOptions, JobOptions, Sendable
+from .api._options import CallOptions, JobOptions, Notify, Sendable
 from .api._target import StrPath
 from .calls import _results
 from .calls._executor import Executor
@@ -109,6 +109,7 @@ class Cluster:
         checkpoint: StrPath | None = None,
         checkpoint_every: float | timedelta | str | None = None,
         machines: int | None = None,
+        notify: Notify = None,
         **options: "Unpack[JobOptions]",
     ) -> Job:
         """Submits a job. `command` is a program with its arguments, or a Bash script. With `machines`, it runs on so many at once.
@@ -116,7 +117,7 @@ class Cluster:
         `checkpoint` is a directory of the job that the cluster saves, and restores for the next attempt.
         """
         _options.check(options, JobOptions)
-        spec = _options.merged(_options.job_file(options), {"machines": machines})
+        spec = _options.merged(_options.job_file(options), {"machines": machines, "notify": _options.notify_on(notify)})
         if checkpoint is not None:
             spec["checkpoint"] = os.fspath(checkpoint)
         if checkpoint_every is not None:
@@ -152,6 +153,7 @@ class Cluster:
         team: str | None = None,
         labels: Mapping[str, str] | None = None,
         replace: str | None = None,
+        notify: Notify = None,
     ) -> Pipeline:
         """Starts the pipeline in a file. It cancels the earlier pipelines of the group `replace`, and waits for their end."""
         with Path(file).expanduser().open("rb") as opened:
@@ -168,6 +170,7 @@ class Cluster:
             "charged_team": _options.charged_team(),
             "labels": dict(labels or {}),
             "replace": replace,
+            "notify": _options.notify_on(notify),
         }
         body = {"file": text, "params": values, **{name: value for name, value in options.items() if value}}
         info = _jobs.submit(self._connection, "/pipelines/run", body, bundles, keep=False)

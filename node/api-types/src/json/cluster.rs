@@ -25,6 +25,8 @@ view! {
         pub rights: String = super::text(&status.rights).unwrap_or_else(|| "shared".to_owned()),
         /// How long ended jobs are kept; null from a node before 0.5.0.
         pub retention: Option<Retention> = status.retention.as_ref().map(Retention::from),
+        /// Whether jobs and pipelines may ask for notifications.
+        pub can_notify: bool,
         /// Which features the cluster uses. It is raised when an upgrade is finalized.
         pub feature_level: u32,
         /// The upgrade that is not finalized yet; null if there is none.

@@ -61,6 +61,7 @@ function flags(spec) {
     "output-file": spec.outputs?.map(({ path }) => path), warm: spec.warm, "setup-timeout": spec.setup_timeout,
     checkpoint: spec.checkpoint, "checkpoint-every": spec.checkpoint_every,
     "working-directory": spec.working_directory, preemptible: spec.preemptible || null, exclusive: spec.exclusive || null,
+    notify: spec.notify,
     "retry-failure": retry.failure, "retry-exit-codes": retry.exit_codes?.join(",") || null, "retry-timeout": retry.timeout,
     "retry-infrastructure": retry.infrastructure, "retry-preemption": retry.preemption,
     "retry-backoff": retry.backoff_initial, "retry-backoff-max": retry.backoff_max, "max-attempts": retry.max_attempts,

@@ -12,6 +12,7 @@ import { updateButton } from "./job-update.js";
 import { liveUsage } from "./job-usage.js";
 import { cancelButton, duration, GROUPS, host, jobLink, jobName, retryButton, statusFilter } from "./jobs.js";
 import { placement } from "./placement.js";
+import { NOTIFY_TEXTS } from "./users.js";
 
 const PRIVATE_TABS = new Set(["log", "files", "definition"]);
 
@@ -113,7 +114,7 @@ function summary(job, said, using) {
     ["Checkpoint", checkpointFact(job)],
     ["Submitted", ago(job.created_at)],
     ["By", who(job, "submitted_by")], ["Team", job.team], ["Charged to", job.charged_team],
-    ["Priority", job.priority || null],
+    ["Priority", job.priority || null], ["Notifies", NOTIFY_TEXTS[job.spec?.notify ?? ""]],
     ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
     ["Pipeline", job.pipeline_id && link("pipelines", job.pipeline_id)],
     ["Runs again", job.retry_of && link("jobs", job.retry_of)],

@@ -9,7 +9,7 @@ import { graph } from "./graph.js";
 import { cancelButton, jobTable, retryButton, statusFilter } from "./jobs.js";
 import { wrong } from "./submit.js";
 import { EXAMPLE, paramLines } from "./templates.js";
-import { teamField } from "./users.js";
+import { NOTIFY_TEXTS, notifyField, teamField } from "./users.js";
 
 const PLACE = "hodei.pipeline";
 /** More jobs are only listed. */
@@ -38,10 +38,11 @@ function runForm(view) {
   const file = textarea({ id: "file", value: localStorage.getItem(PLACE) || EXAMPLE, oninput: () => localStorage.setItem(PLACE, file.value) });
   const params = paramLines();
   const team = teamField(view);
+  const notify = notifyField(view);
   const said = el("div", { role: "status" });
   const send = async (path, done) => {
     try {
-      done(await post(path, { file: file.value, params: params.values(), team: team.value() }));
+      done(await post(path, { file: file.value, params: params.values(), team: team.value(), notify: notify.value() }));
     } catch (failure) {
       show(said, wrong(failure, file.value));
     }
@@ -49,7 +50,7 @@ function runForm(view) {
   return el("details.panel.run", el("summary", "Run a pipeline file"),
     el("div.writing",
       el("div", el("label", { for: "file" }, "File in TOML, YAML or JSON"), file),
-      el("div", params.element, filters(team.element),
+      el("div", params.element, filters(team.element, notify.element),
         el("div.actions",
           button("Check", () => send("pipelines/check", ({ jobs, warnings }) => show(said,
             el("p.strong", status("COMPLETED", `The file is valid: ${plural(jobs, "job")}`)), warnings?.map((it) => el("p", it))))),
@@ -74,7 +75,7 @@ export function pipeline(view) {
         ? pipeline.status !== "COMPLETED" && pipeline.has_file && pipeline.completed_at && retryButton("pipelines", id) : cancelButton("pipelines", id, pipeline.name))),
       pipeline.redacted && privateTo(owner(pipeline), pipeline.team, "parameters, output and files"),
       facts([["About", pipeline.description], ["Jobs", count(pipeline.job_count)], ["Created", ago(pipeline.created_at)], ["Duration", took(pipeline.started_at, pipeline.completed_at)],
-        ["By", owner(pipeline)], ["Team", pipeline.team],
+        ["By", owner(pipeline)], ["Team", pipeline.team], ["Notifies", NOTIFY_TEXTS[pipeline.notify ?? ""]],
         [pipeline.waits_for_limits ? "Waits for the limits" : "Limits", pipeline.limits.join(", ")],
         ["Parameters", tags(pipeline.params)], ["Labels", tags(pipeline.labels)],
         ["Template", pipeline.template && link("templates", pipeline.template, pipeline.template)],

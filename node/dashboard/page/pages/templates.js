@@ -6,7 +6,7 @@ import {
 } from "../lib/all.js";
 import { pairs } from "../lib/command-line.js";
 import { wrong } from "./submit.js";
-import { teamField } from "./users.js";
+import { notifyField, teamField } from "./users.js";
 
 export const EXAMPLE = `version = 2
 name = "release"
@@ -101,10 +101,12 @@ export function template(view) {
       stored = found.file.replace(/\r\n?/g, "\n");
       params = paramFields(found.params, params?.values());
       const team = found.team ? null : teamField(view);
+      const notify = notifyField(view);
       // Only a run that names no version is checked against the secrets that the version's author may use.
-      form = el("form", { onsubmit: submitted(() => post("pipelines/run", { template: view.path[1], params: params.values(), team: team?.value() })
+      const request = () => ({ template: view.path[1], params: params.values(), team: team?.value(), notify: notify.value() });
+      form = el("form", { onsubmit: submitted(() => post("pipelines/run", request())
         .then(({ id }) => route.go(`pipelines/${id}`), (failure) => show(said, wrong(failure, "")))),
-      }, params.element, team && filters(team.element), el("button.primary", "Run"), said);
+      }, params.element, filters(team?.element, notify.element), el("button.primary", "Run"), said);
     }
     const remove = askingButton("Remove", `Remove ${name} with all of its versions?`, async () => {
       const { warnings } = await send("DELETE", `templates/${name}`);

@@ -1,4 +1,4 @@
-// Teams, and for administrators the users with their accounts.
+// Teams, and for administrators the users with their accounts and addresses.
 
 import {
   actionsColumn, ago, all, askingButton, code, count, el, empty, field, head, ifAllowed, input, may, rowForm, section, select, send, short,
@@ -15,6 +15,16 @@ export function teamField(view, onchange = () => {}) {
     control.append(...(teams?.items ?? []).map(({ name }) => el("option", { value: name }, name)));
     element.hidden = control.length === 1;
   }, () => {});
+  return { element, value: () => control.value || undefined };
+}
+
+export const NOTIFY_TEXTS = { always: "at the end", failure: "on failure" };
+
+/** Like `teamField`, for a pipeline's notification. It is hidden unless the cluster sends any. @param {View} view */
+export function notifyField(view) {
+  const control = select([["", "as in the file"], ...Object.entries(NOTIFY_TEXTS)], "", { name: "notify" });
+  const element = field("notify me", control, { hidden: true });
+  view.get("cluster").then((cluster) => (element.hidden = !cluster.can_notify), () => {});
   return { element, value: () => control.value || undefined };
 }
 
@@ -39,7 +49,10 @@ export function users(view) {
       people && section("Users", userTable(people),
         rowForm("Set the account", "Set the account",
           ({ user, account }) => change("PUT", `users/${encodeURIComponent(user)}/account`, { account: account || null }),
-          input("user", "user", { required: true }), input("account", "account", { placeholder: "none" }))));
+          input("user", "user", { required: true }), input("account", "account", { placeholder: "none" })),
+        rowForm("Set the email address", "Set the email address",
+          ({ user, email }) => change("PUT", `users/${encodeURIComponent(user)}/email`, { email: email || null }),
+          input("user", "user", { required: true }), input("email", "email", { placeholder: "none" }))));
   }, null);
 }
 
@@ -47,7 +60,8 @@ const teamTable = (/** @type {Schema<"Team">[]} */ teams, remove) => table("Team
   teams, "name", ({ name, members }) => [name, members.map(userName).join(", ") || "nobody", may("admin") && remove(name)]);
 
 const userTable = (/** @type {Schema<"User">[]} */ people) => table("Users",
-  ["User.main", "Role", "Unix account", "Teams", "Keys.num.wide", "Enrolled.num.wide"],
+  ["User.main", "Role", "Unix account", "Email.optional", "Teams", "Keys.num.wide", "Enrolled.num.wide"],
   people, "id", (user) => [
-    userName(user), user.revoked_at ? "revoked" : user.role, user.account ?? "–", user.teams.join(", ") || "–", count(user.keys), ago(user.enrolled_at),
+    userName(user), user.revoked_at ? "revoked" : user.role, user.account ?? "–", user.email,
+    user.teams.join(", ") || "–", count(user.keys), ago(user.enrolled_at),
   ]);

@@ -6,12 +6,13 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import ModuleType
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 from ._connection import Json
 from ._target import StrPath
 
 Sendable = StrPath | ModuleType
+Notify = bool | Literal["always", "failure"] | None
 
 # The options that are fields of `resources`.
 RESOURCES = {"cpu": "cpu_cores", "memory": "memory_mb", "gpu": "gpu"}
@@ -68,6 +69,15 @@ def positive(name: str, value: int | None) -> int | None:
     if value is not None and (not hasattr(value, "__index__") or value < 1):
         raise ValueError(f"{name}: expected a whole number, 1 or more")
     return value and int(value)
+
+
+def notify_on(notify: Notify) -> str | None:
+    """The value of `notify` in a request."""
+    if notify is None or isinstance(notify, bool):
+        return "always" if notify else None
+    if notify not in ("always", "failure"):
+        raise ValueError("notify: expected True, 'always' or 'failure'")
+    return notify
 
 
 def is_id(text: str) -> bool:
