@@ -97,11 +97,18 @@ def test_each_joblib_loop_starts_new_processes(cluster: hodei.Cluster, options: 
         parallel = joblib.Parallel(n_jobs=2, batch_size=1)
         loops = [set(parallel(calls)), set(parallel(calls))]
         with parallel:
-            loops += [set(parallel(calls)), set(parallel(calls))]
+            block = [set(parallel(calls)), set(parallel(calls))]
+        loops += [set().union(*block)] if options else block
 
     processes = set().union(*loops)
     assert len(processes) == sum(map(len, loops)), "no process serves two loops"
     assert len(processes) < len(loops) * len(calls), "processes stay warm within a loop"
+
+
+def test_the_loops_of_a_parallel_block_share_the_processes_of_its_initializer(cluster: hodei.Cluster) -> None:
+    hodei.register_joblib(cluster, python=sys.executable, initializer=os.getpid)
+    with joblib.parallel_config(backend="hodei"), joblib.Parallel(n_jobs=2) as parallel:
+        until_reused(lambda: parallel([joblib.delayed(os.getpid)()]))
 
 
 def test_warm_joblib_keeps_its_processes_until_the_initializer_changes(cluster):

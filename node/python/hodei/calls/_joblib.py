@@ -1,6 +1,7 @@
 """The joblib back end: each of joblib's batches is a call on an `Executor`.
 
-Each loop starts new processes, because a process may have loaded a file that has changed since. Only `warm=True` keeps them.
+Each loop starts new processes, because a process may have loaded a file that has changed since. `warm=True` keeps them. An
+initializer keeps them for the loops of one `with Parallel()` block, as in a process pool.
 """
 
 from collections.abc import Callable
@@ -49,7 +50,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         # `Parallel` takes these for any back end.
         given = {name: more[name] for name in ("initializer", "initargs") if name in more}
         options = cast("CallOptions", {**self._options, **given})
-        self._keeps_processes = options.get("warm") is True
+        is_explicitly_warm = options.get("warm") is True
+        self._keeps_processes = _runtime.is_warm(options)
         if options.get("warm") is None:
             options["warm"] = True
         _options.check(options, CallOptions)
@@ -60,7 +62,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = WARM_BATCH_SECONDS
 
         limit = n_jobs if n_jobs and n_jobs > 0 else None
-        initializer = self._lasting_initializer(options) if self._keeps_processes else None
+        initializer = self._lasting_initializer(options) if is_explicitly_warm else None
         self._executor = Executor(self._connection, limit, options, initializer=initializer)
         return self.effective_n_jobs(n_jobs)
 
