@@ -9,6 +9,7 @@ import numpy
 import pytest
 from harness import eventually
 
+import hodei
 from hodei.send import _data, _pickling
 from hodei.worker import _loading
 
@@ -52,6 +53,26 @@ def test_a_map_stores_what_its_chunks_share_once(cluster):
     assert sum(file["size"] for file in files) // MIB == 5
     failed = cluster.map(int, [shared] * 2)
     assert [failure.item for failure in failed.failures()] == [shared] * 2 and list(failed.retry(len)) == [MIB] * 2
+
+
+def test_a_warm_process_gets_the_data_of_a_map_once(cluster: hodei.Cluster) -> None:
+    table = os.urandom(MIB)
+
+    def unpacked_at(shared: bytes) -> tuple[int, ...]:
+        files = [*os.scandir(".hodei-call/data"), ".hodei-call/function"]
+        return os.getpid(), table[0], shared[0], *(os.stat(file).st_ctime_ns for file in files)
+
+    seen = set(cluster.map(unpacked_at, [bytes(MIB)] * 6, warm=True, max_parallel=1))
+    assert len(seen) == len({pid for pid, *_ in seen}) < 6
+
+
+def test_a_map_with_a_pack_is_retried(cluster: hodei.Cluster) -> None:
+    table = bytes(MIB)
+    started = cluster.map(lambda shared: len(shared) // table[0], [b"x" * MIB] * 2, warm=True)
+
+    results = cluster.attach(started.job.id).retry()
+    assert [type(failure.exception) for failure in results.failures()] == [ZeroDivisionError] * 2
+    assert list(results.retry(len)) == [MIB] * 2
 
 
 def test_an_executor_keeps_one_copy_and_releases_what_it_has_read(cluster, fleet):

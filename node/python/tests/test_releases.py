@@ -66,6 +66,8 @@ def test_a_map_of_a_release_is_read_and_retried(cluster, client, released_env, v
 
 
 @pytest.mark.parametrize("version", RELEASES)
-def test_a_release_reads_and_retries_a_new_map(cluster, client, released_env, gate, version):
-    cluster.map(lambda n: n / (gate.note(n) - n), [0, 1], name=f"for {version}", python=sys.executable).wait()
+@pytest.mark.parametrize("size", [1, 1 << 20])
+def test_a_release_reads_and_retries_a_new_map(cluster, client, released_env, gate, version, size):
+    table = bytes(size)
+    cluster.map(lambda n: n / (gate.note(n) - n) + table[0], [0, 1], name=f"for {version}", python=sys.executable, warm=size > 1).wait()
     assert client(f"print(list(hodei.connect().attach('for {version}').retry()))", released_env(version)).line() == "[0.0, 1.0]"

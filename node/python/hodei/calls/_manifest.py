@@ -39,6 +39,7 @@ class Manifest:
 
     def encode(self) -> bytes:
         fields = {"chunksize": self.chunksize, "python": self.python, "warm": self.warm, "initializer": self.has_initializer}
+        fields["own_bundles"] = self.own_bundles
         return json.dumps(vars(self.items) | fields | self.environment.to_json()).encode()
 
     @staticmethod
@@ -52,5 +53,5 @@ class Manifest:
             warm=fields.get("warm"),
             has_initializer=fields.get("initializer", False),
             # Release 0.4.0 has put the runner and the items into one.
-            own_bundles=2 if "warm" in fields else 1,
+            own_bundles=fields.get("own_bundles", 2 if "warm" in fields else 1),
         )

@@ -7,7 +7,6 @@ asks the cluster when it is read, and keeps only the chunks that it is about to 
 
 import importlib.util
 import io
-import itertools
 import math
 import sys
 import threading
@@ -452,20 +451,41 @@ def _start(
         packages.add(frozenset(chunk.packages))
         return chunk
 
-    chunks = _data.chunk_files(_runner.CHUNKS, tasks, pickled)
     sent = runtime.environment.bundles()
     with _pins.for_array(connection, runtime, spec, sent) as spec:
-        manifest = runtime.manifest(which, size)
-        calls = Bundle(itertools.chain([(_runner.FUNCTION, function), (_manifest.PATH, manifest.encode())], chunks))
+        own, manifest = _call_bundles(function, tasks, pickled, runtime.manifest(which, size), is_warm="warm" in spec)
         if len(packages) > 1 and not spec.get("array", {}).get("max_fails"):
             # Or else a chunk that no worker can load would cancel those that need other packages.
             spec = _options.merged(spec, {"array": {"max_fails": _batch.MAX_TASKS}})
         shared = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)
-        info = _batch.submit(connection, spec, tasks, [*sent, shared, calls], keep=keep, key=key)
+        info = _batch.submit(connection, spec, tasks, [*sent, shared, *own], keep=keep, key=key)
     batch = Batch(connection, info, cancel_on_interrupt=not keep, sent=runtime.environment.sent)
     if not keep:
         connection.defer(batch._abandon)
     return _Round(connection, batch, manifest)
+
+
+def _call_bundles(
+    function: bytes, tasks: int, pickled: Callable[[int], _data.Pickled], manifest: Manifest, *, is_warm: bool
+) -> tuple[list[Bundle], Manifest]:
+    """The last bundles of an array, and the manifest that counts them: a pack if that saves work, and the chunks."""
+    # The function stays one file, which every release can read for a retry.
+    common = {_runner.FUNCTION: memoryview(function)}
+    packs: list[Bundle] = []
+
+    def files() -> Iterator[tuple[str, bytes]]:
+        nonlocal manifest
+        yield from _data.chunk_files(_runner.CHUNKS, tasks, pickled, common)
+
+        if is_warm and sum(map(len, common.values())) >= _data.LARGE_BYTES:
+            packs.append(_data.pack(common))
+            manifest = replace(manifest, own_bundles=manifest.own_bundles + 1)
+        else:
+            yield from ((path, bytes(view)) for path, view in common.items())
+        yield _manifest.PATH, manifest.encode()
+
+    chunks = Bundle(files())
+    return [*packs, chunks], manifest
 
 
 def attach(connection: Connection, name: str, trust: bool, progress: bool | None, stream_output: bool) -> Results[Any]:

@@ -1,8 +1,10 @@
 """Large data is stored once, by content.
 
 The pickler writes each large buffer, such as that of an array, with a call of its own. So `Pickled` can cut it out and name it by its
-hash, wherever it is in the arguments. A map stores the data that its chunks share beside them. An executor uploads it in packs, which
-many arrays name. `_loading` puts the pickle together again.
+hash, wherever it is in the arguments. `_loading` puts the pickle together again.
+
+What many tasks need goes into a pack: a bundle before the last one of their job. An agent unpacks those once for each warm process, and
+the last one for each task. A warm map has one pack, and many arrays of an executor name the same packs.
 """
 
 import hashlib
@@ -11,7 +13,7 @@ import pickle
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from types import FunctionType
 
 from ..api._files import Bundle
@@ -53,8 +55,17 @@ class Pickled:
         return PARTS + marshal.dumps(parts) if any(isinstance(part, str) for part in parts) else b"".join(parts)  # type: ignore[arg-type]
 
 
-def chunk_files(directory: str, tasks: int, pickled: Callable[[int], Pickled]) -> Iterator[tuple[str, bytes]]:
-    """The chunk of each task, and the data that they share. Chunks with data are pickled twice, so that only one is in memory."""
+def pack(files: Mapping[str, memoryview]) -> Bundle:
+    return Bundle((path, bytes(view)) for path, view in files.items())
+
+
+def chunk_files(
+    directory: str, tasks: int, pickled: Callable[[int], Pickled], common: dict[str, memoryview]
+) -> Iterator[tuple[str, bytes]]:
+    """The chunk of each task. Adds the files with the data that they share to `common`.
+
+    Chunks with data are pickled twice, so that only one is in memory.
+    """
     uses: Counter[str] = Counter()
     with_data = []
     for task in range(tasks):
@@ -64,12 +75,11 @@ def chunk_files(directory: str, tasks: int, pickled: Callable[[int], Pickled]) -
             with_data.append(task)
         else:
             yield f"{directory}/{task}", chunk.content()
+
     shared = {name for name, count in uses.items() if count > 1 and count * MAX_TASKS_PER_USE >= tasks}
-    unstored = set(shared)
     for task in with_data:
         chunk = pickled(task)
-        yield from ((f"{DATA}/{name}", bytes(view)) for name, view in chunk.data.items() if name in unstored)
-        unstored -= chunk.data.keys()
+        common.update((f"{DATA}/{name}", view) for name, view in chunk.data.items() if name in shared)
         yield f"{directory}/{task}", chunk.content(shared)
 
 
@@ -86,11 +96,11 @@ class Packs:
         if not data:
             return ()
         with self._lock:
-            found = {name: pack for name in data if (pack := self._by_name.get(name))}
+            found = {name: known for name in data if (known := self._by_name.get(name))}
             if len(set(found.values())) + (len(found) < len(data)) > MAX_PACKS:
                 found = {}
             if new := [name for name in data if name not in found]:
-                found |= dict.fromkeys(new, Bundle((f"{DATA}/{name}", bytes(data[name])) for name in new))
+                found |= dict.fromkeys(new, pack({f"{DATA}/{name}": data[name] for name in new}))
                 self._by_name.update(found)
             self._newest = tuple(dict.fromkeys(found[name] for name in data))
             return self._newest
