@@ -5,9 +5,11 @@ import pickle
 import signal
 import threading
 import time
-from concurrent.futures import as_completed, wait
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 
 import pytest
+from gate import Gate
 from harness import eventually
 
 import hodei
@@ -123,62 +125,41 @@ def test_arguments_and_assigned_variables_are_as_at_submit(packed, gate, options
     assert [it.result() for it in packed(gate, lambda it: scaled(it.pop()), items(), **options)] == [0, 0, 2, 3, 8, 10]
 
 
-def reader(config, ballast=bytes(_packing.LARGE_FUNCTION_BYTES)):
-    return lambda *_: (config["rate"], ballast)[0]
+@pytest.mark.parametrize("size", [1, 70_000, 1 << 20])
+def test_submit_always_reads_the_variables_and_map_once(cluster: hodei.Cluster, size: int) -> None:
+    table = bytearray(size)
 
+    def first(_: int) -> int:
+        return table[0]
 
-def test_a_small_function_is_as_at_submit(packed, gate):
-    config = {}
-    rates = (config.update(rate=number // 2) for number in range(6))
-    assert [it.result() for it in packed(gate, reader(config, b""), rates)] == [0, 0, 1, 1, 2, 2]
-
-
-def test_equal_pickles_are_one_object():
-    functions, function = _packing.Functions(), reader({}, b"")
-    assert functions.pickled(function, "f", None, None).content is functions.pickled(function, "f", None, None).content
-
-
-def test_a_large_function_is_pickled_anew_after_each_look_at_a_future(cluster, gate):
-    config = {"rate": 0}
-    rate = reader(config)
-    with cluster.executor(batch=True) as pool:
-        held = pool.submit(gate.hold, "a")
-        first = pool.submit(rate)
-        completed = as_completed([first, pool.submit(rate)])
-        looks = [first.result, first.exception, held.done, lambda: wait([first]), completed.__next__, completed.__next__]
-        looks += [lambda: held.add_done_callback(id), lambda: pool.map(rate, [0])]
-        futures = []
-        for look in looks:
-            look()
-            config["rate"] += 1
-            futures.append(pool.submit(rate))
-        gate.open()
-    assert [it.result() for it in futures] == list(range(1, len(looks) + 1))
-
-
-def test_the_end_of_a_call_does_not_end_a_run_of_submits(cluster, gate):
-    config = {"rate": 1}
-    rate, ended = reader(config), threading.Event()
-    with cluster.executor(1, batch=True) as pool:
-        pool.submit(gate.hold, "a").add_done_callback(lambda it: (it.result(), ended.set()))
-        futures = [pool.submit(rate)]
-        gate.open()
-        eventually(lambda: ended.is_set() and not pool._open)
-        config["rate"] = 2
-        futures.append(pool.submit(rate))
-    assert [it.result() for it in futures] == [1, 1]
-
-
-def test_a_large_function_follows_an_assignment(cluster):
-    ballast, futures = bytes(_packing.LARGE_FUNCTION_BYTES), []
-
-    def current():
-        return number, len(ballast)
+    def sweep() -> Iterator[int]:
+        for rate in (1, 2, 3):
+            table[0] = rate
+            yield rate
 
     with cluster.executor(batch=True) as pool:
-        for number in range(3):  # noqa: B007
-            futures.append(pool.submit(current))
-    assert [it.result()[0] for it in futures] == [0, 1, 2]
+        futures = [pool.submit(first, rate) for rate in sweep()]
+        assert [it.result() for it in futures] == [1, 2, 3]
+
+        for chunksize in (1, 2):
+            table[0] = 7
+            assert list(pool.map(first, sweep(), chunksize=chunksize)) == [7, 7, 7]
+
+
+def test_the_calls_of_a_task_share_their_function(packed: Callable[..., list[Future[int]]], gate: Gate) -> None:
+    seen = []
+    assert [it.result() for it in packed(gate, lambda item: seen.append(item) or len(seen), range(20))] != [1] * 20
+
+
+@pytest.mark.parametrize("batch", [False, True])
+def test_the_error_names_the_argument(cluster: hodei.Cluster, batch: bool) -> None:
+    with cluster.executor(batch=batch) as pool:
+        with pytest.raises(pickle.PicklingError, match=r"argument 2 \(Future\): .* pass its result\(\)"):
+            pool.submit(lambda *_: None, 1, Future()).result()
+        with pytest.raises(pickle.PicklingError, match=r"argument 'guards' \(list\)"):
+            pool.submit(dict, guards=[threading.Lock()]).result()
+    with pytest.raises(pickle.PicklingError, match=r"index 3 \(Future\)"):
+        cluster.map(abs, [0, 1, 2, Future()], chunksize=2)
 
 
 def test_calls_of_later_tasks_pass_a_slow_one(cluster, gate):

@@ -166,7 +166,8 @@ class Executor(concurrent.futures.Executor):
         # A timeout and a policy for retries apply to a task, and users mean a call.
         self._batches = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
         self._durations = _packing.Durations()
-        self._functions = _packing.Functions()
+        # Equal pickles become one object, which a task sends and loads once.
+        self._intern: Callable[[bytes], bytes] = functools.lru_cache(_packing.MAX_FUNCTIONS)(lambda content: content)
         # Later changes count from here.
         self._runtime.environment.current()
         self._sent = self._runtime.environment.bundles()
@@ -208,13 +209,13 @@ class Executor(concurrent.futures.Executor):
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         if os.getpid() != self._pid:
             raise RuntimeError("an executor cannot be used after a fork: create another")
-        future: Future[T] = _packing.WatchedFuture(self._functions) if self._batches else Future()
+        future: Future[T] = Future()
         try:
             call = self._pickled(fn, args, kwargs)
         except Exception as error:
             call = None
             future.set_exception(error)
-        run = self._functions.run
+
         with self._changed:
             if self._broken:
                 raise InitializerFailed(*self._broken.args)
@@ -227,40 +228,60 @@ class Executor(concurrent.futures.Executor):
                     self._close(future)
                     raise RuntimeError("cannot schedule new futures: no thread can be started")
                 future.add_done_callback(self._on_done)
-        # Only the caller's use of a future ends a run.
-        self._functions.run = run
         return future
 
-    def _pickled(self, fn: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]) -> _Call:
+    def _shared_function(self, fn: object) -> _packing.Function | None:
+        """Pickles a function for the calls of a batch. Other callables have arguments in them, of which each call gets its own copy."""
+        if not (self._batches and isinstance(fn, FunctionType)):
+            return None
+
         version, held = self._runtime.current()
-        kind = _packing.kind_of(fn) if self._batches else None
-        # Other callables have arguments in them, of which each call gets its own copy.
-        function = self._functions.pickled(fn, kind, version, held) if self._batches and isinstance(fn, FunctionType) else None
-        pickled = _pickling.dump((args, kwargs) if function else (fn, args, kwargs), _packing.WHAT, held, find_collections=True)
+        pickled = _pickling.dump(fn, "the function or something that it refers to", held, find_collections=True)
+        content = self._intern(pickled.content(pickled.data))
+        return _packing.Function(content, pickled.data, pickled.packages, _packing.kind_of(fn), version, held)
+
+    def _pickled(self, fn: object, args: tuple[object, ...], kwargs: dict[str, object]) -> _Call:
+        """`fn` is a callable, or the function that `map` has pickled."""
+        function = fn if isinstance(fn, _packing.Function) else self._shared_function(fn)
+        version, held = (function.version, function.held) if function else self._runtime.current()
+        call = (args, kwargs) if function else (fn, args, kwargs)
+        try:
+            pickled = _pickling.dump(call, "the function or its arguments", held, find_collections=True)
+        except pickle.PicklingError:
+            _pickling.blame(((f"argument {name!r}", value) for name, value in [*enumerate(args, 1), *kwargs.items()]), held)
+            raise
+
         data = function.data | pickled.data if function else pickled.data
         packages = function.packages | pickled.packages if function else pickled.packages
         needs = _Needs(self._packs.of(data), packages, version, self._runtime.environment.current())
-        return _Call(function.content if function else None, pickled.content(pickled.data), needs, kind)
+        if function:
+            return _Call(function.content, pickled.content(pickled.data), needs, function.kind)
+        return _Call(None, pickled.content(pickled.data), needs, _packing.kind_of(fn) if self._batches else None)
 
     def map(
         self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1, **more: Any
     ) -> Iterator[T]:
         """As that of `ProcessPoolExecutor`: a task makes `chunksize` calls."""
-        size, calls = _options.positive("chunksize", chunksize), zip(*iterables, strict=False)
-        self._functions.end_run()
-        try:
-            if size == 1:
-                return super().map(fn, *iterables, timeout=timeout, **more)
-            chunks = iter(lambda: list(itertools.islice(calls, size)), [])
-            return itertools.chain.from_iterable(super().map(lambda chunk: [fn(*call) for call in chunk], chunks, timeout=timeout, **more))
-        finally:
-            self._functions.end_run()
+        size = _options.positive("chunksize", chunksize)
+        if size == 1:
+            return super().map(self._read_once(fn), *iterables, timeout=timeout, **more)
+
+        calls = zip(*iterables, strict=False)
+        chunks = iter(lambda: list(itertools.islice(calls, size)), [])
+        call_all = self._read_once(lambda chunk: [fn(*call) for call in chunk])
+        return itertools.chain.from_iterable(super().map(call_all, chunks, timeout=timeout, **more))
+
+    def _read_once(self, fn: Callable[..., object]) -> Any:
+        """What `map` passes to `submit` for a function. If that cannot be pickled, `submit` gives each future the error."""
+        with suppress(pickle.PicklingError):
+            if function := self._shared_function(fn):
+                return function.frozen()
+        return fn
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """With `cancel_futures` and `interrupt`, calls that run are cancelled, too."""
         if os.getpid() != self._pid:
             return
-        self._functions.end_run()
         with self._changed:
             self._is_shut_down = True
             self._step_due.notify_all()

@@ -8,6 +8,7 @@ asks the cluster when it is read, and keeps only the chunks that it is about to 
 import importlib.util
 import io
 import math
+import pickle
 import sys
 import threading
 import time
@@ -447,7 +448,14 @@ def _start(
     packages: set[frozenset[str]] = set()
 
     def pickled(task: int) -> _data.Pickled:
-        chunk = _pickling.dump(items[task * size : (task + 1) * size], "an item")
+        part = slice(task * size, (task + 1) * size)
+        try:
+            chunk = _pickling.dump(items[part], "an item")
+        except pickle.PicklingError:
+            indexes = (which.indexes or range(which.count))[part]
+            _pickling.blame((f"an item, at index {index}", item) for index, item in zip(indexes, items[part], strict=True))
+            raise
+
         packages.add(frozenset(chunk.packages))
         return chunk
 

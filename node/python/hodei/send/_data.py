@@ -14,7 +14,6 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
-from types import FunctionType
 
 from ..api._files import Bundle
 from ..worker._loading import DATA, PARTS
@@ -36,8 +35,6 @@ class Pickled:
         self.size = 0
         # The packages whose classes and functions it names, but for the standard library.
         self.packages: set[str] = set()
-        # Those that it has by value.
-        self.functions: list[FunctionType] = []
         self._parts: list[bytes | str] = []
 
     def write(self, part: bytes) -> None:

@@ -7,7 +7,8 @@ import pickle
 import pkgutil
 import sys
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType
 from typing import IO, Any, NamedTuple
@@ -48,7 +49,6 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def __init__(self, file: Pickled, held: Held | None = None) -> None:
         super().__init__(file)
         self._packages = file.packages
-        self._functions = file.functions
         self._held = held
 
     def reducer_override(self, value: Any) -> object:
@@ -61,6 +61,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             # It would be pickled by its name, which the worker does not have.
             settings = value.cache_parameters()
             return functools.lru_cache(settings["maxsize"], settings["typed"]), (value.__wrapped__,)
+        if issubclass(type(value), Future):
+            raise TypeError("a future cannot be pickled: pass its result()")
         kind = type(value).__name__
         place = GLOBAL_GENERATORS.get(kind)
         if place and value is getattr(sys.modules.get(place[0]), place[1], None):
@@ -71,8 +73,6 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, type) and value.__module__ == "__main__":
             _track_by_name(value)
         reduced = super().reducer_override(value)
-        if isinstance(value, FunctionType) and reduced is not NotImplemented:
-            self._functions.append(value)
         return _for_sharing(value, reduced, self._held) if self._held else reduced
 
 
@@ -197,6 +197,15 @@ def dump(value: object, what: str, held: Held | None = None, *, find_collections
                 _CollectingPickler(again := Pickled(), held).dump(value)
                 return again
     return pickled
+
+
+def blame(parts: Iterable[tuple[str, object]], held: Held | None = None) -> None:
+    """After a failure of `dump`, raises the error of the first part that cannot be pickled. Each part comes with its name."""
+    for name, value in parts:
+        try:
+            dump(value, f"{name} ({type(value).__name__})", held)
+        except pickle.PicklingError as error:
+            raise error from None
 
 
 def load(source: IO[bytes] | bytes, *, bind: bool = True) -> Any:
