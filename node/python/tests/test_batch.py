@@ -6,7 +6,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import CancelledError, Future, wait
 
 import pytest
 from gate import Gate
@@ -14,6 +14,7 @@ from harness import eventually
 
 import hodei
 from hodei.calls import _packing
+from hodei.worker._runner import BATCH_TIMEOUT
 
 
 @pytest.fixture
@@ -200,6 +201,25 @@ def test_a_task_that_is_stopped_does_not_come_back(cluster, fleet, gate, monkeyp
         fleet.cancel_all()
     assert [type(it.exception()) for it in futures] == [hodei.TaskFailed] * 3
     eventually(lambda: not fleet.open_jobs())
+    assert gate.calls() == ["a", "first"]
+
+
+def test_shutdown_cancels_the_calls_that_a_batch_hands_back(cluster: hodei.Cluster, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
+    def slow(item: str) -> str:
+        time.sleep(BATCH_TIMEOUT)
+        return gate.hold(item)
+
+    monkeypatch.setattr(_packing.Durations, "calls_per_task", lambda _, kind: 100)
+    with cluster.executor(1, batch=True) as pool:
+        pool.submit(gate.hold, "first")
+        running, *others = [pool.submit(slow, item) for item in "abc"]
+        gate.open("first")
+        eventually(lambda: "a" in gate.calls())
+        pool.shutdown(wait=False, cancel_futures=True)
+        gate.open()
+
+    assert running.result(0) == "a"
+    assert [type(it.exception(0)) for it in others] == [CancelledError] * 2
     assert gate.calls() == ["a", "first"]
 
 

@@ -23,7 +23,7 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from types import FunctionType, TracebackType
 from typing import Any, NamedTuple, NoReturn, ParamSpec, TypeVar
@@ -178,6 +178,8 @@ class Executor(concurrent.futures.Executor):
         lock = threading.RLock()
         self._changed, self._step_due = threading.Condition(lock), threading.Condition(lock)
         self._is_shut_down = False
+        # After `shutdown(cancel_futures=True)`, no task is admitted.
+        self._is_cancelled = False
         self._broken: InitializerFailed | None = None
         # The futures that nobody has claimed, with their task once they have one.
         self._open: dict[Future[Any], _Task | None] = {}
@@ -284,9 +286,11 @@ class Executor(concurrent.futures.Executor):
             return
         with self._changed:
             self._is_shut_down = True
+            self._is_cancelled |= bool(cancel_futures)
             self._step_due.notify_all()
         if cancel_futures:
             self._cancel_all()
+            self._cancel_handed_back()
         if wait:
             try:
                 self._wait_until_idle(None)
@@ -317,6 +321,12 @@ class Executor(concurrent.futures.Executor):
         # The newest first, so that no queued call takes the place of a cancelled one.
         for future in reversed(futures):
             future.cancel()
+
+    def _cancel_handed_back(self) -> None:
+        """A call that a batch has handed back counts as running, so `cancel` has no effect on its future."""
+        with self._changed:
+            futures = [future for future in self._queued if future.running()]
+        self._fail(futures, CancelledError())
 
     def _release_kept(self) -> None:
         with self._changed:
@@ -397,7 +407,7 @@ class Executor(concurrent.futures.Executor):
 
     def _admit(self) -> None:
         places = self._pace.free_places(self._running) if self._pace else (self._limit or sys.maxsize) - self._running
-        while self._queued:
+        while self._queued and not self._is_cancelled:
             future, call = next(iter(self._queued.items()))
             task = self._filling.get(call.kind)
             if task and not task.takes(call):
@@ -560,6 +570,8 @@ class Executor(concurrent.futures.Executor):
             if isinstance(outcome.error, InitializerFailed) and not outcome.error.__cause__:
                 self._break(outcome.error)
             self._settle_quietly(future, outcome)
+        if self._is_cancelled:
+            self._cancel_handed_back()
 
     def _queue_again(self, task: _Task, answered: int) -> None:
         """The calls without an outcome go first. If no call has one, any may be at fault, so each gets a task of its own."""
