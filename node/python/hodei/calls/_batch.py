@@ -170,12 +170,14 @@ class Batch(Job):
         self.is_over = self._has_ended
 
     @functools.cached_property
-    def _final_decline(self) -> WorkerError | None:
-        """A task that all workers have declined cancels the others."""
+    def _stop_cause(self) -> WorkerError | None:
+        """The failure that has cancelled the other tasks: all workers have declined a task, or the initializer fails (`_breaker`)."""
         with suppress(NotFound):
             failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
             for task in (task for task in failed if _declined(task["reason"])):
                 return _all_declines(self._connection.get(f"/jobs/{quote(self.task_id(task['number']))}"))
+            if failed and SUCCEEDED not in self.states:
+                return Chunk(self._connection, self, failed[0]["number"]).initializer_error
         return None
 
     def explain_task(self, task: int) -> TaskFailed | WorkerError:
@@ -185,14 +187,14 @@ class Batch(Job):
         if self.states[task] != SUCCEEDED and (error := self._resolver_error):
             return error
         if self.states[task] == OPEN:
-            return self._final_decline or TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
+            return self._stop_cause or TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
         try:
             info = self._connection.get(f"/jobs/{quote(self.task_id(task))}")
         except NotFound:
             info = {"reason": None}
         reason = info["reason"]
-        if declined := self._final_decline if not reason or reason["kind"] == "cancelled" else _all_declines(info):
-            return declined
+        if cause := self._stop_cause if not reason or reason["kind"] == "cancelled" else _all_declines(info):
+            return cause
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
             return WorkerError(NO_PYTHON.format(_runner.python_version()))
         if reason and reason["kind"] == "could_not_start" and "/bin/sh" in (reason.get("message") or ""):
@@ -248,6 +250,13 @@ class Chunk:
     def _read(self, start: int, size: int) -> bytes:
         self._file.seek(start)
         return self._file.read(size)
+
+    @property
+    def initializer_error(self) -> InitializerFailed | None:
+        """The error of all its items, if the initializer has failed before the first call."""
+        if [kind for kind, _, _ in self._records] != [_runner.INITIALIZER_FAILED]:
+            return None
+        return InitializerFailed(str(self.outcome(0).error))
 
     def failed(self, count: int) -> Iterator[int]:
         """Which of its `count` items have no value."""

@@ -40,7 +40,7 @@ from ..send._environment import Inputs
 from ..send._initializer import Initializer, Version
 from ..send._sent import Sent
 from ..worker import _runner
-from . import _batch, _packing, _pins, _sizing
+from . import _batch, _breaker, _packing, _pins, _sizing
 from ._batch import Batch, Chunk, Outcome
 from ._interrupts import is_interrupt
 from ._output import Output
@@ -131,6 +131,7 @@ class _Array(Batch):
         self.excess_bytes = sum(task.excess_bytes for task in tasks)
         self.output = Output(self) if streams_output else None
         self.unread = len(tasks)
+        self.has_breaker = False
         # The tasks that have not ended.
         self.waiting = dict(enumerate(tasks))
 
@@ -568,7 +569,7 @@ class Executor(concurrent.futures.Executor):
             self._queue_again(task, len(outcomes))
         for future, outcome in zip(task.futures, outcomes, strict=False):
             if isinstance(outcome.error, InitializerFailed) and not outcome.error.__cause__:
-                self._break(outcome.error)
+                self._break(array, outcome.error)
             self._settle_quietly(future, outcome)
         if self._is_cancelled:
             self._cancel_handed_back()
@@ -583,8 +584,12 @@ class Executor(concurrent.futures.Executor):
                 if self._leave(task):
                     self._advance()
 
-    def _break(self, error: InitializerFailed) -> None:
+    def _break(self, array: _Array, error: InitializerFailed) -> None:
+        """Fails the calls that the cluster does not have yet. The others stop by the same rule as those of a map."""
         with self._changed:
+            if not array.has_breaker:
+                array.has_breaker = True
+                _breaker.watch(array)
             self._broken = error
             unsent = [*_futures(self._admitted), *self._queued]
         self._fail(reversed(unsent), error)

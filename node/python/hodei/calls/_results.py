@@ -1,8 +1,8 @@
 """`map` and its results.
 
 A map is a chain of arrays. The first has all items, and each retry those that had failed. An array's inputs have a manifest that says
-which items it has and which array came before, so any process can pick the chain up. Nothing runs in the background: a `Results`
-asks the cluster when it is read, and keeps only the chunks that it is about to return.
+which items it has and which array came before, so any process can pick the chain up. A `Results` asks
+the cluster when it is read, and keeps only the chunks that it is about to return. Only `_breaker` runs in the background.
 """
 
 import importlib.util
@@ -31,7 +31,7 @@ from ..api._jobs import Deadline, Job
 from ..api._options import CallOptions, Sendable
 from ..send import _data, _pickling
 from ..worker import _loading, _runner
-from . import _batch, _manifest, _pins, _sizing
+from . import _batch, _breaker, _manifest, _pins, _sizing
 from ._batch import OPEN, SUCCEEDED, Batch, Chunk, Outcome
 from ._manifest import Items, Manifest
 from ._output import POLL_INTERVAL, Output
@@ -470,6 +470,8 @@ def _start(
     batch = Batch(connection, info, cancel_on_interrupt=not keep, sent=runtime.environment.sent)
     if not keep:
         connection.defer(batch._abandon)
+    if manifest.has_initializer:
+        _breaker.watch(batch)
     return _Round(connection, batch, manifest)
 
 
@@ -501,6 +503,8 @@ def attach(connection: Connection, name: str, trust: bool, progress: bool | None
     rounds = _load_rounds(connection, _newest(connection, found, found["submitted_by"]), trust)
     if (python := rounds[0].manifest.python) != _runner.python_version():
         log.warning("hodei: %s was started with %s; results that contain functions or classes may crash this one", rounds[0].batch, python)
+    if rounds[0].manifest.has_initializer:
+        _breaker.watch(rounds[0].batch)
     return Results(connection, rounds, progress, stream_output, trust)
 
 

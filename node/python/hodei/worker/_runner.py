@@ -256,6 +256,15 @@ def pickled_error(error: BaseException) -> "bytes | None":
     return None
 
 
+def report_progress(text: str) -> None:
+    """The client does not stop an array for a failed initializer while one of its tasks shows progress (`_breaker`)."""
+    try:
+        with open(os.environ["HODEI_PROGRESS"], "a") as file:
+            print(text, file=file)
+    except (KeyError, OSError):
+        pass
+
+
 class Caller:
     """What the child keeps from task to task."""
 
@@ -341,6 +350,7 @@ class Caller:
             self.directory = os.getcwd()
             os.chdir(directory)
         script.end_initializer()
+        report_progress("initialized")
         if self.agent:
             self.agent.end_initializer()
 
