@@ -372,6 +372,20 @@ def test_an_initializer_that_changes_the_inputs_runs_for_each_task(cluster, path
     assert [text for _, text in set(results)] == ["new"] * 3
 
 
+@pytest.mark.parametrize("options", [{}, {"initializer": int}, {"strict": True}])
+def test_the_files_of_an_import_last_and_those_of_its_call_do_not(cluster: hodei.Cluster, options: dict[str, object]) -> None:
+    def call() -> tuple[int, bool]:
+        os.mkdir("before")
+        import scratch
+
+        os.mkdir("after")
+        return os.getpid(), os.path.isdir(scratch.DIRECTORY)
+
+    write({"scratch.py": "import tempfile\nDIRECTORY = tempfile.mkdtemp(dir='.')"})
+    with cluster.executor(warm=True, send=".", **options) as pool:
+        assert until_reused(lambda: pool.submit(call).result())[1][1]
+
+
 def test_a_database_of_the_initializer_keeps_its_log(cluster):
     def connect():
         sys.database = sqlite3.connect("data.db", isolation_level=None)

@@ -3,8 +3,8 @@
 The child that makes the calls also talks to the agent, so a task does not wake the parent. The child notes each task in memory that
 both share. If it dies, the parent thus knows which task to continue.
 
-What the initializer leaves belongs to the process: its subprocesses, files, seeds and settings. What a call leaves is finished or
-reset before the answer. If it cannot be, the child exits without an answer, so the task ends exactly as a cold one.
+What the initializer leaves belongs to the process: its subprocesses, files, seeds and settings. So do the files of imports. What a call
+leaves is finished or reset before the answer. If it cannot be, the child exits without an answer, so the task ends exactly as a cold one.
 """
 
 import json
@@ -97,6 +97,44 @@ class Threads:
         return bool(self._items) or any(it not in thread_pools._threads_queues and getattr(it, "pending_work_items", True) for it in others)
 
 
+class ImportFiles:
+    """Collects the entries that imports add to a directory. A module is imported once, so it would not create them again."""
+
+    def __init__(self, directory: str) -> None:
+        self.names: set[str] = set()
+        self._directory = directory
+        # For each thread that is importing: the lock of its outermost import, and the entries before that.
+        self._open: dict[int, tuple[object, set[str]]] = {}
+
+        # Each import holds such a lock. A wrapper around the import itself would appear in tracebacks and warnings.
+        kind: Any = sys.modules["_frozen_importlib"]._ModuleLockManager
+        acquire = kind.__enter__
+        release = kind.__exit__
+
+        def acquire_and_begin(lock: object) -> None:
+            acquire(lock)
+            self._begin(lock)
+
+        def release_and_end(lock: object, *error: object) -> None:
+            release(lock, *error)
+            self._end(lock)
+
+        kind.__enter__ = acquire_and_begin
+        kind.__exit__ = release_and_end
+
+    def _begin(self, lock: object) -> None:
+        if threading.get_ident() not in self._open:
+            with suppress(OSError):
+                self._open[threading.get_ident()] = lock, _names(self._directory)
+
+    def _end(self, lock: object) -> None:
+        outermost, before = self._open.get(threading.get_ident(), (None, set()))
+        if outermost is lock:
+            del self._open[threading.get_ident()]
+            with suppress(OSError):
+                self.names |= _names(self._directory) - before
+
+
 class Agent:
     def __init__(self) -> None:
         self._socket = int(os.environ.pop("HODEI_WARM_FD"))
@@ -106,6 +144,7 @@ class Agent:
         self._task_variables = {"HODEI_WARM_ATTEMPT": os.environ["HODEI_WARM_ATTEMPT"]}
         self._settings: Settings | None = None
         self._threads = Threads()
+        self._import_files = ImportFiles(os.getcwd())
         # Of the initializer.
         self._processes: set[int] = set()
         self._files: set[str] = set()
@@ -197,6 +236,8 @@ class Agent:
         signal.alarm(0)
         if self._must_exit:
             return None
+
+        self._files |= self._import_files.names
         companions = {name + end for name in self._files for end in COMPANIONS}
         files = self._files | {name for name in companions if os.path.exists(os.path.join(self._directory, name))}
         keep = {*_own_processes(), *self._processes}
@@ -224,9 +265,9 @@ def _flush(*streams: "Any") -> None:
         stream.flush()
 
 
-def _names() -> "set[str]":
+def _names(directory: str = ".") -> "set[str]":
     """The entries of the working directory, but for the runner's, the agent's and byte code."""
-    return {name for name in os.listdir() if not name.startswith(".hodei-") and name != "__pycache__"}
+    return {name for name in os.listdir(directory) if not name.startswith(".hodei-") and name != "__pycache__"}
 
 
 def _describe(names: "set[str]") -> "dict[str, object]":
