@@ -7,7 +7,7 @@ from types import ModuleType
 
 from ..api._files import Bundle
 from ..api._options import Sendable
-from . import _ignore
+from . import _ignore, _links
 
 
 def bundles(sources: list[Sendable]) -> list[Bundle]:
@@ -21,6 +21,8 @@ def chosen(sources: list[Sendable], keep_packages: bool, entered: dict[str, _ign
     for name, path in files:
         if (other := first.setdefault(name, path)) != path and not (other.is_dir() and path.is_dir()):
             raise ValueError(f"send: {other} and {path} would both arrive as {name}; send a directory that contains both")
+
+    _links.warn_of_dangling(first)
     return files
 
 

@@ -1,5 +1,6 @@
 """What `send` gives to calls: the client's files, their places in the working directory, and why others are missing."""
 
+import functools
 import os
 import posixpath
 import re
@@ -13,7 +14,7 @@ from types import ModuleType
 from ..api._files import Bundle, Content
 from ..api._options import Sendable
 from ..worker._table import file_of
-from . import _ignore, _selection
+from . import _ignore, _links, _selection
 
 NOTEBOOK = re.compile(r"\.ipynb$|(^|/)\.ipynb_checkpoints(/|$)")
 
@@ -118,6 +119,10 @@ class Sent:
         found = self._outermost_unsent(place)
         return found[1].value.format(name=found[0].name, rules=found[0].with_name(_ignore.OWN_FILE)) if found else None
 
+    @functools.cached_property
+    def _dangling_links(self) -> list[str]:
+        return _links.dangling(self.files)
+
     def advice(self, missing: str) -> str | None:
         """How to send a file that a call has not found, if the client has it."""
         if os.path.isabs(missing):
@@ -126,6 +131,8 @@ class Sent:
             )
         if remedy := self.remedy(missing):
             return remedy
+        if missing in self.files and missing in self._dangling_links:
+            return f"{missing} is a link whose target was not sent: {_links.ADVICE}"
         if missing in self.files or not os.path.exists(missing):
             return None
         if (places := self.places(missing)) and missing not in places:
