@@ -3,9 +3,11 @@
 from types import SimpleNamespace
 
 import pytest
+from gate import Gate
 from harness import Fleet, eventually
 
-from hodei.calls import _sizing
+import hodei
+from hodei.calls import _batch, _sizing
 
 
 def test_tasks_are_short_unless_the_workers_last_and_an_unfit_worker_declines(tmp_path, gate):
@@ -41,3 +43,23 @@ def test_tasks_are_short_unless_the_workers_last_and_an_unfit_worker_declines(tm
 def test_chunks_are_large_if_tasks_cost_workers(pool, spec, tasks):
     answers = {"/queue": {"capacity": None}, "/pools": {"items": [{"name": "containers", "max": 2, "slots": 1, **pool}]}}
     assert _sizing.default_chunksize(SimpleNamespace(get=answers.get), 1024, {"warm": "key", **spec}) == 1024 // tasks
+
+
+def test_a_caller_is_told_why_no_call_starts(
+    cluster: hodei.Cluster, fleet: Fleet, gate: Gate, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def warnings_of(results: hodei.Results[int]) -> str:
+        results._rounds[0].batch._next_explanation = 0
+        with pytest.raises(TimeoutError):
+            results.wait(0.1)
+        return caplog.text
+
+    monkeypatch.setattr(_batch, "START_WARNING_DELAY", 0)
+    outer = cluster.map(gate.hold, range(fleet.slots + 1))
+    eventually(lambda: len(gate.calls()) == fleet.slots)
+    assert not warnings_of(outer)
+
+    monkeypatch.setenv("HODEI_JOB_ID", outer.job.id)
+    inner = cluster.map(abs, [1])
+    warning = eventually(lambda: warnings_of(inner))
+    assert "no call has started" in warning and "keeps its own slot" in warning

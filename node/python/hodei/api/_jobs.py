@@ -281,10 +281,15 @@ class Job(_Work):
         self._next_explanation = now + min(now - self._known_since, MAX_EXPLANATION_INTERVAL)
         with suppress(HodeiError):
             why = Retry(self._connection, 0).json("GET", f"{self._path}/explain")
-            limit = (why.get("limit") or {}).get("reason") or ""
-            if blocker := limit if "unless the limit is raised" in limit else BLOCKERS.get(why["blocker"]):
+            if blocker := self._blocker(why):
                 advice = f"see `hodei-node job explain {self.id.partition('_')[2]}`"
-                self._connection.warn(blocker, f"{self} waits: {why['note'] or blocker}; {advice}")
+                self._connection.warn(why["blocker"], f"{self} waits: {blocker}; {advice}")
+
+    def _blocker(self, why: Json) -> str | None:
+        """What to tell the caller of an explanation, if anything."""
+        limit = (why.get("limit") or {}).get("reason") or ""
+        blocker = limit if "unless the limit is raised" in limit else BLOCKERS.get(why["blocker"])
+        return str(why["note"] or blocker) if blocker else None
 
     def _failure(self) -> JobFailed:
         private = "; the details are private to its owner" if self._info.get("redacted") else ""

@@ -3,9 +3,11 @@
 import functools
 import io
 import linecache
+import os
 import re
 import sys
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import IO, Any, NamedTuple
@@ -13,7 +15,7 @@ from urllib.parse import quote
 
 from .._errors import Conflict, InitializerFailed, InvalidRequest, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
 from ..api import _files, _jobs, _options
-from ..api._connection import Connection, Json
+from ..api._connection import Connection, Json, Retry
 from ..api._files import Bundle
 from ..api._jobs import Deadline, Job, reason_text
 from ..api._options import CallOptions
@@ -46,6 +48,10 @@ ERRORS = {
     _runner.REFUSED: WorkerError,
     _runner.INITIALIZER_FAILED: InitializerFailed,
 }
+
+# If no task has started after so many seconds, the caller is told why, even if the cluster is only busy.
+START_WARNING_DELAY = 15.0
+NESTED_ADVICE = "this job keeps its own slot while it waits, so run fewer such jobs than there are slots, for example with max_parallel="
 
 # The states of tasks.
 OPEN, SUCCEEDED, UNSUCCESSFUL = range(3)
@@ -99,6 +105,7 @@ class Batch(Job):
         # Whether `states` is final. Tasks that are open then never started.
         self.is_over = False
         self.is_removed = False
+        self.warns_of_late_start = True
         self._ended_tasks = 0
         resolvers = ("job_" + it["job"].removeprefix("job_") for it in info["spec"].get("inputs") or [] if is_pins(it))
         self._resolver = next((Job(connection, {"id": id, "name": "requirements", "status": "PENDING"}) for id in resolvers), None)
@@ -117,6 +124,21 @@ class Batch(Job):
         super()._explain_if_stuck()
         if self._resolver and not self._ended_tasks:
             self._resolver._explain_if_stuck()
+
+    def _blocker(self, why: Json) -> str | None:
+        if lasting := super()._blocker(why):
+            return lasting
+
+        is_late = self.warns_of_late_start and time.monotonic() - self._known_since >= START_WARNING_DELAY
+        if not is_late or why["blocker"] not in ("no_room", "limit", "share", "set_aside", "cluster_full"):
+            return None
+
+        counts = Retry(self._connection, 0).json("GET", self._path)["array"]
+        self.warns_of_late_start = False
+        if counts["running"] or counts["succeeded"] or counts["failed"]:
+            return None
+        text = f"no call has started ({why.get('blocker_text') or why['blocker']})"
+        return f"{text}; {NESTED_ADVICE}" if "HODEI_JOB_ID" in os.environ else text
 
     @functools.cached_property
     def _resolver_error(self) -> TaskFailed | WorkerError | None:

@@ -520,6 +520,8 @@ class Executor(concurrent.futures.Executor):
             return
         with self._changed:
             self._is_submitting = False
+            # It is no news that calls wait behind the executor's earlier ones.
+            array.warns_of_late_start = self._running - len(self._admitted) <= len(tasks)
             for number, task in enumerate(tasks):
                 if task.open:
                     task.place = array, number
