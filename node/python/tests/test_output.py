@@ -8,6 +8,25 @@ from contextlib import redirect_stdout
 import pytest
 from harness import eventually
 
+from hodei.api._logs import Part
+from hodei.calls._output import Lines
+
+
+def test_the_lines_of_tasks_stay_apart(capsys: pytest.CaptureFixture[str]) -> None:
+    first = Lines()
+    second = Lines()
+    first.show([Part("stdout", "trial 0: ", is_partial=True)])
+    second.show([Part("stdout", "trial 1: ", is_partial=True)])
+    first.show([Part("stdout", "score 0", is_partial=False)])
+    assert capsys.readouterr().out == "trial 0: score 0\n"
+
+    first.show([Part("stdout", "\r10%", is_partial=True), Part("stdout", "\r20%", is_partial=True)])
+    assert capsys.readouterr().out == "\r10%\r20%"
+
+    second.finish()
+    first.finish()
+    assert capsys.readouterr().out == "\ntrial 1: \n"
+
 
 @pytest.mark.parametrize("way", ["map", "executor"])
 @pytest.mark.parametrize("warm", [False, True])
