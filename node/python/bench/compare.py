@@ -12,6 +12,8 @@ from importlib.metadata import version
 from pathlib import Path
 from statistics import median
 
+import embedding
+import large_data
 from measure import CALL_SECONDS, IMPORTING_CALL_SECONDS, IMPORTING_CALLS, SLOTS, Samples
 
 HERE = Path(__file__).resolve().parent
@@ -27,10 +29,13 @@ PEERS = {
     "empty": ["Dask"],
     "batch": ["Ray"],
     "grid": ["loky"],
+    "embed": ["Ray"],
+    "bytes": [],
+    "submit": [],
     "map": ["multiprocessing", "Dask", "Ray"],
 }
 # The map alone takes ten minutes.
-DEFAULT_PARTS = ["call", "imports", "empty", "batch", "grid"]
+DEFAULT_PARTS = ["call", "imports", "empty", "batch", "grid", "embed", "bytes", "submit"]
 
 
 def run_turn(*arguments: str) -> Samples:
@@ -42,6 +47,7 @@ def run_turn(*arguments: str) -> Samples:
             "PYTHONPATH": str(HERE.parent),
             "HOME": home,
             "TMPDIR": home,
+            embedding.MODEL_VARIABLE: os.environ.get(embedding.MODEL_VARIABLE, ""),
             # Hodei would create a pool on the machine's Docker engine.
             "DOCKER_HOST": f"unix://{home}/no-engine",
         }
@@ -82,6 +88,24 @@ def print_times(title: str, results: dict[str, Samples], figure: str, base: str,
     print_table(title, ["", f"median {unit}", f"range {unit}", f"to {base}"], rows)
 
 
+def compare_embedding(rounds: int, sentences: int) -> None:
+    os.environ[embedding.MODEL_VARIABLE] = embedding.download()
+    results = run_rounds(rounds, sentences, ["embed"])
+    print_times(f"Embedding {sentences:,} sentences with {embedding.MODEL}, with the load of the model", results, "embed", "Ray")
+    print_times("The same sentences again, warm", results, "embed again", "Ray")
+
+
+def report_bytes(rounds: int) -> None:
+    written = max(run_rounds(rounds, 0, ["bytes"])["Hodei"]["bytes"])
+    what = f"a warm map of {large_data.MAP_ITEMS} items with a global of {large_data.MAP_MEGABYTES} MB"
+    print(f"\nFor {what}, the agent has written at most {written:.0f} MB.")
+
+
+def report_submit(rounds: int) -> None:
+    rows = [[figure, f"{median(samples) * 1000:.2f}"] for figure, samples in run_rounds(rounds, 0, ["submit"])["Hodei"].items()]
+    print_table(f"One `submit` with `batch=True` of a function that uses {large_data.SUBMIT_MEGABYTES} MB", ["", "median ms"], rows)
+
+
 def positive(text: str) -> int:
     if int(text) < 1:
         raise ValueError(text)
@@ -92,6 +116,7 @@ def main() -> None:
     parser = argparse.ArgumentParser("scripts/bench.sh python", description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("parts", nargs="*", default=DEFAULT_PARTS, metavar="PART", help=f"of {', '.join(PEERS)}")
     parser.add_argument("--calls", type=positive, default=10_000, help="calls of the parts empty, batch and map")
+    parser.add_argument("--sentences", type=positive, default=2000, help="sentences of the part embed, which downloads a model")
     parser.add_argument("--rounds", type=positive, default=3, help="turns of each system")
     options = parser.parse_args()
     if unknown := set(options.parts) - PEERS.keys():
@@ -117,6 +142,13 @@ def main() -> None:
         print_times("`GridSearchCV`, 20 fits on 10 MB, with the start of the workers' processes", results, "grid", "loky")
         print_times("The same search again", results, "grid again", "loky")
         print(f"\nA node has stored at most {max(results['Hodei']['stored']):.1f} MiB of files.")
+
+    if "embed" in options.parts:
+        compare_embedding(options.rounds, options.sentences)
+    if "bytes" in options.parts:
+        report_bytes(options.rounds)
+    if "submit" in options.parts:
+        report_submit(options.rounds)
 
 
 if __name__ == "__main__":

@@ -11,9 +11,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import embedding
+import large_data
 
 SLOTS = 2
 CALL_SECONDS = 0.010
@@ -204,9 +207,45 @@ def measure_grid(name: str) -> Samples:
         return samples | {"stored": [max(stored)]}
 
 
+def measure_embedding(name: str, sentences: int) -> Samples:
+    """The first pass starts the workers' processes and loads the model, and the second finds them warm."""
+    import hodei
+
+    with ExitStack() as stack:
+        if name == "Ray":
+            stack.enter_context(start_ray())
+            workers = embedding.on_ray(SLOTS)
+        else:
+            workers = embedding.on_hodei(stack.enter_context(hodei.local(workers=SLOTS, nodes=3)))
+        time.sleep(SETTLE_DELAY)
+
+        embed_all = stack.enter_context(workers)
+        return {figure: [embedding.timed(embed_all, sentences)] for figure in ("embed", "embed again")}
+
+
+def measure_large_data(part: str) -> Samples:
+    import hodei
+
+    with hodei.local(workers=SLOTS, nodes=3) as cluster:
+        time.sleep(SETTLE_DELAY)
+        return {"bytes": [large_data.written_megabytes(cluster)]} if part == "bytes" else large_data.submit_seconds(cluster)
+
+
+def measure(name: str, calls: int, parts: list[str]) -> Samples:
+    match parts:
+        case ["grid"]:
+            return measure_grid(name)
+        case ["embed"]:
+            return measure_embedding(name, calls)
+        case ["bytes" | "submit" as part]:
+            return measure_large_data(part)
+        case _:
+            return measure_calls(name, calls, parts)
+
+
 if __name__ == "__main__":
     # Only the figures go to stdout, whatever the systems print.
     with open(os.dup(1), "w") as figures:
         os.dup2(2, 1)
         name, calls, *parts = sys.argv[1:]
-        json.dump(measure_grid(name) if parts == ["grid"] else measure_calls(name, int(calls), parts), figures)
+        json.dump(measure(name, int(calls), parts), figures)
