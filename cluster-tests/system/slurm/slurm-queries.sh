@@ -127,6 +127,9 @@ test_changes() {
   other=$(submit -J change -d "afterok:$job" --wrap true)
   scontrol hold "$other"
   expect "held jobs" "JobHeldUser JobHeldUser" "$(squeue -h -n change -o %r | xargs)"
+  scontrol update "JobId=$job" TimeLimit=10
+  scontrol update "JobId=$job" TimeLimit+=5
+  expect "an updated time limit" 15:00 "$(squeue -h -j "$job" -o %l)"
   scontrol release "$job,$other"
   wait_for "the released jobs" prints "COMPLETED COMPLETED" state "$job,$other"
   expect_in "releasing an ended job" "Invalid job id specified for job $job" "$(scontrol release "$job" 2>&1 || true)"
