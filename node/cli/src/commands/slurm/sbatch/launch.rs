@@ -72,7 +72,7 @@ impl Launch {
             "append" | "truncate" => Ok(mode == "append"),
             _ => Err("expected append or truncate"),
         })?;
-        let notice = settings.read("signal", values::warning_signal)?.filter(|_| request.file.timeout.is_some());
+        let notice = settings.read("signal", values::warning_signal)?;
 
         let batch = Batch {
             source: script.source.clone(),

@@ -52,7 +52,7 @@ pub fn add_to(request: &mut Request, settings: &Settings, script: &Script, batch
 fn command(script: &Script, batch: &Batch, enforces_limit: bool) -> Command {
     let Batch { output, umask, appends, limit_seconds: limit, .. } = batch;
     let error = batch.error.as_ref().unwrap_or(output);
-    let notice = batch.notice.map(|notice| {
+    let notice = batch.notice.filter(|_| *limit > 0).map(|notice| {
         // Send the warning of `--signal` after one second at the earliest, so that the script can install its trap.
         let delay = limit.saturating_sub(notice.seconds_before).max(1);
         let target = if notice.is_for_script { "script" } else { "tasks" };
