@@ -13,9 +13,10 @@ describe("jobs", { concurrency: 3 }, () => {
     const explanation = await api(`jobs/${things.waiting}/explain`);
     await page.route(/\/explain$/, (route) => {
       const start = { kind: "expected", at: new Date(Date.now() + (130 * 60 + 25) * 1000).toISOString() };
-      return route.fulfill({ json: { ...explanation, start, backfill_timeout: "35m" } });
+      return route.fulfill({ json: { ...explanation, start, backfill_timeout: "35m", overdue: true } });
     });
     await page.go(`jobs/${things.waiting}`);
+    await page.getByText("The job is overdue.").waitFor();
     await page.getByText("in about 2 h 10 min").waitFor();
     await page.getByText("With --timeout 35m or less, it would start now.").waitFor();
   });

@@ -132,6 +132,16 @@ describe("arrays and pipelines", { concurrency: 3 }, () => {
     await page.getByRole("cell", { name: items[0].name, exact: true }).waitFor();
   });
 
+  use("usage shows the shares, and works with a node that has none", "usage", async (page) => {
+    const shares = page.getByRole("table", { name: "Shares" });
+    await shares.getByRole("row", { name: /^queue:default 1 \d+% \d+%/ }).waitFor();
+
+    await page.route(/\/scheduler\/shares/, (route) => route.continue({ url: route.request().url().replace("shares", "unknown") }));
+    await page.go("usage?by=team");
+    await page.getByRole("columnheader", { name: "Team" }).waitFor();
+    assert.equal(await shares.count(), 0);
+  });
+
   use("a task is shown with its entry", "", async (page) => {
     const job = await run({ name: "files", spec: { run: "true", array: { entries: ["a.jpg", "b.jpg"] } } }, "submitted");
     await page.go(`jobs/${job.id}?tab=tasks`);

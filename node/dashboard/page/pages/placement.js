@@ -18,6 +18,7 @@ export function placement(told, job) {
     el("p.lead", told.blocker ? "Pending: " : "It starts now: ",
       el("strong", told.blocker_text, told.open && ` (${count(told.open)})`), "."),
     told.note && el("p", told.note),
+    told.overdue && el("p", "The job is overdue. Overdue jobs go before all shares, the oldest first."),
     told.making && el("p", `${told.making.provider} is creating a worker for it${told.making.message ? `: ${told.making.message}` : ""}.`),
     facts([["Limit", told.limit && (told.limit.reason ?? `${told.limit.name}: ${count(told.limit.now)} of ${plural(told.limit.running ?? 0, "job")}`)],
       ["Before it in the queue", ahead], ["Expected start", start(told.start) + caveat]]),

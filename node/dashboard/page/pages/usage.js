@@ -1,6 +1,6 @@
-// Who has used how much, by day.
+// Who has used how much, by day, and whose turn it is under fair share.
 
-import { count, el, empty, exact, filterChoice, filters, head, sentence, table } from "../lib/all.js";
+import { count, el, empty, exact, filterChoice, filters, head, section, sentence, table } from "../lib/all.js";
 import { chart } from "../lib/chart.js";
 
 const KINDS = Object.entries({ gpu_hours: "GPU hours", core_hours: "Core hours", memory_gib_hours: "Memory in GiB hours" });
@@ -9,12 +9,23 @@ const PERIODS = [["Week", "7d"], ["Month", ""], ["Year", "365d"]];
 const TONES = ["busy", "good", "wait", "bad", "violet", "quiet"];
 
 const tenths = (hours) => Math.round(hours * 10) / 10;
+const percent = (part) => `${Math.round(part * 100)}%`;
+
+function shareRow({ name, parent, weight, target, usage: used, running, waiting }) {
+  const indent = parent && (parent.startsWith("queue:") ? "indent-1" : "indent-2");
+  return [el("div", { class: indent ?? "strong" }, name), count(weight), percent(target), percent(used), count(running), count(waiting)];
+}
+
+const shares = (rows) => section("Shares",
+  el("p.quiet", "Each row's part of the weights and of the recent usage under its parent. The first row that waits has the next turn."),
+  table("Shares", ["Name.main", "Weight.num.wide", "Target.num", "Usage.num", "Running.num.wide", "Waiting.num"], rows, null, shareRow));
 
 /** @param {View} view */
 export function usage(view) {
   const query = { by: view.query.get("by"), since: view.query.get("since") };
   view.keep(async () => {
-    const [{ by, items, counted_since: counted }, daily] = await Promise.all([view.get("usage", query), view.get("usage", { ...query, daily: true })]);
+    const [{ by, items, counted_since: counted }, daily, tree] =
+      await Promise.all([view.get("usage", query), view.get("usage", { ...query, daily: true }), view.optional("scheduler/shares")]);
     const days = [];
     for (let at = Date.parse(daily.first_day); at <= Date.parse(daily.last_day); at += 86400e3) days.push(new Date(at).toISOString().slice(0, 10));
     // The largest come first, and the last tone is for all others.
@@ -31,6 +42,7 @@ export function usage(view) {
         el("div.columns", KINDS.map(([key, title]) => chart(title, days, series(key)))),
         table("Usage", [`${sentence(by)}.main`, ...KINDS.map(([, title]) => `${title}.num`)], items, "name",
           (row) => [named(row.name), ...KINDS.map(([key]) => count(tenths(row[key])))]),
-      ] : empty("No job has run in this period."));
+      ] : empty("No job has run in this period."),
+      tree?.items.length > 0 && shares(tree.items));
   });
 }
