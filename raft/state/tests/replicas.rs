@@ -19,6 +19,8 @@ use serde::{Deserialize as _, de::value};
 use crate::random::{self, Dice};
 
 const HISTORIES: u64 = 16;
+/// Further histories, in which all jobs save checkpoints and notify their owners.
+const LONG_JOB_HISTORIES: u64 = 2;
 const STEPS: usize = 120;
 /// How many random commands each step chooses from.
 const CANDIDATES: usize = 96;
@@ -27,13 +29,16 @@ struct Replica {
     state: State,
     index: u64,
     random: u64,
+    /// Whether the commands come from [`Dice::long_job`].
+    has_long_jobs: bool,
     /// The kinds of commands that were accepted.
     accepted: BTreeSet<String>,
 }
 
 impl Replica {
     fn found(level: u32, seed: u64) -> Self {
-        let mut replica = Self { state: State::new(), index: 0, random: seed, accepted: BTreeSet::new() };
+        let mut replica =
+            Self { state: State::new(), index: 0, random: seed, has_long_jobs: false, accepted: BTreeSet::new() };
         for mut envelope in random::setup() {
             if let Command::Init(init) = &mut envelope.command {
                 init.feature_level = level;
@@ -68,7 +73,13 @@ impl Replica {
         let mut candidates: Vec<_> = (0..CANDIDATES)
             .map(|_| {
                 let dice = self.dice();
-                if self.random.is_multiple_of(3) { dice.rare(&self.state) } else { dice.envelope(&self.state) }
+                if self.has_long_jobs {
+                    dice.long_job(&self.state)
+                } else if self.random.is_multiple_of(3) {
+                    dice.rare(&self.state)
+                } else {
+                    dice.envelope(&self.state)
+                }
             })
             .collect();
         if guided {
@@ -133,8 +144,9 @@ fn with_respelled_limits(seed: u64) -> Replica {
 fn a_restart_changes_nothing_after_any_command() {
     let mut accepted = BTreeSet::new();
     let histories = crate::sample::of(HISTORIES);
-    for seed in (0..histories).map(|history| history << 32) {
-        let mut replica = with_respelled_limits(seed);
+    for history in 0..histories + LONG_JOB_HISTORIES {
+        let seed = history << 32;
+        let mut replica = Replica { has_long_jobs: history >= histories, ..with_respelled_limits(seed) };
         replica.finalize();
         assert_eq!(replica.divergence(), [""; 0], "seed {seed}, after the upgrade");
         for step in 0..STEPS {

@@ -2,6 +2,7 @@
 
 mod cas;
 mod files;
+mod long_jobs;
 mod pipelines;
 mod providers;
 mod queueing;

@@ -1,0 +1,63 @@
+//! Random commands about jobs that save checkpoints and notify their owners.
+
+use hodei_state::{
+    State,
+    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS},
+    command::{Command, Envelope, SaveCheckpoint, Submission},
+    extensions::Extensions,
+    ids::{Caller, JobId},
+    notification::{DeliveryResult, NotifyOn},
+};
+
+use super::{ADMIN, Dice};
+
+impl Dice {
+    pub fn long_job(&self, state: &State) -> Envelope {
+        let node = Caller::Node(1);
+        let job = JobId(1 + u128::from(self.a % 12));
+        let (caller, command) = match self.kind % 12 {
+            0 => (ADMIN, self.submit_long_job(job)),
+            1 | 2 => (node, self.assign(state, job)),
+            3..=5 => self.save_checkpoint(state, job),
+            6 => (node, Command::AttemptLost { attempt: self.attempt(state, job) }),
+            7 => (ADMIN, Command::RetryJob { job: JobId(1 + u128::from(self.c % 12)), of: job }),
+            8 => (node, Command::RemoveJobs { jobs: vec![job] }),
+            9 => (node, self.remove_notification(state)),
+            // Only the commands about bundles and results, which submit nothing.
+            _ => Self { b: self.b % 9, ..self.clone() }.files(state, job),
+        };
+        Envelope { caller, command }
+    }
+
+    fn submit_long_job(&self, job: JobId) -> Command {
+        let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
+        let checkpoint = Some(CheckpointOptions {
+            directory: "ckpt".to_string(),
+            interval_ms: DEFAULT_INTERVAL_MS,
+            extensions: Extensions::default(),
+        });
+        let notify = Some(if self.x.is_multiple_of(3) { NotifyOn::Failure } else { NotifyOn::Always });
+        Submission { job: *submitted, checkpoint, notify, ..Submission::default() }.into_command()
+    }
+
+    fn save_checkpoint(&self, state: &State, job: JobId) -> (Caller, Command) {
+        let attempt = self.attempt(state, job);
+        let worker = self.owner(state, attempt).worker;
+        let digest = state.bundles().nth(usize::from(self.c % 4)).map(|bundle| bundle.info.digest);
+        let save = SaveCheckpoint {
+            attempt,
+            worker,
+            sequence: self.number(500).saturating_add(state.stamp().0),
+            digest,
+            error: digest.is_none().then(|| "é".repeat(usize::from(self.c) * 4)),
+            extensions: Extensions::default(),
+        };
+        (Caller::Agent(worker), Command::SaveCheckpoint(Box::new(save)))
+    }
+
+    fn remove_notification(&self, state: &State) -> Command {
+        let number = state.notifications_after(0).nth(usize::from(self.b % 2)).unwrap_or_default();
+        let result = if self.c.is_multiple_of(2) { DeliveryResult::Delivered } else { DeliveryResult::Dropped };
+        Command::RemoveNotification { number, result, extensions: Extensions::default() }
+    }
+}
