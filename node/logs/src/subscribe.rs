@@ -11,7 +11,7 @@ use hodei_proto::v1::{AttemptLogEnd, LogBatch, LogEvent, LogNotice, SubscribeLog
 use hodei_state::{
     State,
     ids::{AttemptRef, JobId, NodeId},
-    job::RetryDecision,
+    job::JobState,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -478,8 +478,6 @@ impl Subscriber {
         let attempt = state.attempt(key.job, key.attempt);
         let end = attempt.and_then(|attempt| attempt.end.as_ref());
         let has_started = attempt.is_some_and(|attempt| attempt.started_at.is_some());
-        let is_requeued =
-            end.is_some_and(|end| matches!(end.next, RetryDecision::Retry { .. } | RetryDecision::Requeue));
         let event = AttemptLogEnd {
             attempt: attempt.map(|attempt| to_proto::attempt_ref(&attempt.id)),
             complete,
@@ -487,7 +485,7 @@ impl Subscriber {
             missing_holders: missing.iter().map(ToString::to_string).collect(),
             gone: gone.is_some(),
             lost: gone.unwrap_or_default(),
-            restarts: has_started && is_requeued,
+            restarts: has_started && has_next_attempt(state, key),
             reason: end.map(|end| to_proto::reason(&end.reason)),
         };
         self.unreached.record(&event);
@@ -579,4 +577,12 @@ async fn wait_for_growth(progress: &mut Option<watch::Receiver<Progress>>) {
         return;
     }
     std::future::pending::<()>().await;
+}
+
+/// Whether another attempt is known to follow this one. A gang member is also pending while the rest of its round runs,
+/// even if that round is the last.
+fn has_next_attempt(state: &State, key: LogKey) -> bool {
+    let Some(job) = state.job(key.job) else { return false };
+    let is_round_live = state.gang_of(job.id).is_some_and(|gang| state.live_attempts_of(gang).next().is_some());
+    key.attempt < job.attempt || (job.state == JobState::Pending && !is_round_live)
 }

@@ -45,6 +45,11 @@ impl Restarts {
         let ended_attempts = job.attempts.iter().filter(|attempt| attempt.reason.is_some()).count();
         let known = self.by_job.entry(job.id.clone()).or_insert(Progress { ended_attempts, awaits_start: false });
 
+        // A task may be a gang member, which is also pending while the rest of its last round runs.
+        if job.task.is_some() && job.state() == JobState::Pending {
+            return Vec::new();
+        }
+
         let mut notes = Vec::new();
         for attempt in job.attempts.iter().take(ended_attempts).skip(known.ended_attempts) {
             let has_successor = attempt.number < job.attempt || job.state() == JobState::Pending;
