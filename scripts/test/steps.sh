@@ -23,9 +23,10 @@ run_build() { cargo build "${without_clusters[@]}" --bins --tests; }
 # Most tests wait for other processes, so more of them run than there are cores.
 cargo_test() { RUST_TEST_THREADS=$(($(nproc) + 2)) cargo test "${without_clusters[@]}" --no-fail-fast "$@"; }
 
-# These take 7 to 40 s of CPU time each, and have no seeds to leave out. The step `seeds` runs them.
+# These take 7 to 40 s each, and have no seeds to leave out. The step `seeds` runs them.
 readonly long_tests=(
   a_long_chain_is_read
+  a_stopping_agent_waits_for_uploads
   an_explanation_reads_the_timeouts_of_ten_thousand
   disks_that_are_old_are_found
   sled_has_what_the_state_has
