@@ -1,6 +1,7 @@
 """Links among the sent files."""
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -22,11 +23,13 @@ def test_which_links_dangle(tmp_path: Path) -> None:
 
 
 def test_the_advice_for_a_linked_model_works(cluster: hodei.Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    write({"blobs/a": "42", "snapshot/config": ""})
-    os.symlink("../blobs/a", "snapshot/weights.bin")
+    write({"blobs/a": "42", "snapshot/onnx/config": ""})
+    os.symlink("../../blobs/a", "snapshot/onnx/weights.bin")
 
-    results = cluster.map(Path.read_text, [Path("weights.bin")], send="snapshot")
-    assert "links whose targets are not sent: 1, such as weights.bin" in caplog.text
-    with pytest.raises(FileNotFoundError, match="list the linked files"):
+    results = cluster.map(Path.read_text, [Path("onnx/weights.bin")], send="snapshot")
+    assert "links whose targets are not sent: 1, such as onnx/weights.bin" in caplog.text
+    with pytest.raises(FileNotFoundError, match="cp -rL"):
         list(results)
-    assert list(results.retry(send="snapshot/weights.bin")) == ["42"]
+
+    subprocess.run(["cp", "-rL", "snapshot", "copy"], check=True)
+    assert list(results.retry(send="copy")) == ["42"]

@@ -9,7 +9,7 @@ from ..api._connection import log
 
 # As in Linux.
 MAX_FOLLOWED_LINKS = 40
-ADVICE = "to send the content, list the linked files themselves in send=, or send a copy made with `cp -rL`"
+ADVICE = "to send the content, copy the directory with `cp -rL`, and send the copy"
 
 
 def warn_of_dangling(files: Mapping[str, Path]) -> None:
