@@ -107,7 +107,11 @@ class ImportFiles:
         self._open: dict[int, tuple[object, set[str]]] = {}
 
         # Each import holds such a lock. A wrapper around the import itself would appear in tracebacks and warnings.
-        kind: Any = sys.modules["_frozen_importlib"]._ModuleLockManager
+        kind: Any = getattr(sys.modules.get("_frozen_importlib"), "_ModuleLockManager", None)
+        # The class is private to CPython. Without it, the files of an import last only for their task.
+        if not (hasattr(kind, "__enter__") and hasattr(kind, "__exit__")):
+            return
+
         acquire = kind.__enter__
         release = kind.__exit__
 
