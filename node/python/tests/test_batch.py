@@ -6,7 +6,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import CancelledError, Future, wait
+from concurrent.futures import Future, wait
 
 import pytest
 from gate import Gate
@@ -219,7 +219,8 @@ def test_shutdown_cancels_the_calls_that_a_batch_hands_back(cluster: hodei.Clust
         gate.open()
 
     assert running.result(0) == "a"
-    assert [type(it.exception(0)) for it in others] == [CancelledError] * 2
+    assert [it.cancelled() for it in others] == [True, True]
+    assert not wait(others, 0).not_done
     assert gate.calls() == ["a", "first"]
 
 

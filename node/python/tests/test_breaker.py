@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+import pytest
 from gate import Gate
 from harness import Fleet, eventually
 
@@ -29,6 +30,40 @@ def test_an_executor_stops_the_calls_that_the_cluster_has(cluster: hodei.Cluster
 
     assert {type(future.exception()) for future in futures} == {hodei.InitializerFailed}
     assert len(gate.calls()) < 100
+
+
+def test_a_crashed_initializer_stops_the_map(cluster: hodei.Cluster, gate: Gate) -> None:
+    results = cluster.map(abs, range(60), initializer=lambda: os._exit(gate.note("load")), max_parallel=2)
+    assert all("runs the initializer exited" in str(error) for error in results.collect(return_exceptions=True))
+    assert len(gate.calls()) < 60
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_an_executor_outlasts_crashes_and_names_their_place(cluster: hodei.Cluster, gate: Gate, strict: bool) -> None:
+    class Fatal:
+        def __reduce__(self) -> tuple[object, ...]:
+            return os._exit, (1,)
+
+    def load() -> None:
+        if gate.note("load") == 1:
+            os._exit(1)
+
+    with cluster.executor(initializer=load, strict=strict, send=".") as pool:
+        assert "runs the initializer exited" in str(pool.submit(abs, -1).exception())
+        assert "initializer" not in str(pool.submit(abs, Fatal()).exception())
+        assert pool.submit(abs, -1).result() == 1
+
+
+def test_an_import_that_all_workers_lack_stops_the_executor(cluster: hodei.Cluster, gate: Gate) -> None:
+    with cluster.executor(initializer=lambda: __import__(gate.hold("absent"))) as pool:
+        with pool._changed:
+            futures = [pool.submit(abs, number) for number in range(60)]
+        gate.open()
+
+    assert {type(future.exception()) for future in futures} == {hodei.InitializerFailed}
+    assert len(gate.calls()) < 60
+    with pytest.raises(hodei.InitializerFailed, match="no module named 'absent'"):
+        pool.submit(abs, 1)
 
 
 def test_a_long_call_keeps_the_map_running(cluster: hodei.Cluster, gate: Gate) -> None:

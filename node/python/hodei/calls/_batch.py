@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, TypeGuard
 from urllib.parse import quote
 
 from .._errors import Conflict, InitializerFailed, InvalidRequest, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
@@ -95,6 +95,13 @@ def is_pins(input: object) -> bool:
     return isinstance(input, dict) and input.get("to") == _venvs.PINS_INPUT
 
 
+def is_initializer_error(error: BaseException | None) -> TypeGuard[WorkerError]:
+    """Whether the initializer has failed or crashed. An error with a cause was raised by a call, for example by a map of its own."""
+    if not isinstance(error, WorkerError) or error.__cause__:
+        return False
+    return isinstance(error, InitializerFailed) or str(error).startswith(_runner.INITIALIZER_CRASHED)
+
+
 class Batch(Job):
     """An array of calls, and which of its tasks have ended."""
 
@@ -161,6 +168,10 @@ class Batch(Job):
                 return self._connection.get(f"/jobs/{quote(self.task_id(task))}")["status"] in ("FAILED", "TIMEOUT")
         return False
 
+    def decline_error(self, task: int) -> WorkerError | None:
+        """The error of a task that all workers have declined."""
+        return _all_declines(self._connection.get(f"/jobs/{quote(self.task_id(task))}"))
+
     def read_input(self, path: str) -> bytes:
         content = io.BytesIO()
         _files.download_file(self._connection, self.id, path, content, inputs=True)
@@ -197,7 +208,7 @@ class Batch(Job):
         with suppress(NotFound):
             failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
             for task in (task for task in failed if _declined(task["reason"])):
-                return _all_declines(self._connection.get(f"/jobs/{quote(self.task_id(task['number']))}"))
+                return self.decline_error(task["number"])
             if failed and SUCCEEDED not in self.states:
                 return Chunk(self._connection, self, failed[0]["number"]).initializer_error
         return None
@@ -231,7 +242,9 @@ def _all_declines(task: Json) -> WorkerError | None:
     if not _declined(task["reason"]):
         return None
     errors = (_declined(it.get("reason")) for it in [*task["attempts"], task])
-    return WorkerError("\n".join(dict.fromkeys(str(error) for error in errors if error)))
+    messages = dict.fromkeys(str(error) for error in errors if error)
+    kind = InitializerFailed if all(_runner.INITIALIZER_NEEDS in message for message in messages) else WorkerError
+    return kind("\n".join(messages))
 
 
 def _declined(reason: Json | None) -> WorkerError | None:
@@ -274,11 +287,12 @@ class Chunk:
         return self._file.read(size)
 
     @property
-    def initializer_error(self) -> InitializerFailed | None:
+    def initializer_error(self) -> WorkerError | None:
         """The error of all its items, if the initializer has failed before the first call."""
-        if [kind for kind, _, _ in self._records] != [_runner.INITIALIZER_FAILED]:
+        if any(kind not in FINAL_RECORDS for kind, _, _ in self._records):
             return None
-        return InitializerFailed(str(self.outcome(0).error))
+        error = self.outcome(0).error if self._records else self._batch.decline_error(self._task)
+        return error if is_initializer_error(error) else None
 
     def failed(self, count: int) -> Iterator[int]:
         """Which of its `count` items have no value."""
@@ -310,6 +324,9 @@ class Chunk:
             traceback, *missing = text.split(_runner.MISSING_FILE)
             return Outcome(error=_raised(summary, _with_cell_sources(traceback), exception, self._batch.advice(missing)))
         text, *missing = content.decode().split(_runner.MISSING_FILE)
+        if kind == _runner.CANNOT_LOAD and _runner.INITIALIZER_NEEDS in text:
+            # The last worker that declines a task may return its result file.
+            kind = _runner.INITIALIZER_FAILED
         return Outcome(error=ERRORS[kind](f"{text}\n{advice}" if (advice := self._batch.advice(missing)) else text))
 
     @functools.cached_property

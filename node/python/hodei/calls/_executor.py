@@ -23,12 +23,13 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
+from concurrent.futures._base import PENDING
 from contextlib import suppress
 from types import FunctionType, TracebackType
 from typing import Any, NamedTuple, NoReturn, ParamSpec, TypeVar
 
-from .._errors import HodeiError, InitializerFailed, OutcomeUnknown, TaskFailed
+from .._errors import HodeiError, InitializerFailed, OutcomeUnknown, TaskFailed, WorkerError
 from ..api import _jobs, _options
 from ..api._connection import Connection, Json, log
 from ..api._files import Bundle
@@ -327,7 +328,8 @@ class Executor(concurrent.futures.Executor):
         """A call that a batch has handed back counts as running, so `cancel` has no effect on its future."""
         with self._changed:
             futures = [future for future in self._queued if future.running()]
-        self._fail(futures, CancelledError())
+        for future in futures:
+            self._settle_quietly(future, None)
 
     def _release_kept(self) -> None:
         with self._changed:
@@ -349,13 +351,15 @@ class Executor(concurrent.futures.Executor):
             self._settle(future, None)
 
     def _settle(self, future: Future[Any], outcome: Outcome | None) -> None:
-        """Completes a future, once. If its task has not ended, that is cancelled."""
+        """Completes a future, once; without an outcome, as cancelled. If its task has not ended, that is cancelled."""
         with self._changed:
             if future not in self._open:
                 return
             if self._close(future):
                 self._advance()
-        if (future.running() or future.set_running_or_notify_cancel()) and outcome:
+        if outcome is None and future.running():
+            _cancel_running(future)
+        elif (future.running() or future.set_running_or_notify_cancel()) and outcome:
             if outcome.error is None:
                 future.set_result(outcome.value)
             else:
@@ -570,7 +574,7 @@ class Executor(concurrent.futures.Executor):
                 self._durations.note(task.kind, len(outcomes), chunk.seconds)
             self._queue_again(task, len(outcomes))
         for future, outcome in zip(task.futures, outcomes, strict=False):
-            if isinstance(outcome.error, InitializerFailed) and not outcome.error.__cause__:
+            if _batch.is_initializer_error(outcome.error):
                 self._break(array, outcome.error)
             self._settle_quietly(future, outcome)
         if self._is_cancelled:
@@ -586,12 +590,15 @@ class Executor(concurrent.futures.Executor):
                 if self._leave(task):
                     self._advance()
 
-    def _break(self, array: _Array, error: InitializerFailed) -> None:
+    def _break(self, array: _Array, error: WorkerError) -> None:
         """Fails the calls that the cluster does not have yet. The others stop by the same rule as those of a map."""
         with self._changed:
             if not array.has_breaker:
                 array.has_breaker = True
                 _breaker.watch(array)
+            # A crash may come from a passing lack of memory, so later calls try again.
+            if not isinstance(error, InitializerFailed):
+                return
             self._broken = error
             unsent = [*_futures(self._admitted), *self._queued]
         self._fail(reversed(unsent), error)
@@ -608,7 +615,7 @@ class Executor(concurrent.futures.Executor):
         for future in futures:
             self._settle_quietly(future, Outcome(error=error))
 
-    def _settle_quietly(self, future: Future[Any], outcome: Outcome) -> None:
+    def _settle_quietly(self, future: Future[Any], outcome: Outcome | None) -> None:
         """Futures catch only an `Exception` of their callbacks. Anything else must not keep other futures from their outcome."""
         try:
             self._settle(future, outcome)
@@ -616,6 +623,15 @@ class Executor(concurrent.futures.Executor):
             if threading.current_thread() not in self._threads and not isinstance(error, SystemExit):
                 raise
             log.exception("hodei: a callback of a future failed")
+
+
+def _cancel_running(future: Future[Any]) -> None:
+    """Only a pending future can be cancelled, and there is no public way back to that state."""
+    future._state = PENDING
+    try:
+        future.cancel()
+    finally:
+        future.set_running_or_notify_cancel()
 
 
 def _futures(tasks: Iterable[_Task]) -> list[Future[Any]]:

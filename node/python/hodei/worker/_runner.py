@@ -31,6 +31,8 @@ RUNNER = HOME + "/hodei-runner.py"
 # Without it, each item is a call of an executor: the pickle of its function if that is separate, and the pickle of the rest.
 FUNCTION = HOME + "/function"
 INITIALIZER = HOME + "/initializer"
+# It exists while the initializer loads and runs, so that the parent knows what has crashed.
+INITIALIZING = HOME + "/initializing"
 # It exists if the calls are strict.
 EXPECTED = HOME + "/expected"
 # It exists if the call has requirements.
@@ -74,6 +76,9 @@ MODULE_ADVICE = "pass send= for a module of your own, or requirements= or image=
 # It starts the lines after the text of an error that name a missing file. The client knows why that was not sent.
 MISSING_FILE = "\nhodei: file not found: "
 MAX_CAUSES = 10
+# The client recognizes these parts of messages.
+INITIALIZER_NEEDS = "which the initializer needs"
+INITIALIZER_CRASHED = "the process that runs the initializer"
 
 
 class SetupError(Exception):
@@ -343,7 +348,7 @@ class Caller:
         self.check_setup()
         if isinstance(error, ModuleNotFoundError) and error.name:
             advice = self.imports.remedy(error) or MODULE_ADVICE
-            raise Unfit(f"the worker has no module named {error.name!r}, which the initializer needs: {advice}")
+            raise Unfit(f"the worker has no module named {error.name!r}, {INITIALIZER_NEEDS}: {advice}")
         if error is not None:
             raise InitializerFailed(f"the initializer failed on the worker:\n{traceback_text(error).rstrip()}{missing_files(error)}")
         if os.getcwd() != directory:
@@ -419,7 +424,9 @@ class Caller:
             self.imports.begin_task()
             try:
                 if self.script is None and os.path.exists(INITIALIZER):
+                    os.makedirs(INITIALIZING, exist_ok=True)
                     self.initialize()
+                    os.rmdir(INITIALIZING)
                 self.end_setup()
                 self.call_all(result, done)
             except SetupError as error:
@@ -487,8 +494,8 @@ def supervise(agent: "Agent | None") -> bool:
             if kinds[done:][-1:] == [REFUSED]:
                 continue
             if kinds[-1:] != [RUNNING]:
-                initializes = " or runs the initializer" if os.path.exists(INITIALIZER) else ""
-                raise SetupError(f"the process that unpickles the call{initializes} {death(status)}")
+                process = INITIALIZER_CRASHED if os.path.exists(INITIALIZING) else "the process that unpickles the call"
+                raise SetupError(f"{process} {death(status)}")
             result.end_with_text(CRASHED, f"the call's process {death(status)}")
     return has_succeeded(kinds)
 
