@@ -4,14 +4,14 @@ use std::process::Command;
 
 use cluster_tests::binaries;
 
-/// Returns the last line of a valid run.
+/// Returns the report of a valid run.
 fn simulate(arguments: &str) -> String {
     let program = binaries::locate("simulate");
     let output = Command::new(&program).args(arguments.split(' ')).output().unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
     let complaints = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{complaints}{printed}repeat it: {} {arguments}", program.display());
-    printed.lines().next_back().unwrap().to_owned()
+    printed.into_owned()
 }
 
 #[test]
@@ -32,6 +32,13 @@ fn updates_of_jobs_reach_their_agents_through_elections() {
 #[test]
 fn five_nodes_survive_faults_that_need_five() {
     simulate("--workload jobs --kind majorities_ring,bridge,halves");
+}
+
+#[test]
+fn a_training_resumes_and_its_late_saves_are_rejected() {
+    let report = simulate("--workload batch --kind agent_cut,kill_leader,agent_cut");
+    let counts = report.lines().find(|line| line.starts_with("checkpoints")).unwrap();
+    assert!(!counts.contains(" 0 "), "the run has no resume or no late save: {counts}");
 }
 
 #[test]
