@@ -15,6 +15,7 @@
 //!
 //! The checks know nothing of reservations. They see only what was submitted and what runs.
 
+mod array_preemption;
 mod backfill;
 mod sharing;
 

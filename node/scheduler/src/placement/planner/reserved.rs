@@ -52,7 +52,13 @@ use super::{
     },
     decisions::Decisions,
     pipelines::claims,
-    preemption::{holdings::Holdings, preempts_for, rule::gives_way, stopping::reserve_for_preemptions},
+    preemption::{
+        holdings::Holdings,
+        preempts_for,
+        rule::gives_way,
+        stopping::reserve_for_preemptions,
+        tasks::{has_tasks, needed_by_tasks},
+    },
 };
 use crate::placement::{memory::LeaderMemory, order::shares::ShareKey};
 
@@ -127,10 +133,12 @@ pub(crate) struct Reservation {
     pub(crate) job: JobId,
     pub(crate) class: JobClass,
     pub(crate) precedence: Precedence,
-    /// What the job needs on each worker.
+    /// What the job, or each task, needs on a worker.
     pub(crate) footprint: Footprint,
+    /// The worker of each task for which an array has preempted. Otherwise empty.
+    pub(crate) tasks: Vec<WorkerId>,
     /// The reserved workers, each with the free capacity that is withheld from jobs that would run past the expected
-    /// start. Empty while the job waits for a limit or a pool. Only a gang has several.
+    /// start. Empty while the job waits for a limit or a pool. A gang or `tasks` may have several.
     pub(crate) workers: BTreeMap<WorkerId, Capacity>,
     /// The capacity that running attempts will release on each reserved worker by the expected start.
     pub(crate) expected_release: BTreeMap<WorkerId, Capacity>,
@@ -157,6 +165,7 @@ impl Reservation {
             class,
             precedence,
             footprint,
+            tasks: Vec::new(),
             workers: BTreeMap::new(),
             expected_release: BTreeMap::new(),
             admits_fillers: false,
@@ -171,19 +180,34 @@ impl Reservation {
     }
 
     /// Creates a reservation on which no job may backfill. `releasing` is what preempted attempts still hold.
-    /// The job will get that, so only the rest of its needs is withheld from what is free now.
+    /// The job will get that, so only the rest of its needs is withheld from what is free now. For an array, `workers`
+    /// lists the worker of each task.
     pub(crate) fn guaranteed(state: &State, job: &Job, workers: &[WorkerId], releasing: &Holdings) -> Option<Self> {
         let spec = state.spec(job.id)?;
         let footprint = Footprint::of(&spec, state.job_options(job.id));
         let precedence = Precedence::of(state, job, state.queue_position(job, &spec));
-        let withheld = |worker| state.footprint_on(job.id, &spec, worker).minus(&releasing.on_worker(worker));
+
+        let tasks = if has_tasks(state, job.id) { workers.to_vec() } else { Vec::new() };
+        let starts = tasks.len().max(1) as u64;
+        let for_all_starts = |bound: LimitBound| LimitBound {
+            needed: bound.needed.saturating_mul(starts),
+            max_used: bound.max_used.saturating_mul(starts),
+            ..bound
+        };
+
+        let withheld = |worker: WorkerId| {
+            let each = state.footprint_on(job.id, &spec, worker);
+            needed_by_tasks(&tasks, worker, &each).max_each(&each).minus(&releasing.on_worker(worker))
+        };
         let workers: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, withheld(*worker))).collect();
 
         Some(Self {
             eligible: workers.keys().copied().collect(),
             workers,
+            tasks,
             limits: state
                 .limits_on(job)
+                .map(for_all_starts)
                 .map(|bound| (bound, bound.needed.saturating_sub(releasing.of_limit(bound.key))))
                 .collect(),
             is_guaranteed: true,
@@ -210,7 +234,38 @@ impl Reservation {
     }
 
     pub(crate) fn needed_on(&self, state: &State, worker: WorkerId) -> Capacity {
-        self.footprint.on(&state.worker(worker).map(|worker| worker.capacity).unwrap_or_default())
+        self.needed_of_worker(worker, &state.worker(worker).map(|worker| worker.capacity).unwrap_or_default())
+    }
+
+    fn needed_of_worker(&self, worker: WorkerId, capacity: &Capacity) -> Capacity {
+        let each = self.footprint.on(capacity);
+        needed_by_tasks(&self.tasks, worker, &each).max_each(&each)
+    }
+
+    /// What remains reserved for an array's other tasks once one has started on a worker. `None` if there are none.
+    pub(crate) fn after_start(&self, state: &State, started_on: WorkerId) -> Option<Self> {
+        let count = self.tasks.len();
+        if count < 2 {
+            return None;
+        }
+
+        let mut rest = self.clone();
+        let index = self.tasks.iter().position(|worker| *worker == started_on).unwrap_or(count - 1);
+        let worker = rest.tasks.remove(index);
+        let withheld = rest.workers.remove(&worker)?;
+        if rest.tasks.contains(&worker) {
+            let each = self.footprint.on(&state.worker(worker)?.capacity);
+            rest.workers.insert(worker, withheld.minus(&each));
+        }
+        rest.eligible = rest.workers.keys().copied().collect();
+
+        for (bound, withheld) in &mut rest.limits {
+            let each = bound.needed / count as u64;
+            bound.needed -= each;
+            bound.max_used -= bound.max_used / count as u64;
+            *withheld = withheld.saturating_sub(each);
+        }
+        Some(rest)
     }
 
     /// Whether this reservation comes before a job. Under fair share, it comes before the jobs of other queues and
@@ -466,7 +521,7 @@ impl Reservations {
     ) -> Capacity {
         self.binding(Resource::Worker(worker.id), precedence).fold(Capacity::default(), |sum, reservation| {
             let expected = reservation.expected_release.get(&worker.id).copied().unwrap_or_default();
-            sum.plus(&reservation.footprint.on(&worker.capacity).minus(&expected.minus(released)))
+            sum.plus(&reservation.needed_of_worker(worker.id, &worker.capacity).minus(&expected.minus(released)))
         })
     }
 

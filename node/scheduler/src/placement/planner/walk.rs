@@ -323,7 +323,7 @@ impl<'a> Planner<'a> {
         for (_, needed) in held.iter().take(request.demand.machines) {
             self.order.charge(request.job, needed, 1);
         }
-        self.waitlist.started(request.job.id, request.item);
+        self.waitlist.started(request.job.id, request.item, held.first().map(|(worker, _)| *worker));
     }
 
     /// Handles a job that fits on no worker: preempts attempts for it, or else claims a reservation.

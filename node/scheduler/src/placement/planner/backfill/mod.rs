@@ -163,10 +163,16 @@ impl<'a> Waitlist<'a> {
     }
 
     /// Drops the reservation and the record of a job that starts.
-    pub(super) fn started(&mut self, job: JobId, item: QueueItem) {
+    /// An array keeps what is guaranteed to its other tasks.
+    pub(super) fn started(&mut self, job: JobId, item: QueueItem, worker: Option<WorkerId>) {
+        self.blocked.started(item);
+        if let Some(rest) = self.reserved.of(job).and_then(|own| own.after_start(self.cx.state, worker?)) {
+            self.reserved.put(rest);
+            return;
+        }
+
         let had_reservation = self.reserved.of(job).is_some();
         self.reserved.release(job);
-        self.blocked.started(item);
         if had_reservation {
             self.reclaim_for_overdue();
         }

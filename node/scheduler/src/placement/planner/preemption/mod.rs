@@ -8,11 +8,15 @@
 //! 2. [`selection`] chooses which of them to stop, and the workers on which the job will start.
 //! 3. The victims are stopped as for a cancel, and may use their grace period. Meanwhile, the job has a guaranteed
 //!    reservation ([`super::reserved`]), which [`stopping`] derives from the state, also after an election.
+//!
+//! An array repeats the selection for each of its [`tasks`] that may start. It preempts again once all of these victims
+//! have ended.
 
 pub(crate) mod holdings;
 pub(crate) mod rule;
 mod selection;
 pub(super) mod stopping;
+pub(crate) mod tasks;
 pub(crate) mod victims;
 
 use std::collections::BTreeMap;
@@ -24,8 +28,9 @@ use hodei_state::{
 };
 
 use self::{
+    holdings::Holdings,
     rule::{can_await_victims, may_have_victims},
-    selection::Selector,
+    selection::{Selection, Selector},
     victims::Victims,
 };
 use super::{
@@ -34,14 +39,14 @@ use super::{
 };
 use crate::placement::demand::DemandKey;
 
-/// Maximum number of jobs per call for which attempts are preempted.
+/// Maximum number of jobs and tasks per call for which attempts are preempted.
 const MAX_PREEMPTIONS: u32 = 64;
 
 /// The preemptions of one plan.
 #[derive(Default)]
 pub(super) struct Preemption {
     victims: Option<Victims>,
-    /// The number of jobs for which this plan has preempted.
+    /// The number of jobs and tasks for which this plan has preempted.
     served: u32,
     /// For each demand that has found no worker, the last job that has tried.
     unplaced: BTreeMap<DemandKey, Precedence>,
@@ -84,23 +89,61 @@ impl Planner<'_> {
         }
 
         self.waitlist.settle(&self.decisions);
-        let victims = self.preemption.victims.get_or_insert_with(|| Victims::new(cx));
-        let selector = Selector::new(request, victims, &self.fleet, &self.waitlist.reserved, &self.decisions.limits);
-        let selection = selector.select(self.order.shares());
-        self.preemption.held_back = (selection.is_none() && selector.has_met_reservation()).then_some(job.id);
-        let probes = selector.probes();
-        self.fleet.probes += probes;
-        let Some(selection) = selection else { return false };
+        let mut workers = Vec::new();
+        let mut releasing = Holdings::default();
+        // Tasks after the last one with a victim get no guarantee, like jobs that have not preempted.
+        let mut guaranteed_workers = None;
 
-        let (attempts, releasing) = victims.take(&selection.victims);
-        let commands = attempts.into_iter().map(|attempt| Command::Preempt { attempt, for_job: job.id });
-        self.decisions.commands.extend(commands);
-        self.preemption.served += 1;
+        for _ in 0..self.decisions.startable(cx.state, job).min(MAX_PREEMPTIONS - self.preemption.served) {
+            let Some(selection) = self.select_victims(request, &workers) else { break };
+            workers.extend_from_slice(&selection.workers);
+            if !selection.victims.is_empty() {
+                releasing.add(&self.stop_victims(job.id, &selection));
+                guaranteed_workers = Some(workers.len());
+            }
 
-        if let Some(reservation) = Reservation::guaranteed(cx.state, job, &selection.workers, &releasing) {
+            let awaits_pool = selection.workers.is_empty();
+            if awaits_pool || self.decisions.is_full(cx) || self.is_over_budget() {
+                break;
+            }
+        }
+
+        let Some(count) = guaranteed_workers else { return false };
+        if let Some(reservation) = Reservation::guaranteed(cx.state, job, &workers[..count], &releasing) {
             self.waitlist.reserved.put_before_later_jobs(reservation);
         }
         true
+    }
+
+    /// Selects the victims for a job, or for the task that follows those on the workers `earlier_tasks`.
+    fn select_victims(&mut self, request: &Request<'_>, earlier_tasks: &[WorkerId]) -> Option<Selection> {
+        let cx = self.cx;
+        let victims = self.preemption.victims.get_or_insert_with(|| Victims::new(cx));
+        let selector = Selector::new(
+            request,
+            earlier_tasks,
+            victims,
+            &self.fleet,
+            &self.waitlist.reserved,
+            &self.decisions.limits,
+        );
+        let selection = selector.select(self.order.shares());
+
+        self.preemption.held_back = (selection.is_none() && selector.has_met_reservation()).then_some(request.job.id);
+        let probes = selector.probes();
+        self.fleet.probes += probes;
+        selection
+    }
+
+    /// Preempts the selected victims, and returns what they hold.
+    fn stop_victims(&mut self, for_job: JobId, selection: &Selection) -> Holdings {
+        let Some(victims) = &mut self.preemption.victims else { return Holdings::default() };
+        let (attempts, releasing) = victims.take(&selection.victims);
+
+        let commands = attempts.into_iter().map(|attempt| Command::Preempt { attempt, for_job });
+        self.decisions.commands.extend(commands);
+        self.preemption.served += 1;
+        releasing
     }
 }
 

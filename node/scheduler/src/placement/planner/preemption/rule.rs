@@ -46,6 +46,11 @@ impl Preemptible {
         };
         self.priority < waiting.priority() && !has_better_share()
     }
+
+    /// Whether a change of the shares could protect this job from a waiting job.
+    pub(super) fn depends_on_shares(&self, waiting: Precedence) -> bool {
+        self.share_key != waiting.share_key && !gives_way(self.priority, self.is_borrowing, waiting)
+    }
 }
 
 /// Whether a preemptible job is a filler or a borrower that `waiting` can preempt at any time, whatever the shares are.

@@ -19,7 +19,7 @@ use hodei_state::{
     registry::{Capacity, Worker},
 };
 
-use super::{holdings::Holdings, victims::Victims};
+use super::{holdings::Holdings, tasks::needed_by_tasks, victims::Victims};
 use crate::placement::{
     order::shares::Shares,
     planner::{Request, backfill::forecast::is_eligible, fleet::Fleet, limits::PlannedUsage, reserved::Reservations},
@@ -46,6 +46,8 @@ struct Cost {
 
 pub(super) struct Selector<'s, 'a> {
     request: &'s Request<'s>,
+    /// The worker of each task of the same array that has just been served.
+    earlier_tasks: &'s [WorkerId],
     victims: &'s Victims,
     fleet: &'s Fleet<'a>,
     reserved: &'s Reservations,
@@ -58,14 +60,28 @@ pub(super) struct Selector<'s, 'a> {
 impl<'s, 'a> Selector<'s, 'a> {
     pub(super) fn new(
         request: &'s Request<'s>,
+        earlier_tasks: &'s [WorkerId],
         victims: &'s Victims,
         fleet: &'s Fleet<'a>,
         reserved: &'s Reservations,
         planned: &PlannedUsage,
     ) -> Self {
         let state = fleet.cx.state;
-        let limits = state.limits_on(request.job).map(|bound| (bound, planned.counted(state, bound.key))).collect();
-        Self { request, victims, fleet, reserved, limits, probes: Cell::new(0), has_met_reservation: Cell::new(false) }
+        let used = |bound: LimitBound| {
+            let by_earlier_tasks = bound.max_used.saturating_mul(earlier_tasks.len() as u64);
+            planned.counted(state, bound.key).saturating_add(by_earlier_tasks)
+        };
+        let limits = state.limits_on(request.job).map(|bound| (bound, used(bound))).collect();
+        Self {
+            request,
+            earlier_tasks,
+            victims,
+            fleet,
+            reserved,
+            limits,
+            probes: Cell::new(0),
+            has_met_reservation: Cell::new(false),
+        }
     }
 
     /// How many victims and workers were examined, for the plan's work budget.
@@ -78,7 +94,8 @@ impl<'s, 'a> Selector<'s, 'a> {
         self.has_met_reservation.get()
     }
 
-    /// Returns `None` if preemption would not let the job start, or is unnecessary.
+    /// Returns `None` if preemption would not let the job start, or is unnecessary. Only a later task of an array may
+    /// get a selection without victims.
     pub(super) fn select(&self, shares: Option<&Shares<'_>>) -> Option<Selection> {
         let cx = self.fleet.cx;
         if !self.fits_limits(&self.victims.total) {
@@ -97,13 +114,19 @@ impl<'s, 'a> Selector<'s, 'a> {
         let mut candidates: Vec<_> = (0..running.len()).collect();
         candidates.retain(|index| running[*index].yields_to(self.request.precedence, shares));
 
+        // The earlier tasks will change the shares when they start.
+        let is_later_task = !self.earlier_tasks.is_empty();
+        if is_later_task {
+            candidates.retain(|index| !running[*index].job.depends_on_shares(self.request.precedence));
+        }
+
         // One victim may free both a quota and a worker. So also try the victims that hold a full quota on their own.
         let mut in_quota = candidates.clone();
         in_quota.retain(|index| self.holds_full_limit(*index, &Holdings::default()));
 
         let selections = [in_quota, candidates].into_iter().filter_map(|among| self.select_among(&among, machines));
         let best = selections.min_by_key(|selection| self.cost(&selection.victims))?;
-        (!best.victims.is_empty()).then_some(best)
+        (is_later_task || !best.victims.is_empty()).then_some(best)
     }
 
     fn select_among(&self, candidates: &[usize], machines: usize) -> Option<Selection> {
@@ -224,8 +247,9 @@ impl<'s, 'a> Selector<'s, 'a> {
     fn fits_on(&self, worker: &Worker, released: Capacity) -> bool {
         let Request { demand, precedence, .. } = self.request;
         let released = released.plus(&self.victims.stopping.on_worker(worker.id));
-        let free = self.fleet.free_on(worker).plus(&released);
         let needed = demand.needed_on(worker);
+        let taken = needed_by_tasks(self.earlier_tasks, worker.id, &needed);
+        let free = self.fleet.free_on(worker).plus(&released).minus(&taken);
         if !free.can_hold(&needed) {
             return false;
         }
