@@ -101,7 +101,10 @@ async fn an_uploaded_tar_is_listed_and_downloaded() {
     }
     assert_eq!(paths, ["dist", "dist/large", "link", "page.html", "page.html"]);
     let outputs = send(&format!("GET {files}"), "", b"").await.json();
-    assert_eq!(outputs, json!({"items": [], "next_cursor": null, "unfinished": 1, "unsuccessful": 0, "incomplete": 0}));
+    assert_eq!(
+        outputs,
+        json!({"items": [], "attempt": null, "next_cursor": null, "unfinished": 1, "unsuccessful": 0, "incomplete": 0})
+    );
     assert_eq!(send(&format!("GET {files}/download"), "", b"").await.status, 409, "the job has not ended");
 
     let download = format!("{files}/download?inputs=true");
