@@ -2,7 +2,8 @@
 
 use hodei_api_types::{jobfile::units, json::Limit};
 use hodei_proto::v1::{
-    PutLimitRequest, PutResourceLimitRequest, StatusRequest, put_limit_request::Most, put_resource_limit_request::Bound,
+    PutLimitRequest, PutResourceLimitRequest, StatusRequest, User, put_limit_request::Most,
+    put_resource_limit_request::Bound,
 };
 use hodei_state::{borrowing::BORROWING_LEVEL, limit::EACH_USER, timeout::UPDATE_LEVEL};
 
@@ -10,6 +11,7 @@ use super::limit_help;
 use crate::{
     Global,
     exit::{CommandResult, Failure},
+    local_admin::users,
     output,
 };
 
@@ -124,11 +126,34 @@ impl Args {
         }
 
         let has_bound = limit.running.is_some() || !resources.is_empty();
-        if has_bound && let Some(team) = name.strip_prefix("team:") {
+        if has_bound
+            && let Some(team) = name.strip_prefix("team:")
+            && !users(&client).await.is_ok_and(|users| charges_all_members(&users, team))
+        {
             output::note(format_args!(
                 "hodei: this counts only jobs that are charged to {team}; `hodei-node user set USER --team {team}` charges a user's later jobs to it"
             ));
         }
         output::print_value(global.output, &text, &limit, &limit.name)
+    }
+}
+
+/// Whether a team has members, and is the default team of each.
+fn charges_all_members(users: &[User], team: &str) -> bool {
+    let is_member = |user: &&User| user.revoked_at_ms == 0 && user.teams.iter().any(|name| name == team);
+    let mut members = users.iter().filter(is_member).peekable();
+    members.peek().is_some() && members.all(|user| user.default_team == team)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_members_need_to_be_charged() {
+        let member = |team: &str| User { teams: vec!["web".into()], default_team: team.into(), ..User::default() };
+        assert!(charges_all_members(&[member("web"), User::default()], "web"));
+        assert!(!charges_all_members(&[member("web"), member("")], "web"));
+        assert!(!charges_all_members(&[], "web"));
     }
 }
