@@ -55,6 +55,7 @@ impl Output for JobDetails {
                 job.spec.iter().filter(|spec| spec.machines > 0).map(|spec| spec.machines.to_string()).collect(),
             ),
             ("exclusive", job.spec.iter().filter(|spec| spec.exclusive).map(|_| "yes").collect()),
+            ("+preempted", spent_preemptions_text(job).unwrap_or_default()),
             ("notify", job.spec.as_ref().map(|spec| spec.notify.clone()).unwrap_or_default()),
             ("tasks", job.array.as_ref().map(|array| super::array::counts(array).to_string()).unwrap_or_default()),
             ("task", job.task.as_ref().map(|task| format!("{} of {}", task.number, task.array_id)).unwrap_or_default()),
@@ -134,6 +135,14 @@ fn timeout_text(job: &Job, time_left_ms: Option<u64>) -> Option<String> {
     let source = if job.default_timeout_ms > 0 { " (from its limits)" } else { "" };
     let left = time_left_ms.map(|ms| format!(", {} left", duration_text(ms))).unwrap_or_default();
     Some(format!("{timeout}{source}{left}"))
+}
+
+/// Says that a job has used up its preemptions. `None` if it has not.
+fn spent_preemptions_text(job: &Job) -> Option<String> {
+    let spec = job.spec.as_ref().filter(|spec| spec.preemptible)?;
+    let max = spec.retry.as_ref()?.preemption?;
+    let used = job.retries_used.as_ref()?.preemption;
+    (used >= max).then(|| format!("{used} of {max} times (--retry-preemption), so it is no longer preemptible"))
 }
 
 fn team(job: &Job) -> Option<String> {
@@ -308,6 +317,22 @@ mod tests {
 
     use super::*;
     use hodei_api_types::jobfile;
+
+    #[test]
+    fn a_job_says_when_it_is_no_longer_preemptible() {
+        use hodei_proto::v1::{RetriesUsed, Retry};
+
+        let text = |preemption| {
+            let mut job = Job::default();
+            let spec = job.spec.get_or_insert_default();
+            spec.preemptible = true;
+            spec.retry = Some(Retry { preemption: Some(3), ..Retry::default() });
+            job.retries_used = Some(RetriesUsed { preemption, ..RetriesUsed::default() });
+            spent_preemptions_text(&job)
+        };
+        assert_eq!(text(2), None);
+        assert!(text(3).unwrap().ends_with("no longer preemptible"));
+    }
 
     #[test]
     fn a_command_can_be_copied() {
