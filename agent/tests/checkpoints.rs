@@ -111,6 +111,20 @@ async fn new_content_is_saved_at_the_end_only_after_a_clean_exit() {
 }
 
 #[tokio::test]
+async fn the_default_shell_awaits_the_last_save_and_runs_no_further_command() {
+    let world = World::new();
+    for (shebang, code, saved) in [("", 0, "a: last"), ("", 1, ""), ("#!/bin/sh\n", 0, "")] {
+        let program = SAVES_ON_SIGTERM.replace("exit 0", &format!("exit {code}"));
+        let key = world.cluster.run(job(&format!("{shebang}sh -c \"{program}\"; echo next >ckpt/a"))).await;
+        world.until_logged(key, "ready").await;
+
+        world.stop(key, DRAINED).await;
+        assert_eq!(world.final_checkpoints(key).await.concat(), saved, "{shebang}{code}");
+        assert_ne!(world.end(key).await.0, "exited");
+    }
+}
+
+#[tokio::test]
 async fn periodic_saves_take_only_complete_content() {
     let world = World::new();
     let cluster = &world.cluster;

@@ -466,7 +466,7 @@ impl Plan {
         let program = match self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref()) {
             Some(Kind::Shell(shell)) => shell.cmd.clone(),
             Some(Kind::Script(script)) => {
-                let words = script::interpreter(&script::text(script, |name| find(name).ok()));
+                let words = script::interpreter(&script::text(script, self.has_checkpoint(), |name| find(name).ok()));
                 script::without_env(&words).unwrap_or(&words).first().cloned().unwrap_or_default()
             }
             None => String::new(),
@@ -508,7 +508,9 @@ impl Plan {
                 slurm::main_process(&self.write_script(&script.content, ids)?)
             }
             Some(Kind::Script(script)) => {
-                let text = script::text(script, |name| find(name, path).ok().filter(|found| found.is_absolute()));
+                let text = script::text(script, self.has_checkpoint(), |name| {
+                    find(name, path).ok().filter(|found| found.is_absolute())
+                });
                 let file = self.write_script(script::file(script, &text), ids)?;
 
                 // The program is the interpreter in the script's `#!` line, and the script file is its last argument.
@@ -556,6 +558,10 @@ impl Plan {
 
         let words = [c_string("hodei-agent")?, c_string(interactive::COMMAND)?, c_string(settings)?, program];
         Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
+    }
+
+    fn has_checkpoint(&self) -> bool {
+        self.job.spec.files.as_ref().is_some_and(|files| !files.checkpoint.is_empty())
     }
 
     fn write_script(&self, text: &str, user: Option<&User>) -> Result<PathBuf, StartError> {

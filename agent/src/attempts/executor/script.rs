@@ -13,6 +13,9 @@ pub const NAME: &str = ".hodei-script";
 const BASH: &str = "/bin/bash";
 /// Strict mode for sh. Some versions do not know `pipefail` and would exit.
 const STRICT_SH: &str = "set -eu; if (set -o pipefail) 2>/dev/null; then set -o pipefail; fi";
+/// Makes the shell outlive SIGTERM until the running command has ended, and then exit with that command's code. A
+/// script's own trap replaces this one.
+const AWAIT_COMMAND: &str = "trap 'exit $?' TERM; ";
 /// Expressions with which a script can refer to its own file.
 const SELF_REFERENCES: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "argv[0]"];
 /// How many bytes of a file the kernel reads to find the interpreter.
@@ -20,15 +23,18 @@ const MAX_SHEBANG_BYTES: usize = 256;
 
 /// Returns the script with a `#!` line. The default interpreter is bash in strict mode. Many small images have no bash;
 /// the script then runs in sh, with the strict options that it supports. `find` resolves a program's path.
+///
+/// A job's last checkpoint counts only after exit code 0, so the default shell of such a job must not die of SIGTERM.
 #[must_use]
-pub fn text(script: &Script, find: impl Fn(&str) -> Option<PathBuf>) -> String {
+pub fn text(script: &Script, has_checkpoint: bool, find: impl Fn(&str) -> Option<PathBuf>) -> String {
     let content = &script.content;
+    let trap = if has_checkpoint { AWAIT_COMMAND } else { "" };
     let first = |names: [&str; 2]| names.into_iter().find_map(&find).map(|path| path.display().to_string());
     match script.interpreter.trim() {
         "" if content.starts_with("#!") => content.clone(),
         "" => match (first([BASH, "bash"]), first(["/bin/sh", "sh"])) {
-            (None, Some(sh)) => format!("#!{sh}\n{STRICT_SH}; {content}"),
-            (bash, _) => format!("#!{}\nset -euo pipefail; {content}", bash.as_deref().unwrap_or(BASH)),
+            (None, Some(sh)) => format!("#!{sh}\n{STRICT_SH}; {trap}{content}"),
+            (bash, _) => format!("#!{}\nset -euo pipefail; {trap}{content}", bash.as_deref().unwrap_or(BASH)),
         },
         interpreter if interpreter.starts_with('/') => format!("#!{interpreter}\n{content}"),
         interpreter => format!("#!/usr/bin/env {interpreter}\n{content}"),
@@ -74,7 +80,7 @@ mod tests {
     #[test]
     fn the_interpreter_comes_first() {
         let text = |interpreter: &str, content: &str| {
-            text(&Script { interpreter: interpreter.into(), content: content.into() }, |name| Some(name.into()))
+            text(&Script { interpreter: interpreter.into(), content: content.into() }, false, |name| Some(name.into()))
         };
         assert_eq!(text("", "echo"), "#!/bin/bash\nset -euo pipefail; echo");
         assert_eq!(text("", "#!/bin/sh\necho"), "#!/bin/sh\necho");
@@ -86,7 +92,7 @@ mod tests {
     fn the_lines_of_a_script_keep_their_numbers() {
         let file = |interpreter: &str, content: &str| {
             let script = Script { interpreter: interpreter.into(), content: content.into() };
-            file(&script, &text(&script, |name| Some(name.into()))).to_owned()
+            file(&script, &text(&script, false, |name| Some(name.into()))).to_owned()
         };
         assert_eq!(file("", "a\nb"), "set -euo pipefail; a\nb");
         assert_eq!(file("python3", "a\nb"), "a\nb");
@@ -98,7 +104,11 @@ mod tests {
     fn where_there_is_no_bash_sh_runs_the_script() {
         let begins = |there: &[&str]| {
             let find = |name: &str| there.iter().find(|path| path.ends_with(name)).map(PathBuf::from);
-            text(&Script { content: "echo".into(), ..Script::default() }, find).lines().next().unwrap().to_owned()
+            text(&Script { content: "echo".into(), ..Script::default() }, false, find)
+                .lines()
+                .next()
+                .unwrap()
+                .to_owned()
         };
         assert_eq!(begins(&["/bin/sh", "/bin/bash"]), "#!/bin/bash");
         assert_eq!(begins(&["/bin/sh", "/usr/local/bin/bash"]), "#!/usr/local/bin/bash");
