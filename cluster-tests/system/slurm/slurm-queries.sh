@@ -138,6 +138,9 @@ test_changes() {
   array=$(submit -J ranges --array 1-6%1 --wrap 'sleep 900')
   wait_for "the first task" prints R squeue -h -j "${array}_1" -o %t
   expect "a task's own number" "${array}_1" "$(squeue -h -o %i -j "$(state "${array}_1" jobidraw)")"
+  scontrol update "JobId=$array" TimeLimit=20
+  scontrol update "JobId=${array}_1" TimeLimit+=5
+  expect "each task's time limit" "20:00 25:00" "$(squeue -h -j "$array" -o %l | xargs)"
   scancel "${array}_[2-3,5]"
   expect "the other tasks" "${array}_[4,6%1] ${array}_1" "$(squeue -h -j "$array" -o %i | xargs)"
   scancel --state PENDING --name ranges

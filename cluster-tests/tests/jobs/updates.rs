@@ -30,6 +30,22 @@ async fn a_user_extends_a_job_through_a_follower_unless_its_worker_is_reserved()
 }
 
 #[tokio::test]
+async fn the_update_of_an_array_counts_the_tasks_that_keep_their_timeout() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let cli = cluster.cli();
+    let array = cluster.submit(&["--array", "1-2", "--max-parallel", "1", "--timeout", "1h"], &["sleep", "600"]).await;
+    cluster.wait_state(&array, "Running").await;
+
+    let first = cli.run(&["job", "update", &array, "--timeout", "2h"]).await;
+    assert!(first.stderr.contains("1 started task keeps its old values"), "{}", first.stderr);
+
+    cli.ok(&["job", "update", &array, "--task", "1", "--timeout", "2h"]).await;
+    let second = cli.run(&["job", "update", &array, "--timeout", "2h"]).await;
+    assert!(!second.stderr.contains("old values"), "{}", second.stderr);
+}
+
+#[tokio::test]
 async fn whoever_follows_a_job_is_told_that_it_starts_again() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;

@@ -7,6 +7,7 @@ use hodei_proto::v1::{Position, UpdateJobRequest, UpdateJobResponse};
 use hodei_state::{
     State,
     access::OwnedObject,
+    array::task_id,
     command::{Clearance, Command, SetPriority, UpdateJob},
     extensions::Extensions,
     ids::JobId,
@@ -38,7 +39,8 @@ impl Jobs {
         let (outcome, position) = call.commit(&self.handle, command).await?;
 
         let changed = outcome != Outcome::Unchanged;
-        let warnings = self.update_warnings(job, position).await;
+        let mut warnings = self.update_warnings(job, position).await;
+        warnings.extend(started_tasks_warning(&self.handle.inspect(State::clone), job, &request));
         Ok(UpdateJobResponse { id: job.to_string(), changed, position: Some(position), warnings })
     }
 
@@ -84,4 +86,27 @@ impl Jobs {
         });
         misfit.into_iter().chain(over_limit).collect()
     }
+}
+
+/// Warns if started tasks lack the values that their array has just got.
+fn started_tasks_warning(state: &State, job: JobId, request: &UpdateJobRequest) -> Option<String> {
+    let array = state.array(job).filter(|array| !array.is_gang())?;
+    let timeout_ms = state.timeout_ms(job);
+    let resources = state.spec(job)?.resources;
+    let sets_resources = request.cpu_millis.is_some() || request.memory_mb.is_some() || request.gpu.is_some();
+    let keeps_timeout = |task: JobId| request.timeout_ms.is_some() && state.timeout_ms(task) != timeout_ms;
+    let keeps_resources =
+        |task: JobId| sets_resources && state.spec(task).is_some_and(|spec| spec.resources != resources);
+
+    let count = (0..array.next_position)
+        .filter_map(|position| state.job(task_id(job, array.number(position)?)))
+        .filter(|task| !task.state.is_terminal() && (keeps_timeout(task.id) || keeps_resources(task.id)))
+        .count();
+    let subject = match count {
+        0 => return None,
+        1 => "1 started task keeps its".to_owned(),
+        _ => format!("{count} started tasks keep their"),
+    };
+    let caveat = if sets_resources { ", but not a running task's resources" } else { "" };
+    Some(format!("{subject} old values; `job update {job} --task N` changes them{caveat}"))
 }

@@ -32,6 +32,8 @@ pub struct Translator {
     now_ms: i64,
     uids: HashMap<String, Option<u32>>,
     pub workers: HashMap<String, Worker>,
+    /// The time limits of started tasks in seconds, by job id. After an update, they may differ from their array's.
+    pub task_limits: HashMap<String, u64>,
 }
 
 /// The execution state that jobs and array tasks have in common.
@@ -108,6 +110,7 @@ impl Translator {
             now_ms: Timestamp::now().as_millisecond(),
             uids: HashMap::new(),
             workers: HashMap::new(),
+            task_limits: HashMap::new(),
         }
     }
 
@@ -149,7 +152,7 @@ impl Translator {
             partition: first_non_empty(&[&spec.queue, partition]).to_owned(),
             priority: spec.priority.into(),
             submitted_at: job.submitted_at_ms / 1_000,
-            limit_seconds: limit_seconds(spec).max(job.default_timeout_ms.div_ceil(1_000)),
+            limit_seconds: limit_seconds(job),
             nodes,
             cpus,
             tasks,
@@ -221,6 +224,7 @@ impl Translator {
         let task_row = |task: &Task| Row {
             number: of_task(number, task.number, last),
             array: Some(Array::task(number.into(), task.number)),
+            limit_seconds: self.task_limits.get(&task.job_id).copied().unwrap_or(common.limit_seconds),
             ..self.row(common.clone(), job, &Progress::of_task(task, job))
         };
         let mut rows: Vec<_> = tasks.iter().filter(has_started).map(task_row).collect();
@@ -302,7 +306,11 @@ fn max_parallel(job: &Job) -> u32 {
 
 /// The job's time limit as Slurm shows it. For old agents, `sbatch` may add a few seconds to the timeout of a job that
 /// can requeue itself. Rounding down to whole minutes restores the limit that the user gave.
-fn limit_seconds(spec: &JobSpec) -> u64 {
+pub fn limit_seconds(job: &Job) -> u64 {
+    let Some(spec) = job.spec.as_ref().filter(|spec| spec.timeout_ms > 0) else {
+        return job.default_timeout_ms.div_ceil(1_000);
+    };
+
     let seconds = spec.timeout_ms.div_ceil(1_000);
     let requeues = spec.retry.as_ref().is_some_and(|retry| retry.exit_codes == [REQUEUE_CODE]);
     if requeues && seconds > 60 { seconds - seconds % 60 } else { seconds }

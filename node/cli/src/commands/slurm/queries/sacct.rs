@@ -40,7 +40,12 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     }
 
     query.filter.only_mine &= !Uid::current().is_root();
-    let scope = Scope { filter: &query.filter, ended_since: Some(query.since), has_details: query.needs_details() };
+    let scope = Scope {
+        filter: &query.filter,
+        ended_since: Some(query.since),
+        has_details: query.needs_details(),
+        has_task_limits: false,
+    };
     let rows = table::rows(global, scope).await?;
     print(|clock| Ok(query.render(&rows, clock)))
 }

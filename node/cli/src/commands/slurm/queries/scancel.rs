@@ -34,7 +34,9 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     }
 
     let Request { filter, signal, is_verbose } = Request::parse(words).map_err(Failure::bad_input)?;
-    let entries = table::read(global, Scope { filter: &filter, ended_since: None, has_details: false }).await?;
+    let entries =
+        table::read(global, Scope { filter: &filter, ended_since: None, has_details: false, has_task_limits: false })
+            .await?;
     let (targets, missing) = targets::select(&entries, &filter)?;
     // As in Slurm, an unknown or ended job does not make the command fail.
     if is_verbose {

@@ -132,7 +132,12 @@ async fn show(global: &Global, subject: &str, is_one_line: bool) -> CommandResul
 async fn show_jobs(global: &Global, ids: &str, layout: impl Fn(String) -> String) -> CommandResult {
     let filter = Filter { jobs: JobRef::list(ids).map_err(Failure::bad_input)?, ..Filter::default() };
     let now = Timestamp::now().as_second();
-    let scope = Scope { filter: &filter, ended_since: Some(now - MIN_JOB_AGE_SECONDS), has_details: true };
+    let scope = Scope {
+        filter: &filter,
+        ended_since: Some(now - MIN_JOB_AGE_SECONDS),
+        has_details: true,
+        has_task_limits: true,
+    };
     let all_rows = table::rows(global, scope).await?;
     let rows = filter.select(all_rows.iter().filter(|row| !row.is_forgotten(now)));
 
@@ -169,7 +174,9 @@ async fn read_named(global: &Global, words: &[String]) -> Result<(Filter, Vec<En
         return Err(Failure::bad_input("expected job ids"));
     }
 
-    let entries = table::read(global, Scope { filter: &filter, ended_since: None, has_details: false }).await?;
+    let entries =
+        table::read(global, Scope { filter: &filter, ended_since: None, has_details: false, has_task_limits: false })
+            .await?;
     Ok((filter, entries))
 }
 
@@ -233,7 +240,7 @@ async fn update(global: &Global, words: &[String]) -> CommandResult {
     let mut errors: Vec<_> = missing.iter().map(|number| format!("{INVALID_JOB} for job {number}")).collect();
 
     let client = global.client()?;
-    for Target { id, selector, .. } in targets {
+    for (update, Target { id, selector, .. }) in update.steps(&entries, targets) {
         match update.apply(&client, selector).await {
             Err(failure) if failure.exit == code::UNREACHABLE => return Err(failure),
             Err(failure) => errors.push(format!("job {id}: {failure}")),

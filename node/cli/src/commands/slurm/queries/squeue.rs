@@ -41,11 +41,14 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
         return result;
     }
 
-    let query = Query::parse(&with_variables(&VARIABLES, words)).map_err(Failure::bad_input)?;
+    let words = with_variables(&VARIABLES, words);
+    let query = Query::parse(&words).map_err(Failure::bad_input)?;
     // If job ids are given, also read recently ended jobs. They are not shown, but must not be reported as invalid ids.
     let needs_ended = !query.jobs().is_empty() || query.filter.states.iter().flatten().any(|state| state.has_ended());
     let ended_since = needs_ended.then(|| Timestamp::now().as_second() - MIN_JOB_AGE_SECONDS);
-    let scope = Scope { filter: &query.filter, ended_since, has_details: query.needs_details() };
+    // The default format shows no time limit.
+    let has_task_limits = !words.is_empty();
+    let scope = Scope { filter: &query.filter, ended_since, has_details: query.needs_details(), has_task_limits };
 
     let rows = table::rows(global, scope).await?;
     print(|clock| query.render(&rows, clock)).or_else(report_invalid_job)

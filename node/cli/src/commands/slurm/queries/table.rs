@@ -18,7 +18,7 @@ use hodei_slurm::{
     row::Row,
 };
 
-use super::rows::{Translator, is_gang, task_numbers};
+use super::rows::{Translator, is_gang, limit_seconds, task_numbers};
 use crate::{
     Global,
     client::Client,
@@ -41,6 +41,8 @@ pub struct Scope<'a> {
     /// Include jobs that have ended since this time, in Unix seconds. With `None`, no ended jobs are needed.
     pub ended_since: Option<i64>,
     pub has_details: bool,
+    /// Read the time limit of each live task, which takes a request per task.
+    pub has_task_limits: bool,
 }
 
 /// A job or a whole array.
@@ -82,6 +84,9 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
     let job_workers = jobs.iter().map(|(_, job)| job.worker_id.as_str());
     let ids = job_workers.chain(tasks.iter().flatten().map(|task| task.worker_id.as_str()));
     translator.workers = workers(client, ids.filter(|id| !id.is_empty()).collect()).await?;
+    if scope.has_task_limits {
+        translator.task_limits = task_limits(client, &tasks).await?;
+    }
 
     let mut entries = Vec::with_capacity(jobs.len());
     for ((common, job), job_tasks) in jobs.into_iter().zip(tasks) {
@@ -225,6 +230,23 @@ async fn tasks(client: &Client, job: &Job, scope: Scope<'_>) -> Result<Vec<Task>
             return Ok(tasks);
         }
         request.page_token = page.next_page_token;
+    }
+}
+
+/// Reads the time limits of the tasks that have started and not ended, by job id.
+async fn task_limits(client: &Client, tasks: &[Vec<Task>]) -> Result<HashMap<String, u64>, Failure> {
+    let live = tasks.iter().flatten().filter(|task| !task.job_id.is_empty() && LIVE_STATES.contains(&task.state()));
+    let requests: Vec<_> = live.map(|task| task_limit(client, &task.job_id)).collect();
+    let limits: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await?;
+    Ok(limits.into_iter().flatten().collect())
+}
+
+async fn task_limit(client: &Client, id: &str) -> Result<Option<(String, u64)>, Failure> {
+    let job = Some(JobSelector { text: id.to_owned() });
+    match client.read(&GetJobRequest { job, brief: true, ..Default::default() }).await {
+        Ok(answer) => Ok(answer.job.map(|job| (id.to_owned(), limit_seconds(&job)))),
+        Err(failure) if failure.code == UNKNOWN_JOB => Ok(None),
+        Err(failure) => Err(failure),
     }
 }
 

@@ -79,6 +79,12 @@ fn references_to(entry: &Entry, rows: &[&Row], filters_by_number: &HashMap<u64, 
     numbers.iter().filter_map(|number| filters_by_number.get(number)).flat_map(|filter| filter.jobs.clone()).collect()
 }
 
+/// The tasks of an array that have started and not ended.
+pub fn started_tasks(entry: &Entry) -> Vec<Target> {
+    let is_started = |row: &&Row| !row.state.has_ended() && row.array.as_ref().is_some_and(|array| !array.is_range);
+    entry.rows.iter().filter(is_started).flat_map(|row| tasks(entry, row)).collect()
+}
+
 fn tasks<'a>(entry: &'a Entry, row: &'a Row) -> impl Iterator<Item = Target> + 'a {
     row.array.iter().flat_map(|array| &array.tasks).map(|task| Target {
         id: format!("{}_{task}", entry.number),

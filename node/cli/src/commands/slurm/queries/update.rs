@@ -4,6 +4,10 @@ use hodei_api_types::summary::timeout_ms;
 use hodei_proto::v1::{JobSelector, UpdateJobRequest};
 use hodei_slurm::values;
 
+use super::{
+    table::Entry,
+    targets::{Target, started_tasks},
+};
 use crate::{client::Client, commands::job::get::get, exit::Failure, output};
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -47,6 +51,23 @@ impl Update {
             return Err("expected TimeLimit or ArrayTaskThrottle".to_owned());
         }
         Ok(update)
+    }
+
+    /// The update of each job. As in Slurm, an array's time limit also reaches its started tasks. They come first, so
+    /// that the array's update warns of any task that has started in between.
+    pub fn steps(&self, entries: &[Entry], targets: Vec<Target>) -> Vec<(Self, Target)> {
+        let step = |throttle| Self { jobs: Vec::new(), time_limit: self.time_limit, throttle };
+
+        let mut steps = Vec::new();
+        for target in targets {
+            if self.time_limit.is_some()
+                && let Some(entry) = entries.iter().find(|entry| entry.id == target.selector)
+            {
+                steps.extend(started_tasks(entry).into_iter().map(|task| (step(None), task)));
+            }
+            steps.push((step(self.throttle), target));
+        }
+        steps
     }
 
     /// Updates one job. The request has an absolute timeout, so repeating it after an election adds no time twice.
