@@ -75,10 +75,17 @@ fn checkpoint_text(job: &v1::Job, now_ms: i64) -> Option<String> {
     let status = match job.checkpoints.iter().find(|checkpoint| !checkpoint.lost) {
         Some(checkpoint) => {
             let age_ms = u64::try_from(now_ms - checkpoint.saved_at_ms).unwrap_or(0);
-            let mib = checkpoint.bundle.as_ref()?.unpacked.div_ceil(1 << 20);
-            format!("saved {} ago ({})", duration_text(age_ms), size_text(mib))
+            let size = match checkpoint.bundle.as_ref()?.unpacked {
+                bytes if bytes < (1 << 10) => format!("{bytes} B"),
+                bytes if bytes < (1 << 20) => format!("{} KiB", bytes >> 10),
+                bytes => size_text(bytes.div_ceil(1 << 20)),
+            };
+            format!("saved {} ago ({size})", duration_text(age_ms))
         }
         None if spec.array.is_some() => "one for each task".to_owned(),
+        None if job.checkpoints.is_empty() && job.attempt > 1 => {
+            format!("not saved; see the log of attempt {}", job.attempt - 1)
+        }
         None if job.checkpoints.is_empty() => "not saved".to_owned(),
         None => "lost".to_owned(),
     };

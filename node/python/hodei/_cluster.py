@@ -140,7 +140,7 @@ class Cluster:
         """The job with this id, or your newest one with this name. If you have none, it is another user's, with a warning."""
         return Job(self._connection, _jobs.find(self._connection, "job", name))
 
-    def jobs(self, name: str | None = None, *, since: datetime | timedelta | None = None) -> Iterator[Job]:
+    def jobs(self, name: str | None = None, *, since: datetime | timedelta | str | None = None) -> Iterator[Job]:
         """The jobs of all users, newest first. `name` is a glob, and `since` the earliest submission, or how long ago that was."""
         return _jobs.search(self._connection, name, since)
 

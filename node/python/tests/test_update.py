@@ -21,6 +21,8 @@ def test_a_job_is_corrected_extended_and_found(cluster: hodei.Cluster) -> None:
     assert job.update(timeout="none").time_left is None
 
     assert [found.id for found in cluster.jobs("oversized-?", since=timedelta(hours=1))] == [job.id]
+    for since in ("7d", "2020-01-31", "2020-01-31T12:00:00Z"):
+        assert [found.id for found in cluster.jobs("oversized-?", since=since)] == [job.id]
     assert not list(cluster.jobs("oversized*", since=datetime.now(timezone.utc) + timedelta(hours=1)))
     job.cancel()
 

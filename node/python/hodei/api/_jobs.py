@@ -2,6 +2,7 @@
 
 import base64
 import math
+import re
 import time
 import uuid
 from abc import ABC, abstractmethod
@@ -462,12 +463,25 @@ def find(connection: Connection, noun: str, name: str) -> Json:
     raise NotFound(f"no {noun} named {name!r}", code=f"unknown_{noun}")
 
 
-def search(connection: Connection, name: str | None, since: datetime | timedelta | None) -> Iterator[Job]:
+def search(connection: Connection, name: str | None, since: datetime | timedelta | str | None) -> Iterator[Job]:
     query = {"name_pattern": name} if name else {}
+    if isinstance(since, str):
+        since = _parse_since(since)
     if since is not None:
         start = datetime.now(timezone.utc) - since if isinstance(since, timedelta) else since
         query["since"] = start.astimezone(timezone.utc).isoformat()
     return (Job(connection, info) for info in connection.pages("/jobs", **query))
+
+
+def _parse_since(text: str) -> datetime | timedelta:
+    if (seconds := _options.parse_seconds(text)) is not None:
+        return timedelta(seconds=seconds)
+
+    try:
+        start = datetime.fromisoformat(re.sub("Z$", "+00:00", text))
+    except ValueError:
+        raise ValueError("since: expected a time ago such as '7d', or a date such as '2026-01-31'") from None
+    return start if start.tzinfo else start.replace(tzinfo=timezone.utc)
 
 
 def try_to_cancel(connection: Connection, noun: str, id: str, patience: float = CANCEL_TIMEOUT) -> None:

@@ -14,6 +14,8 @@ from ._target import StrPath
 Sendable = StrPath | ModuleType
 Notify = bool | Literal["always", "failure"] | None
 
+SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+
 # The options that are fields of `resources`.
 RESOURCES = {"cpu": "cpu_cores", "memory": "memory_mb", "gpu": "gpu"}
 
@@ -108,6 +110,13 @@ def duration(value: float | timedelta | str | None) -> str | None:
         return value
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     return f"{round(seconds * 1000)}ms"
+
+
+def parse_seconds(text: str) -> float | None:
+    """The seconds of a duration such as `1h 30m`, or None if the text is no duration."""
+    if not re.fullmatch(r"(\d+(\.\d+)?(ms|[smhd]) ?)+", text):
+        return None
+    return sum(float(number) * SECONDS[unit] for number, unit in re.findall(r"([\d.]+)([a-z]+)", text))
 
 
 def job_file(options: JobOptions, base: Json | None = None) -> Json:

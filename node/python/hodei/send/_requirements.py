@@ -27,7 +27,6 @@ else:
 
 DEFAULT_SETUP_TIMEOUT = 1800.0
 EXPORT_TIMEOUT = 120.0
-SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
 PROJECT_FILE = re.compile(r"(?P<path>(.*[/\\])?(uv\.lock|pyproject\.toml))(\[(?P<extras>.*)\])?")
 INCLUDE = re.compile(r"(?P<option>--requirement|--constraint|-r|-c)[\s=]*(?P<quote>['\"]?)(?P<path>.+)(?P=quote)")
 NAME = re.compile(r"\s*(?P<name>[\w.-]*)\s*(\[(?P<extras>[^]]*)\])?")
@@ -65,9 +64,9 @@ def builds_unsent_directory(packages: Packages) -> bool:
 def setup_seconds(given: object) -> float:
     if isinstance(given, timedelta):
         given = given.total_seconds()
-    elif isinstance(given, str) and re.fullmatch(r"(\d+(\.\d+)?(ms|[smhd]) ?)+", given):
-        given = sum(float(number) * SECONDS[unit] for number, unit in re.findall(r"([\d.]+)([a-z]+)", given))
-    if given is not None and not (isinstance(given, int | float) and 0 < given <= 7 * SECONDS["d"]):
+    elif isinstance(given, str) and (seconds := _options.parse_seconds(given)):
+        given = seconds
+    if given is not None and not (isinstance(given, int | float) and 0 < given <= 7 * _options.SECONDS["d"]):
         raise ValueError("setup_timeout: expected seconds, a timedelta or a string such as '30m', above zero and at most 7 days")
     return float(given or DEFAULT_SETUP_TIMEOUT)
 

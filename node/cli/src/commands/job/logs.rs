@@ -60,16 +60,18 @@ pub struct Args {
     since: Option<i64>,
 }
 
-/// Parses a time to Unix milliseconds.
+/// Parses a time to Unix milliseconds. A day means its start in UTC.
 pub fn past_time(text: &str) -> Result<i64, String> {
-    let expected = || "expected a time ago such as 10m, or a date such as 2026-01-31T12:00:00Z".to_owned();
+    let expected =
+        || "expected a time ago such as 10m, or a date such as 2026-01-31 or 2026-01-31T12:00:00Z".to_owned();
     if let Ok(ms) = units::duration_ms(text) {
         let ago = i64::try_from(ms).map_err(|_| expected())?;
         return Ok((clock::unix_seconds() * 1_000).saturating_sub(ago).max(1));
     }
 
+    let text = if text.contains(':') { text.to_owned() } else { format!("{text}T00:00:00Z") };
     let at =
-        time::OffsetDateTime::parse(text, &time::format_description::well_known::Rfc3339).map_err(|_| expected())?;
+        time::OffsetDateTime::parse(&text, &time::format_description::well_known::Rfc3339).map_err(|_| expected())?;
     i64::try_from(at.unix_timestamp_nanos() / 1_000_000).map_err(|_| expected())
 }
 
@@ -221,6 +223,12 @@ mod tests {
 
     fn reason(kind: &str, message: &str) -> Option<Reason> {
         Some(Reason { kind: kind.into(), message: message.into(), exit_code: Some(0), ..Reason::default() })
+    }
+
+    #[test]
+    fn a_day_means_its_start_in_utc() {
+        assert_eq!(past_time("1970-01-02"), Ok(86_400_000));
+        assert!(past_time("1970-02-30").is_err());
     }
 
     #[test]

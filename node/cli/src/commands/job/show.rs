@@ -47,7 +47,7 @@ impl Output for JobDetails {
             ("+reason", summary.reason),
             ("host", summary.host),
             ("+duration", summary.duration_ms.map(duration_text).unwrap_or_default()),
-            ("+timeout", timeout_text(job, summary.time_left_ms).unwrap_or_default()),
+            ("timeout", timeout_text(job, summary.time_left_ms).unwrap_or_default()),
             ("requested", summary.requested),
             (if summary.live.is_some() { "using" } else { "+used" }, summary.used),
             (
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_terminal_shows_the_time_left() {
+    fn only_a_piped_list_omits_the_time_left() {
         let job = Job {
             spec: Some(JobSpec { timeout_ms: 17 * 3_600_000, ..JobSpec::default() }),
             summary: Some(Box::new(JobSummary { time_left_ms: Some(3_900_000), ..JobSummary::default() })),
@@ -360,6 +360,6 @@ mod tests {
 
         let shown = output::as_on_terminal(tables);
         assert!(shown.contains("17h, 1h 05m left") && shown.contains("LEFT"), "{shown}");
-        assert!(!tables().contains("1h 05m"));
+        assert!(tables().contains("17h, 1h 05m left") && !tables().contains("LEFT"));
     }
 }
