@@ -203,6 +203,12 @@ impl Query {
         self.format.columns.iter().any(|column| DETAILS.contains(&column.field.name))
     }
 
+    /// Whether the query shows a field that depends on the time limit.
+    #[must_use]
+    pub fn shows_limits(&self) -> bool {
+        self.format.columns.iter().any(|column| ["timelimit", "timeleft", "endtime"].contains(&column.field.name))
+    }
+
     /// Renders the output. `rows` must be in submission order.
     ///
     /// # Errors
