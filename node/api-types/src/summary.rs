@@ -92,12 +92,6 @@ fn checkpoint_text(job: &v1::Job, now_ms: i64) -> Option<String> {
     Some(format!("{directory}, {status}"))
 }
 
-/// The timeout that applies to a job: its own, or else the default of its limits.
-#[must_use]
-pub fn timeout_ms(job: &v1::Job) -> Option<u64> {
-    [job.spec.as_ref()?.timeout_ms, job.default_timeout_ms].into_iter().find(|ms| *ms > 0)
-}
-
 fn array_limit(job: &v1::Job) -> Option<String> {
     let max_parallel = job.spec.as_ref()?.array.as_ref()?.max_parallel;
     array_limit_text(max_parallel, job.array.as_ref()?.open)

@@ -91,7 +91,7 @@ view! {
         /// The values that the job wrote for later jobs of its pipeline.
         pub values: BTreeMap<String, String>,
         /// The timeout that applies: that of `spec`, or else the default of the job's limits.
-        pub timeout: Option<String> = crate::summary::timeout_ms(job).and_then(super::spec::duration),
+        pub timeout: Option<String> = timeout_ms(job).and_then(super::spec::duration),
         /// When the running attempt reaches its timeout.
         pub times_out_at: Option<String> = time(job.times_out_at_ms),
         /// The start deadline: the job times out if it has not started by then.
@@ -286,6 +286,12 @@ pub fn state(state: JobState) -> &'static str {
         JobState::Timeout => "Timeout",
         JobState::Unspecified => "Unknown",
     }
+}
+
+/// The timeout that applies to a job: its own, or else the default of its limits.
+#[must_use]
+pub fn timeout_ms(job: &v1::Job) -> Option<u64> {
+    [job.spec.as_ref()?.timeout_ms, job.default_timeout_ms].into_iter().find(|ms| *ms > 0)
 }
 
 impl From<&v1::ArrayStatus> for ArrayStatus {

@@ -79,6 +79,7 @@ pub use self::{
     identity::{EnrolledIdentity, RenewedIdentity},
     job::{
         ArrayStatus, CancelledJob, Job, RefusedLine, RetriedJob, StartedJob, SubmittedJob, SubmittedLine, Task, state,
+        timeout_ms,
     },
     key::{ApiKey, CreatedKey, RevokedKey},
     key_rotation::SecretsKey,

@@ -1,6 +1,6 @@
 //! Translates the arguments of `scontrol update`.
 
-use hodei_api_types::summary::timeout_ms;
+use hodei_api_types::json::timeout_ms;
 use hodei_proto::v1::{JobSelector, UpdateJobRequest};
 use hodei_slurm::values;
 
