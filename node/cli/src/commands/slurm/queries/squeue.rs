@@ -41,13 +41,11 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
         return result;
     }
 
-    let words = with_variables(&VARIABLES, words);
-    let query = Query::parse(&words).map_err(Failure::bad_input)?;
+    let query = Query::parse(&with_variables(&VARIABLES, words)).map_err(Failure::bad_input)?;
     // If job ids are given, also read recently ended jobs. They are not shown, but must not be reported as invalid ids.
     let needs_ended = !query.jobs().is_empty() || query.filter.states.iter().flatten().any(|state| state.has_ended());
     let ended_since = needs_ended.then(|| Timestamp::now().as_second() - MIN_JOB_AGE_SECONDS);
-    // The default format shows no time limit.
-    let has_task_limits = !words.is_empty();
+    let has_task_limits = query.shows_limits();
     let scope = Scope { filter: &query.filter, ended_since, has_details: query.needs_details(), has_task_limits };
 
     let rows = table::rows(global, scope).await?;
