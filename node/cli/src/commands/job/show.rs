@@ -6,8 +6,7 @@ pub use hodei_api_types::reason::reason_text;
 use hodei_api_types::{
     clock,
     jobfile::units::DurationText,
-    json::timeout_ms,
-    json::{self, state},
+    json::{self, state, timeout_ms},
     summary::{Context, duration_text, summarize},
 };
 use hodei_proto::v1::{Job, JobFiles, JobSpec, JobState, JobSummary, Reason, command};

@@ -31,7 +31,7 @@ impl Listing {
             let message = format!("job {job} has no output files of attempt {attempt}{hint}");
             return Err(error::not_found(code::UNKNOWN_ATTEMPT, message));
         }
-        Ok(Self { attempt, stopping, ..Self::new(state, parts_of(outputs, attempt), 0) })
+        Ok(Self { stopping, attempt, ..Self::new(state, parts_of(outputs, attempt), 0) })
     }
 
     /// Names the attempt behind a job's final outputs. If these have no files and the job has not succeeded, lists the
