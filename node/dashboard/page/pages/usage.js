@@ -43,6 +43,6 @@ export function usage(view) {
         table("Usage", [`${sentence(by)}.main`, ...KINDS.map(([, title]) => `${title}.num`)], items, "name",
           (row) => [named(row.name), ...KINDS.map(([key]) => count(tenths(row[key])))]),
       ] : empty("No job has run in this period."),
-      tree?.items.length > 0 && shares(tree.items));
+      tree && tree.items.length > 0 && shares(tree.items));
   });
 }
