@@ -197,6 +197,15 @@ test_efficiency() {
   expect_like "the efficiency" '*CPU Efficiency: *% of *Memory Utilized: [0-9]* MB*' "$(seff "$next")"
 }
 
+# Only the queries are cut off: they ask a port of this suite on which nothing listens.
+test_outage_in_job() {
+  use hodei
+  submit --wait -o outage --wrap "export HODEI_SERVER=127.0.0.1:$((port + 9)) HODEI_REQUEST_TIMEOUT=1s
+    for query in 'scontrol ping' 'squeue --me' 'squeue --no-such'; do \$query; echo code \$?; done" > /dev/null
+  expect "two outages, and an option that Hodei lacks" "1 1 0" "$(sed -n 's/^code //p' outage | xargs)"
+  expect_in "the error" "Unable to contact slurm controller" "$(< outage)"
+}
+
 test_unreachable() {
   local job line status
   use hodei
@@ -214,4 +223,4 @@ test_unreachable() {
   wait_for "the job" prints PD squeue -h -j "$job" -o %t
 }
 
-run_steps comparison nextflow changes ordinary singleton efficiency unreachable
+run_steps comparison nextflow changes ordinary singleton efficiency outage_in_job unreachable

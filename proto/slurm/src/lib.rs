@@ -33,5 +33,7 @@ pub mod values;
 
 /// The output of `--version`. Tools choose their options by this version number.
 pub const VERSION: &str = "slurm 23.02.0-hodei";
+/// Slurm's words for an unreachable cluster. Tools that do not find them conclude that their job has ended.
+pub const OUTAGE: &str = "Unable to contact slurm controller (connect failure)";
 /// The name of every cluster.
 pub const CLUSTER: &str = "hodei";

@@ -4,9 +4,11 @@ use std::{
     fs,
     os::unix::fs::{FileTypeExt as _, MetadataExt as _},
     path::Path,
+    process::Stdio,
 };
 
 use hodei_slurm::{
+    OUTAGE,
     filter::JobRef,
     row::{Array, Row, State},
     squeue::Query,
@@ -28,20 +30,29 @@ pub fn squeue(call: &Call) -> Outcome {
     }
 }
 
-/// Delegates a query to `hodei-node`. A failed query still exits with 0 if its output was only meant for the job's log,
-/// so that it does not abort a script with `set -e`.
+/// Delegates a query to `hodei-node`.
+///
+/// A query can fail here that succeeds in Slurm, for example on a worker without `hodei-node` or without the user's
+/// identity. If its output was only meant for the job's log, it exits with 0, so that it does not abort a script with
+/// `set -e`. An outage is always an error, as in Slurm.
 pub fn ask(call: &Call) -> Outcome {
+    let failure_code = u8::from(!is_informational(call));
     let is_known = DELEGATED_QUERIES.contains(&call.name.as_str());
-    let code = match call.hodei_node_command().filter(|_| is_known) {
-        Some(mut command) => u8::from(!command.status()?.success()),
-        None => {
-            let reason =
-                if is_known { call.missing_hodei_node_error() } else { "Hodei does not have this command".to_owned() };
-            print_error(&format!("{}: error: {reason}", call.name));
-            1
-        }
+    let Some(mut command) = call.hodei_node_command().filter(|_| is_known) else {
+        let reason =
+            if is_known { call.missing_hodei_node_error() } else { "Hodei does not have this command".to_owned() };
+        print_error(&format!("{}: error: {reason}", call.name));
+        return Ok(failure_code);
     };
-    Ok(if is_informational(call) { 0 } else { code })
+
+    let output = command.stderr(Stdio::piped()).spawn()?.wait_with_output()?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    errors.lines().for_each(print_error);
+
+    if output.status.success() {
+        return Ok(0);
+    }
+    Ok(if errors.contains(OUTAGE) { 1 } else { failure_code })
 }
 
 /// The job ids among the arguments, as in `1,2`, `--jobs=1` or `-j1`.

@@ -17,7 +17,7 @@ mod time;
 use std::{env, ffi::OsStr, os::unix::process::CommandExt as _, path::PathBuf, process};
 
 use hodei_slurm::{
-    VERSION,
+    OUTAGE, VERSION,
     batch::{CLIENT_VARIABLE, DIRECTORY_VARIABLE},
 };
 use nix::unistd::{Uid, User};
@@ -98,7 +98,7 @@ fn report(name: &str, failure: &Failure) -> u8 {
     code::FAILURE
 }
 
-/// Slurm's words for an unreachable cluster. Tools that do not find them conclude that their job has ended.
+/// What this command of Slurm prints for an unreachable cluster.
 fn outage_line(name: &str) -> String {
     let context = match name {
         "squeue" | "scontrol" | "scancel" => "slurm_load_jobs error".to_owned(),
@@ -106,7 +106,7 @@ fn outage_line(name: &str) -> String {
         "sbatch" => "sbatch: error: Batch job submission failed".to_owned(),
         _ => format!("{name}: error"),
     };
-    format!("{context}: Unable to contact slurm controller (connect failure)")
+    format!("{context}: {OUTAGE}")
 }
 
 /// The name of this process's Unix user.
