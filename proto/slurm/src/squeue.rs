@@ -1,6 +1,6 @@
 //! `squeue`: the jobs that have not ended, or have just ended.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, time::Duration};
 
 use crate::{
     clock::{Clock, short_duration},
@@ -13,7 +13,7 @@ use crate::{
 /// The error if the only job that a command names is unknown. Tools look for these words.
 pub const INVALID_JOB: &str = "Invalid job id specified";
 
-const OPTIONS: [Opt; 23] = [
+const OPTIONS: [Opt; 24] = [
     Opt::value("account").short('A').alias("accounts"),
     Opt::switch("all").short('a'),
     Opt::switch("array").short('r'),
@@ -22,6 +22,7 @@ const OPTIONS: [Opt; 23] = [
     Opt::value("format").short('o'),
     Opt::value("Format").short('O'),
     Opt::switch("hide"),
+    Opt::value("iterate").short('i'),
     // The ids may also be the first operand.
     Opt::optional_value("jobs").short('j'),
     Opt::switch("local"),
@@ -139,11 +140,18 @@ fn nodes_or_reason(row: &Row, _: &Clock) -> String {
     }
 }
 
+fn interval(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds: &u64| *seconds > 0);
+    seconds.map(Duration::from_secs).ok_or("expected a positive number of seconds")
+}
+
 /// A command line of `squeue`.
 pub struct Query {
     pub filter: Filter,
     /// `--start`: pending jobs show their expected start.
     pub needs_estimates: bool,
+    /// `--iterate`: the query is repeated at this interval.
+    pub interval: Option<Duration>,
     format: Format<Value>,
     /// The fields to sort by, each with whether its order is descending.
     order: Vec<(&'static Field<Value>, bool)>,
@@ -186,10 +194,11 @@ impl Query {
         Ok(Self {
             filter,
             needs_estimates: is_start,
+            interval: parsed.read("iterate", interval)?,
             format,
             order: sort_keys(order)?,
             has_header,
-            has_date: has_header && parsed.has("long"),
+            has_date: has_header && (parsed.has("long") || parsed.has("iterate")),
             splits_ranges: parsed.has("array"),
         })
     }
@@ -324,6 +333,7 @@ mod tests {
             ("-h -j 2", ""),
             ("-h -j 4,99", ""),
             ("-h -j 4", INVALID_JOB),
+            ("-i 0", "--iterate=0: expected a positive number of seconds"),
             ("-t done", "Invalid job state specified: done"),
             ("-o %99999i", "99999i: expected a width of at most 10,000"),
             ("-o %é", "Invalid format specification, or one that Hodei lacks: %é"),

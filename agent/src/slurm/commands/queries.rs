@@ -23,7 +23,7 @@ const DELEGATED_QUERIES: [&str; 6] = ["sacct", "scontrol", "seff", "sinfo", "squ
 pub fn squeue(call: &Call) -> Outcome {
     let is_about_this_job = named_jobs(call).all(|id| call.job.has_id(id));
     match Query::parse(&call.words) {
-        Ok(query) if is_about_this_job && !query.jobs().is_empty() => {
+        Ok(query) if is_about_this_job && !query.jobs().is_empty() && query.interval.is_none() => {
             print(&query.render(&[row(&call.job)], &clock())?)
         }
         _ => ask(call),

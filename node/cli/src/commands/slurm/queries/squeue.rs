@@ -1,11 +1,13 @@
 //! `squeue`.
 
+use hodei_client::stdio::text_to_reader;
 use hodei_proto::v1::{GetSchedulingDecisionRequest, JobSelector};
 use hodei_slurm::{
     row::{MIN_JOB_AGE_SECONDS, Row, State},
     squeue::{INVALID_JOB, Query},
 };
 use jiff::Timestamp;
+use tokio::time::sleep;
 
 use super::{
     help, print,
@@ -24,7 +26,7 @@ Lists the jobs that are pending or running.
   -j, --jobs=IDS      -n, --name=NAMES        -u, --user=USERS    --me
   -t, --states=LIST   -p, --partition=NAMES   -A, --account=TEAMS -w, --nodelist=HOSTS
   -o, --format='%i %T'   -O, --Format=jobid,state   -l, --long    --start
-  -h, --noheader      -r, --array             -S, --sort=FIELDS
+  -h, --noheader      -r, --array             -S, --sort=FIELDS   -i, --iterate=SECONDS
 ";
 /// For how many jobs `--start` asks the leader, which computes each estimate separately.
 const MAX_ESTIMATES: usize = 100;
@@ -45,6 +47,19 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     }
 
     let query = Query::parse(&with_variables(&VARIABLES, words)).map_err(Failure::bad_input)?;
+    loop {
+        let exit_code = show(global, &query).await?;
+        let Some(interval) = query.interval.filter(|_| exit_code == 0) else { return Ok(exit_code) };
+
+        let has_reader = text_to_reader("\n")?;
+        if !has_reader {
+            return Ok(0);
+        }
+        sleep(interval).await;
+    }
+}
+
+async fn show(global: &Global, query: &Query) -> CommandResult {
     // If job ids are given, also read recently ended jobs. They are not shown, but must not be reported as invalid ids.
     let needs_ended = !query.jobs().is_empty() || query.filter.states.iter().flatten().any(|state| state.has_ended());
     let ended_since = needs_ended.then(|| Timestamp::now().as_second() - MIN_JOB_AGE_SECONDS);
