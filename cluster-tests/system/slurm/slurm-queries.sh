@@ -181,6 +181,22 @@ test_singleton() {
   wait_for "a skipped job" prints CANCELLED state "$other"
 }
 
+test_exported_job_id() {
+  local job
+  use hodei
+  job=$(submit --hold --wrap 'sleep 900')
+  step() { SLURM_JOB_ID=$job srun --overlap printenv SLURM_JOB_ID 2>&1 < /dev/null; }
+  expect_in "a pending job" "Job is pending execution" "$(step)"
+
+  scontrol release "$job"
+  wait_for "its start" prints R squeue -h -j "$job" -o %t
+  expect "a running job" "$job" "$(step)"
+
+  scancel "$job"
+  wait_for "its end" prints "" squeue -h -j "$job"
+  expect_like "an ended job" $'*this is a new job*\n[0-9]*' "$(step)"
+}
+
 test_efficiency() {
   local job next
   use hodei
@@ -223,4 +239,4 @@ test_unreachable() {
   wait_for "the job" prints PD squeue -h -j "$job" -o %t
 }
 
-run_steps comparison nextflow changes ordinary singleton efficiency outage_in_job unreachable
+run_steps comparison nextflow changes ordinary singleton exported_job_id efficiency outage_in_job unreachable

@@ -4,6 +4,8 @@
 //! A single task is the job's command, as with `job run --here`. Several tasks, or an option that only steps have,
 //! result in a batch job with one overlapping step. With `--jobid`, the step runs in an existing job instead.
 
+use std::env;
+
 use hodei_api_types::jobfile::{self, Shell};
 use hodei_slurm::{
     VERSION,
@@ -14,7 +16,7 @@ use hodei_slurm::{
 
 use super::{
     allocation, immediate,
-    queries::inside::RunningJob,
+    queries::inside::{self, RunningJob},
     sbatch::{
         launch::Launch,
         options::{Flags, Settings},
@@ -60,6 +62,16 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
         return run_in_job(global, words).await;
     }
 
+    // `SLURM_JOB_ID` means `--jobid`, unless it is stale or comes from a real Slurm.
+    let exported_id = exported_job_id().filter(|_| has_command(words));
+    if let Some(id) = &exported_id
+        && inside::is_unfinished(global, id).await?
+    {
+        let mut words = words.to_vec();
+        words.insert(0, format!("--jobid={id}"));
+        return run_in_job(global, &words).await;
+    }
+
     let (flags, command) = Flags::parse(Command::Srun, words, "the command line")?;
     if flags.has("help") || flags.has("version") {
         return output::line(if flags.has("help") { HELP } else { VERSION }).map(|()| 0);
@@ -75,7 +87,9 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     let settings = Settings::without_script(Command::Srun, &submitter.variables, flags);
     let mut warnings = Vec::new();
     let request = allocation::request(&settings, program, &submitter, &mut warnings)?;
-    warnings.extend(job_variable_warning(&submitter.variables).filter(|_| !settings.has("quiet")));
+    if let Some(id) = exported_id.filter(|_| !settings.has("quiet")) {
+        warnings.push(format!("SLURM_JOB_ID: job {id} is unknown or has ended, so this is a new job"));
+    }
     check_terminal(&settings)?;
     if request.resources.tasks > 1 {
         settings.read("mpi", mpi::is_enabled)?;
@@ -107,10 +121,14 @@ fn names_job(words: &[String]) -> bool {
     }
 }
 
-/// Slurm would start a step in the job of `SLURM_JOB_ID`. Inside a job, the agent's `srun` explains the difference.
-fn job_variable_warning(variables: &here::Variables) -> Option<String> {
-    let id = variables.get("SLURM_JOB_ID").filter(|id| !id.is_empty() && !variables.contains_key("HODEI_JOB_ID"))?;
-    Some(format!("SLURM_JOB_ID is ignored, so this is a new job; for a step of job {id}, use --jobid={id}"))
+fn has_command(words: &[String]) -> bool {
+    let mut readings = [Command::Srun, Command::Step].into_iter().filter_map(|command| command.parse(words).ok());
+    readings.any(|options| !options.operands.is_empty())
+}
+
+/// The value of `SLURM_JOB_ID` outside a job. Inside a job, the agent's `srun` has already decided on a new job.
+fn exported_job_id() -> Option<String> {
+    env::var("SLURM_JOB_ID").ok().filter(|id| !id.is_empty() && env::var_os("HODEI_JOB_ID").is_none())
 }
 
 async fn run_in_job(global: &Global, words: &[String]) -> CommandResult {
@@ -204,19 +222,4 @@ fn run_directly(request: &mut Request, number: u32, command: Shell) {
     file.env.extend(file.working_directory.clone().map(|directory| ("PWD".to_owned(), directory)));
     let lacks_input = false;
     file.command = Some(here::wrap(jobfile::Command::Shell(command), lacks_input));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_job_variable_outside_a_job_draws_advice() {
-        let warning = |names: &[&str]| {
-            job_variable_warning(&names.iter().map(|&name| (name.to_owned(), "7".to_owned())).collect())
-        };
-        assert!(warning(&["SLURM_JOB_ID"]).unwrap().ends_with("--jobid=7"));
-        assert_eq!(warning(&["SLURM_JOB_ID", "HODEI_JOB_ID"]), None);
-        assert_eq!(warning(&[]), None);
-    }
 }

@@ -46,6 +46,16 @@ pub fn select(entries: &[Entry], filter: &Filter) -> Vec<RunningJob> {
     running
 }
 
+/// Whether this is the id of a pending or running job.
+pub async fn is_unfinished(global: &Global, id: &str) -> Result<bool, Failure> {
+    let Some(jobs) = JobRef::list(id).ok().filter(|jobs| jobs.len() == 1) else { return Ok(false) };
+    let filter = Filter { jobs, ..Filter::default() };
+
+    let scope = Scope { filter: &filter, ended_since: None, has_details: false, has_task_limits: false };
+    let rows = table::rows(global, scope).await?;
+    Ok(filter.select(rows.iter()).iter().any(|row| !row.state.has_ended()))
+}
+
 impl RunningJob {
     /// Finds the one running job or task with this id.
     pub async fn find(global: &Global, id: &str) -> Result<Self, Failure> {
