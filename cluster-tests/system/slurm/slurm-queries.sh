@@ -213,12 +213,24 @@ test_efficiency() {
   expect_like "the efficiency" '*CPU Efficiency: *% of *Memory Utilized: [0-9]* MB*' "$(seff "$next")"
 }
 
-# Only the queries are cut off: they ask a port of this suite on which nothing listens.
 test_outage_in_job() {
   use hodei
-  submit --wait -o outage --wrap "export HODEI_SERVER=127.0.0.1:$((port + 9)) HODEI_REQUEST_TIMEOUT=1s
-    for query in 'scontrol ping' 'squeue --me' 'squeue --no-such'; do \$query; echo code \$?; done" > /dev/null
-  expect "two outages, and an option that Hodei lacks" "1 1 0" "$(sed -n 's/^code //p' outage | xargs)"
+  submit -o outage > /dev/null << 'END'
+#!/bin/bash
+until [ -e stopped ]; do sleep 0.2; done
+for query in 'scontrol ping' 'squeue --me' 'squeue --no-such'; do
+  ($query; echo "$query: $?" >> codes) &
+done
+wait
+touch asked
+END
+  wait_for "the job" test -e outage
+  stop node1
+  touch stopped
+  wait_for "its queries" test -e asked
+  start_node 1 run
+
+  expect "their exit codes" "scontrol ping: 1 squeue --me: 1 squeue --no-such: 0" "$(sort codes | xargs)"
   expect_in "the error" "Unable to contact slurm controller" "$(< outage)"
 }
 
