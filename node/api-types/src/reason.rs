@@ -23,7 +23,9 @@ pub fn blocker_text(blocker: &str) -> &str {
         "heartbeat" => "waiting for a heartbeat from a suitable worker",
         "awaits_better" => "waiting up to half a second for the best worker to respond",
         "avoids" => "it just failed or was declined on the free worker; waiting for another to respond",
-        "failed_quickly" => "it failed quickly on the free workers; waiting for another",
+        "failed_quickly" => {
+            "it failed quickly on the free workers; waiting for another (a last retry waits up to 12 hours)"
+        }
         "making" => "a worker is being provisioned",
         "not_made" => "no worker can be provisioned now",
         "held" => "it is held until a user starts it",

@@ -1,6 +1,8 @@
 //! What a job requires of a worker, apart from free capacity. Placement, preemption, reservations, provisioning and
 //! explanations all match jobs to workers through [`Demand`], so they agree.
 
+use std::collections::BTreeMap;
+
 use hodei_state::{
     State,
     access::Rights,
@@ -44,6 +46,8 @@ pub(crate) struct UnfitWorkers {
     pub(crate) failing: OrdSet<WorkerId>,
     /// The workers that may get only one task of this array, to see if its tasks still fail there.
     pub(crate) on_trial: OrdSet<WorkerId>,
+    /// The workers on which the job has failed quickly, and until when its retry waits for another (`planner::retries`).
+    pub(crate) avoided_until: BTreeMap<WorkerId, Millis>,
     /// Whether the job itself may be at fault, because no worker is known to be able to start it.
     pub(crate) is_in_doubt: bool,
     /// Whether the job must not be assigned until the workers have answered whether they could start it.
@@ -52,7 +56,7 @@ pub(crate) struct UnfitWorkers {
 
 impl UnfitWorkers {
     pub(crate) fn has(&self, worker: WorkerId) -> bool {
-        self.workers.contains(&worker) || self.failing.contains(&worker)
+        self.workers.contains(&worker) || self.failing.contains(&worker) || self.avoided_until.contains_key(&worker)
     }
 }
 

@@ -17,7 +17,7 @@ use hodei_state::{
     job::{JobState, LogEnd, Reason},
     outcome::Outcome,
     registry::{Capacity, SessionRef, Worker},
-    spec::{Body, JobSpec, Retry, defaults},
+    spec::{Body, JobSpec, Resources, Retry, defaults},
 };
 
 use crate::{
@@ -39,6 +39,7 @@ const ON_FIRST_ATTEMPT: Fault = |_, attempt| attempt.attempt == 1;
 struct Work {
     owner: Caller,
     tasks: u32,
+    cores: u64,
     retries: u32,
     exit_codes: &'static [i32],
     /// How long a successful attempt runs. A failure takes one second.
@@ -46,7 +47,7 @@ struct Work {
     fault: Fault,
 }
 
-const JOB: Work = Work { owner: ANA, tasks: 1, retries: 1, exit_codes: &[], seconds: 5, fault: ON_BROKEN };
+const JOB: Work = Work { owner: ANA, tasks: 1, cores: 1, retries: 1, exit_codes: &[], seconds: 5, fault: ON_BROKEN };
 const ENDLESS: Work = Work { seconds: 100_000, ..JOB };
 
 struct Site {
@@ -62,7 +63,12 @@ impl Site {
     fn new(workers: u64, slots: u32) -> Self {
         let mut world = World::with_users(Rights::Owners);
         for id in 1..=workers {
-            world.add_worker(id.into(), Capacity { slots, ..Capacity::default() }, true, None);
+            world.add_worker(
+                id.into(),
+                Capacity { slots, cpu_millis: u64::from(slots) * 1_000, ..Capacity::default() },
+                true,
+                None,
+            );
         }
         Self { world, work: BTreeMap::new(), running: BTreeMap::new(), failures: Vec::new() }
     }
@@ -73,6 +79,7 @@ impl Site {
         let retry = Retry { failure: work.retries, exit_codes, backoff_initial_ms: 0, ..Retry::default() };
         let spec = JobSpec {
             retry,
+            resources: Resources { cpu_millis: work.cores * 1_000, ..Resources::default() },
             lost_after_ms: defaults::LOST_AFTER_MS,
             body: Body::Inline(vec![1]),
             ..JobSpec::default()
@@ -178,14 +185,82 @@ fn with_busy_worker() -> Site {
 }
 
 #[test]
-fn a_job_waits_a_minute_for_another_worker_only_after_its_first_quick_failure() {
+fn a_job_waits_a_minute_after_its_first_quick_failure_and_twelve_hours_before_its_last_retry() {
     let mut site = with_busy_worker();
-    let job = site.submit(Work { retries: 2, ..JOB });
-    site.run(5);
-    assert_eq!(site.explain(job).blocker, Some(Blocker::FailedQuickly));
+    let job = site.submit(Work { retries: 3, fault: ALWAYS, ..JOB });
+    for seconds in [5, 12 * 3_600] {
+        site.run(seconds);
+        assert_eq!(site.explain(job).blocker, Some(Blocker::FailedQuickly));
+    }
 
-    site.finish(job);
-    assert_eq!(site.seconds_between_failures(), [61, 1]);
+    assert_eq!(site.finish(job), JobState::Failed);
+    assert_eq!(site.seconds_between_failures(), [61, 1, 12 * 3_600 + 1]);
+}
+
+#[test]
+fn a_job_that_has_failed_on_every_worker_does_not_wait() {
+    let mut site = Site::new(2, 1);
+    site.run_job(Work { retries: 2, fault: ALWAYS, ..JOB });
+    assert_eq!(site.seconds_between_failures(), [1, 1]);
+}
+
+#[test]
+fn the_last_retry_avoids_every_worker_on_which_the_job_has_failed() {
+    let work = Work { retries: 2, fault: |worker, _| worker != WorkerId(3), ..JOB };
+    let mut site = Site::new(3, 1);
+    site.submit(Work { seconds: 300, ..work });
+    site.run(5);
+    assert_eq!(site.run_job(work), JobState::Succeeded);
+}
+
+#[test]
+fn a_task_returns_after_a_minute_to_a_worker_on_which_its_array_succeeds() {
+    let mut site = with_busy_worker();
+    let array = site.submit(Work { tasks: 3, ..JOB });
+    site.run(1);
+    site.set_fault(array, NEVER);
+    site.run(30);
+    site.world.liveness = Liveness::elected(2, &site.world.state, site.world.now().mono);
+
+    site.run(40);
+    assert_eq!((site.failures.len(), site.state_of(array)), (1, JobState::Succeeded));
+}
+
+#[test]
+fn small_jobs_do_not_starve_a_large_retry() {
+    let mut site = Site::new(2, 2);
+    site.submit(Work { seconds: 13, ..JOB });
+    site.run(3);
+    let large = site.submit(Work { cores: 2, ..JOB });
+    site.run(2);
+
+    site.submit(Work { owner: BOB, tasks: 100, seconds: 20, ..JOB });
+    site.run(60);
+    assert_eq!(site.state_of(large), JobState::Succeeded);
+}
+
+#[test]
+fn a_broken_worker_in_a_busy_fleet_costs_no_job_that_has_a_retry() {
+    for seed in 0..crate::sample::of(20) {
+        let mut dice = super::Model::new(seed, &[]);
+        let mut site = Site::new((1 + dice.roll(3)).into(), dice.roll(2));
+        let mut jobs = Vec::new();
+
+        for _ in 0..10 {
+            // Jobs that do not need what is broken succeed there.
+            let (fault, seconds) = if dice.roll(3) == 1 { (NEVER, 2) } else { (ON_BROKEN, 100 + dice.roll(100)) };
+            let owner = if dice.roll(2) == 1 { ANA } else { BOB };
+            let work =
+                Work { owner, tasks: dice.roll(3), retries: dice.roll(3), seconds: seconds.into(), fault, ..JOB };
+            jobs.push(site.submit(work));
+            site.run(dice.roll(30).into());
+        }
+        site.world.liveness = Liveness::elected(2, &site.world.state, site.world.now().mono);
+
+        for job in jobs {
+            assert_eq!(site.finish(job), JobState::Succeeded, "seed {seed}");
+        }
+    }
 }
 
 #[test]

@@ -222,7 +222,7 @@ fn class_status(
     ClassHead { order, class, job_blocker, is_first }: ClassHead,
 ) -> Option<ClassStatus> {
     let job = state.queued_job(order)?;
-    let demand = demand_of(state, memory, job)?;
+    let demand = demand_of(state, memory, now, job)?;
     let spec = &demand.spec;
     let (jobs, priorities) = state.indexes().queue.size(class);
 

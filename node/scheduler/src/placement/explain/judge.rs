@@ -17,9 +17,7 @@ use crate::placement::{
     demand::{Demand, Purpose},
     memory::LeaderMemory,
     planner::{
-        Context,
         candidate::Candidate,
-        first_failure::awaits_other_worker_until,
         preemption::preempts_for,
         reserved::{Precedence, Reservations},
     },
@@ -169,7 +167,7 @@ impl<'a> Judge<'a> {
         if self.demand.unfit.failing.contains(&worker.id) {
             return Some(WorkerVerdict::TasksFail);
         }
-        self.demand.unfit.has(worker.id).then_some(WorkerVerdict::Declines)
+        self.demand.unfit.workers.contains(&worker.id).then_some(WorkerVerdict::Declines)
     }
 
     /// What the job needs of a worker's free capacity. It needs no GPU if it may join a shared one.
@@ -207,6 +205,9 @@ impl<'a> Judge<'a> {
     fn scored_verdict(&self, worker: &Worker) -> WorkerVerdict {
         let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now);
         let score = candidate.score(&self.state.weights(), self.demand);
+        if self.demand.unfit.avoided_until.contains_key(&worker.id) {
+            return WorkerVerdict::Avoided(score);
+        }
         if self.memory.is_some() && candidate.fresh_heartbeat(self.spec).is_none() {
             let age = candidate.heartbeat.map(|(_, age)| age);
             let awaited = candidate.awaited_until.is_some();
@@ -255,8 +256,8 @@ impl<'a> Judge<'a> {
             if self.may_yet_answer(workers) {
                 return Some(Blocker::Avoids);
             }
-            let cx = Context { state: self.state, memory: self.memory?, now: self.now };
-            return awaits_other_worker_until(cx, self.job?, self.demand).map(|_| Blocker::FailedQuickly);
+            let mut avoided = workers.iter().filter(|(_, verdict)| matches!(verdict, WorkerVerdict::Avoided(_)));
+            return avoided.all(|(worker, _)| self.demand.unfit.has(*worker)).then_some(Blocker::FailedQuickly);
         }
 
         match self.closest_blocker(workers) {

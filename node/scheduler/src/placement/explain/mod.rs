@@ -178,9 +178,14 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
             let job = gang.and_then(|gang| state.job(gang)).unwrap_or(job);
 
             Some(match standing(state, job) {
-                JobStanding::Pending => {
-                    explain_pending(state, memory, now, Some(job), Some(job.owner), &demand_of(state, memory, job)?)
-                }
+                JobStanding::Pending => explain_pending(
+                    state,
+                    memory,
+                    now,
+                    Some(job),
+                    Some(job.owner),
+                    &demand_of(state, memory, now, job)?,
+                ),
                 standing => explain_not_pending(state, memory, standing),
             })
         }
@@ -222,8 +227,8 @@ fn explain_not_pending(state: &State, memory: Option<&LeaderMemory>, standing: J
     }
 }
 
-pub(crate) fn demand_of(state: &State, memory: Option<&LeaderMemory>, job: &Job) -> Option<Demand> {
-    memory.map_or_else(|| Demand::of(state, job), |memory| memory.demand(state, job))
+pub(crate) fn demand_of(state: &State, memory: Option<&LeaderMemory>, now: Now, job: &Job) -> Option<Demand> {
+    memory.map_or_else(|| Demand::of(state, job), |memory| Context { state, memory, now }.demand(job))
 }
 
 fn standing(state: &State, job: &Job) -> JobStanding {
@@ -302,7 +307,7 @@ fn explain_pending(
     let awaited = if blocker == Some(Blocker::Provisioning) { pools::awaited(state, demand, now.stamp) } else { None };
     let chosen_pool = pools::chosen(state, demand, now.stamp);
     let pool = chosen_pool.as_deref().and_then(|name| state.pool(name));
-    let price = pool_estimates::price(state, demand, best_worker(&workers), pool, now.stamp);
+    let price = pool_estimates::price(state, demand, best_worker(&workers, demand), pool, now.stamp);
     if let (Some(Blocker::Provisioning), Some(pool), Some(ahead)) = (blocker, pool, ahead) {
         start = pool_estimates::start(pool, awaited, ahead, now.stamp).map_or(start, StartEstimate::Expected);
     }
@@ -312,7 +317,7 @@ fn explain_pending(
         ahead,
         blocker,
         is_overdue,
-        chosen: if blocker.is_none() { best_worker(&workers) } else { None },
+        chosen: if blocker.is_none() { best_worker(&workers, demand) } else { None },
         start: Some(start),
         backfill_timeout_ms,
         workers,
@@ -420,13 +425,14 @@ fn count_ahead(state: &State, order: QueuePosition) -> u64 {
 
 /// The worker with the best score, and among equal scores the first. The worker that the job avoids is chosen only if
 /// there is no other.
-fn best_worker(workers: &[(WorkerId, WorkerVerdict)]) -> Option<WorkerId> {
+fn best_worker(workers: &[(WorkerId, WorkerVerdict)], demand: &Demand) -> Option<WorkerId> {
     let score = |verdict: &WorkerVerdict| match verdict {
         WorkerVerdict::Fits(score) => Some((true, score.total())),
         WorkerVerdict::Avoided(score) => Some((false, score.total())),
         _ => None,
     };
-    let scored = workers.iter().filter_map(|(worker, verdict)| Some((score(verdict)?, Reverse(*worker))));
+    let allowed = workers.iter().filter(|(worker, _)| !demand.unfit.has(*worker));
+    let scored = allowed.filter_map(|(worker, verdict)| Some((score(verdict)?, Reverse(*worker))));
     scored.max().map(|(_, Reverse(worker))| worker)
 }
 

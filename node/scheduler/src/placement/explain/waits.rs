@@ -58,7 +58,7 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
             return None;
         }
 
-        let demand = demand_of(state, memory, job)?;
+        let demand = demand_of(state, memory, now, job)?;
         let spec = &demand.spec;
         let limit =
             state.pipeline_limit(job).or_else(|| reserved.blocking_limit(state, job, state.queue_position(job, spec)));

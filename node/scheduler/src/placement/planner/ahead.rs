@@ -72,7 +72,7 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>, reserved: &Reserva
     while !workers.is_empty() && misses < MAX_MISSES {
         let Some(item @ (position, _)) = walk.next() else { break };
         let Some(job) = state.queued_job(position) else { continue };
-        let Some(mut demand) = memory.demand(state, job).filter(|demand| !demand.unfit.awaits_check) else { continue };
+        let Some(mut demand) = cx.demand(job).filter(|demand| !demand.unfit.awaits_check) else { continue };
         if placed.contains(&job.id) || preempts_for(state, job.id) {
             walk.continue_class(item);
             continue;

@@ -3,7 +3,7 @@
 //! 1. filters the workers: by free capacity that is not reserved, by what the job demands (`demand`), and by a
 //!    heartbeat that is recent enough to base a lease on,
 //! 2. takes the worker with the best score (`score`), and among equal scores the first. The worker on which the job has
-//!    just failed is taken only if the job fits on no other, and need not wait for one (`first_failure`).
+//!    just failed is taken only if the job fits on no other, and need not wait for one (`retries`).
 //!
 //! If a worker's heartbeat is too old for the job's lease, the plan asks the worker for a new one. If this worker would
 //! score better than the best of the others, the job waits for it. Meanwhile, the job holds capacity on both workers.
@@ -16,15 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hodei_state::{
     gang::Assignment,
-    ids::{JobId, Millis, Mono, WorkerId},
+    ids::{JobId, Mono, WorkerId},
     registry::{Capacity, Worker},
     score::Weights,
 };
 
-use super::{
-    Context, Request, candidate::Candidate, decisions::Holding, first_failure::awaits_other_worker_until,
-    ranking::Ranking, reserved::Reservations,
-};
+use super::{Context, Request, candidate::Candidate, decisions::Holding, ranking::Ranking, reserved::Reservations};
 use crate::placement::demand::{Demand, DemandKey};
 
 /// Maximum number of workers ranked per call, summed over all classes.
@@ -40,8 +37,6 @@ pub(super) enum Placement {
     AwaitBetter { better: usize, fallback: usize },
     /// The job fits only on the worker on which it has just failed, and waits for another. Others of its class may fit.
     OnlyAvoided,
-    /// The job has failed quickly on the only free worker, and waits for a busy one until this time.
-    AwaitOther(Millis),
     /// Only workers that cannot start this job have free capacity. Other jobs of its class may fit.
     OnlyUnfit { fits_after_heartbeat: bool },
     /// Neither this job nor any other of its class fits.
@@ -168,10 +163,7 @@ impl<'a> Fleet<'a> {
             Placement::AwaitBetter { better, fallback } => {
                 vec![self.candidates[*better].worker.id, self.candidates[*fallback].worker.id]
             }
-            Placement::OnlyAvoided
-            | Placement::AwaitOther(_)
-            | Placement::OnlyUnfit { .. }
-            | Placement::Nowhere { .. } => Vec::new(),
+            Placement::OnlyAvoided | Placement::OnlyUnfit { .. } | Placement::Nowhere { .. } => Vec::new(),
         }
     }
 
@@ -234,9 +226,7 @@ impl<'a> Fleet<'a> {
             .any(|worker| self.cx.memory.may_answer(worker, &demand.spec, self.cx.now.mono));
 
         match on_avoided {
-            Some(placement) if !fits_after_heartbeat => {
-                awaits_other_worker_until(self.cx, job, demand).map_or(placement, Placement::AwaitOther)
-            }
+            Some(placement) if !fits_after_heartbeat => placement,
             Some(_) => Placement::OnlyAvoided,
             None if ranking.best().any(|index| demand.unfit.has(self.candidates[index].worker.id)) => {
                 Placement::OnlyUnfit { fits_after_heartbeat }

@@ -8,10 +8,7 @@ use std::cmp::Reverse;
 
 use hodei_state::{gang::Assignment, index::shared_gpus::GpuShare, job::Job, score::Choice};
 
-use super::{
-    Context, Planner, Request, WalkStep, candidate::Candidate, first_failure::awaits_other_worker_until,
-    reserved::Precedence, walk::Turn,
-};
+use super::{Context, Planner, Request, WalkStep, candidate::Candidate, reserved::Precedence, walk::Turn};
 use crate::placement::{demand::key_of, order::QueueItem};
 
 impl<'a> Planner<'a> {
@@ -34,13 +31,8 @@ impl<'a> Planner<'a> {
 
         let request = self.request_to_join(job, item)?;
         let (index, assignment) = self.choose_shared(&request, candidates)?;
-        if job.avoid_worker == Some(assignment.session.worker) {
-            if self.can_take_free_gpu(&request) {
-                return None;
-            }
-            if let Some(until) = awaits_other_worker_until(self.cx, job, &request.demand) {
-                return Some(self.skipped.job_until(class, until));
-            }
+        if job.avoid_worker == Some(assignment.session.worker) && self.can_take_free_gpu(&request) {
+            return None;
         }
 
         self.start(&request, index, assignment);
@@ -78,7 +70,8 @@ impl<'a> Planner<'a> {
     /// The job's request, if nothing but a worker keeps it from joining.
     fn request_to_join(&mut self, job: &'a Job, item @ (order, class): QueueItem) -> Option<Request<'a>> {
         let Context { state, memory, .. } = self.cx;
-        let demand = memory.demand(state, job)?;
+        let demand = self.cx.demand(job)?;
+        self.skipped.record_retry(&demand);
         let run_time = memory.estimates.of(state, job, &demand.spec);
         let precedence = Precedence { run_time, ..Precedence::of(state, job, order) };
         let key = key_of(state, job, class, self.fleet.outlasted_ms(class.timeout_ms()));

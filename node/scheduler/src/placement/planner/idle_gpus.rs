@@ -78,7 +78,7 @@ impl IdleGpus {
     fn reserve_for(&mut self, cx: Context<'_>, (order, class): QueueItem, workers: &[&Worker], others: &Reservations) {
         let Context { state, memory, .. } = cx;
         let Some(job) = state.queued_job(order).filter(|job| !memory.awaits_source(state, job.id)) else { return };
-        let Some(demand) = memory.demand(state, job).filter(|demand| !demand.unfit.awaits_check) else { return };
+        let Some(demand) = cx.demand(job).filter(|demand| !demand.unfit.awaits_check) else { return };
         let run_time = memory.estimates.of(state, job, &demand.spec);
         let precedence = Precedence { run_time, ..Precedence::of(state, job, order) };
         if others.blocking_limit_at(state, job, precedence).is_some() {

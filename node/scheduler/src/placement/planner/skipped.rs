@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hodei_state::{ids::Millis, index::queue::JobClass};
 
 use super::WalkStep;
-use crate::placement::demand::DemandKey;
+use crate::placement::demand::{Demand, DemandKey};
 
 /// Maximum number of jobs per call that are considered without success.
 const MAX_MISSES: u32 = 10_000;
@@ -64,10 +64,9 @@ impl Skipped {
         WalkStep::SkipClass
     }
 
-    /// Skips a job that avoids the free worker until a given time.
-    pub(super) fn job_until(&mut self, class: JobClass, until: Millis) -> WalkStep {
-        self.retry_at = Some(self.retry_at.map_or(until, |at| at.min(until)));
-        self.unfit_job(class)
+    /// Records when a retry may return to a worker that it avoids.
+    pub(super) fn record_retry(&mut self, demand: &Demand) {
+        self.retry_at = demand.unfit.avoided_until.values().copied().chain(self.retry_at).min();
     }
 
     /// Whether the plan has skipped a job of this class because workers cannot start it.

@@ -196,7 +196,7 @@ impl<'a> Planner<'a> {
             return Err(self.skipped.class(class));
         }
 
-        let demand = memory.demand(state, job).ok_or(WalkStep::SkipClass)?;
+        let demand = self.cx.demand(job).ok_or(WalkStep::SkipClass)?;
         precedence.run_time = memory.estimates.of(state, job, &demand.spec);
         precedence = self.waitlist.reserved.with_demand(state, precedence, &demand);
 
@@ -295,6 +295,7 @@ impl<'a> Planner<'a> {
     fn place_otherwise(&mut self, request: &Request<'_>, placement: Placement) -> WalkStep {
         let Request { job, item: (_, class), .. } = *request;
         let workers = self.fleet.workers_of(&placement);
+        self.skipped.record_retry(&request.demand);
 
         match placement {
             Placement::Round(members) => {
@@ -312,11 +313,6 @@ impl<'a> Planner<'a> {
                 self.skipped.job()
             }
             Placement::On(..) | Placement::OnlyAvoided => self.skipped.job(),
-            Placement::AwaitOther(until) => {
-                // A reservation would keep other jobs from the worker that this job avoids.
-                self.waitlist.reserved.release(job.id);
-                self.skipped.job_until(class, until)
-            }
             // Capacity is already being freed and reserved for this job.
             _ if preempts_for(self.cx.state, job.id) => self.skipped.job(),
             Placement::OnlyUnfit { fits_after_heartbeat } => {
@@ -329,8 +325,11 @@ impl<'a> Planner<'a> {
                 if reserved || self.preemption.held_back == Some(job.id) {
                     return self.skipped.class_behind(class, self.waitlist.reserved.missed_gap_ms(request.precedence));
                 }
-                self.skipped.demands.insert(request.key);
-                self.preemption.record_unplaced(self.cx.state, request);
+                // Equal demands may still preempt or reserve on a worker that only this job avoids.
+                if request.demand.unfit.avoided_until.is_empty() {
+                    self.skipped.demands.insert(request.key);
+                    self.preemption.record_unplaced(self.cx.state, request);
+                }
                 self.skipped.class(class)
             }
         }

@@ -73,11 +73,12 @@ impl<'a> Provisioner<'a> {
     /// Finds workers for the waiting jobs, except in the classes that earlier calls of this walk have handled.
     pub(super) fn serve_all(&mut self, memory: &LeaderMemory, now: Now) {
         let state = self.state;
+        let cx = Context { state, memory, now };
         let handled_classes =
             memory.provision_progress.as_ref().map(|progress| progress.handled.clone()).unwrap_or_default();
         let skipped = handled_classes.clone();
         let mut order = QueueOrder::new(state, Some(&memory.recent_usage), now, move |class| skipped.contains(&class));
-        if let Some(overdue) = overdue_jobs(Context { state, memory, now }, order.shares()).first() {
+        if let Some(overdue) = overdue_jobs(cx, order.shares()).first() {
             order.put_first(overdue.item);
         }
 
@@ -101,7 +102,7 @@ impl<'a> Provisioner<'a> {
             if is_over_budget && !searches.contains_key(&class) {
                 return self.pause(handled_classes, &searches);
             }
-            let entry = searches.entry(class).or_insert_with(|| self.begin_class(memory, job, item));
+            let entry = searches.entry(class).or_insert_with(|| self.begin_class(cx, job, item));
             let Some(search) = entry else { continue };
 
             // Count the tasks that need a worker, without those that a start check, a limit or the attempt cap blocks.
@@ -151,24 +152,20 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Starts the search for a class. Returns `None` if a limit or a secret source blocks its jobs.
-    fn begin_class(
-        &mut self,
-        memory: &LeaderMemory,
-        job: &Job,
-        (position, class): QueueItem,
-    ) -> Option<ClassSearch<'a>> {
-        if self.reserved.blocking_limit(self.state, job, position).is_some() || memory.awaits_source(self.state, job.id)
+    fn begin_class(&mut self, cx: Context<'_>, job: &Job, (position, class): QueueItem) -> Option<ClassSearch<'a>> {
+        if self.reserved.blocking_limit(self.state, job, position).is_some()
+            || cx.memory.awaits_source(self.state, job.id)
         {
             return None;
         }
 
-        let mut demand = memory.demand(self.state, job)?;
+        let mut demand = cx.demand(job)?;
         // Exclude the workers that have declined the job only if another can start it. Otherwise the job may be at
         // fault.
         if demand.unfit.is_in_doubt {
             demand.unfit = UnfitWorkers::default();
         }
-        Some(self.search(demand, memory.start_checks.in_doubt(class)))
+        Some(self.search(demand, cx.memory.start_checks.in_doubt(class)))
     }
 
     fn search(&mut self, demand: Demand, in_doubt: u64) -> ClassSearch<'a> {

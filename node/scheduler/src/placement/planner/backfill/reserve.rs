@@ -74,7 +74,7 @@ impl Forecaster {
         }
         bounds.retain(|bound| waiting.needs_capacity || waiting.limits.contains(&bound.key));
 
-        let demand = cx.memory.demand(state, job)?;
+        let demand = cx.demand(job)?;
         let supply = self.supply(cx, &demand, waiting)?;
         let mut reservation = Reservation::new(job.id, class, precedence, demand.footprint);
         let mut forecast = JobForecast::default();
