@@ -12,7 +12,7 @@ use crate::fake::{Agent, COOPERATIVE, Cluster, Dir, Node, script, started, text}
 
 /// GPUs 0 and 1, with their device minors in reverse order.
 fn two_gpus() -> Gpus {
-    Gpus { ids: vec!["0".into(), "1".into()], minors: [("0".into(), 1), ("1".into(), 0)].into(), model: None }
+    Gpus { ids: vec!["0".into(), "1".into()], minors: [("0".into(), 1), ("1".into(), 0)].into(), ..Gpus::default() }
 }
 
 fn job_with_gpus(gpu: u32, commands: &str) -> JobSpec {
@@ -68,4 +68,7 @@ fn a_gpu_without_a_known_device_file_is_a_shortage() {
 
     driver.send_replace(two_gpus());
     assert_eq!(isolation.shortage(), None);
+
+    driver.send_replace(Gpus { vanished: ["0".into()].into(), ..two_gpus() });
+    assert!(isolation.shortage().unwrap().starts_with("the device file of GPU 0:"));
 }

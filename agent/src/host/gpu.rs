@@ -50,6 +50,8 @@ pub struct Gpus {
     pub model: Option<String>,
     /// By id, the `N` of `/dev/nvidiaN`. Empty until the driver reports all of the GPUs.
     pub minors: BTreeMap<String, u32>,
+    /// The ids whose device file has disappeared. They keep their minors, so that no id passes to another GPU.
+    pub vanished: BTreeSet<String>,
 }
 
 impl Gpus {
@@ -57,7 +59,7 @@ impl Gpus {
     fn describe(root: &Path, ids: Vec<String>) -> Self {
         let cards = find_cards(root, &ids).unwrap_or_default();
         let minors = ids.iter().cloned().zip(cards.iter().map(|card| card.minor)).collect();
-        Self { model: model(&cards), minors, ids }
+        Self { model: model(&cards), minors, ids, vanished: BTreeSet::new() }
     }
 
     /// Adds the model to a worker's labels, unless the operator has set that label, or the cluster would then reject
@@ -132,16 +134,13 @@ impl GpuSelection {
     }
 }
 
-/// Scans for GPUs periodically and publishes changes to `gpus`. If `may_grow` is false, the list of GPUs is fixed, and
-/// the scans stop once their model is known.
+/// Scans for GPUs periodically and publishes changes to `gpus`. If `may_grow` is false, the list of GPUs is fixed.
 async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infallible {
     let mut previous_scan = Gpus::default();
     loop {
         let root = root.to_owned();
         let known = gpus.borrow().clone();
-        let lacks_model = !known.ids.is_empty() && known.model.is_none();
-        let may_change = may_grow || lacks_model;
-        if !may_change {
+        if !may_grow && known.ids.is_empty() {
             return pending().await;
         }
 
@@ -166,8 +165,14 @@ fn rescan(root: &Path, may_grow: bool, known: Gpus) -> Gpus {
     } else if known.model.is_none() {
         Gpus::describe(root, known.ids)
     } else {
-        known
+        let vanished = known.minors.iter().filter(|(_, minor)| !has_device_file(root, **minor));
+        let vanished = vanished.map(|(id, _)| id.clone()).collect();
+        Gpus { vanished, ..known }
     }
+}
+
+fn has_device_file(root: &Path, minor: u32) -> bool {
+    root.join(format!("dev/nvidia{minor}")).exists()
 }
 
 /// A GPU as the driver describes it.
@@ -191,7 +196,7 @@ fn find_cards(root: &Path, ids: &[String]) -> Option<Vec<Card>> {
         let Some(minor) = value(&information, "Device Minor:").and_then(|minor| minor.parse().ok()) else { continue };
 
         // In a container, the driver also lists the host's other GPUs, which have no device file here.
-        if root.join(format!("dev/nvidia{minor}")).exists() {
+        if has_device_file(root, minor) {
             cards.insert(pci_address, Card { minor, information });
         }
     }
@@ -300,6 +305,19 @@ mod tests {
 
     fn these(ids: &[&str]) -> GpuSelection {
         GpuSelection::Listed(ids.iter().map(|id| (*id).to_owned()).collect())
+    }
+
+    #[test]
+    fn a_gpu_keeps_its_minor_while_its_device_file_is_gone() {
+        let root = tempfile::tempdir().unwrap();
+        let minors = [("0".into(), 3)].into();
+        let known = Gpus { ids: vec!["0".into()], model: Some("A100".into()), minors, ..Gpus::default() };
+        let gone = rescan(root.path(), false, known.clone());
+        assert_eq!(gone, Gpus { vanished: ["0".into()].into(), ..known.clone() });
+
+        fs::create_dir(root.path().join("dev")).unwrap();
+        fs::write(root.path().join("dev/nvidia3"), "").unwrap();
+        assert_eq!(rescan(root.path(), false, gone), known);
     }
 
     #[test]

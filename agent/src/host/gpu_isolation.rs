@@ -49,11 +49,12 @@ impl GpuIsolation {
         Ok(isolation)
     }
 
-    /// Why the worker cannot take jobs yet; `None` once the device files of all its GPUs are known.
+    /// Why the worker cannot take jobs; `None` while the device files of all its GPUs are known and exist.
     #[must_use]
     pub fn shortage(&self) -> Option<String> {
         let gpus = self.gpus.borrow();
-        gpus.ids.iter().find(|id| !gpus.minors.contains_key(*id)).map(|id| describe_missing_device(id))
+        let unknown = gpus.ids.iter().find(|id| !gpus.minors.contains_key(*id));
+        unknown.or(gpus.vanished.first()).map(|id| describe_missing_device(id))
     }
 
     /// Denies the processes of `cgroup` all GPUs but the `assigned` ones. Blocking.
