@@ -28,10 +28,11 @@ const REPORT_BASED_CODES: &[&str] = &[
     "secret_source_down",
 ];
 /// Findings that a node reports only some time after its start or its election.
-const DELAYED_CODES: &[&str] =
-    &["archive_store", "archive_waits", "backup_store", "no_backup", "worker_declines", WORKERS_UNAVAILABLE];
+const DELAYED_CODES: &[&str] = &["archive_store", "archive_waits", "backup_store", "no_backup", "worker_declines"];
 /// How long a finding in [`DELAYED_CODES`] may take to reappear. Longer than the grace periods of the checks.
 const REDISCOVERY_PERIOD: Duration = Duration::from_secs(160);
+/// The same for [`WORKERS_UNAVAILABLE`]: agents must reconnect and report, and then its grace period must pass.
+const WORKER_REDISCOVERY_PERIOD: Duration = Duration::from_secs(75);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
@@ -54,7 +55,10 @@ pub struct Evidence<'a> {
 impl Evidence<'_> {
     /// Decides what the disappearance of the finding `gone` means for its alert.
     pub fn explain(&self, gone: &Finding) -> Absence {
-        let is_slow = DELAYED_CODES.contains(&gone.code.as_str()) && self.since_start < REDISCOVERY_PERIOD;
+        let is_slow = match gone.code.as_str() {
+            WORKERS_UNAVAILABLE => self.since_start < WORKER_REDISCOVERY_PERIOD,
+            code => DELAYED_CODES.contains(&code) && self.since_start < REDISCOVERY_PERIOD,
+        };
         if is_slow || self.findings.iter().any(|present| hides(present, gone)) {
             return Absence::Unknown;
         }
@@ -136,9 +140,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_has_not_yet_found_that_backups_fail() {
+    fn a_new_leader_needs_time_to_find_failing_backups_and_workers() {
         let state = Replica::new().state();
-        let after = |since_start| Evidence { state: &state, findings: &[], since_start }.explain(&warning("no_backup"));
-        assert_eq!([after(REDISCOVERY_PERIOD / 2), after(REDISCOVERY_PERIOD)], [Unknown, Resolved]);
+        for (code, period) in [("no_backup", REDISCOVERY_PERIOD), (WORKERS_UNAVAILABLE, WORKER_REDISCOVERY_PERIOD)] {
+            let after = |since_start| Evidence { state: &state, findings: &[], since_start }.explain(&warning(code));
+            assert_eq!([after(period / 2), after(period)], [Unknown, Resolved], "{code}");
+        }
     }
 }
