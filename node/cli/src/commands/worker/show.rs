@@ -40,14 +40,7 @@ impl Output for WorkerDetails {
             ("+isolates", if label(worker, "hodei.isolate") == "true" { "yes".to_owned() } else { String::new() }),
             ("capacity", worker.capacity.as_ref().map(capacity_text).unwrap_or_default()),
             ("free", worker.free.as_ref().map(capacity_text).unwrap_or_default()),
-            (
-                "recent",
-                format!(
-                    "{}.{} % reliability (the scheduler's score, not a success rate)",
-                    worker.recent / 10,
-                    worker.recent % 10
-                ),
-            ),
+            ("recent", reliability_text(worker)),
             ("provider", worker.provider.clone()),
             ("gateway", worker.gateway.map(|node| node.to_string()).unwrap_or_default()),
             ("registered", time(worker.registered_at_ms)),
@@ -125,6 +118,13 @@ impl Output for WorkerList {
     }
 }
 
+/// Scripts parse the word "succeeded", so only a terminal gets the accurate name.
+fn reliability_text(worker: &Worker) -> String {
+    let name =
+        if output::is_terminal() { "reliability (the scheduler's score, not a success rate)" } else { "succeeded" };
+    format!("{}.{} % {name}", worker.recent / 10, worker.recent % 10)
+}
+
 fn attempt_row(attempt: &WorkerAttempt) -> [String; 6] {
     let id = attempt.attempt.clone().unwrap_or_default();
     let since = if attempt.started_at_ms > 0 { attempt.started_at_ms } else { attempt.assigned_at_ms };
@@ -161,7 +161,9 @@ fn current_state(worker: &Worker) -> String {
 /// The reason for the worker's drain, and the message of its health check or what else it lacks.
 fn reasons(worker: &Worker) -> String {
     let drain = Some(worker.drain_reason.as_str()).filter(|reason| !reason.is_empty());
-    let lacking = Some(health_failure(worker).unwrap_or(&worker.lacking)).filter(|lacking| !lacking.is_empty());
+    // A full disk must not add a column to the table that scripts parse.
+    let shortage = Some(worker.lacking.as_str()).filter(|lacking| !lacking.is_empty() && output::is_terminal());
+    let lacking = health_failure(worker).or(shortage);
     drain.into_iter().chain(lacking).collect::<Vec<_>>().join("; ")
 }
 
@@ -264,14 +266,18 @@ mod tests {
     }
 
     #[test]
-    fn the_list_shows_a_shortage() {
+    fn the_list_shows_a_shortage_only_on_a_terminal() {
         let worker = Worker { lacking: "disk space: 3 MiB free".into(), ..Worker::default() };
-        assert_eq!(reasons(&worker), "disk space: 3 MiB free");
+        assert_eq!(output::as_on_terminal(|| reasons(&worker)), "disk space: 3 MiB free");
+        assert_eq!(reasons(&worker), "");
     }
 
     #[test]
-    fn reliability_is_not_shown_as_success() {
-        let table = WorkerDetails(Worker { recent: 875, ..Worker::default() }).table();
+    fn reliability_keeps_its_released_wording_in_a_pipe() {
+        let details = WorkerDetails(Worker { recent: 875, ..Worker::default() });
+        assert!(details.table().lines().any(|line| line == "recent      87.5 % succeeded"));
+
+        let table = output::as_on_terminal(|| details.table());
         assert!(table.contains("recent      87.5 % reliability"), "{table}");
     }
 
