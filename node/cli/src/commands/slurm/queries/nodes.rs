@@ -1,5 +1,7 @@
 //! Translates workers and pools to Slurm's nodes and partitions.
 
+use std::collections::BTreeSet;
+
 use hodei_proto::v1::{Capacity, ListPoolsRequest, Worker};
 use hodei_slurm::node::{Amount, Cluster, Node, NodeState, PARTITION_LABEL};
 
@@ -16,9 +18,17 @@ pub async fn read(client: &Client) -> Result<Cluster, Failure> {
     let ((workers, _), pools) =
         tokio::try_join!(read_workers(client, false, false), client.read(&ListPoolsRequest {}))?;
     let pool_partitions = pools.pools.iter().filter_map(|pool| pool.labels.get(PARTITION_LABEL).cloned());
-    // Skip workers that are still being provisioned, which have no host name yet.
-    let nodes = workers.iter().filter(|worker| !worker.hostname.is_empty()).map(node);
-    Ok(Cluster::new(nodes.collect(), pool_partitions.collect()))
+    Ok(Cluster::new(nodes(&workers), pool_partitions.collect()))
+}
+
+/// Skips workers that are still being provisioned, which have no host name yet, and those that a reinstalled machine
+/// has left behind.
+fn nodes(workers: &[Worker]) -> Vec<Node> {
+    let connected: BTreeSet<_> =
+        workers.iter().filter(|worker| worker.gateway.is_some()).map(|worker| &worker.hostname).collect();
+    let is_replaced =
+        |worker: &Worker| worker.gateway.is_none() && worker.running == 0 && connected.contains(&worker.hostname);
+    workers.iter().filter(|worker| !worker.hostname.is_empty() && !is_replaced(worker)).map(node).collect()
 }
 
 pub fn short_name(worker: &Worker) -> String {
@@ -71,6 +81,14 @@ fn node(worker: &Worker) -> Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reinstalled_machine_is_one_node() {
+        let lost = |host: &str| Worker { hostname: host.into(), state: "Disconnected".into(), ..Worker::default() };
+        let reinstalled = Worker { state: "Ready".into(), gateway: Some(1), ..lost("a") };
+        let states: Vec<_> = nodes(&[lost("a"), reinstalled, lost("b")]).iter().map(|node| node.state).collect();
+        assert_eq!(states, [NodeState::Idle, NodeState::Down]);
+    }
 
     #[test]
     fn a_drained_node_has_the_reason_of_its_drain() {
