@@ -133,7 +133,7 @@ impl State {
         awaited
     }
 
-    fn unsettled_upstreams(&self, downstream: JobId) -> impl Iterator<Item = JobId> {
+    pub(super) fn unsettled_upstreams(&self, downstream: JobId) -> impl Iterator<Item = JobId> {
         self.indexes
             .dependencies
             .range((downstream, JobId(0))..=(downstream, JobId(u128::MAX)))

@@ -8,13 +8,14 @@
 //! ```
 //!
 //! After a cancel between the start of `migrate` and the end of `deploy`, the last three jobs run. After any other
-//! cancel, none of them does.
+//! cancel, none of them does. A replacement interrupts nothing: once `migrate` has started, it waits for `deploy` and
+//! `smoke`, which decide whether the rollback runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::State;
 use crate::model::{
-    dependencies::RunWhen,
+    dependencies::{RunWhen, ancestors_barrier, rest_barrier},
     ids::JobId,
     job::Job,
     pipeline::{JobOptions, Pipeline},
@@ -30,10 +31,43 @@ pub(crate) struct Interruption {
 }
 
 impl State {
-    /// A job of a deployment that has started and not ended. It may be waiting for another attempt.
-    pub(crate) fn running_deployment(&self, pipeline: &Pipeline) -> Option<JobId> {
-        let mut unfinished = self.open_rollbacks(pipeline).flat_map(|rollback| self.unfinished_targets(rollback));
-        unfinished.find(|job| self.may_have_started(job)).map(|job| job.id)
+    /// A job that a replacement must wait for: a running job of a deployment, or an unfinished ancestor of a rollback
+    /// whose deployment has started.
+    pub(crate) fn job_blocking_replacement(&self, pipeline: &Pipeline) -> Option<JobId> {
+        let has_started = |rollback: &JobId| self.targets(*rollback).any(|job| self.may_have_started(job));
+        let rollbacks: Vec<_> = self.open_rollbacks(pipeline).filter(has_started).collect();
+        if rollbacks.is_empty() {
+            return None;
+        }
+
+        let mut unfinished = rollbacks.iter().flat_map(|rollback| self.unfinished_targets(*rollback));
+        let running = unfinished.find(|job| self.may_have_started(job)).map(|job| job.id);
+        running.or_else(|| self.unfinished_ancestor(pipeline, &rollbacks))
+    }
+
+    /// An unfinished ancestor of one of `jobs`. Held jobs and their descendants do not count, as they may never end.
+    fn unfinished_ancestor(&self, pipeline: &Pipeline, jobs: &[JobId]) -> Option<JobId> {
+        let mut parents = Edges::new();
+        let mut children = Edges::new();
+        let mut connect = |parent: JobId, child: JobId| {
+            parents.entry(child).or_default().push(parent);
+            children.entry(parent).or_default().push(child);
+        };
+        for job in self.pipeline_jobs(pipeline.id, None) {
+            // The barriers stay in the graph, so that a matrix after a matrix costs only the sum of their sizes.
+            connect(ancestors_barrier(job.id), job.id);
+            for parent in self.unsettled_upstreams(job.id) {
+                connect(parent, ancestors_barrier(job.id));
+            }
+            if !self.dependent(job.id).is_some_and(|dependent| dependent.after_rest) {
+                connect(job.id, rest_barrier(pipeline.id));
+            }
+        }
+
+        let held = self.pipeline_jobs(pipeline.id, None).filter(|job| self.hold(job).is_some());
+        let blocked = closure(&children, held.map(|job| job.id).collect());
+        let ancestors = closure(&parents, jobs.iter().copied().map(ancestors_barrier).collect());
+        ancestors.difference(&blocked).copied().find(|id| self.job(*id).is_some_and(|job| !job.state.is_terminal()))
     }
 
     /// What a cancel of the pipeline would have to spare now. Empty if it interrupts no deployment.
@@ -84,11 +118,15 @@ impl State {
         open.map(|job| job.id).filter(|job| self.is_rollback(*job) && self.run_when(*job) != Some(RunWhen::Never))
     }
 
-    /// The jobs that a rollback undoes, and that a cancel would keep from finishing. So handlers and jobs that are
-    /// switched off do not count.
+    /// The jobs that a rollback undoes, without handlers and jobs that are switched off.
+    fn targets(&self, rollback: JobId) -> impl Iterator<Item = &Job> {
+        let undone = self.undone_by(rollback).filter_map(|job| self.job(job));
+        undone.filter(|job| self.run_when(job.id) == Some(RunWhen::Success))
+    }
+
+    /// The targets that a cancel would keep from finishing.
     fn unfinished_targets(&self, rollback: JobId) -> impl Iterator<Item = &Job> {
-        let targets = self.undone_by(rollback).filter_map(|job| self.job(job));
-        targets.filter(|job| !job.state.is_terminal() && self.run_when(job.id) == Some(RunWhen::Success))
+        self.targets(rollback).filter(|job| !job.state.is_terminal())
     }
 
     fn is_rollback(&self, job: JobId) -> bool {

@@ -4,7 +4,7 @@
 //! - a deployment that has begun is finished or rolled back, and the step after the rollback runs;
 //! - a rollback starts only after the deployment has stopped;
 //! - without a failure, a finished deployment stays;
-//! - a replacement stops no job of a deployment, and overlaps with no job of the old run.
+//! - a replacement lets a deployment and its smoke test finish, and overlaps with no job of the old run.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -112,6 +112,7 @@ impl Release {
             self.step()?;
         }
         let had_smoke_test = self.started.contains("smoke");
+        let must_finish = interrupt != Interrupt::Cancel && self.started.contains("migrate");
         self.interrupt(interrupt);
         while self.step()? {}
 
@@ -119,13 +120,13 @@ impl Release {
         let has_run = |name: &str| self.started.contains(name);
         let has_succeeded = |name: &str| state.job(planned_job_id(OLD, name)).unwrap().state == JobState::Succeeded;
         let has_begun = DEPLOYMENT.into_iter().any(has_run);
-        let is_sound = DEPLOYMENT.into_iter().all(has_succeeded) && !self.has_failed;
-        let is_cut_off = DEPLOYMENT.into_iter().any(|name| self.stopped.contains(name));
+        let is_deployed = DEPLOYMENT.into_iter().all(has_succeeded);
+        let is_sound = is_deployed && !self.has_failed;
 
-        agree("a replacement stops a deployment", &(is_cut_off && interrupt != Interrupt::Cancel), &false)?;
+        agree("a replacement stops a deployment", &(must_finish && !self.stopped.is_empty()), &false)?;
         agree("the rollback runs", &has_run("back"), &(has_begun && !is_sound))?;
         agree("the step after the rollback is missing", &(has_run("back") && !has_run("reopen")), &false)?;
-        agree("the smoke test runs", &has_run("smoke"), &had_smoke_test)?;
+        agree("the smoke test runs", &has_run("smoke"), &(had_smoke_test || (must_finish && is_deployed)))?;
         agree("the new run starts", &has_run("next"), &(interrupt == Interrupt::ReplaceInGroup))?;
         agree("the old run ends", &state.pipeline(OLD).unwrap().all_jobs_ended(), &true)?;
         agree("violations", &invariants::check(state), &Vec::new())

@@ -207,11 +207,11 @@ impl Reference {
         self.cancel(all);
     }
 
-    /// The jobs that a rollback could still undo, and that a cancel would stop.
-    fn unfinished_targets(&self, at: usize) -> impl Iterator<Item = &Job> {
+    /// The jobs that a rollback could still undo.
+    fn targets(&self, at: usize) -> impl Iterator<Item = &Job> {
         let is_armed =
             self.protects_deployments && self.is_rollback(at) && self.may_run(at) && !self.jobs[at].is_cancelled;
-        let targets = self.jobs[at].undoes.iter().filter(move |target| is_armed && self.may_run(**target));
+        let targets = self.jobs[at].undoes.iter().filter(move |target| is_armed && self.is_enabled(**target));
         targets.map(|target| &self.jobs[*target]).filter(|job| job.when == If::Success)
     }
 
@@ -224,18 +224,20 @@ impl Reference {
         !self.jobs[at].is_switched_off && has_handler
     }
 
+    /// Whether a deployment runs, or has started and its rollback still has an open ancestor.
     pub fn is_deploying(&self) -> bool {
-        (0..self.jobs.len()).any(|at| self.unfinished_targets(at).any(|job| job.has_run))
+        let is_undecided = |at: usize| self.any_ancestor(at, &|it| self.jobs[it].is_open());
+        (0..self.jobs.len()).any(|at| self.targets(at).any(|job| job.has_run && (job.is_open() || is_undecided(at))))
     }
 
     /// Lets a replacement that has waited for a deployment take effect.
     pub fn resume_replacement(&mut self) {
-        if !self.is_replaced || self.is_cancelled || self.is_deploying() {
+        if !self.is_replaced || self.is_cancelled {
             return;
         }
-        self.is_replaced = false;
         self.runnable();
-        if !self.is_handling_failure() {
+        self.is_replaced = self.is_deploying();
+        if !self.is_replaced && !self.is_handling_failure() {
             self.replace(false);
         }
     }
@@ -250,7 +252,7 @@ impl Reference {
     /// A cancel spares the rollbacks of the deployments that it interrupts, their steps, and what these continue.
     fn spare_rollbacks(&mut self) {
         let all = 0..self.jobs.len();
-        let is_interrupted = |at: &usize| self.unfinished_targets(*at).next().is_some() && self.has_work_to_undo(*at);
+        let is_interrupted = |at: &usize| self.targets(*at).any(Job::is_open) && self.has_work_to_undo(*at);
         let rollbacks: Vec<_> = all.clone().filter(is_interrupted).collect();
         if !rollbacks.is_empty() || self.is_handling_failure() {
             self.spare_due_handlers();

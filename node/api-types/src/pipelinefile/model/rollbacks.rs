@@ -284,6 +284,32 @@ fn a_replaced_run_succeeds_if_the_deployment_was_its_last_job() {
     assert_eq!(state.pipeline_state(state.pipeline(case.id).unwrap()), PipelineState::Succeeded);
 }
 
+const TWO_STAGES: &str = "deploy = {}
+    smoke.depends_on = 'deploy'
+    soak.depends_on = 'smoke'
+    back = {depends_on = 'soak', if = 'failure', undoes = 'deploy'}
+    promote.depends_on = 'soak'";
+
+#[test]
+fn a_replacement_waits_for_the_jobs_that_decide_a_rollback_and_for_no_others() {
+    for (failing, expected) in [("", "deploy smoke soak"), ("soak", "back deploy smoke soak")] {
+        let mut case = Case::new(TWO_STAGES);
+        case.cluster.schedule();
+        case.replace();
+        assert_eq!(case.finish(&[failing]), expected);
+    }
+}
+
+#[test]
+fn a_replacement_does_not_wait_for_a_held_job() {
+    let mut case = Case::new(TWO_STAGES);
+    case.cluster.schedule();
+    case.cluster.apply(ADMIN, Command::HoldJob { job: case.job("soak"), extensions: Extensions::default() });
+    case.replace();
+    assert_eq!(case.finish(&[]), "deploy smoke");
+    assert!(case.is_cancelled("soak"));
+}
+
 #[test]
 fn a_cancel_rolls_back_only_the_unfinished_one_of_two_deployments() {
     let mut case = Case::new(

@@ -178,8 +178,11 @@ impl Trial {
 
     pub fn cancel_job(&mut self, cluster: &mut Cluster, random: &mut Random) {
         let at = random.below(self.reference.jobs.len());
-        if self.reference.jobs[at].is_open() && !self.waits(&cluster.state) {
+        // A replacement notices a cancelled rollback only when the job that it has chosen to await ends.
+        let is_unpredictable = self.reference.is_replaced && !self.reference.jobs[at].undoes.is_empty();
+        if self.reference.jobs[at].is_open() && !self.waits(&cluster.state) && !is_unpredictable {
             self.reference.jobs[at].cancel();
+            self.reference.resume_replacement();
             cluster.apply(ADMIN, Command::CancelJob { job: self.job_id(at), reason: String::new() });
         }
     }

@@ -1,9 +1,9 @@
 //! Cancels pipelines, for a user or for a newer run that replaces them.
 //!
 //! ```text
-//! replacement ─┬─ a rollback is due ──► nothing: the pipeline runs to its end
-//!              ├─ a deployment runs ──► deferred, and tried again by the command that ends the awaited job
-//!              └─ otherwise ──────────► cancel: spare the handlers that must run, and stop the other jobs
+//! replacement ─┬─ a deployment or its test runs ──► deferred until the command that ends the awaited job
+//!              ├─ a rollback is due ──────────────► nothing: the pipeline runs to its end
+//!              └─ otherwise ──────────────────────► cancel: spare the handlers that must run, and stop the other jobs
 //! ```
 
 use crate::{
@@ -76,16 +76,16 @@ impl State {
         // Choose the failure handlers to spare only before the first job is cancelled. Afterwards, the cancelled jobs
         // would count as failures and trigger every handler.
         if pipeline.state != PipelineState::Cancelled {
-            if self.is_handling_failure(pipeline) {
-                return Ok(Outcome::Unchanged);
-            }
-            if let Some(awaited) = self.running_deployment(pipeline) {
+            if let Some(awaited) = self.job_blocking_replacement(pipeline) {
                 let deferred = DeferredReplacement { by: context.caller, awaited };
                 if pipeline.deferred_replacement() == Some(deferred) {
                     return Ok(Outcome::Unchanged);
                 }
                 self.put_pipeline(pipeline.clone().with(Pipeline::DEFERRED_REPLACEMENT, &deferred));
                 return Ok(Outcome::Done);
+            }
+            if self.is_handling_failure(pipeline) {
+                return Ok(Outcome::Unchanged);
             }
             self.spare_due_handlers(id);
         }
@@ -130,11 +130,6 @@ impl State {
             let cancelled = self.cancel_replaced(context, id, &reason);
             debug_assert!(cancelled.is_ok(), "an active pipeline can be cancelled");
         }
-    }
-
-    /// Whether the current command has ended a job that a replacement waits for.
-    pub(in crate::apply) fn has_resumable_replacement(&self) -> bool {
-        self.replacements_to_check.iter().any(|id| self.resumable_replacement(*id).is_some())
     }
 
     /// Tries the replacements again whose awaited jobs have just ended. This is part of the same command, so that the

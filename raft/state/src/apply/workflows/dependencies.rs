@@ -232,10 +232,10 @@ impl State {
         if is_idle { Outcome::Unchanged } else { Outcome::Done }
     }
 
-    /// Resolves a few dependencies. Before a replacement resumes, it resolves a whole batch, so that a pipeline with
+    /// Resolves a few dependencies. If a replacement may resume, it resolves a whole batch, so that a pipeline with
     /// nothing left to run ends with its own result instead of being cancelled.
     pub(in crate::apply) fn settle_after_command(&mut self, context: Context) {
-        let limit = if self.has_resumable_replacement() { SETTLE_BATCH_SIZE } else { SETTLED_AFTER_EACH_COMMAND };
+        let limit = if self.replacements_to_check.is_empty() { SETTLED_AFTER_EACH_COMMAND } else { SETTLE_BATCH_SIZE };
         self.settle_dependencies(context, limit);
     }
 

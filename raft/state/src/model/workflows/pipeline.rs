@@ -284,7 +284,7 @@ row_fields!(Pipeline {
     15, level 7, pub(crate) CHANGED: ();
 });
 
-/// A replacement that waits for a running deployment before it cancels the pipeline.
+/// A replacement that waits for a deployment and its tests before it cancels the pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeferredReplacement {
     pub by: Caller,
