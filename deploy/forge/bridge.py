@@ -151,7 +151,7 @@ class RepositoryPoll:
             self.cluster.submit(self.repo, branch, commit, {"file": file, "params": params, "bundles": [bundle]}, previous_id)
 
     def cancel_withdrawn(self, branch: str, head: str, runs: list[Run]) -> None:
-        """Ends a branch's runs if its head got no run to replace them. The cluster rolls back a deployment that this interrupts."""
+        """Ends a branch's runs if its head got no run to replace them."""
         newest = newest_submission(runs, branch)
         if newest is None or newest.commit == head:
             return

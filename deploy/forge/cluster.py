@@ -140,7 +140,8 @@ class Cluster:
             print(f"{repo} {commit[:10]} warning: {warning}")
 
     def cancel(self, run: Run, reason: str) -> None:
-        body_of(self.send(f"/pipelines/{run.id}/cancel", {"reason": reason}), "cancel a pipeline")
+        """A deployment that has started is first finished and tested."""
+        body_of(self.send(f"/pipelines/{run.id}/cancel?as_replaced=true", {"reason": reason}), "cancel a pipeline")
 
     def send(self, path: str, body: Json | IO[bytes] | None = None, idempotency_key: str = "") -> Response:
         """Tries all nodes in turn until one can answer. Every request of the bridge is safe to repeat."""

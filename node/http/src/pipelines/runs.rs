@@ -85,6 +85,15 @@ impl From<NewRun> for RunPipelineRequest {
     }
 }
 
+/// How to cancel.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct CancelQuery {
+    /// Cancel as a replacement does: a deployment that has started is first finished and tested. Ignored before 0.7.0.
+    #[serde(default)]
+    as_replaced: bool,
+}
+
 /// What to run again.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -270,18 +279,23 @@ async fn respond_with_pipeline(
 
 /// Cancel a pipeline and its jobs, except those that always run.
 #[utoipa::path(
-    post, path = "/pipelines/{id}/cancel", tag = "pipelines", params(("id" = String, Path)), request_body = Option<Cancel>,
-    responses((status = 200, body = Pipeline))
+    post, path = "/pipelines/{id}/cancel", tag = "pipelines", params(("id" = String, Path), CancelQuery),
+    request_body = Option<Cancel>, responses((status = 200, body = Pipeline))
 )]
 pub async fn cancel(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
+    Params(CancelQuery { as_replaced }): Params<CancelQuery>,
     Body(Cancel { reason }): Body<Cancel>,
 ) -> Result<Json<Pipeline>, HttpError> {
     let id = parse_path_id(&id)?;
     let request = CancelPipelineRequest { pipeline: id.clone(), reason, all: false };
-    let cancelled = api.pipelines.cancel_pipeline(call, request).await;
+    let cancelled = if as_replaced {
+        api.pipelines.cancel_as_replaced(call, request).await
+    } else {
+        api.pipelines.cancel_pipeline(call, request).await.map(drop)
+    };
     cancelled.map_err(about("pipeline", ids::pipeline(&id)))?;
     Ok(Json(find(&api, call, id).await.map_err(HttpError::into_outcome_unknown)?))
 }

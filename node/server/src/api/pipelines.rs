@@ -182,6 +182,16 @@ impl Pipelines {
         }
     }
 
+    /// Cancels a pipeline as a newer run would, for a caller that has no such run to submit.
+    ///
+    /// # Errors
+    /// An unknown pipeline, no permission, no quorum.
+    pub async fn cancel_as_replaced(&self, call: Call, request: CancelPipelineRequest) -> Result<(), Status> {
+        let View { state, .. } = call.view(&self.handle, false).await?;
+        let pipeline = find::pipeline(&state, &request.pipeline, call.caller)?.id;
+        self.cancel_replaced(call, pipeline, request.reason).await
+    }
+
     /// Submits a job, optionally held or as part of a pipeline. The request is idempotent.
     ///
     /// # Errors
