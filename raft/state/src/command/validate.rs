@@ -311,7 +311,11 @@ pub fn execution(execution: &Execution) -> Result<(), InvalidField> {
     check(has_values, "captured_env", "names that env gives a value")?;
 
     let directory = execution.working_directory.as_ref().is_none_or(|text| text.starts_with('/') && no_nul(text));
-    check(directory, "working_directory", "an absolute path without NUL")?;
+    check(
+        directory,
+        "working_directory",
+        "an absolute path without NUL; for a directory among the job's files, use `cd`",
+    )?;
     check(codec::encoded_len(execution) <= MAX_SPEC, "command", "at most 1 MiB for the whole job")
 }
 
