@@ -125,6 +125,28 @@ async fn the_default_shell_awaits_the_last_save_and_runs_no_further_command() {
 }
 
 #[tokio::test]
+async fn a_sigterm_from_outside_fails_the_default_shell_but_keeps_the_save() {
+    let world = World::new();
+    let key = world.cluster.run(job("sh -c 'kill $PPID; echo last >ckpt/a'; echo next >ckpt/a")).await;
+    assert_eq!(world.final_checkpoints(key).await, ["a: last"]);
+    assert_eq!(world.end(key).await.0, "signaled");
+}
+
+#[tokio::test]
+async fn a_program_keeps_its_last_save_beside_a_tee_that_ignores_sigterm() {
+    let world = World::new();
+    for (shebang, code, saved) in [("", 0, "a: last"), ("#!/bin/bash\n", 0, "a: last"), ("#!/bin/bash\n", 1, "")] {
+        let program = SAVES_ON_SIGTERM.replace("exit 0", &format!("echo saved; exit {code}"));
+        let key =
+            world.cluster.run(job(&format!("{shebang}exec sh -c \"{program}\" > >(trap '' TERM; tee log)"))).await;
+        world.until_logged(key, "ready").await;
+
+        world.stop(key, DRAINED).await;
+        assert_eq!(world.final_checkpoints(key).await.concat(), saved, "{shebang}{code}");
+    }
+}
+
+#[tokio::test]
 async fn periodic_saves_take_only_complete_content() {
     let world = World::new();
     let cluster = &world.cluster;
@@ -221,8 +243,13 @@ async fn the_next_agent_continues_to_save() {
     let uploads = world.cluster.run(job("echo 1 >ckpt/a")).await;
     let exits = world.cluster.run(job(&format!("{pause}; echo 2 >ckpt/a"))).await;
     let fails = world.cluster.run(job(&format!("{pause}; echo half >ckpt/a; exit 1"))).await;
+    let terminated = world.cluster.run(job(&format!("{pause}; kill $$; echo skipped"))).await;
     let continues = world.cluster.run(job(&format!("{pause}; echo 3 >ckpt/a; echo own >&2; exec sleep 600"))).await;
-    let pids = [fake::started(&world.cluster, exits).await, fake::started(&world.cluster, fails).await];
+    let pids = [
+        fake::started(&world.cluster, exits).await,
+        fake::started(&world.cluster, fails).await,
+        fake::started(&world.cluster, terminated).await,
+    ];
     world.until_logged(continues, FRESH_START).await;
     world.cluster.until("an upload", |seen| seen.uploading.contains(&uploads).then_some(())).await;
 
@@ -237,6 +264,7 @@ async fn the_next_agent_continues_to_save() {
     assert_eq!(world.final_checkpoints(uploads).await, ["a: 1"]);
     assert_eq!(world.final_checkpoints(exits).await, ["a: 2"]);
     assert!(world.final_checkpoints(fails).await.is_empty());
+    assert_eq!(world.end(terminated).await.0, "signaled");
     assert_eq!(world.until_saved(continues, 1).await, ["a: 3"]);
     world.stop(continues, DRAINED).await;
     assert_eq!(world.stderr(continues).await, format!("{FRESH_START}own\n"));

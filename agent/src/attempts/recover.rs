@@ -28,7 +28,7 @@ use super::{
     attempt::Attempt,
     executor::{
         orphans::{kill_orphans, never_started},
-        outcome,
+        outcome, script,
         slots::{group_name, scratch_name},
         transfers::PreliminaryResult,
     },
@@ -499,15 +499,18 @@ fn result_from_report(
     crate::failpoint!("recover::before-inherit");
     let log = finish_log(record, final_report)?;
 
+    let private = dir.work().join(unfinished.intent.private_dir());
     let usage = outcome::usage(&final_report.outcome, 0);
     let reason = match &final_report.outcome {
-        AttemptOutcome::Ended(end) => outcome::reason(end.cause.clone(), end.status(), end.out_of_memory),
+        AttemptOutcome::Ended(end) => {
+            let end = script::reported_end(end.clone(), &private);
+            outcome::reason(end.cause.clone(), end.status(), end.out_of_memory)
+        }
         AttemptOutcome::NotStarted(reason) => outcome::could_not_start(reason.clone()),
     };
 
     // The values that the job wrote for later jobs must not contain its secrets. This agent process does not know the
     // secrets, so it accepts the values only if the job had none, or if the watchdog has checked the values.
-    let private = dir.work().join(unfinished.intent.private_dir());
     let is_free_of_secrets = !unfinished.intent.options.has_secrets || final_report.values_checked;
     let mask = is_free_of_secrets.then(Mask::default);
     let values = notes::Values::read(&private, mask.as_ref());

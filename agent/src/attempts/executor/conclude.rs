@@ -6,7 +6,7 @@ use hodei_proto::v1::{JobResult, LogBatch, LogEnd, Reason};
 use nix::libc::SIGTERM;
 use tokio::time::{Instant, sleep};
 
-use super::{Executor, SupervisedJob, Supervisor, outcome, reader::Reader, transfers::PreliminaryResult};
+use super::{Executor, SupervisedJob, Supervisor, outcome, reader::Reader, script, transfers::PreliminaryResult};
 use crate::{
     attempts::{attempt::Attempt, files::outputs::PackedOutputs, roster::Decline},
     host::blocking_queue::blocking,
@@ -74,7 +74,12 @@ impl Executor {
             Some(AttemptOutcome::Ended(end)) => {
                 job.cgroup_is_dirty |= end.group_killed;
                 let is_adopted = matches!(job.supervisor, Supervisor::Inherited(_));
-                (self.final_reason(end.clone(), is_adopted).await, Some(end))
+                let mut reported = end.clone();
+                if job.intent.checkpoint.is_some() {
+                    let private = job.dirs.private.clone();
+                    reported = blocking(move || script::reported_end(reported, &private)).await;
+                }
+                (self.final_reason(reported, is_adopted).await, Some(end))
             }
             Some(AttemptOutcome::NotStarted(error)) => {
                 let unfit = false;

@@ -17,7 +17,7 @@ pub mod orphans;
 pub mod outcome;
 pub mod plan;
 mod reader;
-mod script;
+pub(super) mod script;
 pub mod secrets;
 pub mod slots;
 pub mod start;

@@ -4,16 +4,22 @@
 //! The agent starts the interpreter itself. The kernel would pass the rest of the `#!` line as a single argument, and
 //! would refuse a script on a file system that is mounted `noexec`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use hodei_proto::v1::Script;
+use nix::libc::SIGTERM;
+
+use crate::{
+    host::job_dir::{JobDir, SCRIPT},
+    watchdog::wire::{Cause, JobEnd},
+};
 
 const BASH: &str = "/bin/bash";
 /// Strict mode for sh. Some versions do not know `pipefail` and would exit.
 const STRICT_SH: &str = "set -eu; if (set -o pipefail) 2>/dev/null; then set -o pipefail; fi";
 /// Makes the shell outlive SIGTERM until the running command has ended, and then exit with that command's code. A
-/// script's own trap replaces this one.
-const AWAIT_COMMAND: &str = "trap 'exit $?' TERM; ";
+/// script's own trap replaces this one. The file beside the script is for [`reported_end`].
+const AWAIT_COMMAND: &str = r#"trap 'set -- $?; true >"$0.terminated" || true; exit "$1"' TERM; "#;
 /// Expressions with which a script can refer to its own file.
 const SELF_REFERENCES: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "argv[0]"];
 /// How many bytes of a file the kernel reads to find the interpreter.
@@ -37,6 +43,15 @@ pub fn text(script: &Script, has_checkpoint: bool, find: impl Fn(&str) -> Option
         interpreter if interpreter.starts_with('/') => format!("#!{interpreter}\n{content}"),
         interpreter => format!("#!/usr/bin/env {interpreter}\n{content}"),
     }
+}
+
+/// The end to report for a job with a checkpoint. After a SIGTERM that Hodei has not sent, [`AWAIT_COMMAND`] may exit
+/// with 0 although it has skipped commands. That counts as death by SIGTERM, as in any other job. Blocking.
+#[must_use]
+pub fn reported_end(end: JobEnd, private: &Path) -> JobEnd {
+    let is_success = end.cause == Cause::Exited && end.status().success();
+    let was_terminated = || JobDir::open(private).and_then(|dir| dir.file(&format!("{SCRIPT}.terminated"))).is_ok();
+    if is_success && was_terminated() { JobEnd { status: SIGTERM, ..end } } else { end }
 }
 
 /// The part of `text` to write to the script file. A generated `#!` line is omitted, because it would shift the line
