@@ -247,6 +247,29 @@ async fn a_replica_is_rebuilt_from_snapshot_and_log() {
 }
 
 #[tokio::test]
+async fn a_snapshot_from_a_later_term_than_the_vote_is_not_used() {
+    let mut cluster = Cluster::start(3, small_with_one_leader).await;
+    cluster.submit(1, 1).await;
+    let before = cluster.converged().await;
+    stored(cluster.node(3)).await;
+    cluster.stop(3).await;
+
+    // The others elect a new leader, and take a snapshot in its term.
+    let successor = if cluster.leader().await == 1 { 2 } else { 1 };
+    cluster.hand_over(successor).await;
+    fill(&cluster, 100, 200).await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    let (path, bytes) = newest_snapshot(&cluster.dir_of(1));
+    fs::write(cluster.dir_of(3).join("snapshots").join(path.file_name().unwrap()), bytes).unwrap();
+
+    cluster.run(3).await;
+    assert_eq!(cluster.node(3).view().position, before.applied);
+    assert!(cluster.node(3).view().state.job(JobId(100)).is_none());
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
 async fn snapshots_continue_after_short_bursts() {
     let owned = Cluster::start(1, small).await;
     let cluster = &owned;
