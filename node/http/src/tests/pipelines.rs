@@ -74,3 +74,24 @@ async fn a_reserved_worker_is_being_created() {
     assert_eq!(node.post("/workers/register", "", &json!({"type": "a b"})).await.0, 400);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancel_as_replaced_stops_a_pipeline_unless_it_deploys() {
+    let node = Node::with_worker_labels([("hodei.agent".to_owned(), "6".to_owned())].into()).await;
+    let mut agent = output::Agent::attach(&node).await;
+    for (undoes, is_cancelled) in [("[]", true), ("['deploy']", false)] {
+        let file = format!(
+            "version = 2
+            name = 'p'
+            jobs.deploy.run = 'x'
+            jobs.back = {{run = 'x', depends_on = 'deploy', if = 'failure', undoes = {undoes}}}"
+        );
+        let (_, run) = node.post("/api/v1/pipelines/run", "", &json!({ "file": file })).await;
+        agent.hear(small_files::order).await;
+
+        let cancel = format!("/api/v1/pipelines/{}/cancel?as_replaced=true", run["id"].as_str().unwrap());
+        let (status, run) = node.post(&cancel, "", &json!({})).await;
+        assert_eq!((status, run["status"] == "CANCELLED"), (StatusCode::OK, is_cancelled), "{run}");
+    }
+    node.stop().await;
+}
