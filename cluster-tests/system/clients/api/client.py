@@ -89,7 +89,12 @@ for route, operations in document["paths"].items():
         continue
     named = array.id if route.endswith("/tasks") else ids.get(noun, "")
     answer = client.get_httpx_client().get(route.replace("{id}", named), params=query)
-    assert answer.status_code == 200, f"{route}: {answer.text}"
+    if route == "/api/v1/workers/{id}/logs":
+        # Only a provisioned worker has logs.
+        assert answer.status_code == 409 and "has no provider" in answer.text, f"{route}: {answer.text}"
+        schema = operations["get"]["responses"]["default"]["content"]["application/json"]
+    else:
+        assert answer.status_code == 200, f"{route}: {answer.text}"
     whole = {**schema["schema"], "components": document["components"]}
     jsonschema_rs.Draft202012Validator(whole, validate_formats=True).validate(answer.json())
     checked += 1
