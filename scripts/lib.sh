@@ -108,6 +108,9 @@ workspace_version() { sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1
 # Archives and packages carry this time, so that the same commit and binaries give the same bytes.
 commit_time() { git log -1 --format=%ct 2> /dev/null || date +%s; }
 
+# required_glibc PROGRAM…: prints the oldest version of glibc that runs them all. Fails if all are static.
+required_glibc() { readelf --version-info "$@" | grep -oP 'GLIBC_\K\d+\.\d+' | sort --version-sort | tail -n 1; }
+
 # install_licences DIRECTORY PROGRAM…: writes LICENSE, and THIRD-PARTY-NOTICES for these programs.
 install_licences() {
   need_rust

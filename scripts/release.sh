@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the files of a release for this machine's architecture: a tar with both programs, the Debian packages, the wheels, and SHA256SUMS.
-# hodei-node needs a glibc that is at least as new as this machine's, so build on the oldest distribution that you support.
+# hodei-node may need a glibc as new as this machine's, so .github/workflows/release.yml builds on Debian 12.
 #
 # usage: scripts/release.sh [--quick] [DIRECTORY]     DIRECTORY: where they go (default: target/release-files)
 #

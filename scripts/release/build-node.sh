@@ -3,7 +3,7 @@
 # binaries for tests, which takes less time.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-target=x86_64-unknown-linux-gnu
+target=$(uname -m)-unknown-linux-gnu
 profile=dist
 [[ ${1:-} != --dev ]] || profile=dev
 # The flag must not reach proc-macros and build scripts, hence the explicit target.

@@ -21,8 +21,7 @@ grep -qxF "__version__ = \"$version\"" node/python/hodei/__init__.py || die "nod
 # The tag manylinux_X_Y promises that a system needs only glibc X.Y and the compiler's runtime. pip checks that version.
 others=$(readelf --dynamic "${programs[@]}" | grep NEEDED | grep -vE '\[(lib(c|m|dl|rt|pthread|gcc_s)\.so|ld-linux)' || true)
 [[ -z $others ]] || die "a manylinux wheel cannot depend on these libraries: $others"
-glibc=$(readelf --version-info "${programs[@]}" | grep -oP 'GLIBC_\K\d+\.\d+' | sort --version-sort | tail -n 1) ||
-  die "${programs[0]} is not linked with glibc"
+glibc=$(required_glibc "${programs[@]}") || die "${programs[0]} is not linked with glibc"
 tag=py3-none-manylinux_${glibc/./_}_$(uname -m)
 
 work=$(mktemp -d)

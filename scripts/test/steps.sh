@@ -54,7 +54,7 @@ readonly packages=(
   mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl wget:wget jq:jq pgrep:procps
   dockerd:docker.io docker-registry:docker-registry openssl:openssl prometheus:prometheus :python3-venv git:git make:make
   strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd shellcheck:shellcheck node:nodejs npm:npm
-  msmtp:msmtp aiosmtpd:python3-aiosmtpd zstd:zstd tmux:tmux zsh:zsh fish:fish "${HODEI_CHROMIUM:-chromium}:chromium"
+  msmtp:msmtp aiosmtpd:python3-aiosmtpd zstd:zstd unzip:unzip tmux:tmux zsh:zsh fish:fish "${HODEI_CHROMIUM:-chromium}:chromium"
 )
 
 run_packages() {

@@ -60,6 +60,10 @@ expect_in "the error" "linked dynamically" "$refusal"
 ln -sf "$(static_agent)" "$work/programs/hodei-agent"
 HODEI_BIN_DIR=$work/programs scripts/release.sh --quick "$work/files"
 
+refusal=$(scripts/release/verify.sh "$work/files" 2.17 2>&1) && die "files that need a newer glibc were accepted"
+expect_in "the error" "must run with 2.17" "$refusal"
+scripts/release/verify.sh "$work/files"
+
 cd "$work/files"
 sha256sum --check --strict SHA256SUMS
 for file in hodei*; do grep -qF "  $file" SHA256SUMS || die "$file has no checksum"; done
