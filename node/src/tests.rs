@@ -38,7 +38,9 @@ fn the_help_of_each_command_has_an_example_of_it() {
 
 #[test]
 fn the_commands_and_flags_of_each_release_still_work() {
+    // A corrected result: with `missing`, a new pool never saw a newer `:latest`. Existing pools keep their policy.
+    let corrected = "hodei-node pool set --pull: is missing by default";
     let offered = hodei_released::commands::describe(hodei_cli::help::arrange(Cli::command()));
-    hodei_released::require("hodei-node.txt", &offered);
+    hodei_released::require("hodei-node.txt", &format!("{offered}\n{corrected}\n"));
     hodei_released::commands::require_uses("hodei-node", |words| Cli::try_parse_from(words).map(drop));
 }

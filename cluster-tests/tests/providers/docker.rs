@@ -186,13 +186,13 @@ async fn builds_have_one_path_and_share_their_mounts() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn auto_pull_is_opt_in_and_a_schedule_that_fits_none_gets_a_warning() {
+async fn a_pool_keeps_its_pull_policy_and_a_schedule_that_fits_none_gets_a_warning() {
     let docker = DockerCluster::start().await;
     let set = |flags: &[&str]| {
         docker.ok(&[&["pool", "set", "builders", "--provider", "docker", "--allow-image", "app"], flags].concat());
         docker.json(&["pool", "get", "builders"])["pull"].clone()
     };
-    assert_eq!([set(&[]), set(&["--pull", "auto"]), set(&[])], ["missing", "auto", "missing"]);
+    assert_eq!([set(&[]), set(&["--pull", "missing"]), set(&[])], ["auto", "missing", "missing"]);
 
     let file = docker.dir().join("job.toml").display().to_string();
     for (image, fits) in [("app", true), ("other", false)] {

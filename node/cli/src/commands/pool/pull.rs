@@ -1,8 +1,9 @@
 //! The option `--pull` of `pool set`.
 
-use hodei_proto::v1::{ListProvidersRequest, PullPolicy};
+use hodei_proto::v1::{ListPoolsRequest, ListProvidersRequest, Pool, PullPolicy, StatusRequest};
+use hodei_state::provider::IMAGES_LEVEL;
 
-use crate::{client::Client, output};
+use crate::{client::Client, commands::feature_level, exit::Failure, output};
 
 /// When to pull images.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -18,6 +19,33 @@ pub enum Pull {
 }
 
 impl Pull {
+    /// The policy that was `given`, else that of the existing pool, else the default for the cluster's feature level.
+    pub async fn choose(client: &Client, pool: &str, given: Option<Self>) -> Result<Self, Failure> {
+        if given == Some(Self::Auto) {
+            feature_level::require(client, IMAGES_LEVEL, "--pull auto").await?;
+        }
+        if let Some(given) = given {
+            return Ok(given);
+        }
+
+        let pools = client.read(&ListPoolsRequest {}).await?.pools;
+        if let Some(existing) = pools.iter().find(|existing| existing.name == pool) {
+            return Ok(Self::of(existing));
+        }
+
+        let level = client.read(&StatusRequest {}).await?.feature_level;
+        Ok(if level >= IMAGES_LEVEL { Self::Auto } else { Self::Missing })
+    }
+
+    fn of(pool: &Pool) -> Self {
+        match pool.pull() {
+            _ if pool.auto_pull => Self::Auto,
+            PullPolicy::Unspecified | PullPolicy::Missing => Self::Missing,
+            PullPolicy::Always => Self::Always,
+            PullPolicy::Never => Self::Never,
+        }
+    }
+
     pub fn policy(self) -> PullPolicy {
         match self {
             Self::Auto | Self::Missing => PullPolicy::Missing,

@@ -8,7 +8,7 @@ use hodei_api_types::{
 };
 use hodei_proto::v1::{Capacity, ListPoolsRequest, Pool, SetPoolRequest};
 use hodei_providers::docker::NO_NEW_PRIVILEGES;
-use hodei_state::{price::PRICES_LEVEL, provider::IMAGES_LEVEL};
+use hodei_state::price::PRICES_LEVEL;
 
 use super::pull::Pull;
 use crate::{
@@ -93,9 +93,9 @@ pub struct Args {
     /// Prevent jobs from gaining privileges through sudo and other setuid programs (Docker only)
     #[arg(long)]
     no_new_privileges: bool,
-    /// When to pull images
-    #[arg(long, value_enum, default_value_t = Pull::Missing)]
-    pull: Pull,
+    /// When to pull images (default: auto; an existing pool keeps its policy)
+    #[arg(long, value_enum)]
+    pull: Option<Pull>,
 }
 
 fn hourly_price(text: &str) -> Result<f64, &'static str> {
@@ -111,13 +111,10 @@ impl Args {
         if self.price.is_some() {
             feature_level::require(&client, PRICES_LEVEL, "--price").await?;
         }
-        if self.pull == Pull::Auto {
-            feature_level::require(&client, IMAGES_LEVEL, "--pull auto").await?;
-        }
 
-        let pull = self.pull;
+        let pull = Pull::choose(&client, &name, self.pull).await?;
         let providers = self.providers.clone();
-        client.write(&SetPoolRequest { pool: Some(self.into_pool()) }).await?;
+        client.write(&SetPoolRequest { pool: Some(self.into_pool(pull)) }).await?;
         pull.advise(&client, &providers).await;
 
         // Read the pool back, because a node of an earlier release ignores `on_request`.
@@ -132,7 +129,7 @@ impl Args {
         output::print_done(global.output, &name, "is set")
     }
 
-    fn into_pool(self) -> Pool {
+    fn into_pool(self, pull: Pull) -> Pool {
         let size = Capacity {
             slots: self.slots.unwrap_or(0),
             cpu_millis: self.cpu.map_or(0, |cores| cores.0),
@@ -157,8 +154,8 @@ impl Args {
             warm: self.warm,
             idle_ms: ms(self.idle),
             jobs_per_worker: self.jobs_per_worker,
-            pull: self.pull.policy().into(),
-            auto_pull: self.pull == Pull::Auto,
+            pull: pull.policy().into(),
+            auto_pull: pull == Pull::Auto,
             // Send at least 1 ms, because 0 selects the default.
             start_within_ms: self.start_within.map_or(0, |time| ms(time).max(1)),
             architecture: self.architecture.unwrap_or_default(),
