@@ -82,7 +82,7 @@ need_venv() {
 need_rust() {
   [[ -f $HOME/.cargo/env ]] && ! command -v cargo > /dev/null && . "$HOME/.cargo/env"
   command -v cargo > /dev/null || die "cargo is missing: install Rust 1.95 or newer with rustup"
-  need cc gcc
+  command -v cc > /dev/null || install_packages gcc libc6-dev
 }
 
 # Cargo's arguments for the programs that tests start, which have failpoints. Most tests need neither the bench nor the soak.
