@@ -48,7 +48,6 @@ pub(crate) struct ArrayFailures {
 struct ArrayRecord {
     workers: OrdMap<WorkerId, WorkerRecord>,
     workers_after_pruning: usize,
-    has_quick_failures: bool,
     /// The workers on which too many tasks have failed.
     backoffs: OrdMap<WorkerId, Backoff>,
     /// The workers that get no tasks, as of the last review.
@@ -78,7 +77,7 @@ impl ArrayFailures {
         let started = state.arrays().filter(|array| array.next_position > 0 && !array.is_gang());
         let running = started.filter(|array| is_unfinished(state, array.job)).take(MAX_INHERITED_ARRAYS);
         let records = running.map(|array| (array.job, ArrayRecord::from_history(state, array.job)));
-        Self { arrays: records.filter(|(_, record)| record.has_quick_failures).collect() }
+        Self { arrays: records.filter(|(_, record)| !record.backoffs.is_empty()).collect() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -115,11 +114,6 @@ impl ArrayFailures {
                 record.review(state, now);
             }
         }
-    }
-
-    /// When a task of the attempt's array last succeeded on the attempt's worker.
-    pub(crate) fn last_success(&self, state: &State, attempt: &Attempt) -> Option<Millis> {
-        self.arrays.get(&state.array_or_job(attempt.id.job))?.workers.get(&attempt.worker)?.succeeded_at
     }
 
     /// Adds the workers that `job` avoids to `unfit`. An array stands for its unstarted tasks.
@@ -177,7 +171,6 @@ impl ArrayRecord {
     }
 
     fn record_failure(&mut self, attempt: &Attempt, at: Millis) {
-        self.has_quick_failures = true;
         if let Some(backoff) = self.backoffs.get_mut(&attempt.worker) {
             let was_trial = attempt.assigned_at >= backoff.until;
             if was_trial {
@@ -259,7 +252,7 @@ impl WorkerRecord {
 }
 
 /// Decodes the job's spec only if the attempt has failed.
-fn has_failed_quickly(state: &State, attempt: &Attempt) -> bool {
+pub(super) fn has_failed_quickly(state: &State, attempt: &Attempt) -> bool {
     attempt.end.as_ref().is_some_and(|end| !end.reason.is_success())
         && state.spec(attempt.id.job).is_some_and(|spec| attempt.quick_failure_at(&spec.retry).is_some())
 }

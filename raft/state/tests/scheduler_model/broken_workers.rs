@@ -185,13 +185,22 @@ fn with_busy_worker() -> Site {
 }
 
 #[test]
-fn a_job_waits_a_minute_after_its_first_quick_failure_and_twelve_hours_before_its_last_retry() {
+fn a_job_waits_a_minute_for_another_worker_only_after_its_first_quick_failure() {
     let mut site = with_busy_worker();
-    let job = site.submit(Work { retries: 3, fault: ALWAYS, ..JOB });
-    for seconds in [5, 12 * 3_600] {
-        site.run(seconds);
-        assert_eq!(site.explain(job).blocker, Some(Blocker::FailedQuickly));
-    }
+    let job = site.submit(Work { retries: 2, ..JOB });
+    site.run(5);
+    assert_eq!(site.explain(job).blocker, Some(Blocker::FailedQuickly));
+
+    site.finish(job);
+    assert_eq!(site.seconds_between_failures(), [61, 1]);
+}
+
+#[test]
+fn the_last_retry_waits_twelve_hours_if_two_owners_have_failed_there() {
+    let mut site = with_busy_worker();
+    let job = site.submit(Work { owner: BOB, retries: 3, fault: ALWAYS, ..JOB });
+    site.run(12 * 3_600);
+    assert_eq!(site.explain(job).blocker, Some(Blocker::FailedQuickly));
 
     assert_eq!(site.finish(job), JobState::Failed);
     assert_eq!(site.seconds_between_failures(), [61, 1, 12 * 3_600 + 1]);
@@ -205,25 +214,17 @@ fn a_job_that_has_failed_on_every_worker_does_not_wait() {
 }
 
 #[test]
-fn the_last_retry_avoids_every_worker_on_which_the_job_has_failed() {
-    let work = Work { retries: 2, fault: |worker, _| worker != WorkerId(3), ..JOB };
-    let mut site = Site::new(3, 1);
-    site.submit(Work { seconds: 300, ..work });
-    site.run(5);
-    assert_eq!(site.run_job(work), JobState::Succeeded);
-}
-
-#[test]
-fn a_task_returns_after_a_minute_to_a_worker_on_which_its_array_succeeds() {
+fn the_long_wait_outlasts_an_election_and_ends_with_a_success_there() {
     let mut site = with_busy_worker();
-    let array = site.submit(Work { tasks: 3, ..JOB });
-    site.run(1);
-    site.set_fault(array, NEVER);
-    site.run(30);
+    let jobs = [ANA, BOB].map(|owner| site.submit(Work { owner, fault: ON_FIRST_ATTEMPT, ..JOB }));
+    site.run(100);
     site.world.liveness = Liveness::elected(2, &site.world.state, site.world.now().mono);
+    site.run(100);
+    assert_eq!(jobs.map(|job| site.state_of(job)), [JobState::Pending; 2]);
 
-    site.run(40);
-    assert_eq!((site.failures.len(), site.state_of(array)), (1, JobState::Succeeded));
+    site.run_job(Work { fault: NEVER, ..JOB });
+    site.run(15);
+    assert_eq!(jobs.map(|job| site.state_of(job)), [JobState::Succeeded; 2]);
 }
 
 #[test]
@@ -240,22 +241,16 @@ fn small_jobs_do_not_starve_a_large_retry() {
 }
 
 #[test]
-fn a_broken_worker_in_a_busy_fleet_costs_no_job_that_has_a_retry() {
+fn a_broken_worker_in_a_busy_fleet_costs_two_owners_no_job_that_has_a_retry() {
     for seed in 0..crate::sample::of(20) {
         let mut dice = super::Model::new(seed, &[]);
         let mut site = Site::new((1 + dice.roll(3)).into(), dice.roll(2));
         let mut jobs = Vec::new();
-
-        for _ in 0..10 {
-            // Jobs that do not need what is broken succeed there.
-            let (fault, seconds) = if dice.roll(3) == 1 { (NEVER, 2) } else { (ON_BROKEN, 100 + dice.roll(100)) };
-            let owner = if dice.roll(2) == 1 { ANA } else { BOB };
-            let work =
-                Work { owner, tasks: dice.roll(3), retries: dice.roll(3), seconds: seconds.into(), fault, ..JOB };
-            jobs.push(site.submit(work));
-            site.run(dice.roll(30).into());
+        for owner in [ANA, BOB].repeat(6) {
+            let seconds = (200 + dice.roll(100)).into();
+            jobs.push(site.submit(Work { owner, tasks: dice.roll(3), retries: dice.roll(3), seconds, ..JOB }));
+            site.run(dice.roll(4).into());
         }
-        site.world.liveness = Liveness::elected(2, &site.world.state, site.world.now().mono);
 
         for job in jobs {
             assert_eq!(site.finish(job), JobState::Succeeded, "seed {seed}");

@@ -339,6 +339,7 @@ impl Liveness {
                     {
                         self.memory.short_jobs.entry(worker).or_default().count(attempt, end, live.needed, now);
                         self.memory.estimates.record(state, attempt, end);
+                        self.memory.suspects.record(state, attempt);
                         self.memory.array_failures.record(state, attempt);
                     }
                 }

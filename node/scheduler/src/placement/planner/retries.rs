@@ -1,8 +1,9 @@
 //! Keeps a retry away from the workers on which its job has failed quickly. A broken worker is always free, so the job
 //! would otherwise spend all its retries there while the healthy workers are busy.
 //!
-//! Most failures are the job's own, so only the first one delays it, and briefly. But the last retry decides whether
-//! the job is lost, and waits much longer. Meanwhile the job reserves, preempts and orders workers like any other.
+//! Most failures are the job's own, so only the first one delays it, and briefly. But while the worker is a
+//! [suspect](crate::placement::suspects), the last retry waits much longer. Meanwhile the job reserves, preempts and
+//! orders workers like any other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,8 +52,7 @@ fn avoided_workers(cx: Context<'_>, job: &Job, retry: &Retry) -> BTreeMap<Worker
     let mut avoided = BTreeMap::new();
     for attempt in attempts().filter(|attempt| seen.insert(attempt.worker)) {
         let Some(failed_at) = attempt.quick_failure_at(retry) else { continue };
-        let runs_other_tasks = cx.memory.array_failures.last_success(cx.state, attempt) > Some(failed_at);
-        let timeout_ms = if is_last_retry && !runs_other_tasks {
+        let timeout_ms = if is_last_retry && cx.memory.suspects.contains(attempt.worker) {
             LAST_RETRY_TIMEOUT_MS
         } else if is_first_failure {
             FIRST_FAILURE_TIMEOUT_MS
