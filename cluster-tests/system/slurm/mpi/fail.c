@@ -4,6 +4,8 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "barrier.h"
+
 int main(int argc, char **argv) {
     int rank, ranks;
     MPI_Comm children;
@@ -11,6 +13,8 @@ int main(int argc, char **argv) {
     MPI_Comm_rank(MPI_COMM_WORLD, &rank);
     MPI_Comm_size(MPI_COMM_WORLD, &ranks);
     MPI_Barrier(MPI_COMM_WORLD);
+    /* A rank that is still inside MPI would notice the failure, and might report its own abort first. */
+    wait_for_all(ranks);
     while (rank < ranks - 1) pause();
 
     if (!strcmp(argv[1], "abort")) MPI_Abort(MPI_COMM_WORLD, 7);
