@@ -204,7 +204,8 @@ test_efficiency() {
   has_memory() { [[ $(sstat -nP -o maxrss,averss -j "$job") == [1-9]*'|'[1-9]* ]]; }
   wait_for "its live memory" has_memory
 
-  next=$(submit --exclusive --wrap true)
+  # An agent reports no usage for a job that ends at once.
+  next=$(submit --exclusive --wrap 'sleep 0.5')
   has_start() { [[ $(squeue --start -h -j "$next" -o %S) == 2*T* ]]; }
   wait_for "the next job's expected start" has_start
 
