@@ -204,8 +204,11 @@ fn finds(broken: Broken) {
     for seed in 1..=12 {
         if let Err(why) = simulate(seed, 3_000, Some(broken)) {
             let found = broken.found_as().iter().any(|property| why.contains(property));
-            // openraft has assertions of its own, which may fail first.
-            if !found && why.contains("a task panicked") {
+
+            // The product may notice the fault before a checker can: openraft has assertions of its own, and a replica
+            // does not start with an old log beside a newer snapshot.
+            let rejects_old_log = broken == Broken::OldDisk && why.contains("from a later term than this log");
+            if !found && (rejects_old_log || why.contains("a task panicked")) {
                 continue;
             }
             assert!(found, "{broken:?} with seed {seed} should violate one of {:?}: {why}", broken.found_as());
