@@ -1,6 +1,7 @@
 """A repository in the REST API of Gitea, Forgejo or GitHub."""
 
 import ssl
+import time
 import urllib.request
 from dataclasses import asdict
 
@@ -10,6 +11,7 @@ from statuses import Status
 from transport import Json, Response, Transport
 
 MAX_STATUS_PAGES = 200
+RETRY_DELAYS_SECONDS = (1, 2, 4)
 
 
 def api_url(kind: str, url: str) -> str:
@@ -30,7 +32,7 @@ class Forge:
         self.page_query = "limit=50&sort=highestindex" if is_gitea else "per_page=100"
 
     def has_file(self, commit: str, path: str) -> bool:
-        response = self.transport.send(f"{self.url}/contents/{path}?ref={commit}")
+        response = self.get(f"contents/{path}?ref={commit}")
         if response.status == 404:
             return False
 
@@ -41,7 +43,7 @@ class Forge:
         """All statuses that this schedule has given a commit, oldest first."""
         by_id = {}
         for page in range(1, MAX_STATUS_PAGES + 1):
-            response = self.transport.send(f"{self.url}/commits/{commit}/statuses?{self.page_query}&page={page}")
+            response = self.get(f"commits/{commit}/statuses?{self.page_query}&page={page}")
             if response.status in (404, 422):
                 raise UnknownCommitError("the forge's API does not find the commit; check `kind` and the token's permissions")
             check(response, "read statuses")
@@ -56,6 +58,16 @@ class Forge:
         if response.status == 422 and response.message.startswith("No commit found"):
             raise UnknownCommitError(response.message)
         check(response, "post a status")
+
+    def get(self, path: str) -> Response:
+        """Retries an internal error, which Gitea returns for a moment after the first push to a repository."""
+        url = f"{self.url}/{path}"
+        for delay in RETRY_DELAYS_SECONDS:
+            response = self.transport.send(url)
+            if response.status != 500:
+                return response
+            time.sleep(delay)
+        return self.transport.send(url)
 
     def parse_status(self, item: Json) -> Status:
         return Status(item[self.state_key], item["description"] or "", item["target_url"] or "")

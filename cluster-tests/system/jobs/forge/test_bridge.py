@@ -313,3 +313,14 @@ def test_a_deleted_branch_yields_to_the_remaining_ones(outcome: str) -> None:
     repository.results = {"pipe_1": Result("succeeded", "", "1"), "pipe_2": Result(outcome, "", "2")}
     assert repository.poll(main="head", fix="head") == {"head": f"{STATES[outcome]} fix: {outcome}"}
     assert repository.poll(main="head") == {"head": "success main: succeeded"}
+
+
+def test_only_a_lasting_internal_error_of_the_forge_fails_a_read() -> None:
+    forge = Forge(read_settings(ENV), "team/app")
+    broken = Response(500, Message(), None)
+    responses = [broken, Response(200, Message(), {})] + [broken] * 4
+
+    with patch.object(forge.transport, "send", side_effect=responses), patch("time.sleep"):
+        assert forge.has_file("head", ".hodei.yaml")
+        with pytest.raises(PollError, match="HTTP 500"):
+            forge.has_file("head", ".hodei.yaml")
