@@ -243,7 +243,7 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Reports the progress of [`Provider::create`].
+    /// Reports the progress of [`hodei_providers::WorkerLifecycle::create`].
     async fn report_step(&self, step: CreateStep) {
         match step {
             CreateStep::Pulling => self.report(Phase::Pulling, None, None).await,
