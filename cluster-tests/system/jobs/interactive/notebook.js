@@ -16,7 +16,10 @@ async function main([url, code]) {
     await page.getByText(/\| Idle/).waitFor();
     await page.locator(".jp-Notebook .cm-content").first().fill(code);
     await page.keyboard.press("Shift+Enter");
-    console.log((await page.locator(".jp-OutputArea-output").first().innerText()).trim());
+
+    // JupyterLab adds the element before it renders the text.
+    const output = page.locator(".jp-OutputArea-output", { hasText: /\S/ }).first();
+    console.log((await output.innerText()).trim());
   } finally {
     await browser.close();
   }
