@@ -39,7 +39,9 @@ pub const ANY_NODE: &str = "node.hodei.internal";
 #[must_use]
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it keeps the agent small")]
 pub fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
+    // rustls would prefer P-384, which adds two milliseconds to each handshake and so to each command.
+    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
+    CryptoProvider { kx_groups, ..ring::default_provider() }
 }
 
 /// The node and the token belong to different clusters.

@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker, errors::Error};
 use hyper::{Response, body::Incoming, client::conn::http1, header::HOST, http::HeaderValue};
 use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, RootCertStore, crypto::ring};
+use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -81,8 +81,7 @@ impl Tls {
         let key = PrivateKeyDer::from_pem_slice(self.key.reveal().as_bytes());
         let key = key.map_err(|error| format!("the private key: {error}"))?;
 
-        #[expect(deprecated, reason = "ring is the only TLS provider in the build")]
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(Arc::new(hodei_common::verify::crypto_provider()));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
         let config = builder.with_root_certificates(roots).with_client_auth_cert(certificate, key);
         config.map_err(|error| format!("the certificate: {error}"))

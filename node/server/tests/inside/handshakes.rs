@@ -11,7 +11,7 @@ use hodei_client::{
 };
 use hodei_common::{pem::generate_key, verify::NodeVerifier};
 use hodei_state::ids::{Caller, ClusterId, UserId, WorkerId};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, NamedGroup, ServerConfig};
 use rustls_pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -42,13 +42,15 @@ fn server(cert: &str, key: &str) -> ServerConfig {
         .unwrap()
 }
 
-async fn handshake(server: ServerConfig, client: ClientConfig, name: &str) -> Result<(), String> {
+/// Returns the group of the key exchange.
+async fn handshake(server: ServerConfig, client: ClientConfig, name: &str) -> Result<NamedGroup, String> {
     let (near, far) = tokio::io::duplex(64 * 1024);
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let accepting = TlsAcceptor::from(Arc::new(server)).accept(far);
     let connecting = TlsConnector::from(Arc::new(client)).connect(name, near);
     let (_, connected) = tokio::join!(accepting, connecting);
-    connected.map(drop).map_err(|error| error.to_string())
+    let stream = connected.map_err(|error| error.to_string())?;
+    Ok(stream.get_ref().1.negotiated_key_exchange_group().unwrap().name())
 }
 
 fn trusting(authority: &SigningCa) -> ClientConfig {
@@ -66,6 +68,14 @@ async fn a_node_is_dialled_by_its_own_name_and_by_the_common_one() {
     for name in ["8.node.hodei.internal", "localhost"] {
         assert!(handshake(server(&cert, &key), trusting(&authority), name).await.is_err(), "{name}");
     }
+}
+
+#[tokio::test]
+async fn the_fastest_key_exchange_is_preferred() {
+    let authority = SigningCa::create(CLUSTER).unwrap();
+    let (cert, key) = party(&authority, Caller::Node(7));
+    let group = handshake(server(&cert, &key), trusting(&authority), tls::ANY_NODE).await;
+    assert_eq!(group, Ok(NamedGroup::X25519));
 }
 
 /// A client that goes by the host that it dials, as gRPC's libraries do.
