@@ -197,14 +197,14 @@ fn group_commands(command: Command, groups: &[Group]) -> Command {
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();
     let width = command.get_subcommands().map(|sub| sub.get_name().len()).max().unwrap_or_default();
+    let indent = width + 4;
+    let about_width = terminal_width().map_or(usize::MAX, |columns| columns.saturating_sub(indent));
 
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
     for (heading, names) in groups {
         template += &format!("{header}{heading}:{header:#}\n");
         for sub in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let about = sub.get_about().map(StyledStr::to_string).unwrap_or_default();
-            let indent = width + 4;
-            let about_width = terminal_width().map_or(usize::MAX, |columns| columns.saturating_sub(indent));
             let about = wrap(&about, about_width).join(&format!("\n{:indent$}", ""));
             template += &format!("  {literal}{:width$}{literal:#}  {about}\n", sub.get_name());
         }
