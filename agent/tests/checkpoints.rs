@@ -21,6 +21,14 @@ use crate::{
 
 const FRESH_START: &str = "hodei: starting without a checkpoint\n";
 const SAVES_ON_SIGTERM: &str = "trap 'echo last >ckpt/a; exit 0' TERM; echo ready; while :; do sleep 0.1 || :; done";
+/// Installs `./program train CODE`, which prints, saves and exits with CODE on SIGTERM. Its copy of bash does not count
+/// as a shell.
+const INSTALL_PROGRAM: &str = r#"cp /bin/bash program; cat >train <<'END'
+trap "sleep 0.1; echo saving; echo last >ckpt/a; exit $1" TERM
+exec 2>/dev/null
+echo ready
+while :; do sleep 0.1; done
+END"#;
 
 fn job(commands: &str) -> JobSpec {
     job_with_interval(10, commands)
@@ -76,6 +84,13 @@ impl World {
         key
     }
 
+    async fn run_and_drain(&self, commands: &str) -> AttemptKey {
+        let key = self.cluster.run(job(commands)).await;
+        self.until_logged(key, "ready").await;
+        self.stop(key, DRAINED).await;
+        key
+    }
+
     /// A command that waits for [`World::proceed`].
     fn pause(&self) -> String {
         format!("until [ -e {}/go ]; do sleep 0.1; done", self.dir.path().display())
@@ -111,9 +126,9 @@ async fn new_content_is_saved_at_the_end_only_after_a_clean_exit() {
 }
 
 #[tokio::test]
-async fn the_default_shell_awaits_the_last_save_and_runs_no_further_command() {
+async fn a_stopped_shell_keeps_the_last_save_and_runs_no_further_command() {
     let world = World::new();
-    for (shebang, code, saved) in [("", 0, "a: last"), ("", 1, ""), ("#!/bin/sh\n", 0, "")] {
+    for (shebang, code, saved) in [("", 0, "a: last"), ("", 1, ""), ("#!/bin/sh\n", 0, "a: last")] {
         let program = SAVES_ON_SIGTERM.replace("exit 0", &format!("exit {code}"));
         let key = world.cluster.run(job(&format!("{shebang}sh -c \"{program}\"; echo next >ckpt/a"))).await;
         world.until_logged(key, "ready").await;
@@ -133,16 +148,43 @@ async fn a_sigterm_from_outside_fails_the_default_shell_but_keeps_the_save() {
 }
 
 #[tokio::test]
-async fn a_program_keeps_its_last_save_beside_a_tee_that_ignores_sigterm() {
+async fn a_program_keeps_its_last_save_in_pipes_and_subshells_if_it_exits_with_zero() {
     let world = World::new();
-    for (shebang, code, saved) in [("", 0, "a: last"), ("#!/bin/bash\n", 0, "a: last"), ("#!/bin/bash\n", 1, "")] {
-        let program = SAVES_ON_SIGTERM.replace("exit 0", &format!("echo saved; exit {code}"));
-        let key =
-            world.cluster.run(job(&format!("{shebang}exec sh -c \"{program}\" > >(trap '' TERM; tee log)"))).await;
-        world.until_logged(key, "ready").await;
+    for line in [
+        "PROGRAM 2>&1 | cat | tee log",
+        "(PROGRAM; true) | tee log",
+        "echo 'trap true EXIT; PROGRAM | tee log' >inner; bash inner",
+        "PROGRAM | tee log & wait",
+        "PROGRAM | while read -r line; do echo $line; done",
+        "exec PROGRAM > >(tee log)",
+    ] {
+        for shebang in ["", "#!/bin/bash\n"] {
+            for (code, saved) in [(0, "a: last"), (1, "")] {
+                let line = line.replace("PROGRAM", &format!("./program train {code}"));
+                let key = world.run_and_drain(&format!("{shebang}{INSTALL_PROGRAM}\n{line}")).await;
 
-        world.stop(key, DRAINED).await;
-        assert_eq!(world.final_checkpoints(key).await.concat(), saved, "{shebang}{code}");
+                assert_eq!(world.final_checkpoints(key).await.concat(), saved, "{shebang}{line}");
+                assert_eq!(text(&world.cluster.complete_log(0, key).await.out), "ready\nsaving\n", "{shebang}{line}");
+                assert_ne!(world.end(key).await.0, "exited");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_other_exit_code_makes_the_files_of_a_killed_writer_count() {
+    let world = World::new();
+    for line in [
+        // The writer is a second program, the program's parent, a shell, or a filter.
+        "sleep 600 >ckpt/half & ./program train 0 | cat",
+        "./program -c 'exec 3>ckpt/half; ./program train 0; true' | cat",
+        "mkfifo never; (exec 3>ckpt/half; read -r line <never) & ./program train 0",
+        "./program train 0 | (tee ckpt/half; exit 1)",
+        // Without `pipefail`, a filter that survived would hide the writer's death.
+        "trap true TERM; ./program -c 'exec 3>ckpt/half; echo ready; exec sleep 600' | cat",
+    ] {
+        let key = world.run_and_drain(&format!("#!/bin/bash\n{INSTALL_PROGRAM}\n{line}")).await;
+        assert_eq!(world.final_checkpoints(key).await.concat(), "", "{line}");
     }
 }
 

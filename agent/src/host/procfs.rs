@@ -10,7 +10,7 @@ use std::{
     sync::OnceLock,
 };
 
-use nix::unistd::Pid;
+use nix::{sys::signal::Signal, unistd::Pid};
 
 /// How many bytes are read at a time.
 const READ_CHUNK_BYTES: usize = 1 << 10;
@@ -68,6 +68,18 @@ impl Stat {
     /// A field, by its number in proc_pid_stat(5).
     fn field<T: FromStr>(&self, field: usize) -> Option<T> {
         self.0.split_whitespace().nth(field - 3)?.parse().ok()
+    }
+
+    #[must_use]
+    pub fn parent(&self) -> Option<Pid> {
+        self.field(4).map(Pid::from_raw)
+    }
+
+    /// Whether the process has a handler for `signal`.
+    #[must_use]
+    pub fn handles(&self, signal: Signal) -> bool {
+        // The lowest bit is signal 1.
+        self.field::<u64>(34).is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
     }
 
     /// Whether the thread is stopped or has exited.

@@ -49,8 +49,8 @@ pub fn reap(pid: Pid) -> io::Result<(i32, Usage)> {
 }
 
 /// Reaps `child`, or any child if it is `None`, without blocking. Returns `None` if no such child has exited.
-pub fn try_reap(child: Option<Pid>) -> io::Result<Option<Usage>> {
-    Ok(wait(child.map_or(-1, Pid::as_raw), libc::WNOHANG)?.map(|(_, usage)| usage))
+pub fn try_reap(child: Option<Pid>) -> io::Result<Option<(i32, Usage)>> {
+    wait(child.map_or(-1, Pid::as_raw), libc::WNOHANG)
 }
 
 fn wait(pid: libc::pid_t, options: c_int) -> io::Result<Option<(i32, Usage)>> {

@@ -44,6 +44,8 @@ pub struct Job {
     pub started_at: BootTime,
     /// When a SIGTERM from outside ended the main process, if other processes were left.
     pub signalled_at: Option<BootTime>,
+    /// See [`Launch::has_checkpoint`].
+    pub has_checkpoint: bool,
     /// The program, arguments and environment that the job was started with.
     image: Image,
     sandbox: Option<SandboxHandle>,
@@ -76,6 +78,7 @@ impl Job {
         memory: OutputBuffers,
         private: Option<PathBuf>,
         dialogue: Option<Dialogue>,
+        has_checkpoint: bool,
         now: BootTime,
     ) -> Result<Self, StartError> {
         let limits: Vec<_> = options.limits.iter().cloned().map(Cgroup::at).collect();
@@ -95,6 +98,7 @@ impl Job {
             report_at: Some(now.plus(START_REPORT_DELAY)),
             started_at: now,
             signalled_at: None,
+            has_checkpoint,
             image,
             sandbox: options.sandbox,
             private,
@@ -138,7 +142,8 @@ impl Job {
 
         let (status, usage) = self.tree.main_exit().unwrap_or_default();
         let outlived_by = self.signalled_at.map(|at| BootTime::now().duration_since(at));
-        JobEnd { cause, status, usage, outlived_by, ..JobEnd::default() }
+        let is_last_save_complete = self.tree.is_last_save_complete();
+        JobEnd { cause, status, usage, outlived_by, is_last_save_complete, ..JobEnd::default() }
     }
 
     /// The job's output, if it was passed to an agent.

@@ -52,6 +52,8 @@ pub struct Launch {
     pub no_new_privs: bool,
     /// See [`super::oom_score::requested_permille`].
     pub memory_permille: Option<u16>,
+    /// Whether the job may write a [last checkpoint](super::last_save) when it is stopped.
+    pub has_checkpoint: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +83,8 @@ struct Header {
     warmth: Option<WarmOptions>,
     grace: Duration,
     memory_part: Option<u16>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_checkpoint: bool,
 }
 
 impl Launch {
@@ -107,6 +111,7 @@ impl Launch {
             warmth: self.warm,
             grace: self.grace,
             memory_part: self.memory_permille,
+            has_checkpoint: self.has_checkpoint,
         };
         let mut bytes = serde_json::to_vec(&header).map_err(io::Error::other)?;
         bytes.push(0);
@@ -162,6 +167,7 @@ impl Launch {
             is_isolated,
             no_new_privs,
             memory_permille: header.memory_part,
+            has_checkpoint: header.has_checkpoint,
         })
     }
 }
@@ -270,6 +276,7 @@ mod tests {
             is_isolated: true,
             no_new_privs: true,
             memory_permille: Some(250),
+            has_checkpoint: true,
         };
         let bytes = whole.to_bytes().unwrap();
         assert_eq!(Launch::read(&bytes).unwrap(), whole);

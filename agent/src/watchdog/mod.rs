@@ -58,6 +58,7 @@ mod freezer;
 pub mod guardian;
 pub mod handle;
 mod job;
+mod last_save;
 pub mod launch;
 mod memory;
 pub mod oom_score;

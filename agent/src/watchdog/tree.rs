@@ -18,6 +18,7 @@ use nix::{
     unistd::{Pid, getpid},
 };
 
+use super::last_save::LastSave;
 use crate::{
     host::{
         cgroup::Cgroup,
@@ -102,13 +103,21 @@ pub struct ProcessTree {
     ended: Option<(i32, Usage)>,
     descendants: Descendants,
     strays: Strays,
+    /// Set once a job with a checkpoint has been told to stop.
+    last_save: Option<LastSave>,
 }
 
 impl ProcessTree {
     /// `main` must be a session leader.
     #[must_use]
     pub fn new(main: Pid, cgroup: Option<Cgroup>) -> Self {
-        Self { main, ended: None, descendants: Descendants::new(cgroup), strays: Strays::excluding(&[main]) }
+        Self {
+            main,
+            ended: None,
+            descendants: Descendants::new(cgroup),
+            strays: Strays::excluding(&[main]),
+            last_save: None,
+        }
     }
 
     #[must_use]
@@ -117,10 +126,22 @@ impl ProcessTree {
     }
 
     /// Sends SIGTERM to the session of the main process.
-    pub fn terminate(&self) {
-        if self.ended.is_none() {
+    pub fn terminate(&mut self, has_checkpoint: bool) {
+        if self.ended.is_some() {
+            return;
+        }
+
+        if has_checkpoint {
+            self.last_save = Some(LastSave::request(self.main));
+        } else {
             terminate_session(self.main);
         }
+    }
+
+    /// See [`LastSave::is_complete`]. The main process must have been reaped.
+    #[must_use]
+    pub fn is_last_save_complete(&self) -> bool {
+        self.last_save.as_ref().is_some_and(LastSave::is_complete)
     }
 
     /// Sends SIGTERM to the [strays](crate::process::sessions) that have not received it yet.
@@ -177,7 +198,9 @@ impl ProcessTree {
     /// Reaps the main process, which has ended. Signals to its group must be sent before this.
     pub fn reap_main(&mut self) -> std::io::Result<()> {
         if self.ended.is_none() {
-            self.ended = Some(exit::reap(self.main)?);
+            let (status, usage) = exit::reap(self.main)?;
+            self.ended = Some((status, usage));
+            self.record_exit(self.main, status);
         }
         Ok(())
     }
@@ -196,7 +219,7 @@ impl ProcessTree {
 
     /// Whether only the main process is left, which has ended and is not reaped.
     #[must_use]
-    pub fn has_only_main(&self) -> bool {
+    pub fn has_only_main(&mut self) -> bool {
         if children() != [self.main] {
             // The other children may be zombies.
             self.reap_others();
@@ -220,11 +243,20 @@ impl ProcessTree {
     }
 
     /// Reaps all children that have ended, except the main process.
-    fn reap_others(&self) {
-        for child in children().into_iter().filter(|child| *child != self.main) {
-            if let Ok(Some(usage)) = exit::try_reap(Some(child)) {
+    fn reap_others(&mut self) {
+        for child in children() {
+            if child != self.main
+                && let Ok(Some((status, usage))) = exit::try_reap(Some(child))
+            {
                 self.descendants.add_usage(usage);
+                self.record_exit(child, status);
             }
+        }
+    }
+
+    fn record_exit(&mut self, pid: Pid, status: i32) {
+        if let Some(last_save) = &mut self.last_save {
+            last_save.record_exit(pid, status);
         }
     }
 }
@@ -238,7 +270,7 @@ pub fn no_child_is_left() -> bool {
 fn reap_all(mut add_usage: impl FnMut(Usage)) -> bool {
     loop {
         match exit::try_reap(None) {
-            Ok(Some(usage)) => add_usage(usage),
+            Ok(Some((_, usage))) => add_usage(usage),
             Ok(None) => return false,
             Err(error) => return error.raw_os_error() == Some(Errno::ECHILD as i32) && function::orphans().is_empty(),
         }

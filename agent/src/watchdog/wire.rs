@@ -137,6 +137,9 @@ pub struct JobEnd {
     /// Whether processes outlived the main process, and had to be killed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub killed_others: bool,
+    /// Whether the programs of a stopped job with a checkpoint have exited with 0, even if their shell has not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_last_save_complete: bool,
 }
 
 /// Additional facts about the end of a job whose process talks to the watchdog over a socket, either to be reused for
@@ -164,10 +167,10 @@ impl WarmEnd {
 }
 
 impl JobEnd {
-    /// Whether the job has exited with 0, and none of its processes was killed.
+    /// Whether the job or all its programs have exited with 0, and none of its processes was killed.
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        self.status().success() && !self.killed_others && !self.out_of_memory
+        (self.status().success() || self.is_last_save_complete) && !self.killed_others && !self.out_of_memory
     }
 
     #[must_use]
@@ -223,7 +226,7 @@ mod tests {
             r#"{"Ended":{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1,
                 "system_ms":2, "largest_kib":3}, "group_killed":true, "outlived_by":{"secs":4, "nanos":0},
                 "warm":{"stays":true, "keep_files":["f"], "is_reused":true, "is_unread":true, "violation":"v"},
-                "ran_ms":5, "killed_others":true}}"#,
+                "ran_ms":5, "killed_others":true, "is_last_save_complete":true}}"#,
         );
 
         assert_round_trip::<Vec<Cause>>(

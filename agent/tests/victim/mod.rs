@@ -139,6 +139,7 @@ pub fn end() -> AttemptOutcome {
         warm: Default::default(),
         ran_ms: None,
         killed_others: false,
+        is_last_save_complete: false,
     })
 }
 

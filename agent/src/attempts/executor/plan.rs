@@ -316,6 +316,7 @@ impl Plan {
             is_isolated: sandbox.is_some(),
             no_new_privs: sandbox.is_some_and(|sandbox| sandbox.no_new_privs),
             memory_permille: oom_score::requested_permille(self.job.requested.memory_mb, self.settings.memory_mb),
+            has_checkpoint: self.has_checkpoint(),
         };
 
         let name = self.key.full_name();

@@ -28,7 +28,8 @@ const MAX_SHEBANG_BYTES: usize = 256;
 /// Returns the script with a `#!` line. The default interpreter is bash in strict mode. Many small images have no bash;
 /// the script then runs in sh, with the strict options that it supports. `find` resolves a program's path.
 ///
-/// A job's last checkpoint counts only after exit code 0, so the default shell of such a job must not die of SIGTERM.
+/// If the job has a checkpoint, the default shell survives SIGTERM. After a signal from outside, only the shell's exit
+/// code can show that the last save is complete.
 #[must_use]
 pub fn text(script: &Script, has_checkpoint: bool, find: impl Fn(&str) -> Option<PathBuf>) -> String {
     let content = &script.content;

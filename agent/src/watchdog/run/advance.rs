@@ -70,7 +70,7 @@ impl Watchdog {
         }
 
         match termination.due_signal(now) {
-            Some(DueSignal::Terminate) => job.tree.terminate(),
+            Some(DueSignal::Terminate) => job.tree.terminate(job.has_checkpoint),
             Some(DueSignal::Kill) => job.tree.kill(),
             None => {}
         }
@@ -127,7 +127,7 @@ impl Watchdog {
     fn check_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         let is_finished = termination.has_killed() || job.tree.has_only_main();
         if !is_finished && termination.due_signal(now) == Some(DueSignal::Terminate) {
-            job.tree.terminate();
+            job.tree.terminate(job.has_checkpoint);
         }
 
         // Call `has_killed` again, because `due_signal` above may just have found that the grace period is over.
@@ -144,7 +144,7 @@ impl Watchdog {
     /// the last lines, which often contain the error message.
     fn check_lingering(
         &mut self,
-        job: Box<Job>,
+        mut job: Box<Job>,
         mut termination: Termination,
         mut silence: SilenceDetector,
         now: BootTime,

@@ -106,7 +106,8 @@ impl Watchdog {
         };
 
         let private = has_secrets.then_some(launch.private);
-        let job = Job::start(launch.image, options, buffers, private, dialogue, BootTime::now())?;
+        let job =
+            Job::start(launch.image, options, buffers, private, dialogue, launch.has_checkpoint, BootTime::now())?;
         crate::failpoint!("watchdog::after-spawn");
 
         let timeout = launch.setup_timeout.or(launch.timeout);

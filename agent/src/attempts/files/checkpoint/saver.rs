@@ -171,8 +171,7 @@ impl Saver {
             FinalContent::Any => true,
         };
         if !is_complete {
-            let cause = "the job did not exit with 0, or one of its processes was killed. In a shell, start a \
-                         program that saves on SIGTERM with `exec PROGRAM`, outside any pipe";
+            let cause = "a program of the job did not exit with 0, or was killed";
             let path = &self.dir.path;
             let remark = format!("the last changes of {path} are not saved, because they may be incomplete: {cause}");
             self.uploader.attempt.remark(&remark);
