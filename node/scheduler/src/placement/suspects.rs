@@ -1,9 +1,12 @@
-//! A worker is a suspect if jobs of at least two owners have failed quickly on it, and nothing has succeeded there
-//! since. It still gets jobs, but those that have failed there keep their last retry for another (`planner::retries`).
+//! Tracks the workers on which different jobs fail quickly. A suspect still gets jobs, but those that have failed there
+//! keep their last retry for another worker (`planner::retries`). A worker is a suspect:
+//!
+//! - for one owner, if two of that owner's jobs have failed on it since the owner's last success there;
+//! - for everybody, if jobs of two owners have failed on it since its last success.
 
 use hodei_state::{
     State,
-    ids::{Caller, WorkerId},
+    ids::{Caller, JobId, WorkerId},
     job::Attempt,
 };
 use imbl::OrdMap;
@@ -13,14 +16,36 @@ use super::array_failures::has_failed_quickly;
 /// Maximum number of classes whose first job a new leader examines.
 const MAX_INHERITED_CLASSES: usize = 1_000;
 
-/// For each worker, whose jobs have failed quickly since its last success. A clone costs O(1).
+/// A clone costs O(1).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Suspects(OrdMap<WorkerId, Owners>);
+pub(crate) struct Suspects(OrdMap<WorkerId, Failures>);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Owners {
-    One(Caller),
+/// The quick failures on one worker.
+#[derive(Clone, Debug, Default)]
+struct Failures {
+    /// Whose jobs have failed since the worker's last success.
+    owners: Distinct<Caller>,
+    /// For each owner, which jobs have failed since that owner's last success.
+    jobs: OrdMap<Caller, Distinct<JobId>>,
+}
+
+/// Counts distinct values, up to two.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Distinct<T> {
+    #[default]
+    Zero,
+    One(T),
     Several,
+}
+
+impl<T: PartialEq> Distinct<T> {
+    fn add(&mut self, value: T) {
+        match self {
+            Self::Zero => *self = Self::One(value),
+            Self::One(first) if *first == value => {}
+            _ => *self = Self::Several,
+        }
+    }
 }
 
 impl Suspects {
@@ -37,25 +62,37 @@ impl Suspects {
         suspects
     }
 
-    pub(crate) fn contains(&self, worker: WorkerId) -> bool {
-        self.0.get(&worker) == Some(&Owners::Several)
+    pub(crate) fn contains(&self, worker: WorkerId, owner: Caller) -> bool {
+        let Some(failures) = self.0.get(&worker) else { return false };
+        failures.owners == Distinct::Several || failures.jobs.get(&owner) == Some(&Distinct::Several)
     }
 
     /// Records an attempt that has ended.
     pub(crate) fn record(&mut self, state: &State, attempt: &Attempt) {
         if attempt.end.as_ref().is_some_and(|end| end.reason.is_success()) {
-            if self.0.contains_key(&attempt.worker) {
-                self.0.remove(&attempt.worker);
-            }
-            return;
+            self.record_success(state, attempt);
+        } else if has_failed_quickly(state, attempt) && state.gang_of(attempt.id.job).is_none() {
+            self.record_failure(state, attempt);
+        }
+    }
+
+    fn record_success(&mut self, state: &State, attempt: &Attempt) {
+        let Some(failures) = self.0.get_mut(&attempt.worker) else { return };
+        failures.owners = Distinct::Zero;
+        if let Some(job) = state.job(attempt.id.job) {
+            failures.jobs.remove(&job.owner);
         }
 
-        let counts = has_failed_quickly(state, attempt) && state.gang_of(attempt.id.job).is_none();
-        let Some(job) = state.job(attempt.id.job).filter(|_| counts) else { return };
-        let owners = self.0.entry(attempt.worker).or_insert(Owners::One(job.owner));
-        if *owners != Owners::One(job.owner) {
-            *owners = Owners::Several;
+        if failures.jobs.is_empty() {
+            self.0.remove(&attempt.worker);
         }
+    }
+
+    fn record_failure(&mut self, state: &State, attempt: &Attempt) {
+        let Some(job) = state.job(attempt.id.job) else { return };
+        let failures = self.0.entry(attempt.worker).or_default();
+        failures.owners.add(job.owner);
+        failures.jobs.entry(job.owner).or_default().add(job.id);
 
         // Forget deleted workers, because a pool may provision one for each job.
         if self.0.len() > 2 * state.worker_count() {

@@ -187,6 +187,7 @@ fn with_busy_worker() -> Site {
 #[test]
 fn a_job_waits_a_minute_for_another_worker_only_after_its_first_quick_failure() {
     let mut site = with_busy_worker();
+    site.run_job(Work { fault: NEVER, ..JOB });
     let job = site.submit(Work { retries: 2, ..JOB });
     site.run(5);
     assert_eq!(site.explain(job).blocker, Some(Blocker::FailedQuickly));
@@ -228,6 +229,21 @@ fn the_long_wait_outlasts_an_election_and_ends_with_a_success_there() {
 }
 
 #[test]
+fn the_retries_of_one_owner_wait_through_an_election_and_the_successes_of_others() {
+    let mut site = with_busy_worker();
+    let jobs = [Work { fault: ON_FIRST_ATTEMPT, ..JOB }; 3].map(|work| site.submit(work));
+    site.run(100);
+    site.world.liveness = Liveness::elected(2, &site.world.state, site.world.now().mono);
+    site.run_job(Work { owner: BOB, fault: NEVER, ..JOB });
+    site.run(100);
+    assert_eq!(jobs.map(|job| site.state_of(job)), [JobState::Pending; 3]);
+
+    site.run_job(Work { fault: NEVER, ..JOB });
+    site.run(20);
+    assert_eq!(jobs.map(|job| site.state_of(job)), [JobState::Succeeded; 3]);
+}
+
+#[test]
 fn small_jobs_do_not_starve_a_large_retry() {
     let mut site = Site::new(2, 2);
     site.submit(Work { seconds: 13, ..JOB });
@@ -241,14 +257,17 @@ fn small_jobs_do_not_starve_a_large_retry() {
 }
 
 #[test]
-fn a_broken_worker_in_a_busy_fleet_costs_two_owners_no_job_that_has_a_retry() {
+fn a_broken_worker_in_a_busy_fleet_costs_no_job_that_has_a_retry() {
     for seed in 0..crate::sample::of(20) {
         let mut dice = super::Model::new(seed, &[]);
         let mut site = Site::new((1 + dice.roll(3)).into(), dice.roll(2));
         let mut jobs = Vec::new();
-        for owner in [ANA, BOB].repeat(6) {
+
+        // The second kind of job is the same user's, another user's, or one that the fault does not affect.
+        let second = [JOB, Work { owner: BOB, ..JOB }, Work { owner: BOB, fault: NEVER, ..JOB }][seed as usize % 3];
+        for work in [JOB, JOB, second].repeat(4) {
             let seconds = (200 + dice.roll(100)).into();
-            jobs.push(site.submit(Work { owner, tasks: dice.roll(3), retries: dice.roll(3), seconds, ..JOB }));
+            jobs.push(site.submit(Work { tasks: dice.roll(3), retries: dice.roll(3), seconds, ..work }));
             site.run(dice.roll(4).into());
         }
 

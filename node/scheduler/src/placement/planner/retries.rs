@@ -52,7 +52,7 @@ fn avoided_workers(cx: Context<'_>, job: &Job, retry: &Retry) -> BTreeMap<Worker
     let mut avoided = BTreeMap::new();
     for attempt in attempts().filter(|attempt| seen.insert(attempt.worker)) {
         let Some(failed_at) = attempt.quick_failure_at(retry) else { continue };
-        let timeout_ms = if is_last_retry && cx.memory.suspects.contains(attempt.worker) {
+        let timeout_ms = if is_last_retry && cx.memory.suspects.contains(attempt.worker, job.owner) {
             LAST_RETRY_TIMEOUT_MS
         } else if is_first_failure {
             FIRST_FAILURE_TIMEOUT_MS
