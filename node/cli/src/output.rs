@@ -186,15 +186,9 @@ pub fn note_more(shown: usize, what: &str) {
     note(format_args!("hodei: there are more {what} than the {shown} shown; raise `--limit` to see them"));
 }
 
-/// Whether a list hides the repeats of frequent schedules by default. Scripts get all rows.
-#[must_use]
-pub fn hides_repeats(format: Format) -> bool {
-    format == Format::Table && is_terminal()
-}
-
-/// Says that a list has hidden such repeats.
-pub fn note_hidden_repeats() {
-    note("hodei: repeated runs of frequent schedules are hidden; `--all` shows them");
+/// Says that a list has hidden the repeats of frequent schedules, and which flag shows them.
+pub fn note_hidden_repeats(flag: &str) {
+    note(format_args!("hodei: repeated runs of frequent schedules are hidden; `{flag}` shows them"));
 }
 
 /// A record of CSV (RFC 4180), without its line end. A cell that a spreadsheet would run as a formula gets a `'` before it.

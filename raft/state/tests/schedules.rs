@@ -18,10 +18,11 @@ use hodei_state::{
         Command, CreateToken, Envelope, Init, OpenSession, PauseSchedule, PutSchedule, PutTemplate, RemoveByName,
         ScheduleFired, SubmitJob, UseToken,
     },
+    events::Event,
     extensions::{Extensions, Field, Fields},
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Role, SessionId, TokenId, UserId, WallTime, WorkerId},
     invariants,
-    job::{LogEnd, Reason},
+    job::{JobState, LogEnd, Reason},
     level::FEATURE_LEVEL,
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
@@ -577,6 +578,33 @@ fn a_run_is_a_repeat_if_the_next_one_soon_ends_the_same_way() {
 
     assert_eq!(jobs.map(|job| world.state.is_repeat_job(job)), [true, false, true, false, true, false, false]);
     assert!(!world.state.is_repeat(run_id(NAME, WallTime(manual))));
+}
+
+/// The events about a job that are not routine.
+fn notable_events(state: &State, job: JobId) -> Vec<Event> {
+    let mut is_routine = state.routine_predicate();
+    let events = state.events_after(state.newest_dropped_event()).unwrap().map(|record| record.event);
+    events.filter(|event| event.job() == Some(job) && !is_routine(event)).collect()
+}
+
+#[test]
+fn soon_after_a_successful_run_only_a_failure_is_notable() {
+    let mut world = World::new(FEATURE_LEVEL, 0);
+    world.put(ADMIN, MissedRuns::Latest);
+    let runs = [(5, 0), (5, 0), (5, 1), (5, 0), (20, 0)];
+    let [first, second, failed, recovered, late] = runs.map(|(minutes, code)| run_after(&mut world, minutes, code));
+    let manual = JobId(run_id(NAME, WallTime(world.run_by_hand())));
+
+    for job in [first, recovered, late, manual] {
+        assert!(matches!(notable_events(&world.state, job)[..], [Event::JobSubmitted { .. }, ..]));
+    }
+    assert!(notable_events(&world.state, second).is_empty());
+    assert!(matches!(notable_events(&world.state, failed)[..], [Event::JobEnded { state: JobState::Failed, .. }]));
+
+    // Retention changes neither verdict.
+    world.apply(NODE, Command::RemoveJobs { jobs: vec![second, failed] });
+    assert!(world.state.job(second).is_none());
+    assert_eq!([second, failed].map(|job| notable_events(&world.state, job).len()), [0, 1]);
 }
 
 #[test]

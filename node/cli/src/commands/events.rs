@@ -12,7 +12,7 @@ use hodei_proto::v1::{
     EventPosition, ExecutionEvent, ExecutionEventStreamRequest, Identity, JobSelector, JobState, Role,
 };
 
-use super::job::reason_text;
+use super::{job::reason_text, repeats::RepeatFlags};
 use crate::{
     Global,
     exit::{CommandResult, Failure},
@@ -40,6 +40,8 @@ pub struct Args {
     /// Only events of this kind, or of a group: job, worker, node, token, secret, user, provider, pool, pipeline, key; may be repeated
     #[arg(long = "kind", value_name = "KIND")]
     kinds: Vec<String>,
+    #[command(flatten)]
+    repeats: RepeatFlags,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +79,9 @@ impl Args {
     /// asks for the events after the last one seen, so a reconnect repeats nothing.
     async fn show(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let mut request = self.request();
+        let hide_repeats = self.repeats.should_hide(&client, global.output).await?;
+        let mut request = self.request(hide_repeats);
+        let mut has_noted_repeats = false;
         let mut stream = ResumingStream::new(&client, self.follow, output::note_reconnect);
 
         loop {
@@ -95,6 +99,11 @@ impl Args {
                     if answer.through.is_some() {
                         resume_after(&mut request, answer.through);
                     }
+
+                    if answer.has_hidden_repeats && !has_noted_repeats {
+                        self.repeats.note_hidden();
+                        has_noted_repeats = true;
+                    }
                 }
                 StreamItem::End if self.follow => stream.resume_quietly(stream.delay).await,
                 StreamItem::End => return Ok(0),
@@ -110,7 +119,7 @@ impl Args {
         }
     }
 
-    fn request(&self) -> ExecutionEventStreamRequest {
+    fn request(&self, hide_repeats: bool) -> ExecutionEventStreamRequest {
         ExecutionEventStreamRequest {
             after: match self.since {
                 Some(Since::After(position)) => Some(position),
@@ -121,6 +130,7 @@ impl Args {
             job: self.job.clone().map(|text| JobSelector { text }),
             worker: self.worker.clone().unwrap_or_default(),
             kinds: self.kinds.clone(),
+            hide_repeats,
         }
     }
 }

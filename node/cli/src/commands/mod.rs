@@ -20,6 +20,7 @@ pub mod progress;
 mod provider;
 mod queue;
 mod renew;
+mod repeats;
 mod resume;
 mod same_user;
 mod schedule;

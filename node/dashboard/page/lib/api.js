@@ -65,7 +65,7 @@ const refused = ({ message }) => ({ items: [], problem: message });
 export const filtered = (page) => unless(unless(page, 400, refused), 403, refused);
 
 /** Gets a list without the repeats of frequent schedules, unless the address asks for them. Nodes before 0.7.0 cannot hide them.
- * @template {"jobs" | "pipelines"} List @param {View} view @param {List} list @returns {Promise<Answer<"get", List>>} */
+ * @template {"jobs" | "pipelines" | "events"} List @param {View} view @param {List} list @returns {Promise<Answer<"get", List>>} */
 export function withoutRepeats(view, list, query) {
   const all = () => view.get(list, query);
   return view.query.get("repeats") ? all() : unless(view.get(list, { ...query, hide_repeats: true }), 400, all);

@@ -31,6 +31,8 @@ pub struct EventQuery {
     job: Option<String>,
     /// Only events of this worker: its id, an id suffix, or its host name.
     worker: Option<String>,
+    /// Omit the routine events of frequent schedules, unless `job` is given. Failures are never omitted.
+    hide_repeats: Option<bool>,
     /// The maximum number of events per page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
@@ -49,6 +51,8 @@ pub struct EventStreamQuery {
     job: Option<String>,
     /// Only events of this worker: its id, an id suffix, or its host name.
     worker: Option<String>,
+    /// Omit the routine events of frequent schedules, unless `job` is given. Failures are never omitted.
+    hide_repeats: Option<bool>,
 }
 
 impl EventStreamQuery {
@@ -66,6 +70,7 @@ impl EventStreamQuery {
             job,
             worker,
             kinds: self.kind.map(|kinds| kinds.split(',').map(str::to_owned).collect()).unwrap_or_default(),
+            hide_repeats: self.hide_repeats.unwrap_or(false),
             ..ExecutionEventStreamRequest::default()
         })
     }
@@ -90,12 +95,12 @@ pub async fn list(
     call: Call,
     Params(query): Params<EventQuery>,
 ) -> Result<Json<Page<Value>>, HttpError> {
-    let EventQuery { kind, job, worker, limit, cursor } = query;
+    let EventQuery { kind, job, worker, hide_repeats, limit, cursor } = query;
     let limit = page_size(limit)?;
     let before = cursor.map(|cursor| parse_position(&cursor).ok_or_else(bad_cursor)).transpose()?;
 
     // One extra event shows whether there is a next page.
-    let request = EventStreamQuery { kind, job, worker }.request(&api, call).await?;
+    let request = EventStreamQuery { kind, job, worker, hide_repeats }.request(&api, call).await?;
     let mut events = api.jobs.newest_events(call, request, before, limit + 1).await.map_err(translate_error)?;
 
     let has_more = events.len() > limit;

@@ -14,11 +14,19 @@
 //! Lists can hide repeats, and retention removes them first. Manual runs and retries are never repeats. Nothing is
 //! stored, because the id of the next run follows from the schedule's name and a due time. `apply` does not use this
 //! module.
+//!
+//! A stream of events cannot wait for the next run, so events are judged by the previous one. If that has succeeded,
+//! a run's start and success are **routine**. Above, that leaves the events of 12:00, the failure of 12:02, and all
+//! later events.
+
+use std::collections::BTreeMap;
 
 use super::{State, runs::due_time, schedules::MINUTE_MS};
 use crate::model::{
-    ids::{JobId, PipelineId, WallTime},
-    schedule::{Run, RunResult, run_id},
+    events::Event,
+    ids::{Caller, JobId, PipelineId, WallTime},
+    job::JobState,
+    schedule::{Run, RunEnd, RunResult, run_id},
 };
 
 /// The longest time between a repeat and the next run.
@@ -28,8 +36,7 @@ impl State {
     /// Whether the job is a repeat, or belongs to a pipeline that is one.
     #[must_use]
     pub fn is_repeat_job(&self, job: JobId) -> bool {
-        let pipeline = self.job_options(job).and_then(|options| options.pipeline);
-        self.is_repeat(pipeline.map_or(job.0, |pipeline| pipeline.0))
+        self.is_repeat(self.enclosing_run(job))
     }
 
     /// Whether the job or pipeline with this id is a repeat.
@@ -47,6 +54,60 @@ impl State {
         let is_in_history = self.schedule(&name).is_some_and(|schedule| schedule.run(at).is_some());
         let is_open = self.older_open_runs(&name).any(|run| run.at == at);
         !is_in_history && !is_open
+    }
+
+    /// A predicate that tells whether an event is routine. It examines each run only once.
+    pub fn routine_predicate(&self) -> impl FnMut(&Event) -> bool + '_ {
+        let mut verdicts = BTreeMap::new();
+        move |event: &Event| {
+            // Once retention is at its limit, each run causes a removal.
+            if matches!(event, Event::JobsRemoved { by: Caller::Node(_), .. }) {
+                return true;
+            }
+
+            let run = self.run_progressing_in(event).filter(|id| due_time(*id).0.is_multiple_of(MINUTE_MS));
+            run.is_some_and(|id| *verdicts.entry(id).or_insert_with(|| self.is_routine_run(id)))
+        }
+    }
+
+    /// The id of the job or pipeline whose start or success the event reports.
+    fn run_progressing_in(&self, event: &Event) -> Option<u128> {
+        match event {
+            Event::JobSubmitted { job, .. }
+            | Event::JobScheduled { job, .. }
+            | Event::JobStarted { job, .. }
+            | Event::SecretUsed { job, .. }
+            | Event::JobEnded { job, state: JobState::Succeeded, .. } => Some(self.enclosing_run(*job)),
+            Event::PipelineCreated { pipeline, .. }
+            | Event::PipelineStarted { pipeline }
+            | Event::PipelineEnded { pipeline, result: RunEnd::Succeeded } => Some(pipeline.0),
+            Event::ScheduleRan { name, at, result: RunResult::Job | RunResult::Pipeline } => Some(run_id(name, *at)),
+            _ => None,
+        }
+    }
+
+    /// Whether the run with this id, whose timestamp is a cron time, closely follows a successful run.
+    fn is_routine_run(&self, id: u128) -> bool {
+        if self.job(JobId(id)).is_none() && self.pipeline(PipelineId(id)).is_none() {
+            // Retention removes repeats long before their events.
+            return true;
+        }
+
+        // A new pipeline has no jobs yet, so its schedule is then found by the id alone.
+        let job = self.pipeline_jobs(PipelineId(id), None).next().map_or(JobId(id), |job| job.id);
+        let Some(name) = self.schedule_of_due_run(id, job) else { return false };
+
+        let at = due_time(id);
+        let earlier_times = (1..=MAX_GAP_MINUTES).filter_map(|minutes| at.0.checked_sub(minutes * MINUTE_MS));
+        let previous = earlier_times.map(WallTime).find_map(|earlier| self.existing_run(&name, earlier));
+        previous.is_some_and(|previous| self.run_end(&name, previous) == Some(RunEnd::Succeeded))
+    }
+
+    /// The id of the job's pipeline, or else of its array, or else its own.
+    fn enclosing_run(&self, job: JobId) -> u128 {
+        let job = self.task(job).map_or(job, |(array, _)| array);
+        let pipeline = self.job_options(job).and_then(|options| options.pipeline);
+        pipeline.map_or(job.0, |pipeline| pipeline.0)
     }
 
     /// The name of the schedule, if the job or pipeline with this id is a repeat.

@@ -7,7 +7,7 @@ use super::{options::Pair, past_time, show::JobList};
 use crate::{
     Global,
     client::Client,
-    commands::worker::read_workers,
+    commands::{repeats::RepeatFlags, worker::read_workers},
     exit::{CommandResult, Failure},
     identity::Target,
     output::{self, Format},
@@ -43,9 +43,8 @@ pub struct Args {
     /// Also show the host, the number of GPUs and, on a terminal, the time left
     #[arg(long)]
     wide: bool,
-    /// Also show the repeated runs of frequent schedules, which a terminal hides
-    #[arg(long)]
-    all: bool,
+    #[command(flatten)]
+    repeats: RepeatFlags,
     /// Show at most this many jobs
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_JOBS)))]
     limit: u32,
@@ -72,6 +71,7 @@ impl Args {
         let limit = self.limit as usize;
         let is_wide = self.wide;
         let stale = self.stale;
+        let repeats = self.repeats;
         let client = global.client()?;
         if self.mine {
             let user = UserIdentity::read(&Target::resolve(global)?.identity)?;
@@ -93,7 +93,7 @@ impl Args {
             output::note_more(limit, "jobs");
         }
         if has_hidden_repeats {
-            output::note_hidden_repeats();
+            repeats.note_hidden();
         }
         Ok(0)
     }
@@ -104,6 +104,7 @@ impl Args {
         let states = self.state.iter().map(|state| (*state).into()).collect();
         let limit = self.limit.saturating_add(1).min(MAX_JOBS);
         let is_search = self.name.is_some() || self.since.is_some();
+        let hide_repeats = self.repeats.should_hide(client, format).await?;
         let mut message = ListJobsRequest {
             states,
             labels: Pair::map(self.label),
@@ -113,7 +114,7 @@ impl Args {
             name_pattern: self.name.unwrap_or_default(),
             submitted_since_ms: self.since.unwrap_or_default(),
             summary: format == Format::Table,
-            hide_repeats: !self.all && output::hides_repeats(format),
+            hide_repeats,
             ..Default::default()
         };
 

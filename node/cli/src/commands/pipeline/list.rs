@@ -4,7 +4,12 @@ use hodei_api_types::json::Pipeline;
 use hodei_proto::v1::{ListPipelinesRequest, PipelineState};
 
 use super::check_flags;
-use crate::{Global, commands::job::options::Pair, exit::CommandResult, output};
+use crate::{
+    Global,
+    commands::{job::options::Pair, repeats::RepeatFlags},
+    exit::CommandResult,
+    output,
+};
 
 /// List pipelines, newest first.
 #[derive(Debug, clap::Args)]
@@ -25,9 +30,8 @@ pub struct Args {
     /// Only pipelines of this team
     #[arg(long, value_name = "TEAM")]
     team: Option<String>,
-    /// Also show the repeated runs of frequent schedules, which a terminal hides
-    #[arg(long)]
-    all: bool,
+    #[command(flatten)]
+    repeats: RepeatFlags,
     /// Show at most this many pipelines
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     limit: u32,
@@ -53,7 +57,7 @@ impl Args {
             ..ListPipelinesRequest::default()
         };
         check_flags(&client, &[("a filter", message != ListPipelinesRequest::default())]).await?;
-        message.hide_repeats = !self.all && output::hides_repeats(global.output);
+        message.hide_repeats = self.repeats.should_hide(&client, global.output).await?;
 
         let mut pipelines = Vec::new();
         let mut has_hidden_repeats = false;
@@ -74,7 +78,7 @@ impl Args {
             output::note_more(pipelines.len(), "pipelines");
         }
         if has_hidden_repeats {
-            output::note_hidden_repeats();
+            self.repeats.note_hidden();
         }
         Ok(0)
     }

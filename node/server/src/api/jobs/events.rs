@@ -40,6 +40,7 @@ pub struct Query {
     job: Option<JobId>,
     worker: Option<WorkerId>,
     kinds: Vec<String>,
+    hides_repeats: bool,
 }
 
 /// Refuses a position that the log has not reached. The client has made a mistake, or has the position from another
@@ -95,7 +96,10 @@ impl Query {
             Some(after) => EventPosition { index: after.index, offset: after.offset },
             None => state.newest_dropped_event(),
         };
-        Ok(Self { call, after, follow: request.follow, job, worker, kinds: request.kinds })
+
+        // A caller who names a job wants all of its events.
+        let hides_repeats = request.hide_repeats && job.is_none();
+        Ok(Self { call, after, follow: request.follow, job, worker, kinds: request.kinds, hides_repeats })
     }
 
     fn selects(&self, event: &Event) -> bool {
@@ -116,18 +120,27 @@ impl Query {
         let mut through = after;
         let mut page = Vec::new();
         let mut has_more = false;
+        let mut has_hidden_repeats = false;
+        let mut is_routine = state.routine_predicate();
         for (scanned, record) in all.enumerate() {
             if scanned == MAX_SCANNED_EVENTS || page.len() == MAX_PAGE_EVENTS {
                 has_more = true;
                 break;
             }
             through = record.position;
-            if self.selects(&record.event) {
+            if !self.selects(&record.event) {
+                continue;
+            }
+
+            if self.hides_repeats && is_routine(&record.event) {
+                has_hidden_repeats = true;
+            } else {
                 page.push(with_names(state, events::event(&record)));
             }
         }
 
-        Ok((ExecutionEventStreamResponse { events: page, through: Some(events::position(through)) }, has_more))
+        let through = Some(events::position(through));
+        Ok((ExecutionEventStreamResponse { events: page, through, has_hidden_repeats }, has_more))
     }
 }
 
@@ -135,9 +148,13 @@ impl Query {
 #[must_use]
 pub fn newest(state: &State, query: &Query, before: Option<EventPosition>, limit: usize) -> Vec<ExecutionEvent> {
     let mut page = VecDeque::new();
+    let mut is_routine = state.routine_predicate();
     let all = state.events_after(state.newest_dropped_event()).into_iter().flatten();
     let earlier = all.take_while(|record| before.is_none_or(|before| record.position < before));
     for record in earlier.filter(|record| query.selects(&record.event)) {
+        if query.hides_repeats && is_routine(&record.event) {
+            continue;
+        }
         if page.len() == limit {
             page.pop_back();
         }
@@ -201,7 +218,7 @@ async fn send_events(handle: &Handle, state: State, query: Query, answers: &Send
 
         // Send an empty page too if more follow. It advances the client's position, so a client that resumes does not
         // scan the same events again.
-        if !answer.events.is_empty() || has_more {
+        if !answer.events.is_empty() || answer.has_hidden_repeats || has_more {
             let is_connected = send(answers, answer).await?;
             if !is_connected {
                 return Ok(());

@@ -28,6 +28,7 @@ use crate::{
     commands::worker::read_workers,
     exit::{Failure, code},
     identity::Target,
+    output,
 };
 
 pub const CONCURRENT_REQUESTS: usize = 32;
@@ -131,20 +132,33 @@ async fn list(
         limit: MAX_JOBS,
         brief: !scope.has_details,
         ended_since_ms: scope.ended_since.unwrap_or(0).saturating_mul(1_000),
+        hide_repeats: output::is_terminal() && is_for_all_users(scope.filter),
         ..ListJobsRequest::default()
     };
 
     let mut jobs = Vec::new();
+    let mut has_hidden_repeats = false;
     loop {
         let page = client.read(&request).await?;
         let is_last = page.next_page_token.is_empty() || !should_continue(&page.jobs);
         jobs.extend(page.jobs);
+        has_hidden_repeats |= page.has_hidden_repeats;
         if is_last {
-            jobs.reverse();
-            return Ok(jobs);
+            break;
         }
         request.page_token = page.next_page_token;
     }
+
+    if has_hidden_repeats {
+        output::note_hidden_repeats("sacct -u USER");
+    }
+    jobs.reverse();
+    Ok(jobs)
+}
+
+/// Whether the filter names neither users nor jobs.
+fn is_for_all_users(filter: &Filter) -> bool {
+    !filter.only_mine && filter.users.is_empty() && filter.jobs.is_empty()
 }
 
 fn states(scope: Scope<'_>) -> Vec<i32> {
