@@ -13,8 +13,8 @@ use imbl::OrdMap;
 
 use super::array_failures::has_failed_quickly;
 
-/// Maximum number of classes whose first job a new leader examines.
-const MAX_INHERITED_CLASSES: usize = 1_000;
+/// Maximum number of queued jobs that a new leader examines.
+const MAX_INHERITED_JOBS: usize = 10_000;
 
 /// A clone costs O(1).
 #[derive(Clone, Debug, Default)]
@@ -52,11 +52,14 @@ impl Suspects {
     /// Reads the failures of the retries that wait. A new leader does not know of the successes before its term.
     pub(crate) fn from_queue(state: &State) -> Self {
         let mut suspects = Self::default();
-        let mut heads = state.indexes().queue.walk();
-        for _ in 0..MAX_INHERITED_CLASSES {
-            let Some((position, _)) = heads.next() else { break };
+        let mut queue = state.indexes().queue.walk();
+        for _ in 0..MAX_INHERITED_JOBS {
+            let Some((position, class)) = queue.next() else { break };
+
+            // Retries keep their positions, so they are ahead of the jobs of their class that have never run.
             if let Some(attempt) = state.queued_job(position).and_then(|job| state.attempt(job.id, job.attempt)) {
                 suspects.record(state, attempt);
+                queue.continue_class((position, class));
             }
         }
         suspects
