@@ -55,7 +55,7 @@ describe("controls", { concurrency: 3 }, () => {
 
   use("a key is made, shown once, signs in, and is revoked", "cluster", async (page) => {
     await page.getByLabel("name").fill("laptop");
-    await page.getByRole("button", { name: "Make a key" }).click();
+    await page.getByRole("button", { name: "Create a key" }).click();
     const key = (await page.locator(".made code").textContent()) ?? "";
     const other = await openWith(key, "jobs");
     await other.locator("tbody tr").first().waitFor();

@@ -50,6 +50,26 @@ describe("lists", { concurrency: 3 }, () => {
       await page.getByRole("button", { name: "Show repeats" }).click();
       await until(page, hasPolls, 3);
     }
+
+    const hasRuns = (count) => [...document.querySelectorAll("tbody small")].filter((note) => note.textContent.startsWith("poll ·")).length === count;
+    await page.go("events?kind=schedule");
+    await until(page, hasRuns, 1);
+    // Events arrive in order, so the stream has omitted the fourth run once it shows the next event.
+    await api(`schedules/poll/run?at_ms=${4 * 60_000}`, {});
+    await api("schedules/after-poll", { cron: "@yearly", file: "run = 'true'" }, "PUT");
+    await page.getByText("after-poll").waitFor();
+    assert.ok(await page.evaluate(hasRuns, 1));
+    await page.getByRole("button", { name: "Show repeats" }).click();
+    await until(page, hasRuns, 4);
+  });
+
+  use("a limit's timeout is set and removed", "limits", async (page) => {
+    for (const [text, state] of [["36m", "visible"], ["any", "detached"]]) {
+      await page.locator("input[name=name]").fill("timed");
+      await page.locator("input[name=max_timeout]").fill(text);
+      await page.getByRole("button", { name: "Set", exact: true }).click();
+      await page.getByRole("cell", { name: "36m" }).waitFor({ state });
+    }
   });
 
   test("a user sees only their own jobs, with GPUs and hosts", async () => {

@@ -41,7 +41,7 @@ function nodes(cluster) {
     ]);
 }
 
-const keyTable = (keys, load) => table("API keys", ["Name.main", "Scope", "Owner.wide", "Made.num.wide", "Ends.num", actionsColumn()],
+const keyTable = (keys, load) => table("API keys", ["Name.main", "Scope", "Owner.wide", "Created.num.wide", "Ends.num", actionsColumn()],
   keys, "id", (key) => [
     key.name, key.scope, who(key, "owner"), ago(key.created_at), key.expires_at ? ago(key.expires_at) : "never",
     may("user") && askingButton("Revoke", `Revoke the key ${key.name}? Whoever uses it loses access at once.`, async () => {
@@ -52,7 +52,7 @@ const keyTable = (keys, load) => table("API keys", ["Name.main", "Scope", "Owner
     }, key.name),
   ]);
 
-const form = (create) => rowForm("New key", "Make a key", create,
+const form = (create) => rowForm("New key", "Create a key", create,
   input("name", "name", { required: true }),
   field("may", select([["read", "read"], ["user", "read and run jobs"], ["admin", "do everything"]].slice(0, may("admin") ? 3 : 2), "read", { name: "scope" })),
   field("ends after", select([["1d", "a day"], ["30d", "30 days"], ["365d", "a year"]], "30d", { name: "ttl" })));

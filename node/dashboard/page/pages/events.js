@@ -2,8 +2,9 @@
 
 import {
   ago, el, empty, exact, filterChoice, filtered, filterField, filters, follow, head, link, pager, plural, reason, route, sentence, short, table,
-  who, words,
+  who, withoutRepeats, words,
 } from "../lib/all.js";
+import { repeatsFilter } from "./jobs.js";
 
 const GROUPS = [["Everything", ""], ...["job", "worker", "node", "provider", "pool", "token", "secret", "user", "schedule", "template", "limit"].map((kind) => [`${sentence(kind)}s`, kind])];
 const MOST = 300;
@@ -21,7 +22,7 @@ export function events(view) {
   const draw = () => {
     frame = 0;
     view.show(head("Events"),
-      filters(filterChoice("Kind", "kind", GROUPS), filterField("job", { "data-key": "/" }), filterField("worker")),
+      filters(filterChoice("Kind", "kind", GROUPS), filterField("job", { "data-key": "/" }), filterField("worker"), repeatsFilter()),
       shown.length ? table("Events", ["When.num", "Event.main", "About.about", "By.wide", "Position.num.wide"], shown, "position", row)
         : problem ? empty("No event can match these filters.", problem)
         : empty(Object.values(filter).some(Boolean) ? "Nothing of that kind has happened." : "Nothing has happened yet.", "New events appear here by themselves."),
@@ -29,25 +30,32 @@ export function events(view) {
   };
 
   const load = async () => {
-    const page = await filtered(view.get("events", { ...filter, cursor }));
+    const page = await filtered(withoutRepeats(view, "events", { ...filter, cursor }));
     shown = page.items;
     next = page.next_cursor;
     problem = page.problem;
     draw();
   };
 
-  view.keep(load);
-  // Older events do not change.
-  if (!cursor) follow({
-    path: () => `events/stream${route.search(filter)}`, signal: view.signal, poll: load,
-    onMessage(message) {
-      const event = JSON.parse(message.data);
-      if (shown.some((one) => one.position === event.position)) return;
-      shown = [event, ...shown].slice(0, MOST);
-      if (shown.length === MOST) next = shown[MOST - 1].position;
-      frame ||= requestAnimationFrame(draw);
+  const onMessage = (message) => {
+    const event = JSON.parse(message.data);
+    if (shown.some((one) => one.position === event.position)) return;
+    shown = [event, ...shown].slice(0, MOST);
+    if (shown.length === MOST) next = shown[MOST - 1].position;
+    frame ||= requestAnimationFrame(draw);
+  };
+
+  const stream = (query) => follow({
+    path: () => `events/stream${route.search(query)}`, signal: view.signal, poll: load, onMessage,
+    failed(failure) {
+      // Nodes before 0.7.0 reject the parameter.
+      if (failure?.status === 400 && query.hide_repeats) stream(filter);
     },
   });
+
+  view.keep(load);
+  // Older events do not change.
+  if (!cursor) stream(view.query.get("repeats") ? filter : { ...filter, hide_repeats: true });
 }
 
 /** @param {Happening} event */
@@ -57,7 +65,7 @@ const row = (event) =>
 /** @param {Happening} event */
 function details(event) {
   const parts = [
-    event.kind === "job_ended" && event.state.toLowerCase(), event.reason && reason(event.reason), event.jobs && plural(event.jobs, "job"),
+    event.kind === "job_ended" && event.state.toLowerCase(), event.result, event.reason && reason(event.reason), event.jobs && plural(event.jobs, "job"),
     event.secret, event.role && `for the role ${event.role}`, event.issued && `let in ${who(event, "issued")}`, event.revoked && who(event, "revoked"),
     event.feature_level && `to ${event.feature_level}`, event.deadline && `until ${exact(event.deadline)}`, event.until && `until ${exact(event.until)}`,
     event.limit, event.schedule, event.template, event.version && `version ${event.version}`, typeof event.priority === "number" && `priority ${event.priority}`,

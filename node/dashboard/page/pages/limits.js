@@ -14,11 +14,17 @@ function quotaText(limit, key, write) {
   return limit.borrow || borrowed ? `${used}, ${write(borrowed)} borrowed` : used;
 }
 
+/** As on the command line, `any` removes a value. */
+function parseSetting(text) {
+  if (text === "any") return null;
+  return isNaN(text) ? text : Number(text);
+}
+
 /** @param {View} view */
 export function limits(view) {
   const remove = (name) => askingButton("Remove", `Remove the limit ${name}?`, () => request("DELETE", `limits/${name}`).then(() => void view.reload()), name);
   const put = async ({ name, ...numbers }) => {
-    const given = Object.entries(numbers).filter(([, text]) => text).map(([key, text]) => [key, isNaN(text) ? text : Number(text)]);
+    const given = Object.entries(numbers).filter(([, text]) => text).map(([key, text]) => [key, parseSetting(text)]);
     await send("PUT", `limits/${encodeURIComponent(name)}`, Object.fromEntries(given));
     view.reload();
   };
@@ -36,7 +42,7 @@ export function limits(view) {
         input("limit", "name", { required: true, placeholder: may("admin") ? "deploy, queue:ci, user:*" : "deploy" }),
         input("jobs at once", "running", { type: "number", min: 0 }),
         may("admin") && RESOURCES.map(([name, key, write]) => input(name, key, { placeholder: write && "64GiB" })),
-        TIMEOUTS.map(([name, key]) => input(name, key, { placeholder: "1d" })),
+        TIMEOUTS.map(([name, key]) => input(name, key, { placeholder: "1d, or any" })),
         may("admin") && input("weight", "weight", { type: "number", min: 1, max: 1000 })));
   }, "");
 }

@@ -27,7 +27,7 @@ export function placement(told, job) {
     told.backfill_timeout && el("p", "With ", el("code", `--timeout ${told.backfill_timeout}`), " or less, it would start now."),
     !told.heard && el("p.quiet", "The leader was not reached. Only the leader knows which workers it has heard from lately."),
     told.workers.length ? workers(told) : !job.redacted && empty("There is no worker.", startAgent()),
-    told.pools.length > 0 && table("Pools", ["Pool", "Can make workers for it.main"],
+    told.pools.length > 0 && table("Pools", ["Pool", "Can provision workers for it.main"],
       told.pools, "pool", (one) => [one.pool, pool(one)]),
   ];
 }

@@ -1,4 +1,4 @@
-// Workers, and the providers and pools that make some of them.
+// Workers, and the providers and pools that provision some of them.
 
 import {
   ago, anchor, askingButton, attempt, button, code, cores, count, el, empty, exact, facts, filtered, filterField, filters, head, heading, link,
@@ -29,12 +29,12 @@ export function workers(view) {
     const list = () => {
       if (workers.items.length) return workerTable(workers.items.map(whole));
       if (workers.problem) return empty("No worker can be shown.", workers.problem);
-      return empty("There are no workers yet.", "Make a token with ", code("hodei-node token create --role agent"), ". ", startAgent());
+      return empty("There are no workers yet.", "Create a token with ", code("hodei-node token create --role agent"), ". ", startAgent());
     };
     view.show(head("Workers"), (worker || cursor || workers.next_cursor) && filters(filterField("worker", { placeholder: "host or id", "data-key": "/" })),
       list(), pager(workers.next_cursor, "First", "Next"),
       providers && section("Providers", providers.items.length ? providerTable(providers.items)
-        : empty("The cluster makes no workers by itself.", "It can with a provider, such as a Docker engine: ", code("hodei-node provider --help"))),
+        : empty("No providers are configured.", "A provider provisions workers on demand, for example with Docker: ", code("hodei-node provider --help"))),
       pools && pools.items.length > 0 && section("Pools", poolTable(pools.items)));
   }, "worker");
 }
