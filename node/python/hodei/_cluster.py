@@ -136,9 +136,12 @@ class Cluster:
         """The job with this id, or your newest one with this name. If you have none, it is another user's, with a warning."""
         return Job(self._connection, _jobs.find(self._connection, "job", name))
 
-    def jobs(self, name: str | None = None, *, since: datetime | timedelta | str | None = None) -> Iterator[Job]:
-        """The jobs of all users, newest first. `name` is a glob, and `since` the earliest submission, or how long ago that was."""
-        return _jobs.search(self._connection, name, since)
+    def jobs(self, name: str | None = None, *, since: datetime | timedelta | str | None = None, hide_repeats: bool = False) -> Iterator[Job]:
+        """The jobs of all users, newest first. `name` is a glob, and `since` the earliest submission, or how long ago that was.
+
+        `hide_repeats` omits the repeated runs of frequent schedules.
+        """
+        return _jobs.search(self._connection, name, since, hide_repeats=hide_repeats)
 
     def run_pipeline(
         self,
@@ -178,11 +181,28 @@ class Cluster:
             self._connection.warn("usage", f"usage is counted since {answer['counted_since']}; earlier usage is unknown")
         return list(answer["items"])
 
-    def put_limit(self, name: str, **settings: float | str | None) -> dict[str, Any]:
-        """Sets `running`, `weight`, `gpus`, `cpu`, `memory` or `borrow` of a limit, and returns it. `None` or `"any"` lifts a bound."""
+    def limits(self) -> list[dict[str, Any]]:
+        """The limits with their bounds, timeouts and current use, as `hodei-node limit list` shows them."""
+        return list(self._connection.items("/limits"))
+
+    def put_limit(self, name: str, **settings: float | timedelta | str | None) -> dict[str, Any]:
+        """Changes a limit, and returns it. `None` or `"any"` removes a bound or a timeout.
+
+        The settings are `running`, `weight`, `gpus`, `cpu`, `memory`, `borrow`, `default_timeout` and `max_timeout`.
+        """
         fields = {"cpu": "cpu_cores", "memory": "memory_mb"}
         body = {fields.get(key, key): None if value == "any" else value for key, value in settings.items()}
+        for key in body.keys() & {"default_timeout", "max_timeout"}:
+            body[key] = _options.duration(body[key])
         return Retry(self._connection).json("PUT", f"/limits/{quote(name, safe='')}", json=body)
+
+    def users(self) -> list[dict[str, Any]]:
+        """The users with their email addresses, as `hodei-node user list` shows them. For administrators."""
+        return list(self._connection.items("/users"))
+
+    def set_email(self, user: str, email: str | None) -> None:
+        """Sets the address for the notifications of the user with this name or id. `None` removes it. For administrators."""
+        Retry(self._connection).json("PUT", f"/users/{quote(user, safe='')}/email", json={"email": email})
 
 
 def connect(

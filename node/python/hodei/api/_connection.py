@@ -72,8 +72,13 @@ class Connection:
         return Retry(self).json("GET", path, params=params)
 
     def pages(self, path: str, **params: str | int) -> Iterator[Json]:
+        """The items of a list, in the largest pages that a node allows."""
+        return self.items(path, limit=1000, **params)
+
+    def items(self, path: str, **params: str | int) -> Iterator[Json]:
+        """The items of all pages of a list."""
         while True:
-            page = self.get(path, limit=1000, **params)
+            page = self.get(path, **params)
             yield from page["items"]
             if not page["next_cursor"]:
                 return

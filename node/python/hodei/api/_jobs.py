@@ -519,8 +519,10 @@ def find(connection: Connection, noun: str, name: str) -> Json:
     raise NotFound(f"no {noun} named {name!r}", code=f"unknown_{noun}")
 
 
-def search(connection: Connection, name: str | None, since: datetime | timedelta | str | None) -> Iterator[Job]:
+def search(connection: Connection, name: str | None, since: datetime | timedelta | str | None, *, hide_repeats: bool) -> Iterator[Job]:
     query = {"name_pattern": name} if name else {}
+    if hide_repeats:
+        query["hide_repeats"] = "true"
     if isinstance(since, str):
         since = _parse_since(since)
     if since is not None:

@@ -1,0 +1,44 @@
+"""The timeouts of limits, and the email addresses of users."""
+
+from datetime import timedelta
+
+import pytest
+from harness import Fleet
+
+import hodei
+
+
+def test_the_timeouts_of_a_limit_are_set_shown_and_removed(cluster: hodei.Cluster) -> None:
+    def timeouts() -> tuple[str | None, str | None]:
+        limit = next(limit for limit in cluster.limits() if limit["name"] == "queue:timed")
+        return limit["default_timeout"], limit["max_timeout"]
+
+    cluster.put_limit("queue:timed", default_timeout=3600, max_timeout=timedelta(days=7))
+    assert timeouts() == ("1h", "7d")
+    assert cluster.run(["true"], queue="timed").info["timeout"] == "1h"
+    with pytest.raises(hodei.InvalidRequest, match="at most 7d"):
+        cluster.run(["true"], queue="timed", timeout="8d")
+
+    with pytest.raises(hodei.InvalidRequest, match="max_timeout"):
+        cluster.put_limit("queue:timed", default_timeout="2h", max_timeout="long")
+    cluster.put_limit("queue:timed", max_timeout="2d")
+    assert timeouts() == ("1h", "2d")
+
+    cluster.put_limit("queue:timed", default_timeout=None, max_timeout="any")
+    assert timeouts() == (None, None)
+
+
+def test_only_an_administrator_sets_an_email_address(cluster: hodei.Cluster, fleet: Fleet) -> None:
+    user = cluster.users()[0]["id"]
+    cluster.set_email(user, "ana@example.org")
+
+    with pytest.raises(hodei.InvalidRequest, match="email"):
+        cluster.set_email(user, "no address")
+    with pytest.raises(hodei.NotFound, match="nobody"):
+        cluster.set_email("nobody", "ana@example.org")
+    with fleet.connect(identity=None, key=fleet.key("user"), ca=fleet.identity / "ca.pem") as plain, pytest.raises(hodei.NotAllowed):
+        plain.set_email(user, None)
+    assert cluster.users()[0]["email"] == "ana@example.org"
+
+    cluster.set_email(user, None)
+    assert cluster.users()[0]["email"] is None
