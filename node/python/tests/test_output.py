@@ -8,24 +8,38 @@ from contextlib import redirect_stdout
 import pytest
 from harness import eventually
 
-from hodei.api._logs import Part
-from hodei.calls._output import Lines
+from hodei.api._logs import Event, LineBuffer, Part
+from hodei.calls._output import show
+
+
+def receive(task: LineBuffer, text: str, attempt: int = 1) -> None:
+    part = Part("stdout", text.removesuffix("\n"), is_partial=not text.endswith("\n"))
+    show(task, task.add(Event(f"{attempt}.0", [part])) + task.take_urgent())
 
 
 def test_the_lines_of_tasks_stay_apart(capsys: pytest.CaptureFixture[str]) -> None:
-    first = Lines()
-    second = Lines()
-    first.show([Part("stdout", "trial 0: ", is_partial=True)])
-    second.show([Part("stdout", "trial 1: ", is_partial=True)])
-    first.show([Part("stdout", "score 0", is_partial=False)])
+    first = LineBuffer()
+    second = LineBuffer()
+    receive(first, "trial 0: ")
+    receive(second, "trial 1: ")
+    receive(first, "score 0\n")
     assert capsys.readouterr().out == "trial 0: score 0\n"
 
-    first.show([Part("stdout", "\r10%", is_partial=True), Part("stdout", "\r20%", is_partial=True)])
+    receive(first, "\r10%")
+    receive(first, "\r20%")
     assert capsys.readouterr().out == "\r10%\r20%"
 
-    second.finish()
-    first.finish()
-    assert capsys.readouterr().out == "\ntrial 1: \n"
+    show(second, second.finish())
+    receive(first, "\r30%")
+    show(first, first.finish())
+    assert capsys.readouterr().out == "\ntrial 1: \n\r30%\n"
+
+
+def test_the_lines_of_attempts_stay_apart(capsys: pytest.CaptureFixture[str]) -> None:
+    task = LineBuffer()
+    receive(task, "epoch 7: ")
+    receive(task, "loading\n", attempt=2)
+    assert capsys.readouterr().out == "epoch 7: \nloading\n"
 
 
 @pytest.mark.parametrize("way", ["map", "executor"])

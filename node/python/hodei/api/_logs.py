@@ -10,6 +10,9 @@ from .._errors import Unavailable
 from ._connection import Retry, cut_short, log
 from ._http import Response
 
+# A longer line is shown before its end.
+MAX_HELD_CHARACTERS = 64 << 10
+
 
 class Part(NamedTuple):
     """A line without its line break, or the start of one."""
@@ -72,16 +75,46 @@ def warn_of_restarts(output: Iterable[Event], job: str) -> Iterator[Event]:
         yield event
 
 
-def lines(output: Iterable[Event]) -> Iterator[str]:
-    """Joins the parts of lines."""
-    begun: dict[str, list[str]] = {}
-    current = ""
-    for event in output:
-        if (attempt := event.id.partition(".")[0]) != current:
-            yield from map("".join, begun.values())
-            begun, current = {}, attempt
+class LineBuffer:
+    """Joins the parts of a job's lines. A line ends with its attempt at the latest."""
+
+    def __init__(self) -> None:
+        self._attempt = ""
+        # For each stream with an open line, the parts that are not taken yet.
+        self._held: dict[str, list[str]] = {}
+
+    def add(self, event: Event) -> list[Part]:
+        """Returns the lines that the event ends."""
+        attempt = event.id.partition(".")[0]
+        ended = [] if attempt == self._attempt else self.finish()
+        self._attempt = attempt
+
         for part in event.parts:
-            begun.setdefault(part.stream, []).append(part.text)
+            self._held.setdefault(part.stream, []).append(part.text)
             if not part.is_partial:
-                yield "".join(begun.pop(part.stream))
-    yield from map("".join, begun.values())
+                ended.append(self._end_line(part.stream))
+        return ended
+
+    def take_urgent(self) -> list[Part]:
+        """The open lines that a viewer cannot wait for: long ones, and those that redraw themselves, such as a progress bar."""
+        urgent = []
+        for stream, held in self._held.items():
+            text = "".join(held)
+            if "\r" in text or len(text) > MAX_HELD_CHARACTERS:
+                urgent.append(Part(stream, text, is_partial=True))
+                held.clear()
+        return urgent
+
+    def finish(self) -> list[Part]:
+        """Ends the open lines."""
+        return [self._end_line(stream) for stream in list(self._held)]
+
+    def _end_line(self, stream: str) -> Part:
+        return Part(stream, "".join(self._held.pop(stream)), is_partial=False)
+
+
+def lines(output: Iterable[Event]) -> Iterator[str]:
+    buffer = LineBuffer()
+    for event in output:
+        yield from (line.text for line in buffer.add(event))
+    yield from (line.text for line in buffer.finish())

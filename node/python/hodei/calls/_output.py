@@ -10,12 +10,12 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from typing import ClassVar
 from urllib.parse import quote
 
 from .._errors import Conflict, HodeiError, NotFound
 from ..api import _logs
 from ..api._connection import Retry
+from ..api._logs import LineBuffer, Part
 from ._batch import OPEN, Batch
 
 POLL_INTERVAL = 0.5
@@ -23,49 +23,30 @@ POLL_INTERVAL = 0.5
 POLL_BUDGET = 1.0
 # How long a result waits for the rest of its output if no node serves that.
 FINISH_TIMEOUT = 10.0
-# A longer line is shown before its end.
-MAX_HELD_CHARACTERS = 64 << 10
+
+_show_lock = threading.RLock()
+# For each stream, the source of the unfinished line that it shows.
+_unfinished: dict[str, LineBuffer] = {}
 
 
-class Lines:
-    """Shows the output of one task in whole lines. Only a line that redraws itself, such as a progress bar, is shown before its end."""
+def show(source: LineBuffer, parts: list[Part]) -> None:
+    """Starts a new line if the stream shows an unfinished one of another source."""
+    if not parts:
+        return
 
-    _lock = threading.RLock()
-    # For each stream, the task whose unfinished line it shows.
-    _unfinished: ClassVar[dict[str, "Lines"]] = {}
+    # The caller's progress bar is drawn again below the text.
+    tqdm = sys.modules.get("tqdm")
+    with _show_lock, tqdm.tqdm.external_write_mode() if tqdm else nullcontext():
+        for part in parts:
+            start = "" if _unfinished.pop(part.stream, source) is source else "\n"
+            end = "" if part.is_partial else "\n"
+            if part.is_partial:
+                _unfinished[part.stream] = source
+            if stream := sys.stderr if part.stream == "stderr" else sys.stdout:
+                stream.write(start + part.text + end)
 
-    def __init__(self) -> None:
-        # For each stream, the start of a line that is not shown yet.
-        self._held: dict[str, str] = {}
-
-    def show(self, parts: list[_logs.Part]) -> None:
-        # The caller's progress bar is drawn again below the text.
-        tqdm = sys.modules.get("tqdm")
-        with self._lock, tqdm.tqdm.external_write_mode() if tqdm else nullcontext():
-            for part in parts:
-                text = self._held.pop(part.stream, "") + part.text
-                if part.is_partial and "\r" not in text and len(text) <= MAX_HELD_CHARACTERS:
-                    self._held[part.stream] = text
-                else:
-                    self._write(part._replace(text=text))
-
-            for stream in filter(None, (sys.stdout, sys.stderr)):
-                stream.flush()
-
-    def finish(self) -> None:
-        """Ends the lines that the task has left open."""
-        with self._lock:
-            streams = {*self._held, *(stream for stream, task in self._unfinished.items() if task is self)}
-            if streams:
-                self.show([_logs.Part(stream, "", is_partial=False) for stream in sorted(streams)])
-
-    def _write(self, part: _logs.Part) -> None:
-        start = "" if self._unfinished.pop(part.stream, self) is self else "\n"
-        end = "" if part.is_partial else "\n"
-        if part.is_partial:
-            self._unfinished[part.stream] = self
-        if stream := sys.stderr if part.stream == "stderr" else sys.stdout:
-            stream.write(start + part.text + end)
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            stream.flush()
 
 
 class Output:
@@ -75,7 +56,7 @@ class Output:
         self._lock = threading.Lock()
         # For each running task, the id of the last event that was shown. The task that was read last is at the end.
         self._positions: dict[int, str] = {}
-        self._lines: defaultdict[int, Lines] = defaultdict(Lines)
+        self._lines: defaultdict[int, LineBuffer] = defaultdict(LineBuffer)
         self._finished: set[int] = set()
         self._poll_at = time.monotonic() + POLL_INTERVAL
 
@@ -102,7 +83,7 @@ class Output:
                 self._copy(task, job["id"], has_ended=True)
                 del self._positions[task]
                 if lines := self._lines.pop(task, None):
-                    lines.finish()
+                    show(lines, lines.finish())
 
     def finish_ended(self) -> None:
         for task in [task for task, state in enumerate(self._batch.states) if state != OPEN and task not in self._finished]:
@@ -124,7 +105,8 @@ class Output:
         retry = Retry(self._connection, FINISH_TIMEOUT if has_ended else 0)
         for event in _logs.events(retry, job, has_ended, last):
             self._positions[task] = event.id
-            self._lines[task].show(event.parts)
+            lines = self._lines[task]
+            show(lines, lines.add(event) + lines.take_urgent())
 
     @contextmanager
     def _tolerantly(self) -> Iterator[None]:
