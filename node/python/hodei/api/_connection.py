@@ -75,10 +75,10 @@ class Connection:
         """The items of a list, in the largest pages that a node allows."""
         return self.items(path, limit=1000, **params)
 
-    def items(self, path: str, **params: str | int) -> Iterator[Json]:
-        """The items of all pages of a list."""
+    def items(self, path: str, patience: float | None = None, /, **params: str | int) -> Iterator[Json]:
+        """The items of all pages of a list. `patience` is as for `Retry`."""
         while True:
-            page = self.get(path, **params)
+            page = Retry(self, patience).json("GET", path, params=params)
             yield from page["items"]
             if not page["next_cursor"]:
                 return

@@ -91,14 +91,8 @@ class Output:
 
     def _running(self) -> dict[int, str]:
         """The job of each running task."""
-        params: dict[str, object] = {"status": "RUNNING", "limit": 1000}
-        found: dict[int, str] = {}
-        while True:
-            page = Retry(self._connection, 0).json("GET", f"{self._batch._path}/tasks", params=params)
-            found.update((task["number"], task["job_id"]) for task in page["items"] if task["job_id"])
-            if not page["next_cursor"]:
-                return found
-            params["cursor"] = page["next_cursor"]
+        tasks = self._connection.items(f"{self._batch._path}/tasks", 0, status="RUNNING", limit=1000)
+        return {task["number"]: task["job_id"] for task in tasks if task["job_id"]}
 
     def _copy(self, task: int, job: str, has_ended: bool) -> None:
         self._positions[task] = last = self._positions.pop(task, "")
