@@ -145,8 +145,6 @@ def test_a_model_of_submit_cancel_and_shutdown(cluster, fleet, gate, monkeypatch
         if future.cancelled():
             assert number in cancelled or cancel_futures
             assert interrupt or str(number) not in gate.calls()
-        elif type(future.exception()) is concurrent.futures.CancelledError:
-            assert batch and cancel_futures and str(number) not in gate.calls()
         elif number % 7 == 4:
             assert type(future.exception()) is hodei.TaskFailed
         else:

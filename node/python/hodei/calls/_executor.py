@@ -292,7 +292,6 @@ class Executor(concurrent.futures.Executor):
             self._step_due.notify_all()
         if cancel_futures:
             self._cancel_all()
-            self._cancel_handed_back()
         if wait:
             try:
                 self._wait_until_idle(None)
@@ -318,18 +317,16 @@ class Executor(concurrent.futures.Executor):
             self._wait_until_idle(2 * CANCEL_TIMEOUT)
 
     def _cancel_all(self) -> None:
+        """Cancels the queued calls, and with `interrupt` also the others."""
         with self._changed:
-            futures = list(self._open)
+            futures = list(self._open if self._interrupts else self._queued)
+            # A call that a batch has handed back is running. Only a pending future can be cancelled, and there is no public way back.
+            for future in filter(Future.running, futures):
+                future._state = PENDING
+
         # The newest first, so that no queued call takes the place of a cancelled one.
         for future in reversed(futures):
-            future.cancel()
-
-    def _cancel_handed_back(self) -> None:
-        """A call that a batch has handed back counts as running, so `cancel` has no effect on its future."""
-        with self._changed:
-            futures = [future for future in self._queued if future.running()]
-        for future in futures:
-            self._settle_quietly(future, None)
+            self._guard_callbacks(future.cancel)
 
     def _release_kept(self) -> None:
         with self._changed:
@@ -351,15 +348,13 @@ class Executor(concurrent.futures.Executor):
             self._settle(future, None)
 
     def _settle(self, future: Future[Any], outcome: Outcome | None) -> None:
-        """Completes a future, once; without an outcome, as cancelled. If its task has not ended, that is cancelled."""
+        """Completes a future, once. If its task has not ended, that is cancelled."""
         with self._changed:
             if future not in self._open:
                 return
             if self._close(future):
                 self._advance()
-        if outcome is None and future.running():
-            _cancel_running(future)
-        elif (future.running() or future.set_running_or_notify_cancel()) and outcome:
+        if (future.running() or future.set_running_or_notify_cancel()) and outcome:
             if outcome.error is None:
                 future.set_result(outcome.value)
             else:
@@ -576,9 +571,9 @@ class Executor(concurrent.futures.Executor):
         for future, outcome in zip(task.futures, outcomes, strict=False):
             if _batch.is_initializer_error(outcome.error):
                 self._break(array, outcome.error)
-            self._settle_quietly(future, outcome)
+            self._guard_callbacks(self._settle, future, outcome)
         if self._is_cancelled:
-            self._cancel_handed_back()
+            self._cancel_all()
 
     def _queue_again(self, task: _Task, answered: int) -> None:
         """The calls without an outcome go first. If no call has one, any may be at fault, so each gets a task of its own."""
@@ -613,25 +608,16 @@ class Executor(concurrent.futures.Executor):
 
     def _fail(self, futures: Iterable[Future[Any]], error: Exception) -> None:
         for future in futures:
-            self._settle_quietly(future, Outcome(error=error))
+            self._guard_callbacks(self._settle, future, Outcome(error=error))
 
-    def _settle_quietly(self, future: Future[Any], outcome: Outcome | None) -> None:
+    def _guard_callbacks(self, complete: Callable[..., object], *arguments: object) -> None:
         """Futures catch only an `Exception` of their callbacks. Anything else must not keep other futures from their outcome."""
         try:
-            self._settle(future, outcome)
+            complete(*arguments)
         except BaseException as error:
             if threading.current_thread() not in self._threads and not isinstance(error, SystemExit):
                 raise
             log.exception("hodei: a callback of a future failed")
-
-
-def _cancel_running(future: Future[Any]) -> None:
-    """Only a pending future can be cancelled, and there is no public way back to that state."""
-    future._state = PENDING
-    try:
-        future.cancel()
-    finally:
-        future.set_running_or_notify_cancel()
 
 
 def _futures(tasks: Iterable[_Task]) -> list[Future[Any]]:
