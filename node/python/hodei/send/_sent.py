@@ -1,6 +1,5 @@
 """What `send` gives to calls: the client's files, their places in the working directory, and why others are missing."""
 
-import functools
 import os
 import posixpath
 import re
@@ -119,9 +118,13 @@ class Sent:
         found = self._outermost_unsent(place)
         return found[1].value.format(name=found[0].name, rules=found[0].with_name(_ignore.OWN_FILE)) if found else None
 
-    @functools.cached_property
-    def _dangling_links(self) -> list[str]:
-        return _links.dangling(self.files)
+    def _sent_link(self, place: str) -> str | None:
+        """The sent link through which the client reaches a place."""
+        for link in (Path(place), *Path(place).parents):
+            path = self.files.get(link.as_posix())
+            if path and path.is_symlink() and os.path.exists(path / Path(place).relative_to(link)):
+                return link.as_posix()
+        return None
 
     def advice(self, missing: str) -> str | None:
         """How to send a file that a call has not found, if the client has it."""
@@ -131,16 +134,14 @@ class Sent:
             )
         if remedy := self.remedy(missing):
             return remedy
-        if missing in self.files and missing in self._dangling_links:
-            return f"{missing} is a link whose target was not sent: {_links.ADVICE}"
+        if link := self._sent_link(missing):
+            return f"{link} is a link that leads nowhere on workers: {_links.ADVICE}"
         if missing in self.files or not os.path.exists(missing):
             return None
         if (places := self.places(missing)) and missing not in places:
             return f"calls start in the root of what is sent, so the path of this file is {places[0]}"
         if missing.startswith("../"):
             return f"{missing} is outside of what is sent: run in a directory above both, and send that"
-        if link := next((it for it in Path(missing).parents if it.is_symlink()), None):
-            return f"{link} is a link that leads nowhere on workers: send what it points to, or use a path that workers have"
         return (
             f'{missing} was not sent: pass send="." to a new map, executor or retry. If Git ignores it, list it in .hodeiignore after a `!`'
         )
