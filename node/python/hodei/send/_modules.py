@@ -46,15 +46,7 @@ class _Installed(NamedTuple):
     local: dict[str, set[str]]
 
 
-def _installed(directory: str) -> _Installed:
-    try:
-        return _read_installed(directory, os.stat(directory).st_mtime_ns)
-    except OSError:
-        return _Installed({}, set(), {})
-
-
-@functools.lru_cache(256)
-def _read_installed(directory: str, _changed: int) -> _Installed:
+def _read_installed(directory: str) -> _Installed:
     found = _Installed({}, set(), {})
     for name, (version, metadata) in _table.distributions(directory).items():
         found.versions[name] = version
@@ -106,7 +98,7 @@ class Survey:
     def __init__(self, sent: Sent) -> None:
         self._sent = sent
         self._path = list(dict.fromkeys(os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)))
-        self._installed = [_installed(entry) for entry in self._path]
+        self._installed = [found for entry in self._path if (found := current(_read_installed, entry))]
         self._local = {name for found in self._installed for names in found.local.values() for name in names}
         self._foreign = {name for found in self._installed for name in found.foreign}
         self._modules: dict[str, Module] = {}

@@ -17,6 +17,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, NoReturn
 
+from ._table import distributions
+
 # It has the `Packages`.
 DESCRIPTION = ".hodei-environment"
 # The output of that task, and the directory in which it arrives as an input.
@@ -374,9 +376,9 @@ class Venv:
         import glob
         import json
 
-        for metadata in glob.glob(f"{glob.escape(self.path)}/lib/*/site-packages/*-*.*-info"):
-            name, version = os.path.basename(metadata).rpartition(".")[0].split("-")[:2]
-            yield name.lower().replace("_", "-").replace(".", "-"), version, json.loads(_read(f"{metadata}/direct_url.json") or "{}")
+        for directory in glob.glob(f"{glob.escape(self.path)}/lib/*/site-packages"):
+            for name, (version, metadata) in distributions(directory).items():
+                yield name, version, json.loads(_read(f"{metadata}/direct_url.json") or "{}")
 
     def _installed(self) -> dict[str, str]:
         """The version of each package from an index, and `@` with the commit of each from a repository."""
