@@ -324,9 +324,6 @@ class Chunk:
             traceback, *missing = text.split(_runner.MISSING_FILE)
             return Outcome(error=_raised(summary, _with_cell_sources(traceback), exception, self._batch.advice(missing)))
         text, *missing = content.decode().split(_runner.MISSING_FILE)
-        if kind == _runner.CANNOT_LOAD and _runner.INITIALIZER_NEEDS in text:
-            # The last worker that declines a task may return its result file.
-            kind = _runner.INITIALIZER_FAILED
         return Outcome(error=ERRORS[kind](f"{text}\n{advice}" if (advice := self._batch.advice(missing)) else text))
 
     @functools.cached_property

@@ -95,6 +95,10 @@ class InitializerFailed(SetupError):
     kind = INITIALIZER_FAILED
 
 
+class InitializerUnfit(InitializerFailed, Unfit):
+    """The initializer needs a module that another worker may have."""
+
+
 def python_version() -> str:
     """What client and worker must have in common."""
     name = "Python" if sys.implementation.name == "cpython" else sys.implementation.name
@@ -348,7 +352,7 @@ class Caller:
         self.check_setup()
         if isinstance(error, ModuleNotFoundError) and error.name:
             advice = self.imports.remedy(error) or MODULE_ADVICE
-            raise Unfit(f"the worker has no module named {error.name!r}, {INITIALIZER_NEEDS}: {advice}")
+            raise InitializerUnfit(f"the worker has no module named {error.name!r}, {INITIALIZER_NEEDS}: {advice}")
         if error is not None:
             raise InitializerFailed(f"the initializer failed on the worker:\n{traceback_text(error).rstrip()}{missing_files(error)}")
         if os.getcwd() != directory:
