@@ -135,7 +135,7 @@ class Sent:
         if remedy := self.remedy(missing):
             return remedy
         if link := self._sent_link(missing):
-            return f"{link} is a link that leads nowhere on workers: {_links.ADVICE}"
+            return f"{link} is a link that leads nowhere on workers: {_links.ADVICE}; or use a path that workers have"
         if missing in self.files or not os.path.exists(missing):
             return None
         if (places := self.places(missing)) and missing not in places:
