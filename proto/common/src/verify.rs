@@ -39,9 +39,14 @@ pub const ANY_NODE: &str = "node.hodei.internal";
 #[must_use]
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it keeps the agent small")]
 pub fn crypto_provider() -> CryptoProvider {
-    // rustls would prefer P-384, which adds two milliseconds to each handshake and so to each command.
+    // rustls would prefer P-384, which adds two milliseconds to each handshake.
     let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
     CryptoProvider { kx_groups, ..ring::default_provider() }
+}
+
+/// For connections to nodes. It offers only X25519, because a rustls server chooses P-384 whenever it is offered.
+fn provider_for_nodes() -> CryptoProvider {
+    CryptoProvider { kx_groups: vec![ring::kx_group::X25519], ..crypto_provider() }
 }
 
 /// The node and the token belong to different clusters.
@@ -75,7 +80,7 @@ impl NodeVerifier {
     /// # Errors
     /// If there is no valid CA certificate.
     pub fn trusting(cas: Vec<CertificateDer<'static>>) -> Result<Arc<Self>, VerifierBuilderError> {
-        let crypto = Arc::new(crypto_provider());
+        let crypto = Arc::new(provider_for_nodes());
         let known = Trust::Known(webpki(cas, &crypto)?);
         Ok(Arc::new(Self { trust: known, crypto, mismatched: AtomicBool::new(false) }))
     }
@@ -83,7 +88,7 @@ impl NodeVerifier {
     /// A verifier that trusts the CA with this SHA-256, for a client that has only a token.
     #[must_use]
     pub fn pinned(ca_hash: [u8; 32]) -> Arc<Self> {
-        let crypto = Arc::new(crypto_provider());
+        let crypto = Arc::new(provider_for_nodes());
         Arc::new(Self { trust: Trust::Pinned(ca_hash), crypto, mismatched: AtomicBool::new(false) })
     }
 
