@@ -63,6 +63,19 @@ describe("lists", { concurrency: 3 }, () => {
     await until(page, hasRuns, 4);
   });
 
+  use("a row keeps the focus when one above it disappears", "jobs", async (page) => {
+    const submit = (name) => api("jobs", { file: `name = '${name}'\nrun = 'true'\nresources.gpu = 7` });
+    const lower = await submit("focus-lower");
+    const upper = await submit("focus-upper");
+    await page.go("jobs?status=PENDING&name_contains=focus-");
+    await page.getByRole("link", { name: "focus-lower" }).focus();
+
+    await api(`jobs/${upper.id}/cancel`, {});
+    await page.getByRole("link", { name: "focus-upper" }).waitFor({ state: "detached" });
+    assert.equal(await page.evaluate(() => document.activeElement?.textContent), "focus-lower");
+    await api(`jobs/${lower.id}/cancel`, {});
+  });
+
   use("a limit's timeout is set and removed", "limits", async (page) => {
     for (const [text, state] of [["36m", "visible"], ["any", "detached"]]) {
       await page.locator("input[name=name]").fill("timed");

@@ -55,6 +55,11 @@ export function show(root, ...children) {
 function matchChildren(shown, wanted) {
   const keyed = new Map();
   for (const node of shown.childNodes) if (node.key !== undefined) keyed.set(node.key, node);
+
+  // Remove obsolete nodes first. Otherwise all later nodes would move, and lose the focus.
+  const wantedKeys = new Set([...wanted.childNodes].map((node) => node.key));
+  for (const [key, node] of keyed) if (!wantedKeys.has(key)) node.remove();
+
   let place = shown.firstChild;
   for (const next of [...wanted.childNodes]) {
     let same = next.key === undefined ? place : keyed.get(next.key);

@@ -25,7 +25,7 @@ export function events(view) {
       filters(filterChoice("Kind", "kind", GROUPS), filterField("job", { "data-key": "/" }), filterField("worker"), repeatsFilter()),
       shown.length ? table("Events", ["When.num", "Event.main", "About.about", "By.wide", "Position.num.wide"], shown, "position", row)
         : problem ? empty("No event can match these filters.", problem)
-        : empty(Object.values(filter).some(Boolean) ? "Nothing of that kind has happened." : "Nothing has happened yet.", "New events appear here by themselves."),
+        : empty("No recent event matches these filters.", "New events appear here by themselves."),
       pager(next));
   };
 
@@ -65,7 +65,8 @@ const row = (event) =>
 /** @param {Happening} event */
 function details(event) {
   const parts = [
-    event.kind === "job_ended" && event.state.toLowerCase(), event.result, event.reason && reason(event.reason), event.jobs && plural(event.jobs, "job"),
+    event.kind === "job_ended" && event.state.toLowerCase(), event.result, event.reason && reason(event.reason),
+    event.jobs && plural(event.jobs, "job"),
     event.secret, event.role && `for the role ${event.role}`, event.issued && `let in ${who(event, "issued")}`, event.revoked && who(event, "revoked"),
     event.feature_level && `to ${event.feature_level}`, event.deadline && `until ${exact(event.deadline)}`, event.until && `until ${exact(event.until)}`,
     event.limit, event.schedule, event.template, event.version && `version ${event.version}`, typeof event.priority === "number" && `priority ${event.priority}`,

@@ -34,7 +34,8 @@ export function workers(view) {
     view.show(head("Workers"), (worker || cursor || workers.next_cursor) && filters(filterField("worker", { placeholder: "host or id", "data-key": "/" })),
       list(), pager(workers.next_cursor, "First", "Next"),
       providers && section("Providers", providers.items.length ? providerTable(providers.items)
-        : empty("No providers are configured.", "A provider provisions workers on demand, for example with Docker: ", code("hodei-node provider --help"))),
+        : empty("No providers are configured.", "A provider provisions workers on demand, for example with Docker: ",
+          code("hodei-node provider --help"))),
       pools && pools.items.length > 0 && section("Pools", poolTable(pools.items)));
   }, "worker");
 }
