@@ -136,7 +136,9 @@ class Cluster:
         """The job with this id, or your newest one with this name. If you have none, it is another user's, with a warning."""
         return Job(self._connection, _jobs.find(self._connection, "job", name))
 
-    def jobs(self, name: str | None = None, *, since: datetime | timedelta | str | None = None, hide_repeats: bool = False) -> Iterator[Job]:
+    def jobs(
+        self, name: str | None = None, *, since: datetime | timedelta | str | None = None, hide_repeats: bool = False
+    ) -> Iterator[Job]:
         """The jobs of all users, newest first. `name` is a glob, and `since` the earliest submission, or how long ago that was.
 
         `hide_repeats` omits the repeated runs of frequent schedules.

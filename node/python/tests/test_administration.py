@@ -10,21 +10,21 @@ import hodei
 
 def test_the_timeouts_of_a_limit_are_set_shown_and_removed(cluster: hodei.Cluster) -> None:
     def timeouts() -> tuple[str | None, str | None]:
-        limit = next(limit for limit in cluster.limits() if limit["name"] == "queue:timed")
+        limit = next(limit for limit in cluster.limits() if limit["name"] == "timed")
         return limit["default_timeout"], limit["max_timeout"]
 
-    cluster.put_limit("queue:timed", default_timeout=3600, max_timeout=timedelta(days=7))
+    cluster.put_limit("timed", default_timeout=3600, max_timeout=timedelta(days=7))
     assert timeouts() == ("1h", "7d")
-    assert cluster.run(["true"], queue="timed").info["timeout"] == "1h"
+    assert cluster.run(["true"], limits=["timed"]).info["timeout"] == "1h"
     with pytest.raises(hodei.InvalidRequest, match="at most 7d"):
-        cluster.run(["true"], queue="timed", timeout="8d")
+        cluster.run(["true"], limits=["timed"], timeout="8d")
 
     with pytest.raises(hodei.InvalidRequest, match="max_timeout"):
-        cluster.put_limit("queue:timed", default_timeout="2h", max_timeout="long")
-    cluster.put_limit("queue:timed", max_timeout="2d")
+        cluster.put_limit("timed", default_timeout="2h", max_timeout="long")
+    cluster.put_limit("timed", max_timeout="2d")
     assert timeouts() == ("1h", "2d")
 
-    cluster.put_limit("queue:timed", default_timeout=None, max_timeout="any")
+    cluster.put_limit("timed", default_timeout=None, max_timeout="any")
     assert timeouts() == (None, None)
 
 
