@@ -311,13 +311,6 @@ mod tests {
     }
 
     #[test]
-    fn only_a_table_on_a_terminal_hides_repeats() {
-        assert!(as_on_terminal(|| hides_repeats(Format::Table)));
-        assert!(!as_on_terminal(|| hides_repeats(Format::Json)));
-        assert!(!hides_repeats(Format::Table));
-    }
-
-    #[test]
     fn a_terminal_and_a_pipe_each_get_their_columns() {
         let text = || {
             table(["ID", "+HOST", "-SESSION", "CPU=FREE CPU", "+GPUS?"], [["1", "a", "s", "2", ""].map(str::to_owned)])

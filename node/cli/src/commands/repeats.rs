@@ -21,13 +21,13 @@ pub struct RepeatFlags {
 }
 
 impl RepeatFlags {
-    /// Whether to hide repeats. By default only a table on a terminal does, so that scripts get all rows.
+    /// Whether to hide repeats. Fails if the user has asked for that, and the cluster cannot do it.
     pub async fn should_hide(self, client: &Client, format: Format) -> Result<bool, Failure> {
         if self.hide_repeats {
             feature_level::require(client, REPEATS_LEVEL, "--hide-repeats").await?;
             return Ok(true);
         }
-        Ok(!self.all && format == Format::Table && output::is_terminal())
+        Ok(!self.all && hides_by_default(format))
     }
 
     /// Says that repeats were hidden, unless the user has asked for that.
@@ -35,5 +35,23 @@ impl RepeatFlags {
         if !self.hide_repeats {
             output::note_hidden_repeats("--all");
         }
+    }
+}
+
+/// Scripts get all rows.
+fn hides_by_default(format: Format) -> bool {
+    format == Format::Table && output::is_terminal()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::as_on_terminal;
+
+    #[test]
+    fn only_a_table_on_a_terminal_hides_repeats() {
+        assert!(as_on_terminal(|| hides_by_default(Format::Table)));
+        assert!(!as_on_terminal(|| hides_by_default(Format::Json)));
+        assert!(!hides_by_default(Format::Table));
     }
 }
