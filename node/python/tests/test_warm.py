@@ -18,7 +18,7 @@ from harness import DEADLINE, write
 
 import hodei
 from hodei.calls import _batch
-from hodei.worker import _warm
+from hodei.worker import _process_files
 
 model = None
 
@@ -364,10 +364,10 @@ def test_a_class_keeps_nothing_from_an_earlier_task(cluster, options):
         assert not until_reused(lambda: pool.submit(mark).result())[1][1]
 
 
-@pytest.mark.parametrize("path", ["data/sent", "data/new"])
-def test_an_initializer_that_changes_the_inputs_runs_for_each_task(cluster, path):
+def test_an_initializer_that_changes_the_inputs_runs_for_each_task(cluster):
+    path = "data/sent"
     Path("data").mkdir()
-    Path("data/sent").write_text("old")
+    Path(path).write_text("old")
     options = {"initializer": Path(path).write_text, "initargs": ["new"], "send": ".", "max_parallel": 1}
     results = cluster.map(lambda _: (os.getpid(), Path(path).read_text()), range(3), **options)
     assert [text for _, text in set(results)] == ["new"] * 3
@@ -385,6 +385,21 @@ def test_the_files_of_an_import_last_and_those_of_its_call_do_not(cluster: hodei
     write({"scratch.py": "import tempfile\nDIRECTORY = tempfile.mkdtemp(dir='.')"})
     with cluster.executor(warm=True, send=".", **options) as pool:
         assert until_reused(lambda: pool.submit(call).result())[1][1]
+
+
+def test_new_files_in_a_sent_directory_last_unless_a_call_made_them(cluster):
+    def call():
+        import kernels  # noqa: F401
+
+        found = set(os.listdir("kernels")) - {"__init__.py", "__pycache__"}
+        Path("kernels/of-call").touch()
+        return os.getpid(), found, sorted(os.listdir())
+
+    write({"kernels/__init__.py": "open('kernels/of-import', 'w').close()"})
+    with cluster.executor(send=".", initializer=lambda: Path("kernels/of-initializer").touch()) as pool:
+        first, second = until_reused(lambda: pool.submit(call).result())
+    assert first == second
+    assert second[1] == {"of-import", "of-initializer"}
 
 
 def test_a_database_of_the_initializer_keeps_its_log(cluster):
@@ -437,5 +452,5 @@ def test_a_node_that_does_not_know_the_option_runs_calls_cold(cluster, monkeypat
 def test_an_interpreter_may_lack_the_import_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.delattr(sys.modules["_frozen_importlib"], "_ModuleLockManager")
-        files = _warm.ImportFiles(".")
-    assert not files.names
+        files = _process_files.ProcessFiles(".")
+    assert not files.end_task()

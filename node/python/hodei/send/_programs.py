@@ -23,7 +23,7 @@ def runner() -> list[File]:
     files = [(RUNNER, _source("worker/_runner")), (f"{HOME}/_hodei/__init__.pyc", HEADER + marshal.dumps(compile("", "hodei", "exec")))]
     for module, name in ((cloudpickle, "__init__"), (cloudpickle.cloudpickle, "cloudpickle")):
         files.append((f"{HOME}/cloudpickle/{name}.pyc", HEADER + marshal.dumps(module.__loader__.get_code(module.__name__))))
-    return files + [compiled(f"worker/{name}") for name in ("__init__", "_imports", "_loading", "_table", "_warm")]
+    return files + [compiled(f"worker/{name}") for name in ("__init__", "_imports", "_loading", "_process_files", "_table", "_warm")]
 
 
 @functools.cache

@@ -12,7 +12,6 @@ import marshal
 import mmap
 import os
 import signal
-import stat
 import sys
 import threading
 import time
@@ -20,10 +19,14 @@ import weakref
 from concurrent.futures import thread as thread_pools
 from contextlib import suppress
 
+from ._process_files import ProcessFiles, version
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
+
+    from ._process_files import Tree
 
 # The first byte of the shared memory. After it come the task's variables and its directory.
 WORKING, IDLE, DISMISSED = range(3)
@@ -33,8 +36,6 @@ TRACKERS = ("multiprocessing.resource_tracker", "joblib.externals.loky.backend.r
 # The agent's limits for an answer.
 MAX_ANSWER_BYTES = 4096
 MAX_KEPT = 64
-# SQLite creates these beside an open database when it first needs them.
-COMPANIONS = ("-wal", "-shm", "-journal")
 # Seconds. A thread that takes longer may be waiting for the exit of the process.
 THREAD_TIMEOUT = 1.0
 THREAD_POLL_INTERVAL = 0.002
@@ -97,48 +98,6 @@ class Threads:
         return bool(self._items) or any(it not in thread_pools._threads_queues and getattr(it, "pending_work_items", True) for it in others)
 
 
-class ImportFiles:
-    """Collects the entries that imports add to a directory. A module is imported once, so it would not create them again."""
-
-    def __init__(self, directory: str) -> None:
-        self.names: set[str] = set()
-        self._directory = directory
-        # For each thread that is importing: the lock of its outermost import, and the entries before that.
-        self._open: dict[int, tuple[object, set[str]]] = {}
-
-        # Each import holds such a lock. A wrapper around the import itself would appear in tracebacks and warnings.
-        kind: Any = getattr(sys.modules.get("_frozen_importlib"), "_ModuleLockManager", None)
-        # The class is private to CPython. Without it, the files of an import last only for their task.
-        if not (hasattr(kind, "__enter__") and hasattr(kind, "__exit__")):
-            return
-
-        acquire = kind.__enter__
-        release = kind.__exit__
-
-        def acquire_and_begin(lock: object) -> None:
-            acquire(lock)
-            self._begin(lock)
-
-        def release_and_end(lock: object, *error: object) -> None:
-            release(lock, *error)
-            self._end(lock)
-
-        kind.__enter__ = acquire_and_begin
-        kind.__exit__ = release_and_end
-
-    def _begin(self, lock: object) -> None:
-        if threading.get_ident() not in self._open:
-            with suppress(OSError):
-                self._open[threading.get_ident()] = lock, _names(self._directory)
-
-    def _end(self, lock: object) -> None:
-        outermost, before = self._open.get(threading.get_ident(), (None, set()))
-        if outermost is lock:
-            del self._open[threading.get_ident()]
-            with suppress(OSError):
-                self.names |= _names(self._directory) - before
-
-
 class Agent:
     def __init__(self) -> None:
         self._socket = int(os.environ.pop("HODEI_WARM_FD"))
@@ -148,14 +107,14 @@ class Agent:
         self._task_variables = {"HODEI_WARM_ATTEMPT": os.environ["HODEI_WARM_ATTEMPT"]}
         self._settings: Settings | None = None
         self._threads = Threads()
-        self._import_files = ImportFiles(os.getcwd())
+        self._files = ProcessFiles(os.getcwd())
         # Of the initializer.
         self._processes: set[int] = set()
-        self._files: set[str] = set()
         self._seeded: set[str] = set()
         # The agent would undo some of its work, so the next task needs another process.
         self._must_exit = False
         # The state before it.
+        self._tree: Tree = {}
         self._inputs: dict[str, object] = {}
         self._is_first_child = True
         self._gauss_next: object = None
@@ -185,7 +144,8 @@ class Agent:
     def begin_initializer(self) -> None:
         import random
 
-        self._inputs = _describe(_names())
+        self._tree = self._files.scan()
+        self._inputs = {path: version(path) for paths in self._tree.values() for path in paths}
         # This stores a second number in the state. Seeding drops it, and other draws do not.
         random.gauss(0, 1)
         self._gauss_next = random.getstate()[-1]
@@ -193,9 +153,9 @@ class Agent:
     def end_initializer(self) -> None:
         import random
 
-        self._files, self._processes = _names() - self._inputs.keys(), _descendants()
-        now = _describe(_names() - self._files)
-        if changed := [path for path in {*now, *self._inputs} if now.get(path) != self._inputs.get(path)]:
+        self._files.keep_new(self._tree)
+        self._processes = _descendants()
+        if changed := [os.path.relpath(path, self._directory) for path, before in self._inputs.items() if version(path) != before]:
             advice = "write to a new file or directory to keep the process"
             print(f"hodei: the initializer has changed {min(changed)!r} among the inputs, so each task runs it: {advice}", file=sys.stderr)
         # After a crash, the files of the initializer's first run look like inputs.
@@ -224,6 +184,7 @@ class Agent:
             line += part
         task = json.loads(line)
         self._begin({**task["variables"], "HODEI_WARM_ATTEMPT": task["attempt"]}, task["directory"])
+        self._files.begin_task()
         return True
 
     def _begin(self, variables: "dict[str, str]", directory: str) -> None:
@@ -241,53 +202,30 @@ class Agent:
         if self._must_exit:
             return None
 
-        self._files |= self._import_files.names
-        companions = {name + end for name in self._files for end in COMPANIONS}
-        files = self._files | {name for name in companions if os.path.exists(os.path.join(self._directory, name))}
         keep = {*_own_processes(), *self._processes}
         # Python waits for these at its exit, too.
         children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
-        if max(len(keep), len(files)) > MAX_KEPT or any(child.pid not in keep for child in children) or not self._threads.finish():
+        if len(keep) > MAX_KEPT or any(child.pid not in keep for child in children) or not self._threads.finish():
             return None
         for module in {"random", "numpy.random"} - self._seeded:
             if seed := getattr(sys.modules.get(module), "seed", None):
                 seed()
         settings, self._settings = self._settings, None
         attempt = self._task_variables["HODEI_WARM_ATTEMPT"]
-        answer = {"attempt": attempt, "exit_code": exit_code, "stay": True, "keep": [*keep], "keep_files": [*files]}
         try:
             if settings:
                 settings.restore()
+            files = self._files.end_task()
+            answer = {"attempt": attempt, "exit_code": exit_code, "stay": True, "keep": [*keep], "keep_files": [*files]}
             line = json.dumps(answer, ensure_ascii=False).encode() + b"\n"
         except Exception:
             return None
-        return line if len(line) <= MAX_ANSWER_BYTES else None
+        return line if len(files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES else None
 
 
 def _flush(*streams: "Any") -> None:
     for stream in filter(None, streams):
         stream.flush()
-
-
-def _names(directory: str = ".") -> "set[str]":
-    """The entries of the working directory, but for the runner's, the agent's and byte code."""
-    return {name for name in os.listdir(directory) if not name.startswith(".hodei-") and name != "__pycache__"}
-
-
-def _describe(names: "set[str]") -> "dict[str, object]":
-    """For these paths and all below them, a value that changes with the file. Byte code does not count."""
-    found: dict[str, object] = {}
-    paths = list(names)
-    while paths:
-        path = paths.pop()
-        with suppress(OSError):
-            info = os.lstat(path)
-            if stat.S_ISDIR(info.st_mode):
-                found[path] = info.st_mode
-                paths += (os.path.join(path, name) for name in os.listdir(path) if name != "__pycache__")
-            else:
-                found[path] = info.st_mode, info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns
-    return found
 
 
 def _descendants() -> "set[int]":
