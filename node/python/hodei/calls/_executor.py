@@ -326,7 +326,10 @@ class Executor(concurrent.futures.Executor):
 
         # The newest first, so that no queued call takes the place of a cancelled one.
         for future in reversed(futures):
-            self._guard_callbacks(future.cancel)
+            if threading.current_thread() in self._threads:
+                self._guard_callbacks(future.cancel)
+            else:
+                future.cancel()
 
     def _release_kept(self) -> None:
         with self._changed:
