@@ -9,7 +9,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    env, fs,
     os::unix::process::ExitStatusExt as _,
     path::PathBuf,
     process::ExitStatus,
@@ -141,16 +141,21 @@ fn pipe(pid: Pid, fd: i32) -> Option<PathBuf> {
     target.to_str()?.starts_with("pipe:").then_some(target)
 }
 
-/// Uses the executable. The process name may be that of a script, and reading the command line can block.
+/// Uses the executable, because the process name may be that of a script. The agent's wrapper of interactive jobs
+/// counts too: it only passes on the status of its command.
 fn is_shell(pid: Pid) -> bool {
-    let executable = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-    if !executable.ends_with("busybox") {
-        return SHELLS.iter().any(|shell| executable.ends_with(shell));
+    let Ok(executable) = fs::read_link(format!("/proc/{pid}/exe")) else { return false };
+    if env::current_exe().is_ok_and(|own| own == executable) {
+        return true;
     }
 
-    // All commands of BusyBox share one executable.
-    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    SHELLS.contains(&name.trim_end())
+    let program = if executable.ends_with("busybox") { busybox_applet(pid) } else { executable };
+    SHELLS.iter().any(|shell| program.ends_with(shell))
+}
+
+fn busybox_applet(pid: Pid) -> PathBuf {
+    let arguments = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    arguments.split('\0').map(PathBuf::from).find(|word| !word.ends_with("busybox")).unwrap_or_default()
 }
 
 /// A shell exits with 143 if its child has died of SIGTERM.
