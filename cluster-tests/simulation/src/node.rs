@@ -75,7 +75,7 @@ pub async fn run(start: Start) -> CommandResult {
     let port = Port::bind(address).await.map_err(|error| Failure::other(error.to_string()))?;
     let bucket = start.archive.unwrap_or_default();
     let platform = Platform {
-        ports: Ports { grpc: Box::new(port), grpc_port: address.port(), http: None },
+        ports: Ports { grpc: Box::new(port), grpc_address: address, http: None },
         start_replica: Box::new(move |config, dialer| start_replica(config, dialer, start.has_small_log).boxed()),
         open_archive: Box::new(move |place| Ok(Store::with_backend(bucket.clone(), place))),
         listen_for_stop: Box::new(move || Ok(start.stop.notified_owned().boxed())),

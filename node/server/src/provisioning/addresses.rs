@@ -23,27 +23,32 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// it also listens on its machine's address in the engine's network.
 #[derive(Clone)]
 pub struct WorkerListeners {
-    port: u16,
+    main: SocketAddr,
     listeners: mpsc::Sender<TcpListener>,
 }
 
 impl WorkerListeners {
-    /// `port` is the node's gRPC port. The server accepts connections on every listener sent through `listeners`.
+    /// `main` is the node's gRPC socket. The server accepts connections on every listener sent through `listeners`.
     #[must_use]
-    pub const fn new(port: u16, listeners: mpsc::Sender<TcpListener>) -> Self {
-        Self { port, listeners }
+    pub const fn new(main: SocketAddr, listeners: mpsc::Sender<TcpListener>) -> Self {
+        Self { main, listeners }
     }
 
-    /// Listens on this address too, if the node does not do so already.
+    /// Listens on this address too, if the node does not do so already. Returns the address for workers.
     async fn open(&self, address: IpAddr) -> Result<SocketAddr, Failure> {
-        let address = SocketAddr::new(address, self.port);
+        let address = SocketAddr::new(address, self.main.port());
         match TcpListener::bind(address).await {
             Ok(listener) => {
                 tracing::info!(%address, "listening for workers");
                 // Fails if the node is stopping.
                 let _ = self.listeners.send(listener).await;
             }
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
+            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+                // Nodes on different loopback addresses can share a port, so the listener may be another cluster's.
+                if address.ip().is_loopback() && self.main.ip().is_loopback() {
+                    return Ok(self.main);
+                }
+            }
             Err(error) => {
                 let message =
                     format!("workers would reach this node at {address}, but it cannot listen there: {error}");
@@ -74,7 +79,7 @@ pub(super) async fn for_workers(
 
     if addresses.is_empty() && machine.is_some() {
         // The nodes listen only on loopback, as with `dev`. Open the port on this machine's external address.
-        let detected = AdvertisedAddress::Any { port: listeners.port, v6: false }.find(&[], None, None).await;
+        let detected = AdvertisedAddress::Any { port: listeners.main.port(), v6: false }.find(&[], None, None).await;
         let external_ip = detected.ok().and_then(|text| text.parse::<SocketAddr>().ok()).map(|address| address.ip());
         if let Some(ip) = external_ip.filter(|ip| !ip.is_loopback()) {
             addresses.push(listeners.open(ip).await?);
@@ -84,7 +89,7 @@ pub(super) async fn for_workers(
     // If a custom provider gives an address that is not local, an administrator has configured it as this machine's
     // public address behind NAT. Put it first.
     if let Some(public) = machine.filter(|address| engine.kind() == "custom" && !is_local(*address)) {
-        let public = SocketAddr::new(public, listeners.port);
+        let public = SocketAddr::new(public, listeners.main.port());
         addresses.retain(|other| *other != public);
         addresses.insert(0, public);
     }
@@ -110,4 +115,19 @@ async fn resolve_members(state: &State) -> BTreeSet<SocketAddr> {
         }
     }
     addresses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn workers_are_not_sent_to_another_listener_on_loopback() {
+        let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let taken = other.local_addr().unwrap();
+        let main = SocketAddr::from(([127, 0, 0, 2], taken.port()));
+
+        let listeners = WorkerListeners::new(main, mpsc::channel(1).0);
+        assert_eq!(listeners.open(taken.ip()).await.unwrap(), main);
+    }
 }

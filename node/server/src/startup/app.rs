@@ -314,7 +314,7 @@ impl App {
     /// Starts the servers and the loops that run beside [`App::run`].
     fn spawn(
         &self,
-        Ports { grpc, grpc_port, http }: Ports,
+        Ports { grpc, grpc_address, http }: Ports,
         http_api: HttpApi,
         tls: watch::Receiver<Arc<rustls::ServerConfig>>,
         http_tls: watch::Receiver<Arc<rustls::ServerConfig>>,
@@ -336,7 +336,7 @@ impl App {
             key_ring: self.credentials.key_ring.clone(),
             ca_tracker: self.ca_tracker.clone(),
             directory: self.dir.join("providers"),
-            listeners: provisioning::WorkerListeners::new(grpc_port, listeners),
+            listeners: provisioning::WorkerListeners::new(grpc_address, listeners),
             agents: agents.clone(),
             notes: self.work.peer.explainer.notes.clone(),
         };

@@ -1,7 +1,7 @@
 //! What a node needs from its machine. A simulation supplies its own platform, and replaces [`hodei_common::net`] and
 //! [`hodei_common::blocking`], too.
 
-use std::{io, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use futures::future::BoxFuture;
 use hodei_client::failure::Failure;
@@ -36,7 +36,7 @@ pub struct Platform {
 pub struct Ports {
     /// The gRPC port's listener, for peers, agents and clients.
     pub grpc: Box<dyn Listener>,
-    pub grpc_port: u16,
+    pub grpc_address: SocketAddr,
     /// The HTTP port's listener, for health probes, the HTTP API and the dashboard.
     pub http: Option<TcpListener>,
 }
@@ -45,7 +45,7 @@ impl Platform {
     pub(super) fn of_this_machine(Sockets { grpc, http }: Sockets) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::other(format!("cannot listen: {error}"));
         let ports = Ports {
-            grpc_port: grpc.local_addr().map_err(failed)?.port(),
+            grpc_address: grpc.local_addr().map_err(failed)?,
             grpc: listener::with_large_backlog(TcpListener::from_std(grpc).map_err(failed)?),
             http: http.map(TcpListener::from_std).transpose().map_err(failed)?,
         };
