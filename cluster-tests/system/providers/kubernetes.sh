@@ -106,6 +106,7 @@ END
 
 has_three_voters() { hodei-node cluster status --output json | jq -e '[.nodes[] | select(.role == "voter")] | length == 3'; }
 are_ready() { kubectl -n hodei wait --for condition=Ready --timeout 1s pod/hodei-{0,1,2}; }
+has_digest() { hodei-node job get "$1" --output json | jq -e '.attempts[0].image_digest'; }
 has_no_workers() { [[ $(kubectl -n "$1" get pods,secrets -l hodei.worker=true -o name 2>&1) == "" ]]; }
 
 test_manifest() {
@@ -125,6 +126,8 @@ test_manifest() {
   job=$(hodei-node job submit --output quiet --image job:test --cpu 0.25 --memory 256MiB --input-file sent --output-file copy -- \
     sh -c 'until [ -e /tmp/gate ]; do sleep 0.1; done; cp sent copy; pwd')
   wait_for "the job" hodei-node job exec "$job" -- true
+  # The job can start before the kubelet reports its Pod, and only the node that created the Pod reads that report.
+  wait_for "the image's digest" has_digest "$job"
 
   leader=$(hodei-node cluster status --output json | jq -r '.leader as $id | .nodes[] | select(.id == $id).address')
   kubectl -n hodei delete pod "${leader%%.*}" > /dev/null
