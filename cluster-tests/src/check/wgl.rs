@@ -16,7 +16,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::{
     model::{Action, JobModel, MAX_ATTEMPT},
@@ -57,11 +57,11 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             judge.unknown(text);
             continue;
         }
-        if ops.iter().any(|op| matches!(op.op, Action::Read(Some(seen)) if seen.attempt >= MAX_ATTEMPT)) {
-            judge.unknown(format!("job {job} has {MAX_ATTEMPT} attempts or more, too many to judge"));
+        let Some(renumbered) = renumber_attempts(&ops) else {
+            judge.unknown(format!("job {job} was read in {MAX_ATTEMPT} attempts or more, too many to judge"));
             continue;
-        }
-        match linearizable(&model, &ops, MAX_STEPS) {
+        };
+        match linearizable(&model, &renumbered, MAX_STEPS) {
             SearchResult::Yes => {}
             SearchResult::GaveUp => {
                 judge.unknown(format!("job {job}: no order of its operations found in {MAX_STEPS} steps"));
@@ -73,6 +73,28 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             }
         }
     }
+}
+
+/// Numbers the attempts that reads have seen from 1 on, without gaps. `None` if they are still too many for the model.
+///
+/// The verdict stays the same, because a job that can begin one further attempt can begin any number of them.
+fn renumber_attempts(ops: &[Concurrent<Action>]) -> Option<Vec<Concurrent<Action>>> {
+    // 0 means that no attempt has begun, so it keeps its number.
+    let mut seen = BTreeSet::from([0]);
+    for op in ops {
+        if let Action::Read(Some(status)) = op.op {
+            seen.insert(status.attempt);
+        }
+    }
+    let numbers: BTreeMap<u32, u32> = seen.into_iter().zip(0..MAX_ATTEMPT).collect();
+
+    let mut renumbered = ops.to_vec();
+    for op in &mut renumbered {
+        if let Action::Read(Some(status)) = &mut op.op {
+            status.attempt = *numbers.get(&status.attempt)?;
+        }
+    }
+    Some(renumbered)
 }
 
 fn describe(judge: &Judge<'_>, at: RecordIndex, action: &Action) -> String {

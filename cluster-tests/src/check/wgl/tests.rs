@@ -16,7 +16,8 @@ const STATES: [JobState; 7] = [Pending, Scheduled, Running, Succeeded, Failed, C
 static MODEL: LazyLock<JobModel> = LazyLock::new(JobModel::default);
 
 fn is_linearizable(ops: &[Concurrent<Action>]) -> bool {
-    linearizable(&*MODEL, ops, MAX_STEPS) == SearchResult::Yes
+    let ops = renumber_attempts(ops).expect("these jobs have few attempts");
+    linearizable(&*MODEL, &ops, MAX_STEPS) == SearchResult::Yes
 }
 
 /// A job's status, and whether a cancel was accepted. `None` if the job does not exist. This repeats the rules of the
