@@ -196,8 +196,11 @@ impl World {
             let text = fs::read_to_string(&file).ok()?;
             text.lines().find_map(|line| line.strip_prefix("node_id = ")?.parse().ok())
         };
+
+        // `wipe` erases the disk only after the current step of the simulation, so the file may still have the old id.
+        let old_id = self.nodes[index].id.get();
         loop {
-            if let Some(id) = id() {
+            if let Some(id) = id().filter(|id| *id != old_id) {
                 self.nodes[index].id.set(id);
                 return self.update_endpoints();
             }
