@@ -35,8 +35,9 @@ const ATTEMPT_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 const RUNS: [std::ops::Range<u64>; 2] = [300..5_000, 8_000..18_000];
 /// See [`RUNS`].
 const LONG: u32 = 4;
-/// One job in this many is warm. These are all alike, so that they can share processes.
-const WARM: u32 = 3;
+/// One job in this many is warm. These are all alike, so that they can share processes. They must follow each other
+/// closely, because other jobs soon take the slot of an idle process.
+const WARM: u32 = 2;
 const WARM_RUN_MS: u64 = 2_500;
 /// One job in this many is cancelled. Until the first cancel is acknowledged, every job is, so that even a run with
 /// long outages has one.
