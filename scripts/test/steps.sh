@@ -238,7 +238,8 @@ run_simulated-clusters-1() { seeded simulate --seeds 500; }
 # The offset keeps the halves apart, even if the first one replaces seeds whose verdict is unknown.
 run_simulated-clusters-2() { seed_offset=1000 seeded simulate --seeds 500; }
 
-run_failpoints() { seeded soak --points --jobs 2; }
+# The step `soak` has the same seeds, so it would overwrite the histories in a shared directory.
+run_failpoints() { seeded soak --points --jobs 2 --keep "$target/failpoints"; }
 
 # A random run takes two fifths of a core. Busier cores would make restarted nodes miss their bounds on time.
 run_soak() { seeded soak --runs 50 --jobs 3 --keep "$target/soak" --forget-valid; }
