@@ -5,12 +5,16 @@
 //!
 //! The checker replays the log of events from its beginning. An attempt holds what its job needs from `job_scheduled`
 //! to `job_requeued` or `job_ended`. If the log of events is not complete, the verdict is unknown.
+//!
+//! Tasks of arrays have no events, but their ends count for `MIN_ENDED`. So once the job before an array has ended, any worker
+//! may have ended its tasks.
 
 use std::collections::HashMap;
 
 use super::{
     Judge,
     events::{EventLog, ReceivedEvent},
+    flows,
 };
 use crate::history::{Capacity, Evidence, Note, RecordIndex, Request};
 
@@ -39,6 +43,8 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
     let needs = needs(evidence);
     let has = capacities(evidence);
+    let mut waiting_tasks = tasks_after(evidence);
+    let mut released_tasks = 0;
     let mut workers: HashMap<&str, Worker<'_>> = HashMap::new();
     for received in log.events.values() {
         let ReceivedEvent { at, job, event } = *received;
@@ -50,6 +56,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
                 let worker = workers.entry(&event.worker).or_default();
                 worker.take(attempt, at, need);
                 match has.get(event.worker.as_str()) {
+                    Some(has) if worker.may_be_ahead(*has, released_tasks) => {}
                     Some(has) => worker.judge(judge, &event.worker, *has, at),
                     None => judge.unknown(format!("{}: nobody says what {} can take", judge.line(at), event.worker)),
                 }
@@ -58,6 +65,9 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
                 if let Some(worker) = workers.get_mut(event.worker.as_str()) {
                     worker.give_back(attempt);
                     worker.ended += 1;
+                }
+                if event.kind == "job_ended" {
+                    released_tasks += waiting_tasks.remove(job).unwrap_or(0);
                 }
             }
             _ => {}
@@ -71,6 +81,15 @@ fn needs(evidence: &Evidence) -> HashMap<&str, Capacity> {
         _ => None,
     });
     submits.collect()
+}
+
+/// How many tasks wait for each job.
+fn tasks_after(evidence: &Evidence) -> HashMap<&str, usize> {
+    let counts = flows::jobs(evidence).filter_map(|(_, jobs)| match jobs {
+        [before, _after, tasks @ ..] => Some((before.as_str(), tasks.len())),
+        _ => None,
+    });
+    counts.collect()
 }
 
 /// The largest capacity that each worker had. The log does not show when a capacity changed.
@@ -105,16 +124,15 @@ impl<'a> Worker<'a> {
     }
 
     /// Whether some of the attempts may have been assigned ahead.
-    fn may_be_ahead(&self, has: Capacity) -> bool {
+    fn may_be_ahead(&self, has: Capacity, released_tasks: usize) -> bool {
         let mut needs = self.attempts.values().map(|(_, need)| need);
         let first = needs.next();
-        self.ended >= MIN_ENDED && self.used.slots <= has.slots + AHEAD && needs.all(|need| Some(need) == first)
+        self.ended + released_tasks >= MIN_ENDED
+            && self.used.slots <= has.slots + AHEAD
+            && needs.all(|need| Some(need) == first)
     }
 
     fn judge(&self, judge: &mut Judge<'_>, worker: &str, has: Capacity, at: RecordIndex) {
-        if self.may_be_ahead(has) {
-            return;
-        }
         for (what, used, has) in [
             ("slots", self.used.slots, has.slots),
             ("cpu_millis", self.used.cpu_millis, has.cpu_millis),
