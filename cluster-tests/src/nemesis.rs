@@ -170,6 +170,12 @@ impl Active {
         kinds().any(|kind| kind.alone && kind.name == self.fault.kind)
     }
 
+    /// The nodes that it leaves without a majority.
+    #[must_use]
+    pub fn minority(&self) -> &[u64] {
+        &self.fault.minority
+    }
+
     /// Records that another kind of fault was caused, because this machine cannot cause the planned one.
     fn instead(mut self, kind: &str) -> Self {
         kind.clone_into(&mut self.fault.instead);

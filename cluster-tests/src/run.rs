@@ -60,6 +60,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a fault waits until there is a node or an agent that it can affect.
 const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much longer a fault lasts at most while a node of its minority starts. With slow syncs, a start takes 10 s.
+const MAX_FAULT_EXTENSION: Duration = Duration::from_secs(15);
 /// How long a reinstallation waits for `doctor`.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -191,10 +193,32 @@ fn describe(plan: &Plan) -> Run {
     }
 }
 
+/// An active fault, and when to heal it.
+struct TimedFault {
+    key: String,
+    fault: Active,
+    begun: Instant,
+    duration: Duration,
+    extension: Duration,
+}
+
+impl TimedFault {
+    /// L7 judges the answers of the minority, so the fault's duration counts from the moment at which those nodes listen.
+    fn extend_while_minority_starts(&mut self, world: &World, now: Instant) {
+        if self.fault.minority().iter().any(|node| world.context.is_starting(*node)) {
+            self.extension = (now - self.begun).min(MAX_FAULT_EXTENSION);
+        }
+    }
+
+    fn is_over(&self, now: Instant) -> bool {
+        self.begun + self.extension + self.duration <= now || self.fault.has_struck() == Some(true)
+    }
+}
+
 /// Begins and heals each fault at its time. A fault that finds nothing to affect yet waits for other faults to end.
 async fn drive(world: &mut World, steps: &[Step]) {
     let begun = Instant::now();
-    let mut active: Vec<(Instant, String, Active)> = Vec::new();
+    let mut active: Vec<TimedFault> = Vec::new();
     let mut busy_until = begun;
     let mut waiting: Vec<(usize, &Step)> = steps.iter().enumerate().collect();
     while !waiting.is_empty() || !active.is_empty() {
@@ -202,10 +226,12 @@ async fn drive(world: &mut World, steps: &[Step]) {
         if !active.is_empty() {
             busy_until = now;
         }
-        let is_over =
-            |(until, _, fault): &mut (Instant, String, Active)| *until <= now || fault.has_struck() == Some(true);
-        let over: Vec<_> = active.extract_if(.., is_over).collect();
-        for (_, key, fault) in over {
+
+        for timed in &mut active {
+            timed.extend_while_minority_starts(world, now);
+        }
+        let over: Vec<_> = active.extract_if(.., |timed| timed.is_over(now)).collect();
+        for TimedFault { key, fault, .. } in over {
             let was_alone = fault.is_alone();
             end(world, &key, fault);
             // A node may have a new id now, which the next fault must know. If a node does not come back, the rest of
@@ -221,14 +247,15 @@ async fn drive(world: &mut World, steps: &[Step]) {
         }
         waiting.retain(|(number, step)| {
             let at = begun + Duration::from_millis(step.at_ms);
-            if now < at || active.iter().any(|(.., fault)| fault.is_alone()) {
+            if now < at || active.iter().any(|timed| timed.fault.is_alone()) {
                 return true;
             }
             let key = number.to_string();
             let Some(fault) = begin(world, &key, step, active.is_empty()) else {
                 return now < at.max(busy_until) + FAULT_TARGET_TIMEOUT;
             };
-            active.push((now + Duration::from_millis(step.for_ms), key, fault));
+            let duration = Duration::from_millis(step.for_ms);
+            active.push(TimedFault { key, fault, begun: now, duration, extension: Duration::ZERO });
             false
         });
         world.supervise();

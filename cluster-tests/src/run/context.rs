@@ -56,6 +56,8 @@ pub struct Witnesses {
 struct NodePolls {
     /// How often the node was polled.
     times: u32,
+    /// How often the node had been started at its last poll.
+    starts: u32,
     /// The index of the last applied entry, and the hash of the state after it.
     state: (u64, String),
 }
@@ -213,10 +215,11 @@ impl RunContext {
     }
 
     /// Notes the result of a poll: the index of the last applied entry, and the hash of the state after it.
-    pub fn record_poll(&self, node: u64, applied: u64, hash: &str) {
+    pub fn record_poll(&self, node: u64, starts: u32, applied: u64, hash: &str) {
         let mut node_polls = self.node_polls();
         let polls = node_polls.entry(node).or_default();
         polls.times += 1;
+        polls.starts = starts;
         polls.state = (applied, hash.to_owned());
     }
 
@@ -229,6 +232,13 @@ impl RunContext {
     pub fn was_polled(&self, times: u32) -> bool {
         let node_polls = self.node_polls();
         self.endpoints().iter().all(|endpoint| polls(&node_polls, *endpoint).is_some_and(|polls| polls.times >= times))
+    }
+
+    /// Whether a node has answered no poll since it was last started.
+    #[must_use]
+    pub fn is_starting(&self, node: u64) -> bool {
+        let answered = self.node_polls().get(&node).map(|polls| polls.starts);
+        self.endpoints().iter().any(|endpoint| endpoint.id == Some(node) && answered != Some(endpoint.starts))
     }
 
     /// Whether all nodes had the same state at their last polls since [`RunContext::reset_polls`].

@@ -30,7 +30,7 @@ pub async fn poll(context: RunContext, index: usize) {
                     context.record_leader(status.term, leader);
                 }
                 context.history().push(|t_ns| record(t_ns, proc, endpoint, &status));
-                context.record_poll(status.answered_by, status.applied_index, &status.state_hash);
+                context.record_poll(status.answered_by, endpoint.starts, status.applied_index, &status.state_hash);
             }
         }
     }
