@@ -61,7 +61,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a fault waits until there is a node or an agent that it can affect.
 const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much longer a fault lasts at most while a node of its minority starts. With slow syncs, a start takes 10 s.
-const MAX_FAULT_EXTENSION: Duration = Duration::from_secs(15);
+const MAX_FAULT_EXTENSION: Duration = Duration::from_secs(20);
 /// How long a reinstallation waits for `doctor`.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -203,10 +203,11 @@ struct TimedFault {
 }
 
 impl TimedFault {
-    /// L7 judges the answers of the minority, so the fault's duration counts from the moment at which those nodes listen.
+    /// L7 judges the answers of the minority, so the fault's duration counts only once those nodes listen, and the
+    /// requests that clients sent before have timed out.
     fn extend_while_minority_starts(&mut self, world: &World, now: Instant) {
         if self.fault.minority().iter().any(|node| world.context.is_starting(*node)) {
-            self.extension = (now - self.begun).min(MAX_FAULT_EXTENSION);
+            self.extension = (now - self.begun + context::REQUEST_TIMEOUT).min(MAX_FAULT_EXTENSION);
         }
     }
 
