@@ -163,17 +163,24 @@ pub async fn run(world: Rc<RefCell<World>>, id: NodeId) -> turmoil::Result {
     tokio::task::spawn_local(serve(handle.clone(), noise, keep_alive));
     world.borrow_mut().host(id).up = Some(Up { handle: handle.clone(), log });
     let mut fatal = std::pin::pin!(handle.fatal());
-    loop {
+    let fatal = loop {
         let operations: Vec<Operation> = world.borrow_mut().host(id).operations.drain(..).collect();
         for operation in operations {
             tokio::task::spawn_local(operation.run(world.clone(), handle.clone()));
         }
         tokio::select! {
             biased;
-            fatal = &mut fatal => return Err(format!("node {id} ended itself: {fatal:?}").into()),
+            fatal = &mut fatal => break fatal,
             () = tokio::time::sleep(Duration::from_millis(1)) => {}
         }
+    };
+
+    // A host without power crashes only after the current step, so its replica may still see the failed write.
+    let has_lost_power = world.borrow().dead.contains(&id);
+    if has_lost_power {
+        std::future::pending::<()>().await;
     }
+    Err(format!("node {id} ended itself: {fatal:?}").into())
 }
 
 /// Does the work of the log's threads: writes, syncs and marks waiting records, each after a random delay.
