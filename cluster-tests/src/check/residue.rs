@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::{Judge, observations};
+use super::{Judge, flows, observations};
 use crate::history::{Evidence, InventoryItem, Note, Request};
 
 /// The kinds of thing that every running attempt has. Histories that do not name their kinds have inventories of the
@@ -15,13 +15,17 @@ pub(crate) const KINDS: [&str; 4] = ["process", "directory", "watchdog", "guardi
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let observations = observations::observations(evidence);
+    // Tasks have no events, so only their flows name them.
+    let flow_jobs = flows::jobs(evidence).flat_map(|(_, jobs)| jobs).map(String::as_str);
+    let known_jobs: Vec<&str> = observations.keys().copied().chain(flow_jobs).collect();
+
     let mut latest = None;
     let mut unsettled = None;
     let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
     for (at, note) in evidence.notes() {
         match note {
             Note::Inventory(inventory) if inventory.busy => {
-                let is_ours = |found: &&InventoryItem| observations.keys().any(|job| found.owner.starts_with(job));
+                let is_ours = |found: &&InventoryItem| known_jobs.iter().any(|job| found.owner.starts_with(job));
                 let ours = inventory.found.iter().filter(|found| latest.is_none() && is_ours(found));
                 ours.for_each(|found| *seen.entry(&found.what).or_default() += 1);
             }
