@@ -81,14 +81,14 @@ impl State {
         log: Option<LogEnd>,
         details: RunDetails,
     ) {
-        debug_assert!(attempt.is_live(), "only live attempts end");
+        debug_assert!(attempt.is_live() || crate::armed!("bug::ended-ends-again"), "only live attempts end");
         let id = attempt.id;
         let worker = attempt.worker;
         let (Some(job), Some(spec)) = (self.job(id.job), self.spec(id.job)) else {
             debug_assert!(false, "attempt {id:?} is of no job");
             return;
         };
-        debug_assert_eq!(job.attempt, id.attempt, "only the newest attempt is live");
+        debug_assert!(job.attempt == id.attempt || !attempt.is_live(), "only the newest attempt is live, not {id:?}");
         let mut job = job.clone();
 
         // Decide whether the end counts for or against the worker. Cancels, evictions and missing secrets do not.
