@@ -4,8 +4,8 @@ import assert from "node:assert/strict";
 import { describe } from "node:test";
 
 import { lines, shows, until } from "./browser.js";
-import { cancel, gate, run, running, things } from "./cluster.js";
-import { use } from "./use.js";
+import { api, cancel, eventually, gate, run, running, things } from "./cluster.js";
+import { end, use } from "./use.js";
 
 describe("logs", { concurrency: 3 }, () => {
   use("a log shows colours and progress, and goes on with the next attempt", "", async (page) => {
@@ -74,7 +74,14 @@ describe("logs", { concurrency: 3 }, () => {
   });
 
   use("a search finds, shows only hits, and a link leads to a line", "", async (page) => {
-    const job = await run("for n in $(seq 3000); do [ $((n % 1000)) = 0 ] && echo needle $n || echo line $n; done; echo 'an error' >&2");
+    // The agent reads two pipes, so without the gate the error could overtake other lines and shift their numbers.
+    const { wait, open } = gate();
+    const print = "for n in $(seq 3000); do [ $((n % 1000)) = 0 ] && echo needle $n || echo line $n; done";
+    const job = await run(`${print}; ${wait}; echo 'an error' >&2`, "running");
+    await eventually(() => api(`executions/${job.execution.id}/logs/lines?tail=1`), ({ items }) => items[0]?.sequence === 3000);
+    open();
+    await end(job.id);
+
     await page.go(`jobs/${job.id}?line=1500`);
     await page.locator(".marked .no", { hasText: /^1500$/ }).waitFor();
     await page.getByLabel("Search the log").fill("needle \\d+");
