@@ -82,6 +82,8 @@ describe("lists", { concurrency: 3 }, () => {
       await page.locator("input[name=max_timeout]").fill(text);
       await page.getByRole("button", { name: "Set", exact: true }).click();
       await page.getByRole("cell", { name: "36m" }).waitFor({ state });
+      // An event can update the table before the response clears the form.
+      await until(page, () => document.querySelector("input[name=name]").value === "");
     }
   });
 

@@ -61,6 +61,7 @@ describe("pages", { concurrency: 2 }, () => {
       await check(page, `#/${address}, empty`);
       if (address && address !== "submit") await page.locator(".empty").first().waitFor();
     }
+    await page.unrouteAll({ behavior: "ignoreErrors" });
     await page.context().close();
   });
 
@@ -91,6 +92,7 @@ describe("pages", { concurrency: 2 }, () => {
       const made = await page.evaluate(() => [window.hacked, document.querySelectorAll(".evil, img:not([src='icon.svg'])").length]);
       assert.deepEqual(made, [undefined, 0], `#/${address}`);
     }
+    await page.unrouteAll({ behavior: "ignoreErrors" });
     await page.context().close();
   });
 
