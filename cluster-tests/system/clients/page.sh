@@ -35,8 +35,7 @@ use_home
 say "==> a cluster with jobs"
 start_dev --agents 4
 HODEI_PAGE=$(grep -oP '^dashboard: \K.*' "$work/dev.log")
-HODEI_NODE_PID=$(pgrep --parent "${pid[dev]}" --full "hodei-node init")
-export HODEI_PAGE HODEI_NODE_PID HODEI_NODE=$bin/hodei-node "${settings[@]}"
+export HODEI_PAGE HODEI_DEV_PID=${pid[dev]} HODEI_NODE=$bin/hodei-node "${settings[@]}"
 start fill node "$tests/fill.js"
 
 lint

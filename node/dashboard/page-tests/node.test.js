@@ -1,27 +1,33 @@
-// A node is away for a while, and dies while somebody reads a log. HODEI_NODE_PID is the node, which should be the one that leads.
+// A node is away for a while, and dies while somebody reads a log. HODEI_DEV_PID is the parent process of the nodes.
 // The cluster has one node less afterwards, so this comes last.
 
+import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 
 import { browser, open, shows } from "./browser.js";
 import { api, counting, run } from "./cluster.js";
 
-const signal = (name) => process.kill(Number(process.env.HODEI_NODE_PID), name);
+/** Sends a signal to the node with this id, which is found by its data directory. */
+const signal = (node, name) => execFileSync("pkill", ["--signal", name, "--parent", process.env.HODEI_DEV_PID, "--full", `/node${node}( |$)`]);
 
-test("a log is shown although a node that has it is away", async () => {
+test("a log is shown although a node that has it is away", async (context) => {
   const chromium = await browser();
   try {
     const page = await open(chromium);
-    // As many as there are slots, so that some run on workers of that node, which is the first.
+    // As many as there are slots, so that they spread over the workers.
     const jobs = await Promise.all(Array.from({ length: 8 }, () => run("echo kept; sleep 1")));
-    const { items } = await api("workers");
-    const near = items.filter((worker) => worker.details.gateway === 1).map((worker) => worker.id);
-    const job = jobs.find(({ attempts }) => near.includes(attempts[0].worker_id));
-    signal("SIGSTOP");
+    const workers = await Promise.all(jobs.map(({ attempts }) => api(`workers/${attempts[0].worker_id}`)));
+    const gateways = workers.map(({ details }) => details.gateway ?? Infinity);
+
+    // Prefer node 1, which usually leads. It may have no workers, because agents leave a node that answers slowly.
+    const gateway = Math.min(...gateways);
+    const job = jobs[gateways.indexOf(gateway)];
+    signal(gateway, "SIGSTOP");
+    context.after(() => signal(gateway, "SIGCONT"));
+
     await page.go(`jobs/${job.id}`);
     await shows(page, ["kept"]);
   } finally {
-    signal("SIGCONT");
     await chromium.close();
   }
 });
@@ -33,7 +39,7 @@ test("a log has each line once though a node dies", async () => {
     const job = await counting();
     await page.go(`jobs/${job.id}`);
     await page.locator(".log .line").nth(4).waitFor();
-    signal("SIGKILL");
+    signal(1, "SIGKILL");
     job.resume();
     await page.locator(".head .status", { hasText: "Succeeded" }).waitFor();
     await shows(page, job.lines);
