@@ -44,6 +44,8 @@ run_page() {
   say "==> ${page#"$repository"/}"
   use_home
   start_cluster
+  # The workers sample this machine's load at different times, which must not decide between them.
+  hodei scheduler set --load 0 > /dev/null
   start_worker gpu1 a
   start_worker gpu2 b
   mkdir -p "$work/ana/project"
