@@ -1,4 +1,4 @@
-# Three nodes and two agents on one machine. They form a cluster by themselves; see docs/deploy.md.
+# Three nodes and two agents on one machine. They form a cluster by themselves; see docs/start/install.md.
 #
 #   scripts/build-images.sh
 #   docker compose -f deploy/docker/compose.yaml up --detach

@@ -1,4 +1,4 @@
-# One poll of the forge bridge. A schedule runs this file, with this directory and the cluster's ca.pem: see docs/forge.md.
+# One poll of the forge bridge. A schedule runs this file, with this directory and the cluster's ca.pem: see docs/automate/forge.md.
 version: 2
 name: forge
 params:

@@ -1,4 +1,4 @@
-# Three nodes in one namespace. They form a cluster by themselves; see docs/deploy.md.
+# Three nodes in one namespace. They form a cluster by themselves; see docs/start/install.md.
 #
 #   hodei-node bootstrap --dir cluster
 #   kubectl create namespace hodei
@@ -132,8 +132,8 @@ spec:
           podSelector: {matchLabels: {hodei.worker: "true"}}
       ports: [{port: 50051, protocol: TCP}]
 ---
-# The nodes create workers as Pods, and a Secret with a token for each, in this namespace. docs/kubernetes.md says how to use another
-# one. Without a provider of the kind kubernetes, the Role and the RoleBinding are not needed.
+# The nodes create workers as Pods, and a Secret with a token for each, in this namespace. docs/workers/kubernetes.md says how to use
+# another one. Without a provider of the kind kubernetes, the Role and the RoleBinding are not needed.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,4 +1,4 @@
-# Scrapes every node of a cluster. docs/monitoring.md says how to get the two files.
+# Scrapes every node of a cluster. docs/operate/monitoring.md says how to get the two files.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

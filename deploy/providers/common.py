@@ -1,4 +1,4 @@
-"""What the providers in this directory share. docs/custom-providers.md is the contract.
+"""What the providers in this directory share. docs/workers/custom-providers.md is the contract.
 
 A provider is installed by copying its one file, so it cannot import this module. It has a copy of each section that it needs, from the
 line `# BEGIN` to the line `# END`. Edit the sections here, and run scripts/sync-providers.py.

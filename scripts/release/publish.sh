@@ -29,6 +29,6 @@ mv "$work/merged" "$work/SHA256SUMS"
 if gh release view "$tag" > /dev/null 2>&1; then
   gh release upload "$tag" "$work"/*
 else
-  notes="In the source, docs/install.md explains these files, and CHANGELOG.md lists the changes."
+  notes="In the source, docs/start/install.md explains these files, and CHANGELOG.md lists the changes."
   gh release create "$tag" --verify-tag --title "Hodei $version" --notes "$notes" "$work"/*
 fi

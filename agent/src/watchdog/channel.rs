@@ -1,5 +1,5 @@
 //! The socket between the watchdog and a job's process, with one JSON object on each line. The manual has the protocol
-//! (`docs/reference/warm-processes.md`).
+//! (`docs/reference/jobs.md`).
 
 use std::{
     collections::BTreeMap,

@@ -53,7 +53,7 @@ test_document() {
   stop_api
 }
 
-# Clients in two languages, made of the document as docs/clients.md says, use a node with a worker.
+# Clients in two languages, made of the document as docs/automate/http-api.md says, use a node with a worker.
 test_clients() {
   local document=docs/openapi.json to=$work/typescript
   start_api
@@ -75,14 +75,14 @@ test_clients() {
   stop_api
 }
 
-# The page and the API behind nginx, below /hodei/, as docs/http-api.md configures it.
+# The page and the API behind nginx, below /hodei/, as docs/automate/http-api.md configures it.
 test_nginx() {
   local site=http://127.0.0.1:8000 job link
   start_api
   start_agent agent
   {
     printf 'pid %s; error_log stderr; events {} http { access_log off; server { listen 127.0.0.1:8000;\n' "$work/nginx.pid"
-    sed -n '/^```nginx$/,/^```$/ { /^```/d; p }' docs/http-api.md
+    sed -n '/^```nginx$/,/^```$/ { /^```/d; p }' docs/automate/http-api.md
     # With HTTP/1.0, which is the default, only the header X-Accel-Buffering keeps nginx from buffering a stream.
     printf 'location /default/ { proxy_pass http://127.0.0.1:8080/; } } }\n'
   } > "$work/nginx.conf"

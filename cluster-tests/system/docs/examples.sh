@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # Runs the commands of docs/examples/README.md on three nodes and two agents, and checks their results. Also checks that
-# docs/configuration.md has a row for every key of the node's configuration file, and for every flag and variable of node and agent.
+# docs/reference/configuration.md has a row for every key of the node's configuration file, and for every flag and variable of node and
+# agent.
 . "$(dirname "$0")/../harness.sh"
 
 need_root "to hide the user's files from workers"
 need_all git:git make:make cc:gcc python3:python3 jq:jq
 need_programs
-readonly reference=$PWD/docs/configuration.md venv=$target/examples-test failures=$PWD/cluster-tests/system/docs/examples/Snakefile
+readonly reference=$PWD/docs/reference/configuration.md
+readonly venv=$target/examples-test failures=$PWD/cluster-tests/system/docs/examples/Snakefile
 need_venv "$venv" cluster-tests/system/docs/examples/requirements.txt
 
 isolate
@@ -29,12 +31,12 @@ for table in "" raft audit backup archive alerts notify; do
   error=$(hodei-node run --config "$work/node.toml" --data-dir "$work/none" --dump-config 2>&1) && die "an unknown key was accepted"
   keys=$(grep -oE '`[a-z_]+`' <<< "$error" | tr -d '`' | grep -vx no_such_key) || die "no keys in: $error"
   for key in $keys; do
-    grep -q "^| \`${table:+$table.}${key}[.\`]" "$reference" || die "docs/configuration.md lacks the key ${table:+$table.}$key"
+    grep -q "^| \`${table:+$table.}${key}[.\`]" "$reference" || die "docs/reference/configuration.md lacks the key ${table:+$table.}$key"
   done
 done
 help=$(hodei-node init --help && hodei-node join --help && hodei-node run --help && hodei-agent --help)
 for name in $(grep -oE '^ +(-., )?--[a-z-]+|HODEI_[A-Z_]+' <<< "$help" | grep -oE -- '--.*|HODEI.*' | grep -vxE -- '--help|--version'); do
-  grep -q "^|.*\`${name}[\` ]" "$reference" || die "docs/configuration.md lacks $name"
+  grep -q "^|.*\`${name}[\` ]" "$reference" || die "docs/reference/configuration.md lacks $name"
 done
 
 say "==> a cluster"

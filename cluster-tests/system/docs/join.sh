@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A new user's first day, typed into real interactive shells: the commands of docs/join.md with their output, enrolling while `dev`
+# A new user's first day, typed into real interactive shells: the commands of docs/start/join.md with their output, enrolling while `dev`
 # runs, names, and Tab.
 #
 #   join.sh [page] [beside_dev] [wrong_verb] [names] [bash] [zsh] [fish]
@@ -57,7 +57,7 @@ enter() {
 # invitation NAME: the command that `token create` prints for a new user.
 invitation() { hodei token create --role user --name "$1" 2>&1 > /dev/null | sed -n 's/^  //p'; }
 
-# --- docs/join.md ----------------------------------------------------------------------------------------------------
+# --- docs/start/join.md ----------------------------------------------------------------------------------------------
 
 # Masks what differs between runs: homes, hosts, ids, durations, numbers and the widths of columns.
 masked() {
@@ -76,8 +76,8 @@ is_started() { [[ $(hodei job logs train) == started ]]; }
 
 test_page() {
   local lines line
-  mapfile -t lines < <(sed -n '/^```console$/,/^```$/{/^```/!p}' docs/join.md)
-  ((${#lines[@]} > 10)) || die "docs/join.md has no commands"
+  mapfile -t lines < <(sed -n '/^```console$/,/^```$/{/^```/!p}' docs/start/join.md)
+  ((${#lines[@]} > 10)) || die "docs/start/join.md has no commands"
   open_bash ana
   for line in "${lines[@]}"; do
     case $line in

@@ -5,12 +5,12 @@
 # Each page gets an empty directory and a new cluster, in which the reader is the administrator ana. The workers gpu1 and gpu2 each
 # offer 8 cores, 32 GiB and 2 GPUs, and have the label zone=a or zone=b.
 #
-# usage: cluster-tests/system/docs/manual.sh [PAGE…]     PAGE: a name such as jobs, or the path of a Markdown file; default: all
+# usage: cluster-tests/system/docs/manual.sh [PAGE…]     PAGE: a name such as run-jobs/jobs, or the path of a Markdown file; default: all
 # UPDATE_GOLDENFILES=1: writes each output that differs into the page.
 # shellcheck disable=SC2016
 . "$(dirname "$0")/../harness.sh"
 
-readonly pages=(jobs gpus arrays files long-jobs limits command-line dependencies job-files pipelines python python-environments)
+readonly pages=(run-jobs/{jobs,gpus,arrays,files,long-jobs,job-files,python} automate/pipelines share/scheduling reference/command-line)
 readonly runner=$repository/cluster-tests/system/docs/manual/run.py
 
 need_root "to give the workers their host names"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the commands of the emergency pages and of docs/replacing-machines.md as they are printed, on the layout of deploy/systemd: its
+# Runs the commands of the emergency pages and of docs/operate/cluster.md as they are printed, on the layout of deploy/systemd: its
 # user, its paths and the command of its unit. Everything happens in mount, network and process namespaces of its own.
 . "$(dirname "$0")/../harness.sh"
 
@@ -66,20 +66,20 @@ say "a locked-out administrator"
 cp -r "$HODEI_IDENTITY" DIR
 (
   unset HODEI_SERVER HODEI_IDENTITY
-  follow docs/identity.md 'renew --identity'
-  follow docs/identity.md 'token create --role admin --data-dir' > /dev/null
+  follow docs/share/users.md 'renew --identity'
+  follow docs/share/users.md 'token create --role admin --data-dir' > /dev/null
 )
 
 say "a lost majority"
 hodei-node join a:50051 --token "$(hodei-node token create --role node -o quiet)" --prepare-only --data-dir /run/lost --listen a:50052
-follow docs/lost-majority.md 'systemctl stop'
-preview docs/lost-majority.md 'hodei-node recover'
-follow docs/lost-majority.md '--accept-data-loss'
+follow docs/operate/lost-majority.md 'systemctl stop'
+preview docs/operate/lost-majority.md 'hodei-node recover'
+follow docs/operate/lost-majority.md '--accept-data-loss'
 hodei-node job get "$job" > /dev/null
 
 say "a rehearsal"
 hodei-node backup now > /dev/null
-eval "$(printed docs/restore.md --as-copy | sed 's|/tmp/copy|/run/copy|; $s|$| > copy.log 2>\&1 \&|')"
+eval "$(printed docs/operate/backups.md --as-copy | sed 's|/tmp/copy|/run/copy|; $s|$| > copy.log 2>\&1 \&|')"
 copy=(hodei-node --server 127.0.0.1:50061 --identity /run/copy/admin)
 wait_for "the copy" "${copy[@]}" job get "$job"
 ! "${copy[@]}" backup now 2> /dev/null || die "the copy makes backups"
@@ -90,11 +90,11 @@ say "all nodes are lost"
 systemctl stop hodei-node
 rm -r /var/lib/hodei/node /run/backup/*/alive
 unset HODEI_SERVER HODEI_IDENTITY
-preview docs/restore.md 'install -m 400'
-follow docs/restore.md 'rm /run/operator.key'
-follow docs/restore.md 'systemctl start'
+preview docs/operate/backups.md 'install -m 400'
+follow docs/operate/backups.md 'rm /run/operator.key'
+follow docs/operate/backups.md 'systemctl start'
 expect_in "the findings" held_since_restore "$(hodei-node doctor -o quiet || true)"
-follow docs/restore.md 'job release --restored '
+follow docs/operate/backups.md 'job release --restored '
 
 say "a reinstalled machine, and a new one"
 # other NAME PORT: a further node, with the settings of the first.
@@ -103,19 +103,19 @@ other() {
   start_ready "$1" setpriv --reuid hodei --regid hodei --clear-groups hodei-node join a:50051 --config /etc/hodei/node.toml \
     --token "$(hodei-node token create --role node -o quiet)" --data-dir "/run/$1/node" --listen "a:$2" --advertise "a:$2" --http off
 }
-await_doctor() { timeout 120 bash -c "$(printed docs/replacing-machines.md 'until hodei-node doctor')" > /run/said || die "$(tail /run/said)"; }
+await_doctor() { timeout 120 bash -c "$(printed docs/operate/cluster.md 'until hodei-node doctor')" > /run/said || die "$(tail /run/said)"; }
 other b 50052
 other c 50053
-follow docs/replacing-machines.md 'cp -r'
+follow docs/operate/cluster.md 'cp -r'
 export HODEI_SERVER=a:50051,a:50052,a:50053
 await_doctor
-follow docs/replacing-machines.md 'token create'
-eval "$(printed docs/replacing-machines.md 'rm -r' | sed 's/b:50051/a:50052/')"
+follow docs/operate/cluster.md 'token create'
+eval "$(printed docs/operate/cluster.md 'rm -r' | sed 's/b:50051/a:50052/')"
 await_doctor
 members() { hodei-node cluster members -o quiet | xargs; }
 read -r old _ <<< "$(members)"
 other d 50054
-eval "$(printed docs/replacing-machines.md 'cluster remove' | sed "s/OLD_ID/$old/")"
+eval "$(printed docs/operate/cluster.md 'cluster remove' | sed "s/OLD_ID/$old/")"
 await_doctor
 expect "the number of members" 3 "$(members | wc -w)"
 hodei-node job get "$job" > /dev/null

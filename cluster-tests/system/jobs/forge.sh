@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows docs/forge.md with a real Gitea and Docker, and checks the forge bridge under private rights. Takes ten minutes.
+# Follows docs/automate/forge.md with a real Gitea and Docker, and checks the forge bridge under private rights. Takes ten minutes.
 #
 # usage: cluster-tests/system/jobs/forge.sh [STEP…]    cjson, statuses, rejections, retries, outages, releases, github, faults
 #
@@ -24,7 +24,7 @@ readonly leap_day='0 0 29 2 *'
 
 # follow N [SED_OPTION…]: runs the page's n-th block with the suite's addresses.
 follow() {
-  eval "$(manual_block forge "$1" | sed "${@:2}" -e "s/^SERVERS=.*/SERVERS=$servers/" -e "s|https://git.example|$gitea_url|" \
+  eval "$(manual_block automate/forge "$1" | sed "${@:2}" -e "s/^SERVERS=.*/SERVERS=$servers/" -e "s|https://git.example|$gitea_url|" \
     -e "s|--kind docker|& --set agent=$work/hodei-agent|")"
 }
 
@@ -107,7 +107,7 @@ test_cjson() {
   local repo=cjson run
   follow 4 > /dev/null
   tar -x -f "$cjson_archive" -C cjson --strip-components 1
-  manual_block forge 5 > cjson/.hodei.yaml
+  manual_block automate/forge 5 > cjson/.hodei.yaml
   in_repo add --all
   (cd cjson && follow 6 > /dev/null)
   commit=$(in_repo rev-parse HEAD)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the commands of docs/interactive.md from a laptop, with real JupyterLab, Chromium and OpenSSH. Then it slows the laptop's link to
-# 1 Mbit/s, and cuts it for a minute. Needs root, and takes about six minutes.
+# Runs the commands of docs/run-jobs/interactive.md from a laptop, with real JupyterLab, Chromium and OpenSSH. Then it slows the laptop's
+# link to 1 Mbit/s, and cuts it for a minute. Needs root, and takes about six minutes.
 #
 #   laptop ── wan ── three nodes ── worker (isolating)        each in a network namespace
 #
@@ -13,7 +13,7 @@ export CHROMIUM=${HODEI_CHROMIUM:-/usr/bin/chromium}
 need_all jq:jq make:make curl:curl tc:iproute2 script:bsdutils ssh:openssh-client /usr/sbin/sshd:openssh-server "$CHROMIUM:chromium"
 need_npm "$PWD/node/dashboard/page-tests"
 need_programs
-readonly page=$PWD/docs/interactive.md files=$PWD/cluster-tests/system/jobs/interactive venv=$target/interactive-test
+readonly page=$PWD/docs/run-jobs/interactive.md files=$PWD/cluster-tests/system/jobs/interactive venv=$target/interactive-test
 # Jobs cannot read a Python in root's home.
 PATH=/usr/bin:$PATH need_venv "$venv" "$files/requirements.txt"
 isolate

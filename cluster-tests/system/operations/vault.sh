@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Follows docs/vault.md with three nodes and a real Vault on loopback: both versions of KV, errors, an array, a rotation of the CA,
-# and a Vault that is sealed for six hours of the nodes' clocks. Takes two minutes.
+# Follows docs/run-jobs/secrets.md with three nodes and a real Vault on loopback: both versions of KV, errors, an array, a rotation of the
+# CA, and a Vault that is sealed for six hours of the nodes' clocks. Takes two minutes.
 #
 # Without `vault` in PATH, micromamba installs it from conda-forge into target/vault.
 . "$(dirname "$0")/../harness.sh"

@@ -36,7 +36,7 @@ follow() {
   as "$1" "$2" bash -ec "$commands"
 }
 
-readonly units=deploy/systemd/README.md tutorial=docs/tutorial.md
+readonly units=deploy/systemd/README.md tutorial=docs/start/tutorial.md
 readonly admin_variables=(HODEI_SERVER=127.0.0.1 HODEI_IDENTITY=/var/lib/hodei/node/admin)
 readonly as_admin=(-e "1i export ${admin_variables[*]}")
 hodei() { on a env "${admin_variables[@]}" hodei-node --request-timeout 60s "$@"; }
@@ -59,7 +59,7 @@ for machine in "${machines[@]}"; do
     on "$machine" install -d -m 700 -o "$user" -g "$user" "/home/$user" "/home/$user/project"
   done
   echo 'me ALL=(ALL) NOPASSWD: ALL' > "$work/$machine/etc/sudoers.d/me"
-  follow root "$machine" docs/install.md "Debian packages" 1 -e 's|\./|/srv/|g' -e 's/$/ --yes/' > "$work/install.log" 2>&1 ||
+  follow root "$machine" docs/start/install.md "Debian packages" 1 -e 's|\./|/srv/|g' -e 's/$/ --yes/' > "$work/install.log" 2>&1 ||
     die "the installation failed"
 done
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the files of a release and uses them as docs/install.md says, outside the checkout: verifies the checksums, installs from the
+# Builds the files of a release and uses them as docs/start/install.md says, outside the checkout: verifies the checksums, installs from the
 # tar, and runs a job. It also runs a job with the programs of the packages; cluster-tests/system/packaging/deb.sh tests their installation.
 # Then it runs a `map` with the wheels, and installs the Python package from the last commit as a Git URL.
 # Each file with a program, and each image, must have the third-party notices.

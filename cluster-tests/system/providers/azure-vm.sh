@@ -267,7 +267,7 @@ test_manual() {
   local IDENTITY=$group/Microsoft.ManagedIdentity/userAssignedIdentities/worker
   faults '{}'
   start_empty_cluster
-  manual_config="endpoint=$url metadata_url=$url" follow_manual azure-vm 1
+  manual_config="endpoint=$url metadata_url=$url" follow_manual 'workers/clouds#Azure' 1
   hodei pool remove azure > /dev/null
   wait_for "the end of all VMs" nothing_is_billed
   stop node KILL

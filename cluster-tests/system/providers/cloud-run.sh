@@ -184,7 +184,7 @@ test_failed_start() {
 # The emulator's images have no programs of their own.
 test_manual() {
   start_empty_cluster
-  manual_config="endpoint=$endpoint" follow_manual cloud-run 1 -e s/PROJECT/example/ -e 's/-- cargo /-- uname /'
+  manual_config="endpoint=$endpoint" follow_manual 'workers/clouds#Cloud Run' 1 -e s/PROJECT/example/ -e 's/-- cargo /-- uname /'
   wait_for "the end of all workers" nothing_is_billed
   stop node KILL
 }

@@ -183,8 +183,8 @@ test_manual() {
   local manual_config="endpoint=$ec2_endpoint notice_url=$ec2_endpoint/latest/meta-data/spot/instance-action"
   ec2_faults '{}'
   start_empty_cluster
-  follow_manual ec2 1
-  follow_manual ec2 2 -e '/job run/d'
+  follow_manual 'workers/clouds#EC2' 1
+  follow_manual 'workers/clouds#EC2' 2 -e '/job run/d'
   hodei pool remove aws > /dev/null
   wait_for "the end of all instances" nothing_is_left
   stop node KILL

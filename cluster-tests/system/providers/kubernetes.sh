@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Starts a real Kubernetes on this machine, and runs on it the tests of the provider `kubernetes`, the commands of
-# docs/kubernetes.md, deploy/kubernetes/hodei.yaml, and a job with files in a Pod. Needs root. Takes about five minutes.
+# docs/workers/kubernetes.md, deploy/kubernetes/hodei.yaml, and a job with files in a Pod. Needs root. Takes about five minutes.
 #
 # usage: cluster-tests/system/providers/kubernetes.sh [provider] [manual] [manifest]
 #
@@ -69,17 +69,17 @@ import_agent_images() {
 test_manual() {
   local servers=$machine:$port
   import_agent_images registry.example/hodei-agent:1 debian:12
-  manual_block kubernetes 2 > role.yaml
-  bash -ec "$(manual_block kubernetes 3 && manual_block kubernetes 4)" > /dev/null
+  manual_block workers/kubernetes 2 > role.yaml
+  bash -ec "$(manual_block workers/kubernetes 3 && manual_block workers/kubernetes 4)" > /dev/null
   start_ready node hodei-node init --data-dir "$work/node" --listen "$servers" --http off
-  follow_manual kubernetes 1
+  follow_manual workers/kubernetes 1
   wait_for "the worker's Pod and Secret to be deleted" has_no_workers jobs
   stop node
   rm -r "$HOME/.config/hodei"
   kubectl delete namespace jobs --wait=false > /dev/null
 }
 
-# Follows docs/deploy.md.
+# Follows docs/start/install.md.
 deploy_nodes() {
   local index
   mkdir node-image

@@ -243,10 +243,10 @@ test_lost_cluster() {
 
 test_manual() {
   local mib
-  mib=$(manual_block lambda 1 | grep -oP -- '--memory-size \K[0-9]+')
+  mib=$(manual_block 'workers/clouds#Lambda' 1 | grep -oP -- '--memory-size \K[0-9]+')
   lambda_api lambda update_function_configuration "{\"FunctionName\": \"hodei\", \"MemorySize\": $mib}"
   start_empty_cluster
-  manual_config="endpoint=$lambda_endpoint" follow_manual lambda 1
+  manual_config="endpoint=$lambda_endpoint" follow_manual 'workers/clouds#Lambda' 1
   wait_for "the end of all invocations" is_idle
   stop node KILL
   lambda_api lambda update_function_configuration '{"FunctionName": "hodei", "MemorySize": 4096}'

@@ -236,7 +236,7 @@ test_killed_agent() {
 
 test_manual() {
   start_empty_cluster
-  manual_config=$config follow_manual slurm 1 -e s/=batch/=main/ -e 's|\./simulate|true|'
+  manual_config=$config follow_manual workers/slurm 1 -e s/=batch/=main/ -e 's|\./simulate|true|'
   hodei job wait --timeout 10m last > /dev/null || die "the array has failed: $(hodei job get last)"
   hodei pool remove hpc > /dev/null
   wait_for "the end of all allocations" nothing_is_left

@@ -153,7 +153,7 @@ async fn the_steps_after_a_theft_lock_the_thief_out() {
     let thief = cluster.cli().with_identity(forge(&stolen, &stolen.join("admin"), dir.join("forged")));
     let admin = thief.ok(&["user", "list", "-o", "quiet"]).await;
 
-    let page = fs::read_to_string(repository().join("docs/stolen-node.md")).unwrap();
+    let page = fs::read_to_string(repository().join("docs/operate/stolen-node.md")).unwrap();
     let blocks: String = page.split("```sh\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect();
     let script = blocks
         .replace("127.0.0.1", &cluster.nodes[1].address.to_string())

@@ -1,8 +1,8 @@
 //! Secret sources: executables that read secrets from a store outside of the cluster.
 //!
-//! A source is called like the executable of a custom provider, with the verb `get` or `check`. `docs/vault.md` has the
-//! contract, and `deploy/secret-sources` the source for Vault. No error quotes the stdout of a source, because it may
-//! contain a value.
+//! A source is called like the executable of a custom provider, with the verb `get` or `check`.
+//! `docs/run-jobs/secrets.md` has the contract, and `deploy/secret-sources` the source for Vault. No error quotes the
+//! stdout of a source, because it may contain a value.
 
 use std::{
     collections::BTreeMap,

@@ -31,7 +31,7 @@ const BACKUP_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// their old data. Without --accept-data-loss, this command changes nothing and shows this node's state.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node recover --data-dir /var/lib/hodei/node\n  hodei-node recover --data-dir /var/lib/hodei/node --accept-data-loss\n\nUse the surviving node with the newest log entry. docs/lost-majority.md says what can be lost."
+    after_help = "Example:\n  hodei-node recover --data-dir /var/lib/hodei/node\n  hodei-node recover --data-dir /var/lib/hodei/node --accept-data-loss\n\nUse the surviving node with the newest log entry. docs/operate/lost-majority.md says what can be lost."
 )]
 pub struct Args {
     #[command(flatten)]

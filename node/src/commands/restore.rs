@@ -26,7 +26,7 @@ use crate::args::NodeArgs;
 /// nothing. If the disk of any node can still be read, use `recover` there: it loses less.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node restore s3://acme-backup/hodei --key operator.key --advertise a:50051\n  hodei-node restore s3://acme-backup/hodei --key operator.key --advertise a:50051 --accept-data-loss\n\ndocs/restore.md has all steps."
+    after_help = "Example:\n  hodei-node restore s3://acme-backup/hodei --key operator.key --advertise a:50051\n  hodei-node restore s3://acme-backup/hodei --key operator.key --advertise a:50051 --accept-data-loss\n\ndocs/operate/backups.md has all steps."
 )]
 pub struct Args {
     #[command(flatten)]

@@ -1,5 +1,5 @@
-//! Generates the command reference from the texts of `--help`, and compares it with the files. `docs/commands.md` is
-//! the index, and `docs/commands/` has a page for each group of commands.
+//! Generates the command reference from the texts of `--help`, and compares it with the files. In `docs/reference`,
+//! `commands.md` is the index, and `commands/` has a page for each group of commands.
 
 use std::{collections::BTreeMap, env, fs, path::Path};
 
@@ -120,7 +120,7 @@ fn group_page(heading: &str, commands: &[&Command]) -> String {
     page
 }
 
-/// All pages, by their path in `docs`.
+/// All pages, by their path in `docs/reference`.
 fn pages(root: &Command) -> BTreeMap<String, String> {
     let (_, groups) = COMMAND_GROUPS.iter().find(|(path, _)| path.is_empty()).unwrap();
     let mut pages = BTreeMap::new();
@@ -144,18 +144,18 @@ fn the_command_reference_is_that_of_the_help() {
     let mut root = arrange(Cli::command());
     root.build();
     let pages = pages(&root);
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
 
     for (file, page) in &pages {
         if env::var_os("UPDATE_GOLDENFILES").is_some() {
             fs::write(docs.join(file), page).unwrap();
         }
         let is_current = fs::read_to_string(docs.join(file)).is_ok_and(|stored| stored == *page);
-        assert!(is_current, "docs/{file} is out of date: {UPDATE_COMMAND}");
+        assert!(is_current, "docs/reference/{file} is out of date: {UPDATE_COMMAND}");
     }
 
     for entry in fs::read_dir(docs.join("commands")).unwrap() {
         let file = format!("commands/{}", entry.unwrap().file_name().display());
-        assert!(pages.contains_key(&file), "docs/{file} belongs to no group of --help: delete it");
+        assert!(pages.contains_key(&file), "docs/reference/{file} belongs to no group of --help: delete it");
     }
 }

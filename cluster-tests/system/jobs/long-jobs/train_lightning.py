@@ -1,4 +1,4 @@
-"""A training that leaves its checkpoints and SIGTERM to Lightning, as docs/long-jobs.md says. Each epoch is one step."""
+"""A training that leaves its checkpoints and SIGTERM to Lightning, as docs/run-jobs/long-jobs.md says. Each epoch is one step."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A training that saves as docs/long-jobs.md says. Under `torchrun` it is data-parallel."""
+"""A training that saves as docs/run-jobs/long-jobs.md says. Under `torchrun` it is data-parallel."""
 
 import signal
 import threading

@@ -1,9 +1,12 @@
 # shellcheck shell=bash disable=SC2154
 # Runs the commands of a provider's page; sourced after harness.sh, never executed.
 
-# manual_block PAGE N: prints the page's n-th block of code.
+# manual_block PAGE[#HEADING] N: prints the n-th block of code of the page, counted from the heading if there is one.
 manual_block() {
-  awk -v wanted="$2" '/^```/ { inside = ($0 != "```" && ++count == wanted); next } inside' "$repository/docs/$1.md"
+  local start=1
+  [[ $1 != *#* ]] || start="/^## ${1#*#}\$/"
+  sed -n "$start,\$p" "$repository/docs/${1%#*}.md" |
+    awk -v wanted="$2" '/^```/ { inside = ($0 != "```" && ++count == wanted); next } inside'
 }
 
 # follow_manual PAGE N [SED_OPTION…]: runs the `hodei-node` commands of that block through `hodei`. Each must succeed.
@@ -11,7 +14,7 @@ manual_block() {
 follow_manual() {
   local commands
   commands=$(manual_block "$1" "$2" | awk '/^[^ ]/ { is_ours = /^hodei-node / } is_ours' | sed "${@:3}" -e 's/^hodei-node /manual_command /')
-  [[ -n $commands ]] || die "block $2 of docs/$1.md has no command of hodei-node"
+  [[ -n $commands ]] || die "block $2 of the page $1 has no command of hodei-node"
   eval "$commands"
 }
 

@@ -18,7 +18,7 @@ const EXPIRY_WARNING_DAYS: i64 = 30;
 /// Check the cluster for problems, and suggest a command for each.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node doctor || mail -s 'hodei needs you' ops@acme.com\n\nExits with 1 if a finding needs action. With three or more voters, exit code 0 means that any one node may be wiped.\ndocs/monitoring.md lists all findings."
+    after_help = "Example:\n  hodei-node doctor || mail -s 'hodei needs you' ops@acme.com\n\nExits with 1 if a finding needs action. With three or more voters, exit code 0 means that any one node may be wiped.\ndocs/operate/monitoring.md lists all findings."
 )]
 pub struct Args {}
 

@@ -2,7 +2,7 @@
 //!
 //! The executable gets a verb as its argument and a JSON object on stdin, and responds with JSON on stdout (`message`).
 //! `call` runs it, `calls` limits the call rate, and `bootstrap` writes the script that starts a machine's agent.
-//! `docs/custom-providers.md` has the contract, and `deploy/providers` has examples.
+//! `docs/workers/custom-providers.md` has the contract, and `deploy/providers` has examples.
 //!
 //! Users choose the executable's name but not its directory, so that the right to add a provider is not the right to
 //! run arbitrary programs.

@@ -55,7 +55,7 @@ fn settings(namespace: &str, token: &str, owner: &str) -> Settings {
 
 /// The Role in the manual.
 fn role() -> String {
-    let manual = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/kubernetes.md")).unwrap();
+    let manual = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/workers/kubernetes.md")).unwrap();
     let blocks = manual.split("```yaml\n").skip(1).filter_map(|block| block.split("```").next());
     blocks.into_iter().find(|block| block.contains("kind: Role")).expect("the manual has a Role").to_owned()
 }

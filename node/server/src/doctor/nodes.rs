@@ -91,7 +91,7 @@ fn quorum(facts: &Facts<'_>) -> Vec<Finding> {
     };
     let no_quorum = no_quorum_reason.map(|reason| {
         let message = format!(
-            "{reason}: nothing can be changed. Start the nodes that are off; if they are lost, see docs/lost-majority.md"
+            "{reason}: nothing can be changed. Start the nodes that are off; if they are lost, see docs/operate/lost-majority.md"
         );
         finding(NO_QUORUM, Critical, String::new(), message, START_COMMAND)
     });

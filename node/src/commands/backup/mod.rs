@@ -17,7 +17,7 @@ use hodei_cli::{
 /// Manage backups.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "Example:\n  hodei-node backup keygen operator.key      once; keep the file outside the cluster\n  hodei-node backup now\n\ndocs/restore.md explains how to configure backups and how to restore one."
+    after_help = "Example:\n  hodei-node backup keygen operator.key      once; keep the file outside the cluster\n  hodei-node backup now\n\ndocs/operate/backups.md explains how to configure backups and how to restore one."
 )]
 pub enum Command {
     /// Create a backup now

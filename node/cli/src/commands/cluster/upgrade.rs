@@ -1,4 +1,4 @@
-//! `cluster upgrade …`: upgrades from one release to the next. See docs/upgrade.md.
+//! `cluster upgrade …`: upgrades from one release to the next. See docs/operate/upgrade.md.
 
 mod finalize;
 
