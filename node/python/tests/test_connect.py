@@ -23,8 +23,8 @@ def test_the_version_is_that_of_the_programs():
     assert hodei.__version__ == re.search(r'^version = "(.*)"', (REPOSITORY / "Cargo.toml").read_text(), re.MULTILINE)[1]
 
 
-def test_the_example_in_the_readme(client):
-    example = re.search(r"```python\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[1]
+def test_the_example_in_the_overview(client):
+    example = re.search(r"```python\n(.*?)```", (REPOSITORY / "docs/start/overview.md").read_text(), re.DOTALL)[1]
     process = client(example)
     assert process.communicate()[0].splitlines() == [str([n * n for n in range(1000)]), str(999 * 999)]
     assert process.returncode == 0
