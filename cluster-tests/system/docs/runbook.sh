@@ -109,13 +109,13 @@ other c 50053
 follow docs/operate/cluster.md 'cp -r'
 export HODEI_SERVER=a:50051,a:50052,a:50053
 await_doctor
-follow docs/operate/cluster.md 'token create'
+follow docs/operate/cluster.md 'role node --output'
 eval "$(printed docs/operate/cluster.md 'rm -r' | sed 's/b:50051/a:50052/')"
 await_doctor
 members() { hodei-node cluster members -o quiet | xargs; }
 read -r old _ <<< "$(members)"
 other d 50054
-eval "$(printed docs/operate/cluster.md 'cluster remove' | sed "s/OLD_ID/$old/")"
+eval "$(printed docs/operate/cluster.md 'remove OLD_ID' | sed "s/OLD_ID/$old/")"
 await_doctor
 expect "the number of members" 3 "$(members | wc -w)"
 hodei-node job get "$job" > /dev/null
