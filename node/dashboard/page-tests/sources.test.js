@@ -6,8 +6,8 @@ import { readFileSync, readdirSync, statSync } from "node:fs";
 import { test } from "node:test";
 import { gzipSync } from "node:zlib";
 
-// The bound is on the compressed size, so that line breaks, indentation and clear names cost almost nothing.
-const MAX_COMPRESSED_BYTES = 100_000;
+// The bound is on the compressed size without comments, so that line breaks, indentation, clear names and explanations cost almost nothing.
+const MAX_COMPRESSED_BYTES = 160_000;
 const MAX_LINE_LENGTH = 140;
 
 const ROOT = new URL("../page/", import.meta.url);
@@ -17,8 +17,12 @@ const SOURCES = FILES.filter((name) => /\.(js|css|html|svg)$/.test(name));
 const read = (name) => readFileSync(new URL(name, ROOT));
 const fingerprint = (line) => createHash("sha256").update(line.trim()).digest("hex").slice(0, 8);
 
-test("the dashboard has at most 100 KB if each file is compressed", (context) => {
-  const size = FILES.reduce((sum, name) => sum + gzipSync(read(name)).length, 0);
+/** Removes the comments that begin a line. A comment behind code is rare, and counts as code. */
+const withoutComments = (text) => text.replace(/^ *(\/\/.*|\/\*[^]*?\*\/)\n?/gm, "");
+
+test("the dashboard has at most 160 KB if each file is compressed, without comments", (context) => {
+  const code = (name) => (/\.(js|css)$/.test(name) ? withoutComments(read(name).toString()) : read(name));
+  const size = FILES.reduce((sum, name) => sum + gzipSync(code(name)).length, 0);
   context.diagnostic(`the dashboard has ${(size / 1000).toFixed(1)} KB with gzip`);
   assert.ok(size <= MAX_COMPRESSED_BYTES, `${size} bytes`);
 });

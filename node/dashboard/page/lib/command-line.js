@@ -1,74 +1,122 @@
-// The command that submits a job.
+// The command that submits a job again. It uses flags only if they express the whole job, and otherwise a job file.
 
 import { short } from "./format.js";
 
-const LONGEST_SCRIPT = 500;
-
+/** The fields of a spec that need no flag if they have these values. */
 const DEFAULTS = {
-  priority: 0, gpu: 0, "lost-after": "2m", "grace-period": "10s", "retry-failure": 0, "retry-timeout": 0, "retry-infrastructure": 3,
-  "retry-preemption": 3, "retry-backoff": "1s", "retry-backoff-max": "1m", "checkpoint-every": "10m",
+  priority: 0, preemptible: false, exclusive: false, output_policy: "block", lost_after: "2m", grace_period: "10s", checkpoint_every: "10m",
+  "resources.gpu": 0, "retry.failure": 0, "retry.timeout": 0, "retry.infrastructure": 3, "retry.preemption": 3,
+  "retry.backoff_initial": "1s", "retry.backoff_max": "1m",
 };
 
-/** What has no flag, or is long, goes as a job file. @param {Job} job */
-export function commandLine({ spec, pipeline_id: pipeline }) {
-  const submit = ["hodei-node job submit", pipeline && `--pipeline ${short(pipeline)} --hold=false`].filter(Boolean).join(" ");
-  const run = command(spec?.command);
-  const hasFiles = spec?.bundles?.[0] || spec?.inputs?.[0] || spec?.exclude_outputs || spec?.outputs?.some(({ optional }) => optional);
-  if (!spec || !run || spec.array || spec.captured_env || spec.depends_on?.[0] || hasFiles || spec.output_policy === "drop") {
-    return `${submit} --file - <<'END'\n${JSON.stringify(given(spec), null, 2)}\nEND`;
-  }
-  return [pipeline ? submit : "hodei-node job run", ...flags(spec), "--", ...run].join(" ");
+export const pairs = (map) => Object.entries(map ?? {}).map(([name, value]) => `${name}=${value}`);
+
+export const condition = ({ attribute, operator, value }) =>
+  /^\W/.test(operator) ? `${attribute}${operator}${value}` : `${attribute} ${operator} ${value}`.trim();
+
+/** The command line trims a condition's value, and takes a leading symbol for a part of the operator. */
+const conditionArgument = (one, suffix = "") => (/^[^\w/.]|\s$/.test(one.value) ? null : condition(one) + suffix);
+
+/** Whether Hodei adds this constraint to a new job by itself. It keeps only jobs on several machines out of pools. */
+const isAddedAgain = (constraint, { machines }) => internalNeed(constraint) && (machines || constraint.attribute !== "label.hodei.pool");
+
+const mebibytes = (value) => `${value}MiB`;
+
+/**
+ * The flag of each field of a spec, and a function that writes its arguments. An argument is null if the flag cannot express it.
+ * @type {Record<string, [string, ((value: any, spec: any) => any)?]>}
+ */
+const FLAGS = {
+  name: ["name"],
+  team: ["team"],
+  image: ["image"],
+  machines: ["machines"],
+  exclusive: ["exclusive"],
+  "resources.cpu_cores": ["cpu"],
+  "resources.memory_mb": ["memory", mebibytes],
+  "resources.storage_mb": ["storage", mebibytes],
+  "resources.gpu": ["gpu", (gpus, { resources }) => (resources.gpu_fraction ? [] : gpus)],
+  "resources.gpu_fraction": ["gpu"],
+  "resources.architecture": ["architecture"],
+  constraints: ["constraint", (all, spec) => all.filter((one) => !isAddedAgain(one, spec)).map((one) => conditionArgument(one))],
+  preferences: ["prefer", (all) => all.map((one) => conditionArgument(one, `:${one.weight}`))],
+  timeout: ["timeout"],
+  priority: ["priority"],
+  queue: ["queue"],
+  limits: ["limit"],
+  start_at: ["start-at"],
+  start_within: ["start-within"],
+  labels: ["label", pairs],
+  env: ["env", pairs],
+  secrets: ["secret", (all) => all.map(({ name, env }) => (env ? `${name}=${env}` : name))],
+  lost_after: ["lost-after"],
+  grace_period: ["grace-period"],
+  keep_on_failure: ["keep-on-failure"],
+  user: ["user"],
+  outputs: ["output-file", (all) => all.map(({ path, optional }) => (optional ? null : path))],
+  warm: ["warm"],
+  setup_timeout: ["setup-timeout"],
+  checkpoint: ["checkpoint"],
+  checkpoint_every: ["checkpoint-every"],
+  working_directory: ["working-directory"],
+  preemptible: ["preemptible"],
+  notify: ["notify"],
+  "retry.failure": ["retry-failure"],
+  "retry.exit_codes": ["retry-exit-codes", (codes) => codes.join(",")],
+  "retry.timeout": ["retry-timeout"],
+  "retry.infrastructure": ["retry-infrastructure"],
+  "retry.preemption": ["retry-preemption", (retries, { preemptible }) => (preemptible ? retries : null)],
+  "retry.backoff_initial": ["retry-backoff"],
+  "retry.backoff_max": ["retry-backoff-max"],
+  "retry.max_attempts": ["max-attempts"],
+};
+
+/** @param {Job} job */
+export function commandLine(job) {
+  const spec = given(job.spec);
+  const words = ["hodei-node job", spec.array || spec.depends_on || job.pipeline_id ? "submit" : "run"];
+  if (job.pipeline_id) words.push(`--pipeline ${short(job.pipeline_id)} --hold=false`);
+
+  // A script needs a job file, because only the agent knows its interpreter: it follows a `#!` line, and uses sh if there is no bash.
+  const { command, ...options } = spec;
+  const written = command?.shell && flags(options);
+  if (!written) return `${words.join(" ")} --file - <<'END'\n${JSON.stringify(spec, null, 2)}\nEND`;
+
+  const { cmd, args = [] } = command.shell;
+  return [...words, ...written, "--", ...[cmd, ...args].map(quote)].join(" ");
 }
 
-/** Leaves out what was not given. A zero or an empty text means something. */
+/** Leaves out the fields that were not given. A zero or an empty string stays, because it differs from the default. */
 export function given(spec) {
   if (Array.isArray(spec)) return spec.map(given);
   if (!spec || typeof spec !== "object") return spec;
+
   const kept = Object.entries(spec).map(([name, value]) => [name, given(value)])
     .filter(([, value]) => value !== null && (typeof value !== "object" || Object.keys(value).length > 0));
   return Object.fromEntries(kept);
 }
 
-function command({ shell, script } = /** @type {any} */ ({})) {
-  if (shell) return [shell.cmd, ...(shell.args ?? [])].map(quote);
-  const plain = script && !script.interpreter && script.content.length <= LONGEST_SCRIPT;
-  return plain ? ["bash", "-euo", "pipefail", "-c", quote(script.content.trim())] : null;
-}
+/** The flags for the options of a job, or null if one option has none. */
+function flags(options) {
+  const fields = Object.entries(options).flatMap(([key, value]) =>
+    (["resources", "retry"].includes(key) ? Object.entries(value).map(([inner, one]) => [`${key}.${inner}`, one]) : [[key, value]]));
 
-export const pairs = (map) => Object.entries(map ?? {}).map(([name, value]) => `${name}=${value}`);
+  const written = [];
+  for (const [path, value] of fields) {
+    if (value === DEFAULTS[path]) continue;
+
+    const [flag, write] = FLAGS[path] ?? [];
+    const values = [write ? write(value, options) : value].flat();
+    if (!flag || values.includes(null)) return null;
+    written.push(...values.map((one) => (one === true ? `--${flag}` : `--${flag}=${quote(String(one))}`)));
+  }
+  return written;
+}
 
 /** What a constraint asks for, if Hodei adds it by itself. `node/api-types/src/internal.rs` has the same words. @param {any} constraint */
 export function internalNeed({ attribute, operator }) {
   if (attribute === "label.hodei.agent") return "a newer hodei-agent";
   return attribute === "label.hodei.pool" && operator === "not_exists" && "a worker outside of pools";
-}
-
-export const condition = ({ attribute, operator, value }) =>
-  /^\W/.test(operator) ? `${attribute}${operator}${value}` : `${attribute} ${operator} ${value}`.trim();
-
-/** @param {Spec} spec */
-function flags(spec) {
-  const { resources, retry } = spec;
-  const mib = (value) => value && `${value}MiB`;
-  const all = {
-    name: spec.name, team: spec.team, image: spec.image, cpu: resources.cpu_cores, memory: mib(resources.memory_mb),
-    storage: mib(resources.storage_mb), gpu: resources.gpu_fraction ?? resources.gpu, machines: spec.machines,
-    architecture: resources.architecture,
-    constraint: spec.constraints?.filter((one) => !internalNeed(one)).map(condition),
-    prefer: spec.preferences?.map((one) => `${condition(one)}:${one.weight}`),
-    timeout: spec.timeout, priority: spec.priority, queue: spec.queue, limit: spec.limits, "start-at": spec.start_at, "start-within": spec.start_within, label: pairs(spec.labels), env: pairs(spec.env),
-    secret: spec.secrets?.map(({ name, env }) => (env ? `${name}=${env}` : name)),
-    "lost-after": spec.lost_after, "grace-period": spec.grace_period, "keep-on-failure": spec.keep_on_failure, user: spec.user,
-    "output-file": spec.outputs?.map(({ path }) => path), warm: spec.warm, "setup-timeout": spec.setup_timeout,
-    checkpoint: spec.checkpoint, "checkpoint-every": spec.checkpoint_every,
-    "working-directory": spec.working_directory, preemptible: spec.preemptible || null, exclusive: spec.exclusive || null,
-    notify: spec.notify,
-    "retry-failure": retry.failure, "retry-exit-codes": retry.exit_codes?.join(",") || null, "retry-timeout": retry.timeout,
-    "retry-infrastructure": retry.infrastructure, "retry-preemption": retry.preemption,
-    "retry-backoff": retry.backoff_initial, "retry-backoff-max": retry.backoff_max, "max-attempts": retry.max_attempts,
-  };
-  return Object.entries(all).filter(([name, value]) => value !== DEFAULTS[name]).flatMap(([name, value]) =>
-    [value ?? []].flat().map((one) => (one === true ? `--${name}` : `--${name}=${quote(`${one}`)}`)));
 }
 
 export const quote = (text) => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'\\''`)}'`);

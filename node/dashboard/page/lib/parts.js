@@ -162,7 +162,7 @@ export function dialog(label, closed, ...children) {
   element.showModal();
 }
 
-/** @returns {Promise<boolean>} */
-export const ask = (question, verb) => new Promise((resolve) => dialog(question, (value) => resolve(value === "yes"),
+/** Asks a question with two buttons: `verb` agrees, and `refusal` changes nothing. @returns {Promise<boolean>} */
+export const ask = (question, verb, refusal = "Keep it") => new Promise((resolve) => dialog(question, (value) => resolve(value === "yes"),
   el("form", { method: "dialog" }, el("p", question), el("div.actions",
-    el("button", { value: "no" }, "Keep"), el("button", { value: "yes", class: "danger" }, verb)))));
+    el("button", { value: "no" }, refusal), el("button", { value: "yes", class: "danger" }, verb)))));

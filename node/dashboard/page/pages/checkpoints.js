@@ -1,6 +1,6 @@
 // The checkpoint in a job's summary, and the retry that resumes from it.
 
-import { ago, anchor, button, bytes, dialog, el, ended, exact, field, route, select } from "../lib/all.js";
+import { ago, anchor, button, bytes, dialog, el, ended, exact, field, mayRerunJobs, route, select } from "../lib/all.js";
 import { startRetry } from "./jobs.js";
 
 /** The age and size of the newest checkpoint, and why a newer one is missing. @param {Job} job */
@@ -23,7 +23,8 @@ export function resumeButton(job) {
     const resume = select(resumeOptions(job), "newest", {});
     const timeout = el("input", { placeholder: job.spec?.timeout ?? "none", autocomplete: "off" });
     const closed = (answer) => {
-      if (answer === "retry") startRetry("jobs", job.id, { resume: resume.value, timeout: timeout.value.trim() || undefined });
+      const changes = { resume: resume.value, timeout: timeout.value.trim() || undefined };
+      if (answer === "retry") startRetry("jobs", job.id, () => mayRerunJobs([job], "Retry"), changes);
     };
 
     dialog("Retry", closed, el("form", { method: "dialog" },

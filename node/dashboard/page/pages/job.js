@@ -2,7 +2,7 @@
 
 import {
   ago, anchor, attempt as attempted, button, code, command, constraints, count, el, empty, ended, exact, facts, filters, heading, link, may,
-  navLink, pager, post, privateTo, progress, reason, route, stateOf, status, table, tags, timeLeft, took, waiting, who,
+  mayRerunJobs, navLink, pager, post, privateTo, progress, reason, route, stateOf, status, table, tags, timeLeft, took, waiting, who,
 } from "../lib/all.js";
 import { commandLine, pairs, quote } from "../lib/command-line.js";
 import { checkpointFact, resumeButton } from "./checkpoints.js";
@@ -96,10 +96,13 @@ function actions(job, reload) {
     ];
   }
   if (!job.runs_alone) return null;
-  const repeat = () => attempted(async () => route.open(jobLink((await post(`jobs/${job.id}/execute`)).job_id)));
+
+  const repeat = () => attempted(async () => {
+    if (await mayRerunJobs([job], "Run")) route.open(jobLink((await post(`jobs/${job.id}/execute`)).job_id));
+  });
   // What has succeeded cannot be retried, but everything can run once more.
   if (job.status === "COMPLETED") return [again, button("Run again", repeat)];
-  return [again, job.spec?.checkpoint ? resumeButton(job) : retryButton("jobs", job.id)];
+  return [again, job.spec?.checkpoint ? resumeButton(job) : retryButton("jobs", job.id, () => mayRerunJobs([job], "Retry"))];
 }
 
 /** @param {Job} job */

@@ -2,8 +2,8 @@
 
 import {
   ago, anchor, ask, askingButton, attempt, button, code, el, empty, ended, filterChoice, filtered, filterField, filters, head, hoursAgo,
-  link, may, notice, pager, plural, post, progress, route, session, short, sinceField, stateOf, status, table, tags, timeLeft, took, who,
-  withoutRepeats,
+  link, may, mayRerunJobs, notice, pager, plural, post, progress, route, session, short, sinceField, stateOf, status, table, tags,
+  timeLeft, took, who, withoutRepeats,
 } from "../lib/all.js";
 
 /** @type {[string, string][]} */
@@ -41,14 +41,16 @@ export const cancelButton = (list, id, name) => askingButton("Cancel", `Cancel $
   return `${name} is being cancelled`;
 });
 
-/** @param {"jobs" | "pipelines"} list */
-export const startRetry = (list, id, changes = {}) => attempt(async () => {
+/** @param {"jobs" | "pipelines"} list @param {() => Promise<boolean>} isConfirmed */
+export const startRetry = (list, id, isConfirmed, changes = {}) => attempt(async () => {
+  if (!await isConfirmed()) return;
+
   const retry = /** @type {any} */ (await post(`${list}/${id}/retry`, changes));
   route.go(`${list}/${retry.id}`);
   if (retry.warnings?.length) notice(retry.warnings.join("\n"), "bad");
 });
 
-export const retryButton = (list, id) => button("Retry", () => startRetry(list, id), { class: "primary" });
+export const retryButton = (list, id, isConfirmed) => button("Retry", () => startRetry(list, id, isConfirmed), { class: "primary" });
 
 /** @param {View} view */
 export function jobs(view) {
@@ -110,7 +112,9 @@ function actions(listed, chosen, draw) {
   // A retry depends on the newest retries of its dependencies, so these come first.
   let last = Promise.resolve();
   const inTurn = (id) => (last = last.catch(() => {}).then(() => post(`jobs/${id}/retry`)).then(() => {}));
-  const retry = () => each(over.toReversed(), inTurn, "started again");
+  const retry = () => attempt(async () => {
+    if (await mayRerunJobs(over, "Retry")) await each(over.toReversed(), inTurn, "started again");
+  });
   const one = (word, { length }, run) => button(length ? `${word} ${length}` : word, run, { disabled: !length });
   return [one("Cancel", live, cancel), one("Retry", over, retry)];
 }

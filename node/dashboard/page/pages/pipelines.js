@@ -1,8 +1,8 @@
 // Pipelines: jobs that wait for each other, or named groups of jobs.
 
 import {
-  ago, anchor, button, code, count, el, empty, ended, facts, filters, head, heading, link, may, navLink, pager, plural, post, privateTo, route,
-  show, status, table, tags, textarea, took, who, withoutRepeats,
+  ago, anchor, button, code, count, el, empty, ended, facts, filters, head, heading, link, may, mayRetryPipeline, navLink, pager, plural,
+  post, privateTo, route, show, status, table, tags, textarea, took, who, withoutRepeats,
 } from "../lib/all.js";
 import { filesTab } from "./files.js";
 import { graph } from "./graph.js";
@@ -59,6 +59,15 @@ function runForm(view) {
         said)));
 }
 
+/** @param {Schema<"Pipeline">} pipeline */
+function action(pipeline) {
+  if (!may("user") || pipeline.redacted || !pipeline.job_count) return null;
+  if (!ended(pipeline.status)) return cancelButton("pipelines", pipeline.id, pipeline.name);
+
+  const canRetry = pipeline.status !== "COMPLETED" && pipeline.has_file && pipeline.completed_at;
+  return canRetry && retryButton("pipelines", pipeline.id, () => mayRetryPipeline(pipeline));
+}
+
 /** @param {View} view */
 export function pipeline(view) {
   const id = view.path[1];
@@ -72,8 +81,7 @@ export function pipeline(view) {
     const drawn = pipeline.job_count > MOST ? [] : (await view.get(`pipelines/${id}/jobs`, { limit: MOST })).items;
     view.title(pipeline.name);
     view.show(
-      heading("Pipelines", pipeline.name, status(pipeline.status), may("user") && !pipeline.redacted && pipeline.job_count > 0 && (ended(pipeline.status)
-        ? pipeline.status !== "COMPLETED" && pipeline.has_file && pipeline.completed_at && retryButton("pipelines", id) : cancelButton("pipelines", id, pipeline.name))),
+      heading("Pipelines", pipeline.name, status(pipeline.status), action(pipeline)),
       pipeline.redacted && privateTo(owner(pipeline), pipeline.team, "parameters, output and files"),
       facts([["About", pipeline.description], ["Jobs", count(pipeline.job_count)], ["Created", ago(pipeline.created_at)], ["Duration", took(pipeline.started_at, pipeline.completed_at)],
         ["By", owner(pipeline)], ["Team", pipeline.team], ["Notifies", NOTIFY_TEXTS[pipeline.notify ?? ""]],

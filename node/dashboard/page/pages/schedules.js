@@ -1,11 +1,12 @@
 // Schedules: jobs and pipelines that start again and again.
 
 import {
-  ago, ask, askingButton, attempt, button, code, el, empty, exact, facts, field, filters, head, heading, input, link, may, now, plural, post,
-  privateTo, request, route, section, select, send, show, status, submitted, table, textarea, who, words,
+  ago, ask, askingButton, attempt, button, code, el, empty, exact, facts, field, filters, head, heading, input, link, may, mayRunSchedule,
+  now, plural, post, privateTo, request, route, scheduleTakeover, section, select, send, show, status, submitted, table, textarea, who,
+  words,
 } from "../lib/all.js";
 import { wrong } from "./submit.js";
-import { mayReplace, paramFields, paramLines } from "./templates.js";
+import { paramFields, paramLines } from "./templates.js";
 import { teamField } from "./users.js";
 
 const EXAMPLE = `name = "backup"
@@ -71,6 +72,8 @@ export function schedule(view) {
       view.reload();
     }));
     const runNow = then("Run now", async () => {
+      if (!await mayRunSchedule(found)) return;
+
       await send("POST", `schedules/${name}/run?at_ms=${due ||= Math.round(now())}`, {}).catch((failure) => {
         if (failure.status && failure.status < 500) due = 0;
         throw failure;
@@ -103,6 +106,24 @@ export function schedule(view) {
   }, "schedule");
 }
 
+/**
+ * Asks before saving replaces a definition that the user has not seen, or changes the owner. `known` is the schedule in the form.
+ * @param {View} view @param {Schema<"Schedule"> | null} known
+ */
+async function maySave(view, name, known) {
+  const present = await view.optional(`schedules/${encodeURIComponent(name)}`);
+  if (!present) return !known || ask(`The schedule ${name} was removed while you were editing it. Create it again?`, "Save", "Close");
+
+  const takeover = scheduleTakeover(present);
+  const verb = known ? "Save" : "Replace";
+  const warnings = [
+    !known && `The schedule ${name} exists already.`,
+    known && terms(present) !== terms(known) && `The schedule ${name} was changed while you were editing it.`,
+    takeover,
+  ].filter(Boolean);
+  return !warnings.length || ask([`${verb} ${name}?`, ...warnings].join(" "), takeover ? `${verb} and take it over` : verb);
+}
+
 /** Adds a schedule, or replaces one. @param {View} view @param {Schema<"Schedule"> | null} known */
 function form(view, known) {
   const work = known?.work;
@@ -111,6 +132,7 @@ function form(view, known) {
   const started = el("div");
   const file = textarea({ "aria-label": "Job file or pipeline file", value: work?.file || EXAMPLE });
   let timer = 0;
+  let edits = 0;
   let params = paramLines(work?.params);
 
   const choose = async (template, given) => {
@@ -119,24 +141,34 @@ function form(view, known) {
     started.replaceChildren(...(template ? [] : [file]), params.element);
   };
   const template = select([["", "a file"], ...(work?.template ? [[work.template, `the template ${work.template}`]] : [])], work?.template ?? "", { name: "template", onchange: () => attempt(() => choose(template.value)) });
-  const element = /** @type {HTMLFormElement} */ (el("form", { onsubmit: submitted(async () => {
-    const { name = known?.name, cron, timezone, missed, overlap, template, hours, team } = /** @type {any} */ (Object.fromEntries(new FormData(element)));
-    const path = `schedules/${encodeURIComponent(name.trim())}`;
-    if (!known && !await mayReplace(view, path, `There is a schedule ${name}. Replace it?`)) return;
-    const present = known && await view.optional(/** @type {any} */ (path)).catch(() => known);
-    if (known && (!present || terms(/** @type {any} */ (present)) !== terms(known)) && !await ask(`Somebody has ${present ? "changed" : "removed"} ${name} meanwhile. Save this all the same?`, "Save")) return;
+
+  const save = async () => {
+    const fields = /** @type {any} */ (Object.fromEntries(new FormData(element)));
+    const { cron, timezone, missed, overlap, template, hours, team } = fields;
+    const name = known?.name ?? fields.name.trim();
+    const path = `schedules/${encodeURIComponent(name)}`;
     const expect_success_within_ms = Math.round(Number(hours) * HOUR) || null;
+    const savedEdits = edits;
+
     try {
       const what = { ...(template ? { template } : { file: file.value }), params: params.values(), bundles: work?.bundles };
+      if (!await maySave(view, name, known)) return;
       await send("PUT", path, { cron, timezone, missed, overlap, expect_success_within_ms, team: team || undefined, ...what });
-      show(said);
-      delete element.dataset.touched;
-      if (known) view.reload();
-      else route.go(path);
     } catch (failure) {
-      show(said, wrong(failure, file.value));
+      return show(said, wrong(failure, file.value));
     }
-  }), oninput: (event) => {
+
+    show(said);
+    if (!known) return route.go(path);
+
+    // The page replaces an untouched form with a new one. If the user has typed since the click, this form stays.
+    if (edits === savedEdits) delete element.dataset.touched;
+    else known = await view.optional(`schedules/${encodeURIComponent(name)}`).catch(() => null) ?? known;
+    view.reload();
+  };
+
+  const element = /** @type {HTMLFormElement} */ (el("form", { onsubmit: submitted(save), oninput: (event) => {
+    edits++;
     element.dataset.touched = "yes";
     clearTimeout(timer);
     if (["cron", "timezone"].includes(event.target.name)) timer = setTimeout(test, 250);

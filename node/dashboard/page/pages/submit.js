@@ -1,6 +1,6 @@
 // A job file, checked by the server while somebody types.
 
-import { bare, button, choice, el, head, may, post, route, status, textarea, verdict } from "../lib/all.js";
+import { bare, button, choice, el, head, may, post, route, session, status, textarea, verdict, who } from "../lib/all.js";
 import { given } from "../lib/command-line.js";
 import { jobLink } from "./jobs.js";
 import { teamField } from "./users.js";
@@ -52,6 +52,8 @@ export function submit(view) {
   let checked = null;
   /** What a changed job has beside its file. */
   let beside = /** @type {Record<string, any>} */ ({});
+  /** The owner of the changed job, if that is another user. */
+  let otherOwner = "";
   const team = teamField(view, () => void check());
   const body = () => ({ file: editor.value, team: team.value(), ...beside });
 
@@ -96,14 +98,17 @@ export function submit(view) {
       !from && el("div.filters", { mount: team.element })),
       el("div", { id: "verdict", class: "panel", role: "status" }, el("h2", "Check"), said(checked, editor.value),
         checked?.told?.warnings?.map((warning) => el("p", { role: "alert" }, warning)),
+        otherOwner && el("p", `The new job will belong to you, not to ${otherOwner}.`),
         beside.pipeline_id && el("p.quiet", "It belongs to the same pipeline as the job that it changes."))));
 
   const begin = async () => {
     if (from) {
-      const { spec, description, pipeline_id, redacted } = await view.get(`jobs/${from}`);
-      if (redacted) throw new Error("This job is private to its owner.");
-      editor.value = JSON.stringify(given(spec), null, 2);
-      beside = { description, pipeline_id, hold: false };
+      const job = await view.get(`jobs/${from}`);
+      if (job.redacted) throw new Error("This job is private to its owner.");
+
+      editor.value = JSON.stringify(given(job.spec), null, 2);
+      beside = { description: job.description, pipeline_id: job.pipeline_id, hold: false };
+      otherOwner = job.submitted_by === session.caller.id ? "" : who(job, "submitted_by");
     } else editor.value = localStorage.getItem(PLACE) || EXAMPLES.Script;
     draw();
     editor.focus();

@@ -2,7 +2,7 @@
 
 import {
   ago, ask, askingButton, el, empty, field, filters, head, heading, ifAllowed, input, link, may, post, privateTo, route, section, select, send,
-  show, submitted, table, textarea, who,
+  show, submitted, table, templateTakeover, textarea, who,
 } from "../lib/all.js";
 import { pairs } from "../lib/command-line.js";
 import { wrong } from "./submit.js";
@@ -63,8 +63,15 @@ export function paramLines(given = {}) {
   };
 }
 
-/** Whether `path` is free, or somebody agrees to replace what is there. @param {View} view */
-export const mayReplace = async (view, path, question) => !await view.optional(/** @type {any} */ (path)).catch(() => null) || ask(question, "Replace");
+/** Asks before a new version replaces a template that the user meant to add, or may change its owner. @param {View} view */
+async function maySave(view, name, { isNew }) {
+  const present = await ifAllowed(view.optional(`templates/${encodeURIComponent(name)}`));
+  if (!present) return true;
+
+  const takeover = await templateTakeover(present);
+  if (isNew) return ask(`The template ${name} exists already. Replace it with a new version? ${takeover ?? ""}`, "Replace");
+  return !takeover || ask(`Save a new version of ${name}? ${takeover}`, "Save");
+}
 
 /** @param {View} view */
 export function templates(view) {
@@ -93,7 +100,7 @@ export function template(view) {
     if (!found) return view.show(heading("Templates", name), privateTo("its owner and its team", null, "file"));
     const version = `${name}@${found.version}`;
     view.title(version);
-    // What somebody has typed goes over to another version.
+    // Keep the user's input when another version appears.
     if (shown !== version) {
       shown = version;
       const typed = file?.querySelector("textarea").value ?? stored;
@@ -126,16 +133,23 @@ export function template(view) {
 function editor(view, name, text, done, reload = () => {}) {
   const said = el("div", { role: "status" });
   const file = textarea({ "aria-label": "Pipeline file", readonly: !may("user"), value: text });
-  return el("form", { onsubmit: submitted(async (event) => {
-    const chosen = name ?? event.target.elements.name.value.trim();
-    const path = `templates/${encodeURIComponent(chosen)}`;
-    if (name === null && !await mayReplace(view, path, `There is a template ${chosen}. Replace it with a new version?`)) return;
-    await send("PUT", path, { file: file.value, team: event.target.elements.team?.value || undefined }).then(({ version, existing }) => {
+
+  const save = async ({ target: { elements } }) => {
+    const chosen = name ?? elements.name.value.trim();
+    const body = { file: file.value, team: elements.team?.value || undefined };
+    try {
+      if (!await maySave(view, chosen, { isNew: name === null })) return;
+
+      const { version, existing } = await send("PUT", `templates/${encodeURIComponent(chosen)}`, body);
       show(said, existing && el("p.quiet", `Version ${version} has this text.`));
       done(chosen);
       reload();
-    }, (failure) => show(said, wrong(failure, file.value)));
-  }) },
-  name === null && filters(input("Name", "name", { required: true }), teamField(view).element), file,
-  may("user") && el("div.actions", el("button", name === null ? "Add" : "Save as a new version")), said);
+    } catch (failure) {
+      show(said, wrong(failure, file.value));
+    }
+  };
+
+  return el("form", { onsubmit: submitted(save) },
+    name === null && filters(input("Name", "name", { required: true }), teamField(view).element), file,
+    may("user") && el("div.actions", el("button", name === null ? "Add" : "Save as a new version")), said);
 }
