@@ -1,5 +1,5 @@
 //! Summarizes many runs: a page of figures (`report.md`), a picture of accepted writes and faults over time
-//! (`timeline.svg`), and the counts for `cluster-tests/system/reliability/bars.sh`.
+//! (`timeline.svg`), and the counts for `cluster-tests/system/reliability/counts.sh`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -180,19 +180,19 @@ pub fn kinds(summaries: &[Summary]) -> BTreeSet<&str> {
     summaries.iter().flat_map(|run| &run.faults).map(|span| span.kind.as_str()).collect()
 }
 
-/// The counts of these runs, as lines for `cluster-tests/system/reliability/bars.sh`.
+/// The counts of these runs, as lines for `cluster-tests/system/reliability/counts.sh`.
 #[must_use]
-pub fn bars(summaries: &[Summary]) -> Vec<String> {
+pub fn count_lines(summaries: &[Summary]) -> Vec<String> {
     let class = |name: &str| nemesis::kinds().find(|kind| kind.name == name).map(|kind| kind.class);
     let sum = |of: fn(&Summary) -> usize| summaries.iter().map(of).sum::<usize>();
     let cuts = summaries.iter().flat_map(|run| &run.faults).filter(|span| span.kind.starts_with("power_"));
     let of_kinds = kinds(summaries).into_iter().map(|kind| match class(kind) {
-        Some(Class::Points) => format!("bar: failpoints: {kind}"),
-        _ => format!("bar: kinds of fault: {kind}"),
+        Some(Class::Points) => format!("count: failpoints: {kind}"),
+        _ => format!("count: kinds of fault: {kind}"),
     });
     let counts = [
         ("runs under faults", summaries.len()),
-        ("green runs in a row", streak(summaries)),
+        ("valid runs in a row", streak(summaries)),
         ("runs that were not valid", sum(|run| usize::from(!run.valid))),
         ("jobs under faults", sum(|run| run.jobs)),
         ("further attempts witnessed", sum(|run| run.further)),
@@ -204,8 +204,8 @@ pub fn bars(summaries: &[Summary]) -> Vec<String> {
     ];
     let promises: BTreeSet<&str> = summaries.iter().flat_map(|run| run.promises.iter().copied()).collect();
     let promises =
-        promises.into_iter().filter(|name| *name != "run").map(|name| format!("bar: promises judged: {name}"));
-    of_kinds.chain(promises).chain(counts.map(|(what, count)| format!("bar: {what}: {count}"))).collect()
+        promises.into_iter().filter(|name| *name != "run").map(|name| format!("count: promises judged: {name}"));
+    of_kinds.chain(promises).chain(counts.map(|(what, count)| format!("count: {what}: {count}"))).collect()
 }
 
 /// The largest number of consecutive runs that were all valid.
@@ -357,20 +357,20 @@ mod tests {
         assert!(page.contains("2 runs, 1 not valid; 1 violations. 20 operations ended well"), "{page}");
         assert!(page.contains("- seed 2: set") && page.contains("| kill_leader | 2 | 700 | 700 | 90 | 90 |"), "{page}");
         assert!(picture.contains("seed 2: set") && picture.matches("halves").count() == 2, "{picture}");
-        let bars = bars(&runs);
+        let lines = count_lines(&runs);
         let lost = || Summary::without_evidence(3, "run");
         assert_eq!(
             [streak(&[]), streak(&[lost()]), streak(&[run(1, true), run(2, true), lost(), run(4, true)])],
             [0, 0, 2]
         );
         let wanted = [
-            "green runs in a row: 1",
+            "valid runs in a row: 1",
             "kinds of fault: halves",
             "failpoints: vote::after-save",
             "promises judged: L8",
             "power cuts: 4",
             "violations of S1-S20: 1",
         ];
-        assert!(wanted.iter().all(|bar| bars.contains(&format!("bar: {bar}"))), "{bars:?}");
+        assert!(wanted.iter().all(|count| lines.contains(&format!("count: {count}"))), "{lines:?}");
     }
 }

@@ -74,7 +74,7 @@ fn nothing_acknowledged_is_lost_by_a_power_cut() {
     }
     assert!(acks > cuts * 30, "only {acks} acknowledgements: the test did not do its work");
     println!("power cuts: {cuts}, records: {records}, acknowledged writes: {acks}, lost: 0");
-    println!("bar: power cuts: {cuts}\nbar: acknowledged writes lost: 0");
+    println!("count: power cuts: {cuts}\ncount: acknowledged writes lost: 0");
 }
 
 /// The real file system, except that the nth sync of a file or directory with this suffix fails.

@@ -38,9 +38,9 @@ clean_up() {
   fi
 }
 
-# Builds and installations always run, because other commands may have changed what they leave. So does `bars`, which
+# Builds and installations always run, because other commands may have changed what they leave. So does `counts`, which
 # checks other counts in each part of a release.
-can_skip() { [[ $resumes == yes && $1 != build* && $1 != packages && $1 != bars && -e $logs/$1.passed ]]; }
+can_skip() { [[ $resumes == yes && $1 != build* && $1 != packages && $1 != counts && -e $logs/$1.passed ]]; }
 
 # begin STEP: runs it in the background, unless it has begun or can be skipped.
 begin() {

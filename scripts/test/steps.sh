@@ -107,7 +107,7 @@ nextest() { cargo nextest run "${without_tools[@]}" --tests --color never -E "$1
 # counted COMMAND…: also adds up what its tests have counted, and fails if they have counted a loss or a violation.
 counted() {
   "$@" 2>&1 | tee "$TMPDIR/counted-$$"
-  cluster-tests/system/reliability/bars.sh "$TMPDIR/counted-$$"
+  cluster-tests/system/reliability/counts.sh "$TMPDIR/counted-$$"
 }
 
 # The tests that tier 1 reports as ignored.
@@ -211,6 +211,14 @@ run_images() {
   HODEI_BIN_DIR=$programs scripts/quickstart.sh
 }
 
+# The agent's tests, with the code that starts a job on every architecture but x86-64. Only cgroup v2 makes the agent use it.
+run_portable-spawn() {
+  grep -q ' cgroup2 ' /proc/mounts || die "needs cgroup v2"
+  run_build-clusters
+  [[ ! -e /sys/fs/cgroup/cgroup.controllers ]] || skips+=(--skip with_version_one_each_bound)
+  FAILPOINTS=tune::portable-spawn=return cargo test "${without_clusters[@]}" --test agent -- --include-ignored --test-threads 1 "${skips[@]}"
+}
+
 # Together these must reach the counts of a release.
 readonly counting_steps=(mutants mutants-in-runs damage power-cuts simulation simulated-clusters-{1,2} failpoints soak)
 
@@ -244,10 +252,10 @@ run_failpoints() { seeded soak --points --jobs 2 --keep "$target/failpoints"; }
 # A random run takes two fifths of a core. Busier cores would make restarted nodes miss their bounds on time.
 run_soak() { seeded soak --runs 50 --jobs 3 --keep "$target/soak" --forget-valid; }
 
-run_bars() {
+run_counts() {
   local step files=()
   for step in "${counting_steps[@]}"; do
     if [[ -z $release_part || " ${tier_3[$release_part]} " == *" $step "* ]]; then files+=("$logs/$step"); fi
   done
-  cluster-tests/system/reliability/bars.sh "--release${release_part:+=$release_part}" "${files[@]}"
+  cluster-tests/system/reliability/counts.sh "--release${release_part:+=$release_part}" "${files[@]}"
 }

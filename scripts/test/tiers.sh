@@ -25,20 +25,21 @@ readonly tier_2=(
 
 # Each part must finish within two hours on two cores, from a clean clone. Steps that need the same build therefore share a part.
 # The part `tier-2` is --all. The other parts are tier 3, and their steps run one after the other.
-readonly parts=(tier-2 sources images workloads providers operations installation timing mutants mutants-in-runs simulation-{1,2} soak)
+readonly parts=(tier-2 sources images arm workloads providers operations installation timing mutants mutants-in-runs simulation-{1,2} soak)
 declare -rA tier_3=(
   [sources]="workflow licences docs conformance fuzz"
   [images]="images"
+  [arm]="portable-spawn arm"
   [workloads]="build-shipped api futures gangs long-jobs examples usage sbatch slurm-tools slurm-queries mpi interactive"
   [providers]="build-shipped ec2 cloud-run azure-vm lambda slurm"
   [operations]="build-shipped compose upgrade mpi-released vault archive kubernetes forge"
   [installation]="build-shipped deb lab vm"
   [timing]="timing"
-  [mutants]="mutants damage power-cuts bars"
-  [mutants-in-runs]="mutants-in-runs bars"
-  [simulation-1]="simulation simulated-clusters-1 bars"
-  [simulation-2]="simulated-clusters-2 bars"
-  [soak]="failpoints soak bars"
+  [mutants]="mutants damage power-cuts counts"
+  [mutants-in-runs]="mutants-in-runs counts"
+  [simulation-1]="simulation simulated-clusters-1 counts"
+  [simulation-2]="simulated-clusters-2 counts"
+  [soak]="failpoints soak counts"
 )
 
 # part_lines PART
@@ -50,11 +51,11 @@ part_lines() {
   fi
 }
 
-# The lines of all parts. Each step runs once, and `bars` checks all counts at the end.
+# The lines of all parts. Each step runs once, and `counts` checks all counts at the end.
 release_lines() {
   local part
-  for part in "${parts[@]}"; do part_lines "$part"; done | awk '$0 != "packages" && $0 != "bars" && !seen[$0]++'
-  say bars
+  for part in "${parts[@]}"; do part_lines "$part"; done | awk '$0 != "packages" && $0 != "counts" && !seen[$0]++'
+  say counts
 }
 
 all_steps() { release_lines | tr ' ' '\n' | grep -v '&$'; }

@@ -285,7 +285,7 @@ impl Matrix {
             files.len()
         );
         assert!(self.silent.is_empty(), "silently wrong: {:#?}", &self.silent[..silent.min(20)]);
-        println!("bar: damages of files: {cases}\nbar: silent damages: {silent}");
+        println!("count: damages of files: {cases}\ncount: silent damages: {silent}");
         let shown = |row: &&Row| row.of == of && row.shown == Shown::By(self.shown_by);
         let rows = FILES.iter().filter(shown);
         let all = FILES.iter().chain(DIRECTORIES).filter(shown);

@@ -36,8 +36,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The exit code if a history does not show whether a promise was kept.
 const UNKNOWN: u8 = 3;
-/// Runs of real processes have too few such races for a release (`cluster-tests/system/reliability/bars.sh`).
-const RACED_TOKENS_BAR: &str = "bar: tokens raced across a cut: ";
+/// Runs of real processes have too few such races for a release (`cluster-tests/system/reliability/counts.sh`).
+const RACED_TOKENS_PREFIX: &str = "count: tokens raced across a cut: ";
 
 /// Simulates whole clusters under faults, and judges what happened
 ///
@@ -91,7 +91,7 @@ fn run_one(options: &Options) -> anyhow::Result<Verdict> {
     let what = plan.to_string();
     let outcome = run::run(plan, options)?;
     let verdict = outcome.reports.verdict();
-    println!("{}\n{RACED_TOKENS_BAR}{}", outcome.reports, outcome.raced_tokens);
+    println!("{}\n{RACED_TOKENS_PREFIX}{}", outcome.reports, outcome.raced_tokens);
     println!(
         "seed {}: {verdict}; {} ms; trace {:016x}; {what}",
         options.seed,

@@ -14,7 +14,7 @@ use nix::sys::{
     time::TimeValLike as _,
 };
 
-use crate::{Options, RACED_TOKENS_BAR, UNKNOWN};
+use crate::{Options, RACED_TOKENS_PREFIX, UNKNOWN};
 
 /// A run whose verdict is unknown does not count, and the next seed replaces it. At most one run in so many may be such.
 const UNKNOWN_SHARE: u64 = 20;
@@ -68,7 +68,7 @@ pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
     let speed = *simulated_ms as f64 / cpu_ms as f64;
     println!("{valid} runs are valid, {unknown} unknown; invalid seeds: {failed:?}");
     println!("{} simulated seconds, {speed:.1} for each second of CPU time", simulated_ms / 1_000);
-    println!("bar: simulated clusters: {valid}\n{RACED_TOKENS_BAR}{raced_tokens}");
+    println!("count: simulated clusters: {valid}\n{RACED_TOKENS_PREFIX}{raced_tokens}");
     Ok(match failed.is_empty() {
         false => Verdict::Invalid,
         true if *valid < count => Verdict::Unknown,
@@ -93,7 +93,7 @@ impl Tally {
             println!("{summary}");
             let ms = summary.split("; ").find_map(|field| field.strip_suffix(" ms")?.parse::<u64>().ok());
             self.simulated_ms += ms.unwrap_or(0);
-            let raced = printed.lines().find_map(|line| line.strip_prefix(RACED_TOKENS_BAR)?.parse::<u64>().ok());
+            let raced = printed.lines().find_map(|line| line.strip_prefix(RACED_TOKENS_PREFIX)?.parse::<u64>().ok());
             self.raced_tokens += raced.unwrap_or(0);
             let is_finding = |line: &&str| line.starts_with(' ') || line.contains(" INVALID ");
             printed.lines().filter(is_finding).for_each(|line| println!("  {line}"));

@@ -19,7 +19,7 @@ struct Cli {
     #[arg(required = true, value_name = "HISTORY")]
     histories: Vec<PathBuf>,
     /// Writes report.md and timeline.svg about all histories to this folder, and prints the lines that
-    /// cluster-tests/system/reliability/bars.sh counts
+    /// cluster-tests/system/reliability/counts.sh counts
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
 }
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         summaries.push(Summary::of(&evidence, &reports));
     }
     if let Some(dir) = cli.report {
-        report::bars(&summaries).iter().for_each(|bar| println!("{bar}"));
+        report::count_lines(&summaries).iter().for_each(|line| println!("{line}"));
         if let Err(error) = report::write(&dir, &summaries) {
             eprintln!("recheck: {}: {error}", dir.display());
             return ExitCode::from(2);

@@ -62,7 +62,7 @@ runs() {
       "$(sed -n 's/^ *\([a-z]*\) .* INVALID .*/\1/p' "$work/output" | sort -u | paste -sd ' ')"
   done < "$PWD/cluster-tests/mutants-in-runs.txt"
   [[ $total -gt 0 ]] || die "no such bug in cluster-tests/mutants-in-runs.txt: $*"
-  say "bar: deliberate bugs caught in runs: $caught"
+  say "count: deliberate bugs caught in runs: $caught"
   say "$caught of $total deliberate bugs caught in runs"
   [[ $caught == "$total" ]] || die "the suite must catch all of them"
 }
@@ -126,7 +126,7 @@ while IFS='|' read -r bug layer tests filter _; do
   printf '%-30s %-9s %-8s %5d  %s\n' "$bug" "$layer" "$verdict" $((SECONDS - begun)) "$tests $(culprits)"
 done < "$list"
 [[ $total -gt 0 ]] || die "no such bug in cluster-tests/mutants.txt: $*"
-say "bar: deliberate bugs caught: $caught"
+say "count: deliberate bugs caught: $caught"
 say "$caught of $total deliberate bugs caught"
 [[ $caught == "$total" ]] || die "the tests must catch all of them"
 [[ $# -gt 0 || $total -ge $least ]] || die "expected at least $least deliberate bugs"

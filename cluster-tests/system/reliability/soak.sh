@@ -7,7 +7,7 @@
 #   cluster-tests/system/reliability/soak.sh --simulation [--seeds 100] [--steps 20000] [--seed S] [--jobs J]
 #
 # The last form simulates replicas in processes of their own, from seed S on, without touching the machine's network or
-# disks. All end with what they counted (cluster-tests/system/reliability/bars.sh). The first two:
+# disks. All end with what they counted (cluster-tests/system/reliability/counts.sh). The first two:
 #
 # Each run is a cluster of its own on namespaces and disks of its own, with faults that follow from its seed; the next run
 # takes the next seed. DIR (default: target/soak) gets report.md, timeline.svg and the folder of each run, with --forget-valid
@@ -29,7 +29,7 @@ counted() {
   # Ctrl-C is for the command: what it has counted until then is told.
   trap : INT
   "$@" 2>&1 | tee -i "$log" || status=$?
-  cluster-tests/system/reliability/bars.sh "$log" || status=1
+  cluster-tests/system/reliability/counts.sh "$log" || status=1
   exit "$status"
 }
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks that the parts of `scripts/test.sh --release` together run every step and require every count. Runs no step but `bars`.
+# Checks that the parts of `scripts/test.sh --release` together run every step and require every count. Runs no step but `counts`.
 . "$(dirname "$0")/../harness.sh"
 . scripts/test/tiers.sh
 
@@ -16,19 +16,19 @@ defined_steps() {
   } | grep -vxE 'step|advisories|deny|parts|runner|simulate' | sort -u
 }
 
-# bars PART: runs the step on the logs in $work. An empty PART is the whole release.
+# counts PART: runs the step on the logs in $work. An empty PART is the whole release.
 # shellcheck disable=SC2034
-bars() (
+counts() (
   . scripts/test/steps.sh
   logs=$work
   release_part=$1
-  run_bars
+  run_counts
 )
 
-verdict() { if bars "$1" > /dev/null; then say passes; else say fails; fi; }
+verdict() { if counts "$1" > /dev/null; then say passes; else say fails; fi; }
 
 # required PART: prints its minimums, in the form in which tests count.
-required() { { bars "$1" || true; } | sed -nE 's/^(.*[^ ]) +[-0-9]+ +([0-9]+)$/bar: \1: \2/p'; }
+required() { { counts "$1" || true; } | sed -nE 's/^(.*[^ ]) +[-0-9]+ +([0-9]+)$/count: \1: \2/p'; }
 
 expect "steps that are in no part, or do not exist" "" "$(comm -3 <(defined_steps) <(steps_of_parts))"
 expect "the steps of the whole release" "$(steps_of_parts)" "$(all_steps | sort)"
@@ -36,7 +36,7 @@ expect "suites with the same name" "" "$(basename --multiple cluster-tests/syste
 
 for step in $(all_steps); do : > "$work/$step"; done
 for part in "${parts[@]}"; do
-  [[ ${tier_3[$part]:-} == *' bars' ]] || continue
+  [[ ${tier_3[$part]:-} == *' counts' ]] || continue
   log=$work/${tier_3[$part]%% *}
   minimums=$(required "$part")
   expect "the whole release without $part" fails "$(verdict '')"
@@ -46,7 +46,7 @@ for part in "${parts[@]}"; do
     expect "$part with one less than '$line'" fails "$(verdict "$part")"
   done <<< "$minimums"
 
-  printf '%s\n' "$minimums" "bar: runs that were not valid: 1" > "$log"
+  printf '%s\n' "$minimums" "count: runs that were not valid: 1" > "$log"
   expect "$part with an invalid run" fails "$(verdict "$part")"
 
   say "$minimums" > "$log"

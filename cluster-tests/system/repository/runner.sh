@@ -26,8 +26,8 @@ verdicts() {
 
 expect "the first run" "ok ok FAILED ok 1" "$(verdicts --resume build 'late& good bad' late)"
 expect "a resumed run" "ok earlier FAILED earlier 1" "$(verdicts --resume build 'late& good bad' late)"
-expect "the counts of one part" "ok 0" "$(verdicts --resume bars)"
-expect "the counts of the next part" "ok 0" "$(verdicts --resume bars)"
+expect "the counts of one part" "ok 0" "$(verdicts --resume counts)"
+expect "the counts of the next part" "ok 0" "$(verdicts --resume counts)"
 expect "a run that does not resume" "ok 0" "$(verdicts good)"
 expect "a failure in the background" "ok FAILED 1" "$(verdicts 'bad& good' bad)"
 expect "a failed build" "FAILED 1" "$(verdicts build-bad good)"

@@ -71,7 +71,7 @@ fn every_checker_rejects_bad_histories_and_accepts_good_ones() {
     let mut wrong = Vec::new();
     let rejected: usize = CHECKERS.iter().map(|checker| check(checker, &mut wrong)).sum();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    println!("bar: known-bad histories: {rejected}");
+    println!("count: known-bad histories: {rejected}");
 }
 
 #[test]

@@ -78,7 +78,9 @@ async fn pass(plan: &Plan) {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("runs").join(name);
     let judged = run(plan, Some(&folder)).await;
     println!("{}", judged.reports);
-    report::bars(&[report::Summary::of(&judged.evidence, &judged.reports)]).iter().for_each(|bar| println!("{bar}"));
+    report::count_lines(&[report::Summary::of(&judged.evidence, &judged.reports)])
+        .iter()
+        .for_each(|line| println!("{line}"));
     if judged.is_valid() {
         fs::remove_dir_all(&folder).unwrap();
     } else {

@@ -105,7 +105,7 @@ fn main() -> ExitCode {
         let struck = report::kinds(&summaries);
         println!("processes were killed at {} of {} failpoints", struck.len(), points().len());
     }
-    report::bars(&summaries).iter().for_each(|bar| println!("{bar}"));
+    report::count_lines(&summaries).iter().for_each(|line| println!("{line}"));
     let bad = summaries.iter().filter(|run| !run.is_valid()).count();
     println!("{} passed, {bad} failed", summaries.len() - bad);
     match is_able {
