@@ -18,7 +18,6 @@ from harness import DEADLINE, write
 
 import hodei
 from hodei.calls import _batch
-from hodei.worker import _process_files
 
 model = None
 
@@ -447,10 +446,3 @@ def test_a_node_that_does_not_know_the_option_runs_calls_cold(cluster, monkeypat
     monkeypatch.setattr(_batch, "HINTS", ("newer",))
     monkeypatch.setattr("hodei.calls._runtime.Runtime.job_file", lambda _, spec: {**spec, "newer": "key"})
     assert list(cluster.map(abs, [-1])) == [1]
-
-
-def test_an_interpreter_may_lack_the_import_lock(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.delattr(sys.modules["_frozen_importlib"], "_ModuleLockManager")
-        files = _process_files.ProcessFiles(".")
-    assert not files.end_task()

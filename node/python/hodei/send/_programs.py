@@ -15,6 +15,7 @@ File = tuple[str, bytes]
 # The later versions depend on reference counts, and equal files must have equal bytes.
 MARSHAL_VERSION = 2
 HEADER = importlib.util.MAGIC_NUMBER + bytes(12)
+WORKER_MODULES = ("__init__", "_baseline", "_import_frames", "_imports", "_loading", "_process_files", "_table", "_warm")
 
 
 @functools.cache
@@ -23,7 +24,7 @@ def runner() -> list[File]:
     files = [(RUNNER, _source("worker/_runner")), (f"{HOME}/_hodei/__init__.pyc", HEADER + marshal.dumps(compile("", "hodei", "exec")))]
     for module, name in ((cloudpickle, "__init__"), (cloudpickle.cloudpickle, "cloudpickle")):
         files.append((f"{HOME}/cloudpickle/{name}.pyc", HEADER + marshal.dumps(module.__loader__.get_code(module.__name__))))
-    return files + [compiled(f"worker/{name}") for name in ("__init__", "_imports", "_loading", "_process_files", "_table", "_warm")]
+    return files + [compiled(f"worker/{name}") for name in WORKER_MODULES]
 
 
 @functools.cache

@@ -313,6 +313,13 @@ class Caller:
             self.check_imports(cannot_load=sys.exc_info()[0] is not None)
             self.check_setup()
 
+    def load_function(self, source: "str | bytes") -> "Any":
+        """Unpickles a function that comes without arguments. A warm process keeps the files that this creates."""
+        if not self.agent:
+            return self.load(source)
+        with self.agent.files.loading_function():
+            return self.load(source)
+
     def check_setup(self) -> None:
         refusal = self.imports.refusal(is_call=False)
         if refusal:
@@ -348,6 +355,9 @@ class Caller:
         if self.agent:
             self.agent.begin_initializer()
         initializer, arguments = self.load(INITIALIZER)
+        if self.agent:
+            self.agent.files.end_loading()
+
         error = self.call(initializer, arguments, {})[1]
         self.check_setup()
         if isinstance(error, ModuleNotFoundError) and error.name:
@@ -371,19 +381,18 @@ class Caller:
     def call_all(self, result: ResultFile, done: int) -> None:
         directory = os.getcwd()
         self.begin_pickles()
-        function, spread = self.load(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
+        function, spread = self.load_function(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
         items = self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]
         started = time.monotonic()
         for number, item in enumerate(items):
             result.begin()
             call: Any = self.load_call(directory, *item) if function is None else (function, item if spread else (item,), {})
             os.chdir(self.directory or directory)
+            if self.agent and not number:
+                self.agent.begin_calls()
             # A task loads its function once, however many calls it has.
             if not number:
                 started = time.monotonic()
-            # What the imports have set stays.
-            if self.agent and not number:
-                self.agent.note_settings()
             self.end_item(result, *self.call(*call), is_last=number == len(items) - 1)
             # pickle looks for the modules of classes that came by value.
             self.imports.missing.clear()
@@ -406,7 +415,7 @@ class Caller:
         os.chdir(directory)
         if not (self.function and self.function[0] is function):
             self.begin_pickles()
-            self.function = (function, self.load(function)) if function else None
+            self.function = (function, self.load_function(function)) if function else None
         elif self.script:
             self.script.begin_task()
         return (self.function[1], *self.load(rest)) if self.function else self.load(rest)

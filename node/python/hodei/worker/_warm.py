@@ -3,8 +3,9 @@
 The child that makes the calls also talks to the agent, so a task does not wake the parent. The child notes each task in memory that
 both share. If it dies, the parent thus knows which task to continue.
 
-What the initializer leaves belongs to the process: its subprocesses, files, seeds and settings. So do the files of imports. What a call
-leaves is finished or reset before the answer. If it cannot be, the child exits without an answer, so the task ends exactly as a cold one.
+What the initializer leaves belongs to the process: its subprocesses, files, seeds and settings. So do the files of imports
+(`_process_files`). What a call leaves is finished or reset before the answer. If it cannot be, the child exits without an answer, so the
+task ends exactly as a cold one.
 """
 
 import json
@@ -19,14 +20,12 @@ import weakref
 from concurrent.futures import thread as thread_pools
 from contextlib import suppress
 
-from ._process_files import ProcessFiles, version
+from ._process_files import CannotReset, ProcessFiles
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
-
-    from ._process_files import Tree
 
 # The first byte of the shared memory. After it come the task's variables and its directory.
 WORKING, IDLE, DISMISSED = range(3)
@@ -107,16 +106,13 @@ class Agent:
         self._task_variables = {"HODEI_WARM_ATTEMPT": os.environ["HODEI_WARM_ATTEMPT"]}
         self._settings: Settings | None = None
         self._threads = Threads()
-        self._files = ProcessFiles(os.getcwd())
-        # Of the initializer.
+        self.files = ProcessFiles(os.getcwd())
+        # The processes that the initializer has left, and the modules whose generators it has seeded.
         self._processes: set[int] = set()
         self._seeded: set[str] = set()
-        # The agent would undo some of its work, so the next task needs another process.
+        # Whether resetting the directory would undo work of the initializer or of an import.
         self._must_exit = False
-        # The state before it.
-        self._tree: Tree = {}
-        self._inputs: dict[str, object] = {}
-        self._is_first_child = True
+        # The last part of the state of `random` before the initializer.
         self._gauss_next: object = None
         self._begin({}, os.getcwd())
 
@@ -131,7 +127,8 @@ class Agent:
 
     def take_over(self) -> bool:
         """In the parent, after the child has exited: enters the child's last task, and returns whether that is unanswered."""
-        self._is_first_child = False
+        # The imports and the initializer of the next child find their files in place, and so cannot tell which to keep.
+        self._must_exit = True
         variables, directory = marshal.loads(self._shared[1:])
         self._task_variables.update(variables)
         os.environ.update(variables)
@@ -144,8 +141,7 @@ class Agent:
     def begin_initializer(self) -> None:
         import random
 
-        self._tree = self._files.scan()
-        self._inputs = {path: version(path) for paths in self._tree.values() for path in paths}
+        self.files.begin_initializer()
         # This stores a second number in the state. Seeding drops it, and other draws do not.
         random.gauss(0, 1)
         self._gauss_next = random.getstate()[-1]
@@ -153,13 +149,12 @@ class Agent:
     def end_initializer(self) -> None:
         import random
 
-        self._files.keep_new(self._tree)
         self._processes = _descendants()
-        if changed := [os.path.relpath(path, self._directory) for path, before in self._inputs.items() if version(path) != before]:
+        if changed := self.files.end_initializer():
             advice = "write to a new file or directory to keep the process"
             print(f"hodei: the initializer has changed {min(changed)!r} among the inputs, so each task runs it: {advice}", file=sys.stderr)
-        # After a crash, the files of the initializer's first run look like inputs.
-        self._must_exit = bool(changed) or not self._is_first_child
+            self._must_exit = True
+
         if random.getstate()[-1] != self._gauss_next:
             self._seeded.add("random")
         # NumPy's `seed` drops the sequence that the generator was created from.
@@ -167,7 +162,9 @@ class Agent:
             if sys.modules["numpy.random"].mtrand._rand._bit_generator._seed_seq is None:
                 self._seeded.add("numpy.random")
 
-    def note_settings(self) -> None:
+    def begin_calls(self) -> None:
+        """What the imports have set or created until now stays."""
+        self.files.begin_calls()
         self._settings = Settings()
 
     def _await_task(self) -> bool:
@@ -184,12 +181,11 @@ class Agent:
             line += part
         task = json.loads(line)
         self._begin({**task["variables"], "HODEI_WARM_ATTEMPT": task["attempt"]}, task["directory"])
-        self._files.begin_task()
+        self.files.begin_task()
         return True
 
     def _begin(self, variables: "dict[str, str]", directory: str) -> None:
         self._task_variables.update(variables)
-        self._directory = directory
         note = marshal.dumps((self._task_variables, directory))
         self._shared[1 : 1 + len(note)] = note
         self._shared[0] = WORKING
@@ -215,9 +211,12 @@ class Agent:
         try:
             if settings:
                 settings.restore()
-            files = self._files.end_task()
+            files = self.files.end_task()
             answer = {"attempt": attempt, "exit_code": exit_code, "stay": True, "keep": [*keep], "keep_files": [*files]}
             line = json.dumps(answer, ensure_ascii=False).encode() + b"\n"
+        except CannotReset as error:
+            print(f"hodei: {error}", file=sys.stderr)
+            return None
         except Exception:
             return None
         return line if len(files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES else None

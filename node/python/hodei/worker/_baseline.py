@@ -1,0 +1,102 @@
+"""On the worker: notices that a file has changed, and undoes what was appended to a log."""
+
+import fcntl
+import os
+import stat
+import time
+from contextlib import suppress
+
+# A larger file is not read, so nothing that is appended to it can be undone.
+MAX_LOG_BYTES = 64 << 10
+# SQLite writes to this index also when it only reads.
+SQLITE_INDEX = "-shm"
+# Seconds. On some file systems, two writes within this time have the same timestamp.
+TIMESTAMP_RESOLUTION = 2
+
+
+class Baseline:
+    """The state of a file, link or directory, without the entries of a directory. Raises `OSError` if the path does not exist."""
+
+    def __init__(self, path: str, descriptors: "Descriptors") -> None:
+        self._path = path
+        info = os.lstat(path)
+        self.is_directory = stat.S_ISDIR(info.st_mode)
+        self._content: bytes | None = None
+
+        if stat.S_ISREG(info.st_mode):
+            # With an earlier timestamp, a write shows even within the same clock tick.
+            if abs(time.time() - info.st_mtime) < TIMESTAMP_RESOLUTION:
+                os.utime(path, ns=(info.st_atime_ns, info.st_mtime_ns - 1))
+            if info.st_size <= MAX_LOG_BYTES and not descriptors.may_read(info):
+                with suppress(PermissionError), open(path, "rb") as file:
+                    self._content = file.read()
+        self._info = os.lstat(path)
+
+    def is_unchanged(self) -> bool:
+        try:
+            info = os.lstat(self._path)
+        except OSError:
+            return False
+
+        if self.is_directory or self._path.endswith(SQLITE_INDEX):
+            return info.st_mode == self._info.st_mode
+        return self._is_same_file(info) and (info.st_size, info.st_mtime_ns) == (self._info.st_size, self._info.st_mtime_ns)
+
+    def undo_appends(self) -> bool:
+        """Returns whether the file is as at first again."""
+        descriptors = Descriptors()
+        try:
+            info = os.lstat(self._path)
+            if self._content is None or not self._is_same_file(info) or descriptors.may_read(info):
+                return False
+
+            with open(self._path, "r+b") as file:
+                if file.read(len(self._content)) != self._content:
+                    return False
+                file.truncate(len(self._content))
+            descriptors.rewind(info, len(self._content))
+            os.utime(self._path, ns=(self._info.st_atime_ns, self._info.st_mtime_ns))
+        except OSError:
+            return False
+        return True
+
+    def _is_same_file(self, info: os.stat_result) -> bool:
+        return os.path.samestat(info, self._info) and info.st_mode == self._info.st_mode
+
+
+class Descriptors:
+    """The files that this process has open."""
+
+    def __init__(self) -> None:
+        # By device and inode. None: the system does not list descriptors.
+        self._numbers: dict[tuple[int, int], list[int]] | None = None
+        with suppress(OSError):
+            numbers = os.listdir("/dev/fd")
+            self._numbers = {}
+            for number in map(int, numbers):
+                with suppress(OSError):
+                    info = os.fstat(number)
+                    self._numbers.setdefault((info.st_dev, info.st_ino), []).append(number)
+
+    def may_read(self, file: os.stat_result) -> bool:
+        """A reader such as a database caches the content, and loses its locks if this process closes any descriptor of the file."""
+        return self._numbers is None or any(fcntl.fcntl(it, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY for it in self._of(file))
+
+    def rewind(self, file: os.stat_result, size: int) -> None:
+        """A write beyond the end of a truncated file would leave a hole."""
+        for number in self._of(file):
+            os.lseek(number, min(os.lseek(number, 0, os.SEEK_CUR), size), os.SEEK_SET)
+
+    def _of(self, file: os.stat_result) -> "list[int]":
+        return (self._numbers or {}).get((file.st_dev, file.st_ino), [])
+
+
+def version(path: str) -> object:
+    """A value that changes with an input, but not with the entries of a directory."""
+    try:
+        info = os.lstat(path)
+    except OSError:
+        return None
+    if stat.S_ISDIR(info.st_mode):
+        return info.st_mode
+    return info.st_mode, info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns

@@ -1,0 +1,66 @@
+"""On the worker: tells from the stack whether a thread is importing, and reports the end of that import.
+
+Python has no audit event for the end of an import, and a wrapper around loaders would appear in tracebacks and warnings.
+"""
+
+import sys
+from types import FrameType
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from typing import Any
+
+# A loader runs the code of a module in these methods.
+LOADER_METHODS = ("create_module", "exec_module")
+
+
+def outermost_import() -> "FrameType | None":
+    """The loader's frame. `importlib.reload` and a direct call of a loader are no imports, because each call may repeat them."""
+    found = None
+    for frame in _stack():
+        caller = frame.f_back
+        if frame.f_code.co_name in LOADER_METHODS and caller and _is_importlib(caller) and not _is_reload(caller.f_back):
+            found = frame
+    return found
+
+
+def call_on_return(frame: FrameType, callback: "Callable[[], None]") -> None:
+    """Traces a frame of this thread until it returns or raises. The callback never runs if a debugger or the like traces the thread."""
+
+    def trace_no_new_frame(*_: object) -> None:
+        return None
+
+    def trace_frame(_frame: FrameType, event: str, _argument: object) -> "Any":
+        if event == "return" and sys.gettrace() is trace_no_new_frame:
+            sys.settrace(None)
+            callback()
+        return trace_frame
+
+    if sys.gettrace() is None:
+        frame.f_trace = trace_frame
+        sys.settrace(trace_no_new_frame)
+
+
+def _stack() -> "Iterator[FrameType]":
+    """The frames of this thread, the innermost first."""
+    frame = _caller()
+    while frame:
+        yield frame
+        frame = frame.f_back
+
+
+def _caller() -> "FrameType | None":
+    # Importing `inspect` for this takes longer than a short call.
+    try:
+        raise RuntimeError
+    except RuntimeError as error:
+        return error.__traceback__ and error.__traceback__.tb_frame.f_back
+
+
+def _is_importlib(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] == "importlib"
+
+
+def _is_reload(frame: "FrameType | None") -> bool:
+    return frame is not None and frame.f_code.co_name == "reload" and _is_importlib(frame)
