@@ -1,5 +1,6 @@
 """`executor(batch=True)`. The model is in `test_executor.py`."""
 
+import functools
 import os
 import pickle
 import signal
@@ -145,6 +146,40 @@ def test_submit_always_reads_the_variables_and_map_once(cluster: hodei.Cluster, 
         for chunksize in (1, 2):
             table[0] = 7
             assert list(pool.map(first, sweep(), chunksize=chunksize)) == [7, 7, 7]
+
+
+class SlowToPickle:
+    def __reduce__(self) -> tuple[object, ...]:
+        time.sleep(0.02)
+        return int, ()
+
+
+@pytest.mark.parametrize("wrap", [lambda it: it, functools.partial])
+def test_a_function_that_is_slow_to_pickle_gets_one_warning(
+    cluster: hodei.Cluster, caplog: pytest.LogCaptureFixture, wrap: Callable[..., Callable[[int], object]]
+) -> None:
+    table = SlowToPickle()
+
+    def look_up(_: int) -> object:
+        return table
+
+    for _ in range(2):
+        with cluster.executor(batch=True) as pool:
+            for number in range(8):
+                pool.submit(wrap(look_up), number)
+
+    [warning] = [it for it in caplog.messages if "initargs" in it]
+    assert "each submit pickles look_up with the variables that it uses" in warning
+
+
+def test_slow_arguments_a_map_and_initargs_get_no_warning(cluster: hodei.Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    table = SlowToPickle()
+    with cluster.executor(batch=True, initializer=id, initargs=[table]) as pool:
+        for _ in range(8):
+            pool.submit(lambda argument: argument, table)
+        list(pool.map(lambda _: table, [table] * 8))
+
+    assert "initargs" not in caplog.text
 
 
 def test_the_calls_of_a_task_share_their_function(packed: Callable[..., list[Future[int]]], gate: Gate) -> None:

@@ -47,6 +47,7 @@ from ._interrupts import is_interrupt
 from ._output import Output
 from ._pace import Pace
 from ._runtime import Runtime
+from ._slow_pickles import SlowPickles
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -168,6 +169,7 @@ class Executor(concurrent.futures.Executor):
         # A timeout and a policy for retries apply to a task, and users mean a call.
         self._batches = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
         self._durations = _packing.Durations()
+        self._slow_pickles = SlowPickles(self._runtime) if batch else None
         # Equal pickles become one object, which a task sends and loads once.
         self._intern: Callable[[bytes], bytes] = functools.lru_cache(_packing.MAX_FUNCTIONS)(lambda content: content)
         # Later changes count from here.
@@ -214,11 +216,15 @@ class Executor(concurrent.futures.Executor):
         if os.getpid() != self._pid:
             raise RuntimeError("an executor cannot be used after a fork: create another")
         future: Future[T] = Future()
+        started = time.perf_counter()
         try:
             call = self._pickled(fn, args, kwargs)
         except Exception as error:
             call = None
             future.set_exception(error)
+
+        if call and self._slow_pickles and not isinstance(fn, _packing.Function):
+            self._slow_pickles.note(fn, time.perf_counter() - started)
 
         with self._changed:
             if self._broken:

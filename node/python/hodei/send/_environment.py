@@ -197,11 +197,11 @@ def warn_of(differences: bytes) -> None:
     """Logs each of a worker's `Imports.differences` once. Results of release 0.5.0 also have other kinds."""
     lines = differences.decode().splitlines()
     for kind, message in _table.MESSAGES.items() if lines else ():
-        if new := _not_yet_warned(line for line in lines if line.startswith(kind.value)):
+        if new := not_yet_warned(line for line in lines if line.startswith(kind.value)):
             log.warning(f"hodei: {message}", listed([line[1:] for line in new]))
 
 
-def _not_yet_warned(subjects: Iterable[str]) -> list[str]:
+def not_yet_warned(subjects: Iterable[str]) -> list[str]:
     with _warned_lock:
         new = sorted(set(subjects) - _warned)
         _warned.update(new)
