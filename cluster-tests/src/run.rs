@@ -315,6 +315,7 @@ async fn settle(world: &mut World, plan: &Plan, mut clients: Clients, flow_clien
     flows.pause_schedule().await;
     let found = clients::jobs_end(&context).await;
     flows.record_scheduled().await;
+    flows.record_remaining_tasks().await;
     if !plan.has_archive() {
         flows.audit().await;
     }

@@ -8,6 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Judge, timeline};
 use crate::history::{Effect, Evidence, Flow, Found, Note, RecordIndex};
 
+/// The position of the first task among the [`jobs`] of a flow.
+pub(super) const JOBS_BEFORE_TASKS: usize = 2;
+
 #[derive(Default)]
 struct Life<'a> {
     submitted: RecordIndex,
@@ -38,6 +41,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             &Flow::Submitted { asked_ns, outputs, is_kept, .. } => {
                 *life = Life { submitted: at, asked_ns, outputs, may_be_removed: !is_kept, ..Life::default() };
             }
+            Flow::TaskEnded { .. } => {}
             Flow::Released => life.may_be_removed = true,
             Flow::Read { output, expected, found, is_last } => {
                 judge.judged(1);

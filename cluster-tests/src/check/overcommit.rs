@@ -6,8 +6,9 @@
 //! The checker replays the log of events from its beginning. An attempt holds what its job needs from `job_scheduled`
 //! to `job_requeued` or `job_ended`. If the log of events is not complete, the verdict is unknown.
 //!
-//! Tasks of arrays have no events, but their ends count for `MIN_ENDED`. So once the job before an array has ended, any worker
-//! may have ended its tasks.
+//! Tasks of arrays have no events, but their ends count for `MIN_ENDED`. So clients read and record the attempts of each task.
+//! An attempt counts for its own worker, from the log entry after its assignment on. If the attempts of a task are not
+//! recorded, the verdict is unknown. The checker does not count the slots of tasks, because it cannot tell when they became free.
 
 use std::collections::HashMap;
 
@@ -16,7 +17,7 @@ use super::{
     events::{EventLog, ReceivedEvent},
     flows,
 };
-use crate::history::{Capacity, Evidence, Note, RecordIndex, Request};
+use crate::history::{AttemptView, Capacity, Evidence, Flow, Note, RecordIndex, Request};
 
 /// How many attempts a worker may get ahead.
 const AHEAD: u64 = 64;
@@ -41,13 +42,26 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         [] => return judge.unknown("no stream of all events was read"),
         _ => return judge.unknown("what was read of the log of events does not begin with it, or has a hole"),
     }
+
+    let tasks = task_attempts(evidence);
+    let mut all_tasks = flows::jobs(evidence).flat_map(|(_, jobs)| jobs.iter().skip(flows::JOBS_BEFORE_TASKS));
+    if let Some(task) = all_tasks.find(|task| !tasks.contains_key(task.as_str())) {
+        return judge.unknown(format!("the history does not say where task {task} ran"));
+    }
+    let mut task_attempts: Vec<&AttemptView> = tasks.into_values().flatten().collect();
+    task_attempts.sort_by_key(|attempt| attempt.fence);
+    judge.remark(format!("attempts of tasks: {}", task_attempts.len()));
+    let mut task_attempts = task_attempts.into_iter().peekable();
+
     let needs = needs(evidence);
     let has = capacities(evidence);
-    let mut waiting_tasks = tasks_after(evidence);
-    let mut released_tasks = 0;
     let mut workers: HashMap<&str, Worker<'_>> = HashMap::new();
     for received in log.events.values() {
         let ReceivedEvent { at, job, event } = *received;
+        while let Some(attempt) = task_attempts.next_if(|attempt| attempt.fence < event.at.0) {
+            workers.entry(&attempt.worker).or_default().ended += 1;
+        }
+
         let attempt = (job, event.attempt);
         match event.kind.as_str() {
             "job_scheduled" => {
@@ -56,7 +70,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
                 let worker = workers.entry(&event.worker).or_default();
                 worker.take(attempt, at, need);
                 match has.get(event.worker.as_str()) {
-                    Some(has) if worker.may_be_ahead(*has, released_tasks) => {}
+                    Some(has) if worker.may_be_ahead(*has) => {}
                     Some(has) => worker.judge(judge, &event.worker, *has, at),
                     None => judge.unknown(format!("{}: nobody says what {} can take", judge.line(at), event.worker)),
                 }
@@ -65,9 +79,6 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
                 if let Some(worker) = workers.get_mut(event.worker.as_str()) {
                     worker.give_back(attempt);
                     worker.ended += 1;
-                }
-                if event.kind == "job_ended" {
-                    released_tasks += waiting_tasks.remove(job).unwrap_or(0);
                 }
             }
             _ => {}
@@ -83,13 +94,13 @@ fn needs(evidence: &Evidence) -> HashMap<&str, Capacity> {
     submits.collect()
 }
 
-/// How many tasks wait for each job.
-fn tasks_after(evidence: &Evidence) -> HashMap<&str, usize> {
-    let counts = flows::jobs(evidence).filter_map(|(_, jobs)| match jobs {
-        [before, _after, tasks @ ..] => Some((before.as_str(), tasks.len())),
+/// The attempts of each task that a client has recorded.
+fn task_attempts(evidence: &Evidence) -> HashMap<&str, &[AttemptView]> {
+    let tasks = evidence.notes().filter_map(|(_, note)| match note {
+        Note::Flow(Flow::TaskEnded { task, attempts }) => Some((task.as_str(), attempts.as_slice())),
         _ => None,
     });
-    counts.collect()
+    tasks.collect()
 }
 
 /// The largest capacity that each worker had. The log does not show when a capacity changed.
@@ -124,12 +135,10 @@ impl<'a> Worker<'a> {
     }
 
     /// Whether some of the attempts may have been assigned ahead.
-    fn may_be_ahead(&self, has: Capacity, released_tasks: usize) -> bool {
+    fn may_be_ahead(&self, has: Capacity) -> bool {
         let mut needs = self.attempts.values().map(|(_, need)| need);
         let first = needs.next();
-        self.ended + released_tasks >= MIN_ENDED
-            && self.used.slots <= has.slots + AHEAD
-            && needs.all(|need| Some(need) == first)
+        self.ended >= MIN_ENDED && self.used.slots <= has.slots + AHEAD && needs.all(|need| Some(need) == first)
     }
 
     fn judge(&self, judge: &mut Judge<'_>, worker: &str, has: Capacity, at: RecordIndex) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    operation::{Capacity, JobState, JobView},
+    operation::{AttemptView, Capacity, JobState, JobView},
     training::Training,
 };
 
@@ -409,6 +409,8 @@ pub enum Flow {
         #[serde(default)]
         jobs: Vec<String>,
     },
+    /// A task of its array has ended, after these attempts. No event tells where a task ran.
+    TaskEnded { task: String, attempts: Vec<AttemptView> },
     /// Its owner asks for its removal.
     Released,
     /// An output was read, perhaps for the last time.

@@ -5,7 +5,7 @@
 //! clients whose checkers require that their jobs stay. Retention then comes last, in [`Flows::expire`].
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
@@ -19,7 +19,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::late;
+use super::{late, tasks};
 use crate::{
     cli::Cli,
     history::{Flow, Found, Note, now_ns},
@@ -104,6 +104,8 @@ struct Known {
     words: BTreeMap<String, u64>,
     /// Pipelines that nobody has asked to remove, and whose submitter is done with them.
     settled: Vec<String>,
+    /// Pipelines whose tasks are in the history.
+    with_recorded_tasks: BTreeSet<String>,
     /// When the newest flow that was read whole was asked for.
     progress_ns: u64,
 }
@@ -152,6 +154,7 @@ impl Flows {
                 known.progress_ns = known.progress_ns.max(asked_ns);
             }
             if number % 4 == 0 && !self.context.is_quiet() {
+                self.record_tasks(&id).await;
                 self.context.history().note(proc, &id, Note::Flow(Flow::Released));
                 let _ = self.call(&format!("pipeline remove {id}")).await;
             } else {
@@ -222,6 +225,20 @@ impl Flows {
         }
     }
 
+    /// Records where the tasks ran of all flows that nobody has removed.
+    pub async fn record_remaining_tasks(&self) {
+        let remaining: Vec<String> = self.known().words.keys().cloned().collect();
+        let record = async |id: String| self.record_tasks(&id).await;
+        stream::iter(remaining).for_each_concurrent(4, record).await;
+    }
+
+    /// Records where the tasks of a flow ran, once. Under lasting faults no checker asks, and retention may be faster.
+    async fn record_tasks(&self, id: &str) {
+        if self.plan.lasting.is_empty() && self.known().with_recorded_tasks.insert(id.to_owned()) {
+            tasks::record(&self.context, id, job_of(id, "each")).await;
+        }
+    }
+
     /// Reads every flow once more.
     pub async fn audit(&self) {
         let words = self.known().words.clone();
@@ -263,7 +280,8 @@ impl Flows {
     fn acknowledged(&self, proc: u32, id: &str, word: u64, asked_ns: u64) {
         let (outputs, is_kept) = (OUTPUTS.len(), self.plan.has_archive() || self.plan.lasting.is_empty());
         let array = job_of(id, "each");
-        let jobs = [job_of(id, "make"), job_of(id, "gather")].into_iter().chain([1, 2, 3].map(|n| task_id(array, n)));
+        let jobs =
+            [job_of(id, "make"), job_of(id, "gather")].into_iter().chain(tasks::NUMBERS.map(|n| task_id(array, n)));
         let (array, jobs) = (array.to_string(), jobs.map(|job| job.to_string()).collect());
         self.context.history().note(proc, id, Note::Flow(Flow::Submitted { asked_ns, outputs, is_kept, array, jobs }));
         self.known().words.insert(id.to_owned(), word);

@@ -21,7 +21,7 @@ use cluster_tests::{
         context::{RunContext, within},
         world::DRIVER,
     },
-    workload::late,
+    workload::{late, tasks},
 };
 use futures::{StreamExt as _, stream};
 use hodei_proto::v1::{
@@ -91,6 +91,8 @@ enum Output {
 pub struct Flows {
     context: RunContext,
     has_gang: bool,
+    /// Whether the checker `overcommit` judges the run, and so needs to know where tasks ran.
+    records_tasks: bool,
     /// Whether only their owners' requests may make outputs unreadable.
     is_kept: bool,
     /// The word of each pipeline whose outputs were read once.
@@ -108,6 +110,7 @@ impl Flows {
         Arc::new(Self {
             context: context.clone(),
             has_gang: plan.workload == Workload::Batch,
+            records_tasks: plan.workload == Workload::Jobs,
             is_kept: plan.keeps_outputs(),
             words: Mutex::default(),
         })
@@ -135,13 +138,16 @@ impl Flows {
             }
             let array = job_of(&id, "part");
             let jobs =
-                [job_of(&id, "made"), job_of(&id, "all")].into_iter().chain([1, 2, 3].map(|n| task_id(array, n)));
+                [job_of(&id, "made"), job_of(&id, "all")].into_iter().chain(tasks::NUMBERS.map(|n| task_id(array, n)));
             let (array, jobs) = (array.to_string(), jobs.map(|job| job.to_string()).collect());
             self.note(&id, Flow::Submitted { asked_ns, outputs: OUTPUTS.len(), is_kept: self.is_kept, array, jobs });
             for output in OUTPUTS {
                 while self.read(&id, word, output, false).await.is_err() {
                     sleep(RETRY_DELAY).await;
                 }
+            }
+            if self.records_tasks {
+                tasks::record(&self.context, &id, job_of(&id, "part")).await;
             }
             self.words().insert(id.clone(), word);
             if rng.random_ratio(1, REMOVED) {
