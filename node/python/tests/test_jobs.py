@@ -7,6 +7,7 @@ import pytest
 from harness import eventually
 
 import hodei
+from hodei.api._jobs import reason_text
 
 PIPELINE = """
 name = "release"
@@ -75,6 +76,26 @@ def test_a_failed_job_and_its_retry(cluster, tmp_path):
     assert (job.status, job.exit_code, failed.value.exit_code) == ("FAILED", 3, 3)
     Path("fixed").touch()
     assert job.retry().check().id != job.id
+
+
+def test_an_error_has_the_reason_as_the_node_words_it(cluster: hodei.Cluster) -> None:
+    job = cluster.run(["sleep", "1000"])
+    job.cancel()
+    with pytest.raises(hodei.JobFailed) as failed:
+        job.check()
+    assert str(failed.value).endswith(f" did not succeed: {job.info['reason']['text']}")
+
+
+@pytest.mark.parametrize(
+    ("reason", "text"),
+    [
+        ({"kind": "exited", "exit_code": 3}, "exit code 3"),
+        ({"kind": "taken_back", "cause": "drained"}, "evicted"),
+        ({"kind": "could_not_start", "message": "no such file"}, "could not start: no such file"),
+    ],
+)
+def test_the_reason_of_an_older_node_is_worded_from_its_kind(reason: dict[str, object], text: str) -> None:
+    assert reason_text(reason) == text
 
 
 def test_a_wait_times_out_and_a_job_is_cancelled(cluster):

@@ -552,9 +552,14 @@ def try_to_cancel(connection: Connection, noun: str, id: str, patience: float = 
 
 
 def reason_text(reason: Json | None) -> str:
-    """Why a job ended, as the command line says it."""
+    """Why a job ended, in the node's words."""
     if not reason:
         return "unknown reason"
+    if text := reason.get("text"):
+        return str(text)
+
+    # A node before release 0.8.0 sends no text.
     kinds = {"exited": f"exit code {reason.get('exit_code')}", "signaled": f"signal {reason.get('signal')}", "timeout": "timed out"}
+    kinds["taken_back"] = "evicted"
     text = "not started in time" if reason.get("deadline") == "start" else kinds.get(reason["kind"], reason["kind"].replace("_", " "))
     return f"{text}: {reason['message']}" if reason.get("message") else str(text)
