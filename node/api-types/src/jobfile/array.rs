@@ -58,6 +58,16 @@ pub struct Ids {
 }
 
 impl Array {
+    /// The first of the keys that specify the tasks.
+    pub(super) fn tasks_key(&self) -> Option<&'static str> {
+        let keys = [
+            ("array.entries", self.entries.is_some()),
+            ("array.ids", self.ids.is_some()),
+            ("array.count", self.count.is_some()),
+        ];
+        keys.into_iter().find(|(_, is_given)| *is_given).map(|(key, _)| key)
+    }
+
     /// # Errors
     /// The tasks are not specified in exactly one way, or there are none or too many.
     pub(super) fn check(&self) -> Result<(), JobFileError> {

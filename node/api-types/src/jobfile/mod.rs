@@ -3,38 +3,49 @@
 //! All formats have the same fields, those of [`JobFile`]. [`parse`] detects the format from the content. An error
 //! names the path of the invalid field and what was expected there, before anything is sent.
 //!
+//! Each flag of `job submit` has a key of its name. Some of those stand for another field ([`flag_keys`]), and some are
+//! only for the command line ([`local`]).
+//!
 //! The [`schema`] is generated from the same definitions. Their doc comments are the descriptions in
 //! `docs/job-schema.json`: if you change one, regenerate that file with `hodei-node job schema`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use hodei_proto::v1;
 use hodei_state::{notification::NOTIFICATIONS_LEVEL, provider::Pool, validate::InvalidField};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
 
+use self::flag_values::{ExitCodes, Pairs, Repeated, SizeWithUnit, Start, Tasks};
 use crate::convert::{from_proto::FieldError, notifications};
 
 pub mod array;
 mod constraint;
 pub mod encoding;
+pub mod env_file;
 mod files;
+pub(crate) mod flag_keys;
+pub(crate) mod flag_values;
 mod gpus;
 pub(crate) mod hidden;
 mod instant;
+mod local;
 mod notify;
 pub(crate) mod read;
 mod scalar;
 pub mod schema;
 pub(crate) mod strict_mode;
+pub(crate) mod suggest;
 pub(crate) mod unique;
 pub mod units;
 mod yaml;
 
 pub use array::{Array, Ids};
 pub use files::{Input, Output};
+pub use flag_keys::{FLAG_KEYS_LEVEL, Spelling};
 pub use gpus::Gpus;
 pub use instant::Instant;
+pub use local::{LocalKeys, parse_local};
 pub use notify::Notify;
 pub use read::{parse, parse_stored};
 pub(crate) use scalar::Texts;
@@ -74,6 +85,16 @@ impl JobFileError {
     pub(crate) fn field(field: impl Into<String>, problem: impl Into<String>) -> Self {
         Self::Field { field: field.into(), problem: problem.into() }
     }
+
+    /// Replaces the list of all known keys by the one that is similar to an unknown key, if there is one.
+    pub fn with_suggestion(self) -> Self {
+        let Self::Field { field, problem } = &self else { return self };
+        let Some((unknown, known)) = problem.split_once("`, expected one of ") else { return self };
+        let Some(typed) = unknown.strip_prefix("unknown field `") else { return self };
+
+        let hint = suggest::hint(typed, known.split('`').skip(1).step_by(2));
+        if hint.is_empty() { self } else { Self::field(field, format!("unknown field `{typed}`{hint}")) }
+    }
 }
 
 impl From<FieldError> for JobFileError {
@@ -102,9 +123,10 @@ pub struct JobFile {
     /// Whether `run` had a script whose `#!` line turns strict mode off.
     #[serde(skip)]
     loses_strict_mode: bool,
-    /// Variables that are added to the job's clean environment.
-    #[serde(default, deserialize_with = "unique::map")]
-    #[schemars(with = "BTreeMap<String, String>")]
+    /// Variables that are added to the job's clean environment: a map, or a list of `NAME=VALUE`.
+    #[serde(default, rename = "env")]
+    variables: Pairs,
+    #[serde(skip)]
     pub env: BTreeMap<String, String>,
     /// The names of the variables in `env` whose values only the job's owner may read. `["*", "!A"]` means all but A.
     #[serde(default)]
@@ -147,7 +169,10 @@ pub struct JobFile {
     /// The required result of the jobs in `depends_on`. With any other result, this job is skipped.
     #[serde(rename = "if")]
     pub run_if: Option<RunIf>,
-    /// Runs many tasks with this spec.
+    /// Runs many tasks with this spec. A string such as `1-100` is short for `{ids = …}`.
+    #[serde(rename = "array")]
+    tasks: Option<Tasks>,
+    #[serde(skip)]
     pub array: Option<Array>,
     /// Runs the job on this many workers at once. `resources` apply to each worker. Cannot be combined with `array`,
     /// `image`, `pool` or `warm`.
@@ -179,7 +204,10 @@ pub struct JobFile {
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
     pub limits: Vec<String>,
-    /// The job does not start before this time.
+    /// The job does not start before this time. `job submit` and `job run` also take a delay, such as `2h`.
+    #[serde(rename = "start_at")]
+    start: Option<Start>,
+    #[serde(skip)]
     pub start_at: Option<Instant>,
     /// The job times out if it has not started within this time of becoming eligible. With `0s`, a worker must be free
     /// at once.
@@ -218,6 +246,92 @@ pub struct JobFile {
     pub checkpoint_every: Option<Duration>,
     /// If the same key is used again with the same content, no new job is created.
     pub idempotency_key: Option<String>,
+
+    // Flag keys. Parsing moves them into the fields above.
+    /// The number of cores. Stands for `resources.cpu_cores`.
+    cpu: Option<Cores>,
+    /// Memory, such as `4GiB`. Stands for `resources.memory_mb`.
+    memory: Option<SizeWithUnit>,
+    /// Disk space, such as `10GiB`. Stands for `resources.storage_mb`.
+    storage: Option<SizeWithUnit>,
+    /// The number of GPUs, or a fraction of one. Stands for `resources.gpu`.
+    gpu: Option<Gpus>,
+    /// The worker's architecture, such as `x86_64`. Stands for `resources.architecture`.
+    architecture: Option<String>,
+    /// Conditions that the worker must meet, such as `label.zone=a`. Stands for `constraints`.
+    constraint: Option<Repeated<Constraint>>,
+    /// Conditions that the worker should meet, with weights, such as `label.zone=a:10`. Stands for `preferences`.
+    prefer: Option<Repeated<Preference>>,
+    /// Labels by which to select jobs: a map, or a list of `KEY=VALUE`. Stands for `labels`.
+    label: Option<Pairs>,
+    /// Secrets that the job is given: `NAME=VARIABLE`, or `NAME` for stdin. Stands for `secrets`.
+    secret: Option<Repeated<Secret>>,
+    /// The names of concurrency limits. Stands for `limits`.
+    limit: Option<Repeated<String>>,
+    /// The number of retries after the job itself has failed. Stands for `retry.failure`.
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
+    #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
+    retries: Option<u32>,
+    /// The same as `retries`.
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
+    #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
+    retry_failure: Option<u32>,
+    /// A failed job is retried only after these exit codes. Stands for `retry.exit_codes`.
+    retry_exit_codes: Option<ExitCodes>,
+    /// The number of retries after a timeout. Stands for `retry.timeout`.
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
+    #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
+    retry_timeout: Option<u32>,
+    /// The number of retries after infrastructure failures. Stands for `retry.infrastructure`.
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
+    #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
+    retry_infrastructure: Option<u32>,
+    /// The number of times that the job may be preempted. Stands for `retry.preemption`.
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
+    #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
+    retry_preemption: Option<u32>,
+    /// The backoff before the first retry. Stands for `retry.backoff_initial`.
+    retry_backoff: Option<Duration>,
+    /// The maximum backoff between two attempts. Stands for `retry.backoff_max`.
+    retry_backoff_max: Option<Duration>,
+    /// The maximum number of attempts, over all kinds of retries. Stands for `retry.max_attempts`.
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
+    #[schemars(with = "Option<u32>", range(min = 1), skip_serializing_if = "Option::is_none")]
+    max_attempts: Option<u32>,
+    /// Patterns for files that are kept. The job fails if one matches nothing. Stands for `outputs`.
+    output_file: Option<Repeated<String>>,
+    /// Like `output_file`, but the job also succeeds if nothing matches.
+    optional_output_file: Option<Repeated<String>>,
+    /// Patterns for files that are not kept. Stands for `exclude_outputs`.
+    exclude_output: Option<Repeated<String>>,
+    /// The maximum number of concurrent tasks. Stands for `array.max_parallel`.
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
+    #[schemars(with = "Option<u32>", range(min = 1), skip_serializing_if = "Option::is_none")]
+    max_parallel: Option<u32>,
+    /// After this many failures, the remaining tasks are cancelled. Stands for `array.max_fails`.
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
+    #[schemars(with = "Option<u32>", range(min = 1), skip_serializing_if = "Option::is_none")]
+    max_fails: Option<u32>,
+    /// Which flag keys the file has used.
+    #[serde(skip)]
+    pub spelling: Spelling,
+
+    // Local keys. `parse_local` takes them out.
+    /// Directories whose files are copied to the job, relative to the job file. Only for the command line.
+    send: Option<Repeated<PathBuf>>,
+    /// Files or directories that are copied to the job, relative to the job file. Only for the command line.
+    input_file: Option<Repeated<PathBuf>>,
+    /// Files with a line `NAME=VALUE` for each variable, relative to the job file. `env` overrides them. Only for the
+    /// command line.
+    env_file: Option<Repeated<PathBuf>>,
+    /// A file with a line for each task, relative to the job file. Only for the command line.
+    entries: Option<String>,
+    /// Runs the job in the submitter's current directory and environment. Only for `job submit` and `job run`.
+    here: Option<bool>,
+    /// Holds the job until `job release`. Only for `job submit`.
+    hold: Option<bool>,
+    /// The name or id of the pipeline that the job belongs to. Only for `job submit`.
+    pipeline: Option<String>,
 }
 
 /// `{shell: {cmd, args}}` or `{script: {interpreter, content}}`.
@@ -395,6 +509,8 @@ impl<'de> Deserialize<'de> for JobFile {
             file.loses_strict_mode = file.run.as_deref().is_some_and(strict_mode::is_lost);
             file.command = file.run.take().map(|content| Command::Script(Script { interpreter: None, content }));
         }
+
+        file.move_flag_keys();
         Ok(file)
     }
 }
@@ -406,6 +522,12 @@ impl JobFile {
     /// # Errors
     /// The first invalid field.
     pub fn check(&self) -> Result<(), JobFileError> {
+        self.spelling.check()?;
+        self.reject_local_keys()?;
+        self.check_fields().map_err(|error| self.spelling.locate(error))
+    }
+
+    fn check_fields(&self) -> Result<(), JobFileError> {
         if self.run.is_some() {
             return Err(JobFileError::field("run", "expected either run or command, not both"));
         }
@@ -413,6 +535,10 @@ impl JobFile {
             return Err(JobFileError::field("machines", "expected 1 to 64"));
         }
         if let Some(array) = &self.array {
+            let limit = ["max_parallel", "max_fails"].into_iter().find(|key| self.spelling.has(key));
+            if let Some(key) = limit.filter(|_| array.tasks_key().is_none()) {
+                return Err(JobFileError::field(key, "expected array or entries as well"));
+            }
             array.check()?;
         }
         self.check_files()?;
@@ -468,7 +594,9 @@ impl JobFile {
         let has_hints = self.warm.is_some() || self.setup_timeout.is_some();
         let has_placement = self.pool.is_some() || self.machines.is_some();
 
-        if self.notify.is_some() {
+        if self.spelling.first_key().is_some() {
+            FLAG_KEYS_LEVEL
+        } else if self.notify.is_some() {
             NOTIFICATIONS_LEVEL
         } else if matches!(self.resources.gpus(), Gpus::Fraction(_)) {
             hodei_state::gpu_fraction::GPU_FRACTION_LEVEL

@@ -245,3 +245,11 @@ fn too_many_toml_values_are_rejected_before_they_are_loaded() {
     let text = format!("limits = [{}]", "1,".repeat(1_500_000));
     assert_eq!(parse(&text).unwrap_err().to_string(), "expected at most 1,500,000 values");
 }
+
+#[test]
+fn a_similar_key_replaces_the_list_of_all_keys() {
+    let message = |text: &str| parse(text).unwrap_err().with_suggestion().to_string();
+    assert_eq!(message("env-file: a"), "env-file: unknown field `env-file`; did you mean env_file?");
+    assert_eq!(message("retry: {failures: 1}"), "retry.failures: unknown field `failures`; did you mean failure?");
+    assert!(message("zzz: 1").starts_with("zzz: unknown field `zzz`, expected one of `name`"));
+}

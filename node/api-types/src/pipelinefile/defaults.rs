@@ -6,16 +6,28 @@ use super::{
     budget::Cost,
     file::{JOB_KEYS, field_error},
 };
-use crate::jobfile::{JobFileError, strict_mode};
+use crate::jobfile::{
+    JobFileError,
+    flag_keys::{SYNONYMS, first_flag_key},
+    flag_values::Pairs,
+    read, strict_mode,
+};
 
 /// The keys of a job file that are not allowed in a pipeline's job, with their error messages.
-const FORBIDDEN_KEYS: [(&str, &str); 6] = [
+pub(super) const FORBIDDEN_KEYS: [(&str, &str); 13] = [
     ("name", "expected no name: a job's key is its name"),
     ("captured_env", "expected no such key here, because others may read a pipeline's file: use secrets"),
     ("idempotency_key", "expected no such key here: it belongs to the whole pipeline"),
     ("bundles", "expected no such key here: uploads belong to a run of the pipeline, see --send"),
     ("team", "expected no such key here: the team belongs to a run of the pipeline, see --team"),
     ("charged_team", "expected no such key here: a run of the pipeline is charged as a whole"),
+    ("send", "expected no such key here: uploads belong to a run of the pipeline, see --send"),
+    ("input_file", "expected no such key here: uploads belong to a run of the pipeline, see --input-file"),
+    ("env_file", "expected no such key here, because the cluster cannot read your files: use env, params or secrets"),
+    ("entries", "expected no such key here, because the cluster cannot read your files: use array.entries"),
+    ("here", "expected no such key here: use working_directory and env"),
+    ("hold", "expected no such key here: a job of a pipeline starts when its dependencies have ended"),
+    ("pipeline", "expected no such key here: the job belongs to the pipeline of this file"),
 ];
 
 /// The fields of a job, or of `defaults`.
@@ -31,6 +43,8 @@ pub(super) struct JobFields {
     pub matrix_cost: Cost,
     /// Whether `run` has a script whose `#!` line turns strict mode off.
     pub loses_strict_mode: bool,
+    /// Whether a key has the name or the values of a flag, such as `memory`.
+    pub has_flag_keys: bool,
 }
 
 impl JobFields {
@@ -41,17 +55,37 @@ impl JobFields {
         };
 
         let loses_strict_mode = table.get("run").and_then(Value::as_str).is_some_and(strict_mode::is_lost);
+        let has_flag_keys = first_flag_key(&table).is_some();
         let mut table = normalize(table, field)?;
+        expand_flag_values(&mut table);
+
         let keys: Map<_, _> =
             JOB_KEYS.iter().filter_map(|key| Some(((*key).to_owned(), table.remove(*key)?))).collect();
         let cost = Cost::of_entries(table.iter().chain(keys.iter().filter(|(key, _)| *key != "matrix")));
         let matrix_cost = keys.get("matrix").map(Cost::of).unwrap_or_default();
-        Ok(Self { keys, table, cost, matrix_cost, loses_strict_mode })
+        Ok(Self { keys, table, cost, matrix_cost, loses_strict_mode, has_flag_keys })
     }
 
     /// Whether the field with this path, such as `retry.failure`, is set.
     pub(super) fn has(&self, field: &str) -> bool {
         has(&self.keys, field) || has(&self.table, field)
+    }
+
+    /// The paths that this job does not inherit, because it sets the same thing by another name.
+    pub(super) fn overridden_synonyms(&self) -> impl Iterator<Item = &'static str> {
+        let pairs = SYNONYMS.into_iter().flat_map(|(key, path)| [(key, path), (path, key)]);
+        pairs.filter(|(own, other)| has(&self.table, own) && !has(&self.table, other)).map(|(_, other)| other)
+    }
+
+    /// The job's table, with the missing keys filled in from `defaults`.
+    pub(super) fn table_with(&self, defaults: &Self) -> Value {
+        let mut table = with_defaults(&self.table, &defaults.table);
+        if self.has_flag_keys || defaults.has_flag_keys {
+            for path in self.overridden_synonyms() {
+                remove(&mut table, path);
+            }
+        }
+        table
     }
 }
 
@@ -80,6 +114,35 @@ fn normalize(mut table: Map<String, Value>, field: &str) -> Result<Map<String, V
         Some(_) => return Err(field_error(format!("{field}.run"), "expected a script as a string")),
     }
     Ok(table)
+}
+
+/// Rewrites `env`, `label` and `array` as tables, so that they merge with those of `defaults` entry by entry. An invalid
+/// value stays as it is, and the job's parser reports it.
+fn expand_flag_values(table: &mut Map<String, Value>) {
+    let as_table = |value: &Value| read::from_value::<Pairs>(value.clone()).ok().map(|pairs| json!(pairs.map));
+
+    if let Some(variables) = table.get("env").filter(|value| !value.is_object()).and_then(as_table) {
+        table.insert("env".to_owned(), variables);
+    }
+    if let Some(labels) = table.get("label").filter(|_| !table.contains_key("labels")).and_then(as_table) {
+        table.remove("label");
+        table.insert("labels".to_owned(), labels);
+    }
+    if let Some(ids) = table.get_mut("array").filter(|value| value.is_string()) {
+        *ids = json!({ "ids": ids.take() });
+    }
+}
+
+/// Removes the value at a path such as `retry.failure`.
+fn remove(value: &mut Value, path: &str) {
+    let Some(table) = value.as_object_mut() else { return };
+    let Some((key, rest)) = path.split_once('.') else {
+        table.remove(path);
+        return;
+    };
+    if let Some(inner) = table.get_mut(key) {
+        remove(inner, rest);
+    }
 }
 
 /// Recursively fills in a table's missing keys. If the table sets one of `exclusive_keys`, it inherits none of the

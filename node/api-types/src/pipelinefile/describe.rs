@@ -6,18 +6,46 @@ use hodei_proto::v1::TemplateParam;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::file::Document;
-use crate::jobfile::{Dialect, JobFileError, hidden, read};
+use crate::jobfile::{Dialect, JobFileError, flag_keys, hidden, read};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileKind {
+    Job,
+    Pipeline,
+}
+
+/// The top-level keys that tell job files and pipeline files apart.
+#[derive(Deserialize)]
+struct TopLevelKeys {
+    jobs: Option<IgnoredAny>,
+    run: Option<IgnoredAny>,
+    command: Option<IgnoredAny>,
+    #[serde(flatten)]
+    _others: BTreeMap<String, IgnoredAny>,
+}
 
 /// Whether a file is meant as a pipeline file, and not as a job file.
 #[must_use]
 pub fn is_pipeline(text: &str) -> bool {
-    #[derive(Deserialize)]
-    struct TopLevelKeys {
-        jobs: Option<IgnoredAny>,
-        #[serde(flatten)]
-        _others: BTreeMap<String, IgnoredAny>,
-    }
     read::read::<TopLevelKeys>(text, "pipeline", Dialect::Current).is_ok_and(|keys| keys.jobs.is_some())
+}
+
+/// The kind of a file, for hints. `None` if the file has the keys of both kinds or of neither.
+pub fn kind(text: &str) -> Option<FileKind> {
+    let keys: TopLevelKeys = read::read(text, "pipeline", Dialect::Current).ok()?;
+    match (keys.jobs, keys.run.or(keys.command)) {
+        (Some(_), None) => Some(FileKind::Pipeline),
+        (None, Some(_)) => Some(FileKind::Job),
+        _ => None,
+    }
+}
+
+/// The path of the first key that needs [`flag_keys::FLAG_KEYS_LEVEL`], such as `jobs.build.memory`.
+pub fn first_flag_key(text: &str) -> Option<String> {
+    let Document { file, .. } = read::read(text, "pipeline", Dialect::Current).ok()?;
+    let jobs = file.jobs.iter().map(|(name, job)| (format!("jobs.{name}"), job));
+    let mut tables = [("defaults".to_owned(), &file.defaults)].into_iter().chain(jobs);
+    tables.find_map(|(path, job)| Some(format!("{path}.{}", flag_keys::first_flag_key(job.0.as_object()?)?)))
 }
 
 /// The parameters of a pipeline file, in the order of their names.
@@ -47,6 +75,13 @@ mod tests {
         assert!(is_pipeline("name: x\njobs: {a: {run: make}}\n"));
         assert!(!is_pipeline("name = \"x\"\nrun = \"make\"\n"));
         assert!(!is_pipeline("make"));
+    }
+
+    #[test]
+    fn a_file_has_a_kind_only_if_its_keys_leave_no_doubt() {
+        assert_eq!(kind(PIPELINE), Some(FileKind::Pipeline));
+        assert_eq!(kind("run: make"), Some(FileKind::Job));
+        assert_eq!([kind("name: x"), kind("run: make\njobs: 4"), kind("make")], [None; 3]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::{
     PlannedJob, RunWhen, Version,
     budget::Cost,
     condition::{self, Part},
-    defaults::{JobFields, with_defaults},
+    defaults::{FORBIDDEN_KEYS, JobFields, with_defaults},
     file::{JobKeys, field_error, scalar},
     flow::DeclaredJob,
     inputs,
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     convert::files::pattern_warnings,
-    jobfile::{Command, Ids, JobFile, JobFileError, Script, read, strict_mode},
+    jobfile::{Command, FLAG_KEYS_LEVEL, Ids, JobFile, JobFileError, Script, flag_keys, read, strict_mode},
 };
 
 type Conditions = Vec<Condition<u32>>;
@@ -39,7 +39,7 @@ const IDS_PER_VALUE: usize = 64;
 const MAX_KEY_SHOWN: usize = 128;
 
 /// The keys that a job keeps even if its `if` is false: every job needs a command, and the others link jobs together.
-const KEYS_KEPT_IF_DISABLED: [&str; 3] = ["command", "inputs", "outputs"];
+const KEYS_KEPT_IF_DISABLED: [&str; 5] = ["command", "inputs", "outputs", "output_file", "optional_output_file"];
 
 /// The result of expanding one combination of a job.
 pub(super) struct Expanded {
@@ -119,11 +119,15 @@ impl<'a> Job<'a> {
     }
 
     pub(super) fn has_outputs(&self) -> bool {
-        self.field("outputs").is_some_and(|outputs| outputs.as_array().is_none_or(|list| !list.is_empty()))
+        let mut values =
+            ["outputs", "output_file", "optional_output_file"].into_iter().filter_map(|key| self.field(key));
+        values.any(|outputs| outputs.as_array().is_none_or(|list| !list.is_empty()))
     }
 
     fn field(&self, key: &str) -> Option<&Value> {
-        self.own.table.get(key).or_else(|| self.defaults.table.get(key)).filter(|value| !value.is_null())
+        let is_overridden = || self.own.overridden_synonyms().any(|path| path == key);
+        let inherited = || self.defaults.table.get(key).filter(|_| !is_overridden());
+        self.own.table.get(key).or_else(inherited).filter(|value| !value.is_null())
     }
 
     fn keys(&self) -> Result<JobKeys, JobFileError> {
@@ -161,7 +165,8 @@ impl<'a> Job<'a> {
         };
         let file = self.job_file(table, &combination.name).map_err(|error| self.locate(error))?;
         self.check_strict_mode(&file);
-        let level = file.feature_level();
+        let has_flag_keys = self.own.has_flag_keys || self.defaults.has_flag_keys;
+        let level = file.feature_level().max(if has_flag_keys { FLAG_KEYS_LEVEL } else { 1 });
         let mut spec = file.into_spec();
 
         // Inputs imply dependencies.
@@ -213,7 +218,7 @@ impl<'a> Job<'a> {
 
     /// Builds the job's table in the form of a job file: merges in the defaults, and substitutes `${…}` references.
     fn resolve_table(&self, resolver: &mut ReferenceResolver<'_>, is_disabled: bool) -> Result<Value, JobFileError> {
-        let mut table = with_defaults(&self.own.table, &self.defaults.table);
+        let mut table = self.own.table_with(self.defaults);
         self.check_script(&table, resolver.names)?;
         let unresolved = is_disabled.then(|| table.clone());
         resolver.fill(&mut table, &String::new, FieldKind::Job).map_err(|error| self.locate(error))?;
@@ -224,6 +229,10 @@ impl<'a> Job<'a> {
             && let Some(table) = table.as_object_mut()
         {
             table.retain(|key, value| KEYS_KEPT_IF_DISABLED.contains(&key.as_str()) || unresolved[key] == *value);
+            if !table.contains_key("array") {
+                table.remove("max_parallel");
+                table.remove("max_fails");
+            }
         }
 
         // A reference expands to a string, but these fields must be booleans.
@@ -369,9 +378,12 @@ impl<'a> Job<'a> {
         if problem.starts_with("unknown field") && !field.contains('.') {
             // The message lists the keys of a job file. Change the list to the keys of a pipeline's job.
             problem = problem.replace("`name`, ", "`matrix`, `allow_failure`, `undoes`, ");
-            problem = problem.replace(", `idempotency_key`", "").replace(", `bundles`", "").replace(", `team`", "");
-            problem = problem.replace(", `captured_env`", "").replace(", `charged_team`", "");
+            for (key, _) in FORBIDDEN_KEYS {
+                problem = problem.replace(&format!(", `{key}`"), "");
+            }
         }
+
+        let field = flag_keys::path_as_written(field, |key| self.field(key).is_some());
         JobFileError::Field { field: self.path(&field), problem }
     }
 

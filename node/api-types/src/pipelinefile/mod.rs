@@ -36,7 +36,7 @@ use self::{
     scope::{JobIndex, Scope},
     version::Diagnostics,
 };
-use crate::jobfile::{Dialect, JobFileError, Notify, hidden, read, unique::Tree};
+use crate::jobfile::{Dialect, JobFileError, Notify, hidden, read, suggest, unique::Tree};
 
 mod budget;
 mod condition;
@@ -60,13 +60,12 @@ mod run;
 mod schema;
 mod scope;
 mod submit;
-mod suggest;
 #[cfg(test)]
 mod tests;
 mod undo;
 mod version;
 
-pub use describe::{is_pipeline, params};
+pub use describe::{FileKind, first_flag_key, is_pipeline, kind, params};
 pub use references::fill_values;
 pub use repair::{KeptWork, Repair};
 pub use run::{Run, add_env};

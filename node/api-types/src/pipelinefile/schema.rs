@@ -5,7 +5,10 @@ use std::{borrow::Cow, mem};
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings, json_schema};
 use serde_json::{Map, Value, json};
 
-use super::file::{File, JobKeys};
+use super::{
+    defaults::FORBIDDEN_KEYS,
+    file::{File, JobKeys},
+};
 use crate::jobfile::{JobFile, schema::pretty_print};
 
 /// The definitions that are not part of a job, and so cannot contain references.
@@ -64,12 +67,9 @@ impl JsonSchema for Job {
         let pipeline_keys = keys.get_mut("properties").and_then(Value::as_object_mut).map(mem::take);
 
         if let Some(properties) = job.get_mut("properties").and_then(Value::as_object_mut) {
-            properties.remove("name");
-            properties.remove("idempotency_key");
-            properties.remove("captured_env");
-            properties.remove("bundles");
-            properties.remove("team");
-            properties.remove("charged_team");
+            for (key, _) in FORBIDDEN_KEYS {
+                properties.remove(key);
+            }
             properties.extend(pipeline_keys.into_iter().flatten());
         }
 

@@ -1,4 +1,5 @@
 mod files;
+mod flag_keys;
 mod matrices;
 mod versions;
 

@@ -18,21 +18,35 @@ const VALUE_BYTES: usize = 80;
 const MAP_BYTES: usize = 640;
 
 /// The keys of a job below which all scalars are strings.
-const STRING_KEYS: [&str; 16] = [
+const STRING_KEYS: [&str; 30] = [
+    "architecture",
     "command",
+    "constraint",
     "constraints",
     "depends_on",
     "description",
+    "entries",
     "env",
+    "env_file",
+    "exclude_output",
     "idempotency_key",
     "image",
+    "input_file",
+    "label",
     "labels",
+    "limit",
     "limits",
     "matrix",
     "name",
+    "optional_output_file",
+    "output_file",
+    "pipeline",
+    "prefer",
     "queue",
     "run",
+    "secret",
     "secrets",
+    "send",
     "user",
     "working_directory",
 ];

@@ -5,7 +5,7 @@ const MAX_LENGTH: usize = 128;
 const MAX_NAMES: usize = 5_000;
 
 /// A suffix for an error message, such as `; did you mean build?`. It is empty if no name is similar.
-pub(super) fn hint<'a>(typed: &str, names: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn hint<'a>(typed: &str, names: impl IntoIterator<Item = &'a str>) -> String {
     if typed.len() > MAX_LENGTH {
         return String::new();
     }
