@@ -127,6 +127,25 @@ fn is_connected(process: &Proc, node: SocketAddr) -> bool {
     connections.any(|fields| fields[2..4] == [&*remote, ESTABLISHED])
 }
 
+/// Starts a command that knows the last two nodes, and returns once it `has_begun` at the last one.
+async fn spawn_at_last_node(cluster: &Cluster, name: &str, args: &[&str], has_begun: impl Fn(&Proc) -> bool) -> Proc {
+    let servers = [2, 1].map(|node| cluster.nodes[node].address.to_string());
+    for _ in 0..10 {
+        let mut command = cluster.cli().at(servers.clone()).spawn(name, args);
+        wait::until_true("the command has begun", WAIT_TIMEOUT, || async { has_begun(&command) }).await;
+        if is_connected(&command, cluster.nodes[2].address) {
+            return command;
+        }
+        // On a busy machine the other node may accept a connection first.
+        command.kill();
+    }
+    panic!("{name} never begins at the node that will be cut off");
+}
+
+fn has_output(command: &Proc) -> bool {
+    !command.stdout().is_empty()
+}
+
 /// Cuts the last node, which a client reads from, off from the gateway, and with `is_alone` from the other node as
 /// well. The client still reaches all nodes. It must continue to read at another node within `within` seconds.
 async fn read_at_one_cut_off(leader: usize, is_alone: bool, within: f64) {
@@ -136,19 +155,7 @@ async fn read_at_one_cut_off(leader: usize, is_alone: bool, within: f64) {
     cluster.lead(leader).await;
     cluster.agent_at(Some(&near), &[0], &[]).await;
     let job = Job::start(&cluster, "read", LONG_LEASE).await;
-    let servers = [2, 1].map(|node| cluster.nodes[node].address.to_string());
-    let mut tries = 0;
-    let mut reader = loop {
-        let mut reader = cluster.cli().at(servers.clone()).spawn("reader", &["job", "logs", "-f", &job.id]);
-        wait::until_true("it reads", WAIT_TIMEOUT, || async { !reader.stdout().is_empty() }).await;
-        if is_connected(&reader, cluster.nodes[2].address) {
-            break reader;
-        }
-        // On a busy machine the other node may accept a connection first.
-        reader.kill();
-        tries += 1;
-        assert!(tries < 10, "the reader never begins at the node that will be cut off");
-    };
+    let mut reader = spawn_at_last_node(&cluster, "reader", &["job", "logs", "-f", &job.id], has_output).await;
 
     // The node that cannot serve the reader is the first to accept its connections.
     let slow = Link { delay: Duration::from_millis(150), ..Link::GOOD };
@@ -187,4 +194,35 @@ async fn a_reader_at_a_leader_that_is_cut_off_continues_at_another_node() {
 #[ignore = "needs root"]
 async fn a_reader_continues_at_another_node_if_its_node_cannot_reach_the_gateway() {
     read_at_one_cut_off(1, false, 30.0).await;
+}
+
+/// The last node no longer hears the others, or they no longer hear it. Its clients still learn that their job ends.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn idle_streams_continue_at_another_node_if_a_link_fails_in_one_direction() {
+    for is_deaf in [true, false] {
+        let mut net = Net::new();
+        let [near, other, far] = [net.host(), net.host(), net.host()];
+        let mut cluster = Cluster::start_at(&[near.clone(), other.clone(), far.clone()]).await;
+        cluster.lead(0).await;
+        cluster.agent_at(Some(&near), &[0], &[]).await;
+        let job = Job::start(&cluster, "watched", LONG_LEASE).await;
+
+        let has_connection = |command: &Proc| cluster.nodes.iter().any(|node| is_connected(command, node.address));
+        let mut waiter = spawn_at_last_node(&cluster, "wait", &["job", "wait", &job.id], has_connection).await;
+        let events = spawn_at_last_node(&cluster, "events", &["events", "-f", "--job", &job.id], has_output).await;
+        let mut explainer =
+            spawn_at_last_node(&cluster, "explain", &["job", "explain", "-f", &job.id], has_output).await;
+
+        for peer in [&near, &other] {
+            let (from, to) = if is_deaf { (peer, &far) } else { (&far, peer) };
+            net.cut_way(from, to);
+        }
+        job.open_gate(1);
+
+        assert!(waiter.exit(WAIT_TIMEOUT).await.success());
+        assert!(explainer.exit(WAIT_TIMEOUT).await.success());
+        let ends = || events.stdout_text().matches("job_ended").count();
+        wait::until_true("the job's end is shown once", WAIT_TIMEOUT, || async { ends() == 1 }).await;
+    }
 }

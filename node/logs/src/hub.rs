@@ -25,7 +25,7 @@ use super::{
     file::{LogFile, Progress, blocking},
     frame::LogKey,
     ledger::Ledger,
-    quorum::{self, QuorumLoss},
+    quorum::QuorumLoss,
     space::{self, Space, Usage},
     store::{PACK_FILES_LEVEL, Store},
     verdict::may_still_arrive,
@@ -142,9 +142,7 @@ impl Hub {
             background,
         };
 
-        let hub = Self { inner: Arc::new(inner) };
-        hub.spawn_until_stop(quorum::monitor_quorum(hub.inner.ledger.clone(), hub.quorum_loss().clone()));
-        Ok(hub)
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     #[must_use]
@@ -251,7 +249,8 @@ impl Hub {
         blocking(move || store.discard(key)).await
     }
 
-    pub(super) fn quorum_loss(&self) -> &QuorumLoss {
+    /// Since when this node has lacked a majority. The server keeps this up to date.
+    pub fn quorum_loss(&self) -> &QuorumLoss {
         &self.inner.quorum_loss
     }
 

@@ -38,7 +38,7 @@ pub mod merge;
 pub mod output;
 mod pack_files;
 pub mod pull;
-mod quorum;
+pub mod quorum;
 mod remote_range;
 pub mod source;
 pub mod space;

@@ -8,6 +8,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::{StreamExt as _, stream};
+use hodei_server::ports::drain::SSE_KEEPALIVE;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
@@ -58,7 +59,7 @@ pub fn response(source: impl Source) -> Response {
     // Start with an empty SSE comment, so that the response's headers are sent before the first event.
     let mut has_started = false;
     let chunks = stream::poll_fn(move |cx| {
-        let comment = Some(Bytes::from_static(b":\n\n"));
+        let comment = Some(Bytes::from_static(SSE_KEEPALIVE));
         if !has_started {
             has_started = true;
             return Poll::Ready(comment);

@@ -126,9 +126,9 @@ async fn a_gateway_that_has_less_is_left_once_the_attempt_has_ended() {
 #[tokio::test]
 async fn a_node_without_a_majority_sends_its_readers_elsewhere_once_nothing_comes() {
     for is_gateway in [false, true] {
-        let (nodes, [gateway, other], attempt) = with_a_line_on_node_1().await;
+        let (_nodes, [gateway, other], attempt) = with_a_line_on_node_1().await;
         let reading = if is_gateway { &gateway } else { &other };
-        nodes.replica.is_alone.store(true, Ordering::Relaxed);
+        reading.quorum_loss().send_replace(Some(Instant::now()));
         // The paused clock stands still while a blocking task runs, so the disk takes no time.
         tokio::time::pause();
         let (release, held) = std::sync::mpsc::channel::<()>();
@@ -150,11 +150,11 @@ async fn a_node_without_a_majority_sends_its_readers_elsewhere_once_nothing_come
         assert!((patience - 500..patience + 2_000).contains(&after), "after {after} ms");
 
         // One that waits for the job's next attempt, too; not one that only wants what there is.
-        nodes.replica.is_alone.store(false, Ordering::Relaxed);
+        reading.quorum_loss().send_replace(None);
         let request = v1::SubscribeLogsRequest { attempt: 2, follow: true, ..Default::default() };
         let mut waiting = Reader::open(reading, &request);
         assert!(timeout(Duration::from_secs(60), waiting.events.recv()).await.is_err(), "there is a majority");
-        nodes.replica.is_alone.store(true, Ordering::Relaxed);
+        reading.quorum_loss().send_replace(Some(Instant::now()));
         assert_eq!(waiting.events.recv().await.unwrap().unwrap_err().code(), tonic::Code::Unavailable);
         tokio::time::resume();
         let mut once = Reader::open(reading, &v1::SubscribeLogsRequest::default());

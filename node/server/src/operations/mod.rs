@@ -26,6 +26,9 @@ pub struct Operation {
     /// The operation in words, for the error message "role user may not …". Set for each operation that only
     /// administrators may call.
     pub action: Option<&'static str>,
+    /// Whether a user's idle response stream ends when this node has no quorum, so that the client resumes on another
+    /// node. True unless the table marks an exception.
+    pub ends_without_quorum: bool,
     routes: &'static [Route],
 }
 
@@ -95,6 +98,10 @@ pub struct Route {
 /// and then ends by itself.
 #[derive(Clone, Copy, Debug)]
 pub struct DrainsOnShutdown;
+
+/// Marks a response to a user whose operation [ends without a quorum](Operation::ends_without_quorum).
+#[derive(Clone, Copy, Debug)]
+pub struct EndsWithoutQuorum;
 
 pub fn rpcs() -> impl Iterator<Item = (&'static str, &'static Operation)> {
     OPERATIONS.iter().filter_map(|operation| Some((operation.rpc?, operation)))
@@ -169,6 +176,17 @@ fn matches_route(route: &str, path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_listed_streams_of_users_stay_open_without_a_quorum() {
+        let exceptions = rpcs().filter(|(_, operation)| !operation.ends_without_quorum);
+        let methods: Vec<_> = exceptions.filter_map(|(rpc, _)| rpc.rsplit('/').next()).collect();
+        assert_eq!(
+            methods.join(" "),
+            "QueueJobs SubscribeLogs GetLogs Upload ListBundles ListFiles ReadBundles StreamMetrics Open Watch \
+             ServerReflectionInfo ServerReflectionInfo"
+        );
+    }
 
     #[test]
     fn a_path_has_one_answer() {

@@ -86,7 +86,7 @@ pub const OPERATIONS: &[Operation] = &[
     read("/hodei.v1.SchedulerService/GetSchedulerConfig", USERS, Public).at(&[route("GET", "/scheduler")]),
     write("/hodei.v1.SchedulerService/ConfigureScheduler", ADMINS).to("configure the scheduler").at(&[route("PATCH", "/scheduler")]),
     write("/hodei.v1.JobExecutionService/QueueJob", USERS),
-    write("/hodei.v1.JobExecutionService/QueueJobs", USERS),
+    write("/hodei.v1.JobExecutionService/QueueJobs", USERS).outlasts_quorum(),
     write("/hodei.v1.JobExecutionService/SubmitJob", USERS),
     write("/hodei.v1.JobExecutionService/SetPriority", USERS).at(&[route("POST", "/jobs/{id}/priority")]),
     write("/hodei.v1.JobExecutionService/UpdateJob", USERS).at(&[route("PATCH", "/jobs/{id}")]),
@@ -130,27 +130,27 @@ pub const OPERATIONS: &[Operation] = &[
     read("/hodei.v1.TemplateService/ListTemplates", USERS, Public).at(&[route("GET", "/templates")]),
     read("/hodei.v1.TemplateService/GetTemplate", USERS, Content).at(&[route("GET", "/templates/{name}")]),
     write("/hodei.v1.TemplateService/RemoveTemplate", USERS).at(&[route("DELETE", "/templates/{name}")]),
-    read("/hodei.v1.LogStreamService/SubscribeLogs", USERS, Content)
+    read("/hodei.v1.LogStreamService/SubscribeLogs", USERS, Content).outlasts_quorum()
         .at(&[short("GET", "/executions/{id}/logs/stream"), route("GET", "/jobs/{id}/logs/stream")]),
     read("/hodei.v1.LogStreamService/MergeLogs", USERS, Content).at(&[route("GET", "/logs")]),
-    read("/hodei.v1.LogStreamService/GetLogs", USERS, Content).at(&[
+    read("/hodei.v1.LogStreamService/GetLogs", USERS, Content).outlasts_quorum().at(&[
         short("GET", "/executions/{id}/logs"),
         route("GET", "/executions/{id}/logs/lines"),
         route("GET", "/executions/{id}/logs/search"),
         route("GET", "/executions/{id}/logs/numbers"),
         route("POST", "/executions/{id}/logs/download"),
     ]),
-    write("/hodei.v1.FileService/Upload", AGENTS_AND_USERS).at(&[route("POST", "/bundles")]),
+    write("/hodei.v1.FileService/Upload", AGENTS_AND_USERS).outlasts_quorum().at(&[route("POST", "/bundles")]),
     internal("/hodei.v1.FileService/SaveCheckpoint", AGENTS),
-    read("/hodei.v1.FileService/ListBundles", AGENTS_AND_USERS, Content),
-    read("/hodei.v1.FileService/ListFiles", USERS, Content).at(&[route("GET", "/jobs/{id}/files"), route("GET", "/pipelines/{id}/files")]),
-    read("/hodei.v1.FileService/ReadBundles", AGENTS_AND_USERS, Content).at(&[
+    read("/hodei.v1.FileService/ListBundles", AGENTS_AND_USERS, Content).outlasts_quorum(),
+    read("/hodei.v1.FileService/ListFiles", USERS, Content).outlasts_quorum().at(&[route("GET", "/jobs/{id}/files"), route("GET", "/pipelines/{id}/files")]),
+    read("/hodei.v1.FileService/ReadBundles", AGENTS_AND_USERS, Content).outlasts_quorum().at(&[
         route("GET", "/jobs/{id}/files/download"),
         route("POST", "/jobs/{id}/files/download"),
         route("GET", "/pipelines/{id}/files/download"),
         route("POST", "/pipelines/{id}/files/download"),
     ]),
-    read("/hodei.v1.MetricsService/StreamMetrics", USERS, Public).at(&[route("GET", "/metrics/stream")]),
+    read("/hodei.v1.MetricsService/StreamMetrics", USERS, Public).outlasts_quorum().at(&[route("GET", "/metrics/stream")]),
     read("/hodei.v1.MetricsService/GetAggregatedMetrics", USERS, Public).at(&[route("GET", "/metrics/aggregated")]),
     read("/hodei.v1.MetricsService/GetTimeSeriesMetrics", USERS, Public).at(&[route("GET", "/metrics/series")]),
     internal("/hodei.v1.WorkerAgentService/Register", AGENTS),
@@ -190,18 +190,26 @@ pub const OPERATIONS: &[Operation] = &[
     internal("/hodei.v1.PeerService/MetricParts", Peers),
     internal("/hodei.v1.PeerService/InspectProvider", Peers),
     internal("/hodei.v1.PeerService/QueryEngine", Peers),
-    write("/hodei.v1.TerminalService/Open", USERS),
+    write("/hodei.v1.TerminalService/Open", USERS).outlasts_quorum(),
     internal("/hodei.v1.TerminalService/AttachToRound", AGENTS),
     read("/grpc.health.v1.Health/Check", ALL, Public),
-    read("/grpc.health.v1.Health/Watch", ALL, Public),
-    read("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", USERS, Public),
-    read("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", USERS, Public),
+    read("/grpc.health.v1.Health/Watch", ALL, Public).outlasts_quorum(),
+    read("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", USERS, Public).outlasts_quorum(),
+    read("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", USERS, Public).outlasts_quorum(),
     Operation { rpc: None, ..read("", USERS, Public) }
         .at(&[route("POST", "/jobs/check"), route("POST", "/pipelines/check"), short("GET", "/metrics"), route("GET", "/openapi.json")]),
 ];
 
 const fn read(rpc: &'static str, access: Access, disclosure: Disclosure) -> Operation {
-    Operation { rpc: Some(rpc), access, disclosure, is_audited: false, action: None, routes: &[] }
+    Operation {
+        rpc: Some(rpc),
+        access,
+        disclosure,
+        is_audited: false,
+        action: None,
+        ends_without_quorum: true,
+        routes: &[],
+    }
 }
 
 /// An operation with which a user changes something. Each call is written to the audit log.
@@ -226,6 +234,12 @@ const fn short(method: &'static str, path: &'static str) -> Route {
 impl Operation {
     const fn to(self, action: &'static str) -> Self {
         Self { action: Some(action), ..self }
+    }
+
+    /// Keeps an idle stream open without a quorum. This is for streams that have their own timer (a job's log,
+    /// submissions, uploads), that cannot resume (terminals), or that need no quorum (downloads, metrics, health).
+    const fn outlasts_quorum(self) -> Self {
+        Self { ends_without_quorum: false, ..self }
     }
 
     const fn at(self, routes: &'static [Route]) -> Self {

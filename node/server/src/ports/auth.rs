@@ -45,7 +45,7 @@ use crate::{
     api::{AccessCheck, deadline, notes},
     audit::{Actor, Endpoint, Log},
     error,
-    operations::{self, Disclosure, Operation},
+    operations::{self, Disclosure, EndsWithoutQuorum, Operation},
     pki::verify::Chain,
 };
 
@@ -149,13 +149,16 @@ struct AuthorizedCaller {
     /// [`Registry::view_losses`] at the start of the request. If that counter grows, the caller has lost read access,
     /// and the response stream is ended. `None` if the response does not depend on read access.
     view_losses: Option<u64>,
+    /// See [`Operation::ends_without_quorum`].
+    ends_without_quorum: bool,
 }
 
 impl AuthorizedCaller {
     fn for_operation(self, registry: &impl Registry, operation: &Operation) -> Self {
         let is_filtered =
             operation.disclosure == Disclosure::Content && self.scope.is_some_and(|scope| scope < Scope::Admin);
-        Self { view_losses: is_filtered.then(|| registry.view_losses(self.peer.caller)), ..self }
+        let view_losses = is_filtered.then(|| registry.view_losses(self.peer.caller));
+        Self { view_losses, ends_without_quorum: operation.ends_without_quorum, ..self }
     }
 }
 
@@ -352,6 +355,9 @@ where
         }
     }
 
+    if allowed.ends_without_quorum {
+        response.extensions_mut().insert(EndsWithoutQuorum);
+    }
     Ok(drain::end_when(wait_for_revocation(registry, allowed), response))
 }
 
@@ -444,6 +450,7 @@ async fn authorize_http<R: Registry>(
         scope: Some(scope),
         trust_basis: None,
         view_losses: None,
+        ends_without_quorum: false,
     };
     Ok(Some(allowed.for_operation(registry, operation)))
 }

@@ -362,7 +362,10 @@ impl App {
         let rpcs = grpc::routes(&services, &self.handle, unready.clone()).into_axum_router();
         let routes = Routes::from(rpcs.merge(api).merge(ports::agents::routes(self.handle.clone(), agents))).prepare();
         let stop = self.stop.clone();
-        let drain_layer = MapResponseLayer::new(move |response| drain::end_on_stop(&stop, response));
+        let quorum = self.watch_quorum(&mut tasks);
+        let drain_layer = MapResponseLayer::new(move |response| {
+            drain::end_on_stop(&stop, drain::end_without_quorum(&quorum, response))
+        });
         let registry = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.ca_tracker.clone());
 
         let (log, lines) = audit::Log::new();
@@ -396,6 +399,24 @@ impl App {
             tasks.spawn(name, async move { serving.await.map_err(|error| error.to_string()) });
         }
         Ok(tasks)
+    }
+
+    /// Starts the task that checks the quorum for all idle streams.
+    fn watch_quorum(&self, tasks: &mut Tasks) -> drain::QuorumWatch {
+        let handle = self.handle.clone();
+        let loss = self.work.peer.hub.quorum_loss().clone();
+        let quorum = drain::QuorumWatch { loss, slack: Arc::new(move || handle.slack()) };
+
+        let handle = self.handle.clone();
+        let monitor = quorum.clone().monitor(move |deadline| {
+            let handle = handle.clone();
+            async move { handle.read(deadline).await.is_ok() }
+        });
+        let stop = self.stop.clone();
+        tasks.run("quorum monitor", async move {
+            stop.run_until_cancelled(monitor).await;
+        });
+        quorum
     }
 
     fn spawn_loops(&self, tasks: &mut Tasks, inbox: Inbox, hellos: mpsc::Receiver<hodei_state::command::NodeHello>) {

@@ -120,7 +120,15 @@ pub(super) async fn authorize_certificate<R: Registry>(
 
     let dates = Some(certified.dates);
     let scope = Scope::widest(caller);
-    Ok(Some(AuthorizedCaller { peer, key: None, dates, scope, trust_basis, view_losses: None }))
+    Ok(Some(AuthorizedCaller {
+        peer,
+        key: None,
+        dates,
+        scope,
+        trust_basis,
+        view_losses: None,
+        ends_without_quorum: false,
+    }))
 }
 
 /// Rejects a user's replaced key. This needs its own check, because the CA still vouches for the old certificate.

@@ -379,6 +379,7 @@ fn an_open_stream_takes_nothing_more_from_who_may_nothing_more() {
             scope: Scope::widest(user),
             trust_basis: None,
             view_losses: None,
+            ends_without_quorum: false,
         };
         check_still_allowed(&known, allowed).map_err(|status| error::detail(&status).unwrap().code)
     };
