@@ -9,13 +9,16 @@ use crate::{
     simulated::{SeededEntropy, SimFs, Unsynced},
     support::{
         Model, Workload, append,
-        sim::{Overlap, open, run},
+        sim::{DIR, Overlap, open, run},
         split, states, vote,
     },
 };
 use hodei_raft::{
     os::Entropy,
-    wal::{EntryId, Lsn, Record, recover::OpenedLog},
+    wal::{
+        EntryId, Lsn, Options, Record,
+        recover::{self, OpenedLog},
+    },
 };
 
 /// Opens a disk after a crash and compares it with the model.
@@ -173,4 +176,17 @@ fn random_workloads_survive_repeated_crashes() {
         }
     }
     println!("random lives: {lives}, records: {records}, rewritten above the mark: {rewritten}, acknowledged lost: 0");
+}
+
+#[test]
+fn opening_a_log_syncs_no_more_often_for_a_larger_segment() {
+    let steps = |megabytes: u64| {
+        let fs = SimFs::default();
+        let options = Options { segment_bytes: megabytes << 20, ..Options::default() };
+        recover::open(&fs, DIR.as_ref(), &options, &SeededEntropy::new(1)).unwrap();
+        fs.steps()
+    };
+
+    // Each write and each sync is a step, and each further megabyte takes one write.
+    assert_eq!(steps(4) - steps(1), 3);
 }

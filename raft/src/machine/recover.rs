@@ -58,10 +58,12 @@ where
     let opened = blocking({
         let db = db.clone();
         move || {
-            files::create_dir(&payload_dir)?;
-            files::remove_temporary(&payload_dir)?;
             let snapshots = Snapshots::open(&snapshot_dir)?;
             let sled = options.sled_cache.map(|cache| SledStore::open(&db, cache)).transpose()?;
+
+            // This comes last, because its sync of the parent also makes the other two directories durable.
+            files::create_dir(&payload_dir)?;
+            files::remove_temporary(&payload_dir)?;
             let requirements = Requirements { cluster: options.cluster, payloads: payloads.present()?, payload_dir };
             io::Result::Ok((snapshots, sled, payloads, requirements))
         }

@@ -57,7 +57,7 @@ pub(crate) struct SledStore {
 
 impl SledStore {
     /// Opens the store. Also returns its state, if any, with the bytes of log applied since the last snapshot. A store
-    /// that may be damaged is replaced by an empty one.
+    /// that may be damaged is replaced by an empty one. The caller must sync the parent of `dir`.
     pub(crate) fn open(dir: &Path, cache: u64) -> io::Result<(Self, Option<(ReplicatedState, u64)>)> {
         wait_until_closed(dir)?;
         let error = match Self::try_open(dir, cache) {
@@ -91,7 +91,7 @@ impl SledStore {
     }
 
     fn try_open(dir: &Path, cache: u64) -> io::Result<Self> {
-        files::create_dir(dir)?;
+        std::fs::create_dir_all(dir)?;
         let db = sled::Config::new()
             .path(dir)
             .cache_capacity(cache)

@@ -13,7 +13,7 @@ use super::{
     index::{Index, IndexEntry, RecordPosition},
     mark::{self, Mark, MarkFile, Tail},
     record::{self, RawRecord, Record},
-    segment::{self, FIRST_RECORD, LiveSegment, LoadedSegment, Scan, Segment},
+    segment::{self, FIRST_RECORD, LiveSegment, LoadedSegment, Scan, Segment, ZeroSync},
     summary::LogSummary,
 };
 use crate::os::{Entropy, File, Fs};
@@ -183,7 +183,9 @@ impl<F: Fs> Opener<'_, F> {
 
     fn rewrite(&self, base: &LogSummary, records: &[u8]) -> Result<Segment<F::File>, Failure> {
         let size = self.options.segment_bytes;
-        let prepared = segment::prepare(self.fs, self.dir, self.entropy, size, records.len() as u64)?;
+        let record_bytes = records.len() as u64;
+        let prepared =
+            segment::create_zeroed(self.fs, self.dir, self.entropy, size, record_bytes, ZeroSync::OnInstall)?;
 
         // The new file has a different salt, so each record needs a new CRC.
         let mut copy = records.to_vec();

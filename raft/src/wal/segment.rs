@@ -129,6 +129,26 @@ pub fn prepare<D: Fs>(
     segment_bytes: u64,
     record_bytes: u64,
 ) -> Result<PreparedSegment<D::File>, Failure> {
+    create_zeroed(fs, dir, entropy, segment_bytes, record_bytes, ZeroSync::EachChunk)
+}
+
+/// When the zeros of a new segment become durable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ZeroSync {
+    /// After each [`FILL_BYTES`], so that the running log is not stalled.
+    EachChunk,
+    /// With the header, in [`PreparedSegment::install`]. This suits a log that is being opened and has no other writes.
+    OnInstall,
+}
+
+pub(super) fn create_zeroed<D: Fs>(
+    fs: &D,
+    dir: &Path,
+    entropy: &dyn Entropy,
+    segment_bytes: u64,
+    record_bytes: u64,
+    sync: ZeroSync,
+) -> Result<PreparedSegment<D::File>, Failure> {
     // The name must be unique, because the previous segment may still have its temporary name.
     let path = dir.join(format!("{:016x}.tmp", entropy.next_u64()));
     let size = segment_bytes.max(FIRST_RECORD as u64 + record_bytes);
@@ -143,7 +163,9 @@ pub fn prepare<D: Fs>(
             let _ = fs.remove(&path);
             return Err(Failure::write("fill a segment with zeros")(error));
         }
-        file.sync_data().map_err(Failure::sync("fdatasync of a new segment"))?;
+        if sync == ZeroSync::EachChunk {
+            file.sync_data().map_err(Failure::sync("fdatasync of a new segment"))?;
+        }
         at += len;
     }
     Ok(PreparedSegment { file, path, size, salt: entropy.next_u64() as u32 })

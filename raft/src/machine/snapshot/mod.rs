@@ -87,9 +87,11 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Finds the newest snapshot with an intact header. Removes half-written files and skips damaged ones.
+    /// Finds the newest snapshot with an intact header. Removes half-written files and skips damaged ones. The caller
+    /// must sync the parent of `dir`.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
-        files::create_dir(dir)?;
+        fs::create_dir_all(dir)?;
+        files::sync_dir(dir)?;
         files::remove_temporary(dir)?;
 
         let mut snapshots: Vec<(SnapshotMetaOf<TypeConfig>, SnapshotFile)> = Vec::new();
