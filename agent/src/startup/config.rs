@@ -5,21 +5,20 @@ use std::{
     ffi::OsStr,
     fs::File,
     io::{self, Read as _},
-    net::{Ipv6Addr, SocketAddr},
+    net::Ipv6Addr,
     path::PathBuf,
     process,
     time::Duration,
 };
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, error::ErrorKind};
+use hodei_common::address;
 
 use crate::{
     host::{error::BAD_INPUT, gpu},
     process::account::Accounts,
 };
 
-/// The port that is used if a server address has none.
-const DEFAULT_PORT: u16 = 50051;
 /// A second variable in which providers pass the worker id. Unlike `HODEI_WORKER_ID` it configures nothing, so users do
 /// not set it, and it identifies a provisioned agent.
 const PROVIDER_ID_VARIABLE: &str = "WORKER_ID";
@@ -109,8 +108,11 @@ impl Config {
         let matches = command.try_get_matches().unwrap_or_else(|error| exit(&error));
         let mut config = Self::from_arg_matches(&matches).unwrap_or_else(|error| exit(&error));
 
-        let is_default = matches.value_source("data_dir") == Some(clap::parser::ValueSource::DefaultValue);
-        if is_default && !nix::unistd::geteuid().is_root() {
+        let is_default = |name: &str| matches.value_source(name) == Some(clap::parser::ValueSource::DefaultValue);
+        if is_default("server") {
+            config.server.extend(address::from_environment());
+        }
+        if is_default("data_dir") && !nix::unistd::geteuid().is_root() {
             config.data_dir = hodei_common::machine_dir::claim(&config.data_dir);
         }
         config
@@ -201,24 +203,16 @@ fn user_data_dir(home: Option<PathBuf>, data: Option<PathBuf>) -> PathBuf {
 /// Validates a server address and adds the default port if it has none. An empty string is accepted unchanged.
 fn server(text: &str) -> Result<String, String> {
     let text = text.trim();
-    if text.is_empty() || text.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
-        return Ok(text.to_owned());
+    if text.is_empty() {
+        return Ok(String::new());
+    }
+    if text.parse::<Ipv6Addr>().is_ok() {
+        return Ok(format!("[{text}]:{}", address::DEFAULT_PORT));
     }
 
-    let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-    if inside.parse::<Ipv6Addr>().is_ok() {
-        return Ok(format!("[{inside}]:{DEFAULT_PORT}"));
-    }
-
-    let (host, port) = text.split_once(':').unwrap_or((text, ""));
-    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    let is_valid_host = (1..=253).contains(&host.len()) && host.bytes().all(is_host_byte);
-    let port = if text == host { Some(DEFAULT_PORT) } else { port.parse().ok() };
-    if is_valid_host && let Some(port @ 1..) = port {
-        return Ok(format!("{host}:{port}"));
-    }
-
-    Err("expected host, host:port or [IPv6]:port, with a port from 1 to 65535 and without a scheme".to_owned())
+    let expected =
+        "expected host, host:port or [IPv6]:port, with a port from 1 to 65535; http:// or https:// may come first";
+    address::parse(text).ok_or_else(|| expected.to_owned())
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
@@ -294,6 +288,7 @@ mod tests {
         for (given, expected) in [
             ("a", "a:50051"),
             ("a:1", "a:1"),
+            ("http://a:1", "a:1"),
             ("::1", "[::1]:50051"),
             ("[::1]", "[::1]:50051"),
             ("[::1]:7", "[::1]:7"),
@@ -310,7 +305,7 @@ mod tests {
             "a:65536",
             "a:b",
             ":1",
-            "http://a:1",
+            "ftp://a:1",
             "a b",
             "[::1",
             "[::1]:x",

@@ -1,9 +1,11 @@
 //! Resolves the client's servers and identity. They come from `--server`/`HODEI_SERVER` and
-//! `--identity`/`HODEI_IDENTITY`, or else from `~/.config/hodei/client.toml` ([`client_file`]).
+//! `--identity`/`HODEI_IDENTITY`, or else from `~/.config/hodei/client.toml` ([`client_file`]). The last resort for the
+//! server is [`address::from_environment`].
 
 use std::{path::PathBuf, sync::Arc};
 
 use hodei_client::{known_servers::KnownServers, pki::user_files::read_identity, with_default_port};
+use hodei_common::address;
 use rustls::ClientConfig;
 
 use super::{
@@ -36,7 +38,10 @@ impl Target {
             _ => ClientFile::default(),
         };
 
-        let servers = if global.server.is_empty() { file.servers } else { global.server.clone() };
+        let mut servers = if global.server.is_empty() { file.servers } else { global.server.clone() };
+        if servers.is_empty() {
+            servers.extend(address::from_environment().into_iter().next());
+        }
         if servers.is_empty() {
             return Err(Failure::bad_input(
                 "no server: give --server HOST:PORT or set HODEI_SERVER (`hodei-node init`, `enroll` and `dev` write a default)",

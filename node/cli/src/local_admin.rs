@@ -58,7 +58,8 @@ fn servers(global: &Global, node: &NodeFiles) -> Result<Vec<String>, Failure> {
     }
 
     let file = client_file::path().map_or_else(|| Ok(ClientFile::default()), |path| client_file::read(&path));
-    let mut servers = file.unwrap_or_default().servers;
+    let configured = file.unwrap_or_default().servers;
+    let mut servers: Vec<_> = configured.iter().filter_map(|server| with_default_port(server).ok()).collect();
     if servers.is_empty() {
         servers.push(with_default_port("127.0.0.1")?);
     }

@@ -2,8 +2,8 @@
 //!
 //! - Identities: [`role`], [`token`], [`api_key`], [`certificate`], the certificate [`request`], and [`verify`] for the
 //!   certificates of nodes.
-//! - Connections to nodes: [`connection`], its [`http2`] settings, the reason if one fails ([`refusal`]), and when and
-//!   where to [`retry`].
+//! - Connections to nodes: their [`address`], the [`connection`], its [`http2`] settings, the reason if one fails
+//!   ([`refusal`]), and when and where to [`retry`].
 //! - Timeouts for network outages: [`gap`]. The owners of local TCP [`sockets`].
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
 //! - The default data directory in a shared home directory: [`machine_dir`]. The [`file_lock`] that guards it.
@@ -15,6 +15,8 @@
 //! [`disk_for_files`] and [`mod@failpoint`].
 //! Everything else but [`retry`] needs the feature `full`.
 
+#[cfg(feature = "full")]
+pub mod address;
 #[cfg(feature = "full")]
 pub mod api_key;
 #[cfg(feature = "full")]
