@@ -9,6 +9,7 @@ mod forward;
 mod held;
 pub mod http;
 mod lifecycle;
+mod names;
 mod notifications;
 mod pipelines;
 mod preemption;

@@ -19,3 +19,4 @@ mod text;
 pub mod toml_error;
 pub mod upgrade;
 pub mod usage;
+pub mod verdict;

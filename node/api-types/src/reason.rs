@@ -1,8 +1,12 @@
 //! Describes to users why a job waits, and why a job or an attempt ended.
+//!
+//! The JSON objects carry these texts, so the dashboard and the Python package have no wording of their own.
 
 use std::collections::BTreeSet;
 
-use hodei_proto::v1::{GetSchedulingDecisionResponse, Reason};
+use hodei_proto::v1::{Attempt, GetSchedulingDecisionResponse, Reason};
+
+use crate::text::{FormatTime, label};
 
 /// Describes a blocker, given its name in the API. An unknown name is returned unchanged.
 #[must_use]
@@ -86,29 +90,115 @@ pub(crate) fn worker_lost_text(stored: &str) -> &str {
     }
 }
 
-/// Describes why a job or an attempt ended.
+/// Describes why a job or an attempt ended, for people: also who cancelled it, and the cause if there is no message.
+pub fn full_reason_text(reason: &Reason) -> String {
+    let headline = match reason.kind.as_str() {
+        "cancelled" if !reason.by_name.is_empty() => format!("cancelled by {}", reason.by_name),
+        "secret_unavailable" => "a secret could not be read".to_owned(),
+        _ => headline(reason),
+    };
+    let detail = if reason.message.is_empty() { cause_text(&reason.cause).to_owned() } else { named_message(reason) };
+    sentence(reason, &headline, &detail)
+}
+
+/// Describes why a job or an attempt ended, in the words that scripts match in piped output and in variables.
 #[must_use]
 pub fn reason_text(reason: &Reason) -> String {
-    let with_message =
-        |kind: &str| if reason.message.is_empty() { kind.to_owned() } else { format!("{kind}: {}", reason.message) };
+    sentence(reason, &headline(reason), &named_message(reason))
+}
+
+fn headline(reason: &Reason) -> String {
     match reason.kind.as_str() {
-        "exited" => with_message(&format!("exit code {}", reason.exit_code.unwrap_or_default())),
+        "exited" => format!("exit code {}", reason.exit_code.unwrap_or_default()),
         "signaled" => format!("signal {}", reason.signal.unwrap_or_default()),
         "out_of_memory" => "out of memory".to_owned(),
-        "worker_lost" => with_message("worker lost"),
-        "not_provisioned" => with_message("not provisioned"),
-        "cancelled" if was_killed_after_grace(reason) => {
-            format!("{}; killed after its grace period", with_message("cancelled"))
-        }
-        "cancelled" => with_message("cancelled"),
-        "skipped" => with_message("skipped"),
-        "taken_back" => with_message(&with_exit_status("evicted", reason)),
+        "worker_lost" => "worker lost".to_owned(),
+        "not_provisioned" => "not provisioned".to_owned(),
+        "taken_back" => with_exit_status("evicted", reason),
         "timeout" if reason.deadline == "start" => "not started in time".to_owned(),
         "timeout" => "timed out".to_owned(),
-        "could_not_start" => with_message("could not start"),
-        "outputs_missing" => with_message(&with_exit_status("outputs missing", reason)),
-        other => with_message(other),
+        "could_not_start" => "could not start".to_owned(),
+        "outputs_missing" => with_exit_status("outputs missing", reason),
+        other => other.to_owned(),
     }
+}
+
+fn sentence(reason: &Reason, headline: &str, detail: &str) -> String {
+    let separator = if detail.is_empty() { "" } else { ": " };
+    let suffix = if was_killed_after_grace(reason) { "; killed after its grace period" } else { "" };
+    format!("{headline}{separator}{detail}{suffix}")
+}
+
+/// The reason's message, with the name of the job that it refers to in place of the id.
+fn named_message(reason: &Reason) -> String {
+    let Reason { message, job_id, job_name, .. } = reason;
+    match reason.kind.as_str() {
+        _ if job_name.is_empty() => message.clone(),
+        // The reader knows the job's own dependencies by name. Any other job needs its id to be found.
+        "skipped" => message.replacen(job_id, job_name, 1),
+        _ => message.replacen(job_id, &label(job_name, job_id), 1),
+    }
+}
+
+/// Describes the `cause` of a reason; empty if it adds nothing to the reason's kind.
+pub(crate) fn cause_text(cause: &str) -> &'static str {
+    match cause {
+        "drained" => "its worker is drained",
+        "preempted" => "preempted by another job",
+        "lacking" => "its worker was short of a resource, such as disk space",
+        "no_room" => "its worker had no free capacity in time",
+        "round_ended" => hodei_proto::ROUND_ENDED,
+        "needs_failed" => "a dependency did not succeed",
+        "condition" => "its condition is false",
+        "out_of_memory" => "a process of the job was killed because memory had run out",
+        "not_found" => "command not found",
+        "not_permitted" => "permission denied",
+        "no_secret" => "a secret is missing",
+        "no_directory" => "its working directory is missing",
+        "no_input" => "an input is missing",
+        "declined" => "its worker declined it",
+        _ => "",
+    }
+}
+
+/// Describes how an attempt ended, with `describe` for its reason. `None` if it is live and not being evicted.
+pub fn result_text(attempt: &Attempt, describe: fn(&Reason) -> String) -> Option<String> {
+    let Some(reason) = &attempt.reason else {
+        return match attempt.taken_back.as_str() {
+            "" => None,
+            "preempted" => {
+                Some(format!("being preempted for {}", label(&attempt.preempted_for_name, &attempt.preempted_for)))
+            }
+            _ => Some("being evicted".to_owned()),
+        };
+    };
+
+    let detail = match attempt.ended_by.as_str() {
+        // This is the normal case and needs no mention: the worker has reported the result.
+        "result" | "" => "",
+        "declined" => " (declined)",
+        "expiry" if reason.message.ends_with("(lease expired)") => "",
+        "expiry" => " (lease expired)",
+        "dead" => " (found dead when the agent restarted, or by its provider)",
+        _ => " (in another way)",
+    };
+    Some(describe(reason) + detail)
+}
+
+/// Describes what happened to the job when an attempt ended. `None` if the job simply ended too.
+pub fn next_text(attempt: &Attempt, time: FormatTime) -> Option<String> {
+    let next = attempt.next.as_ref()?;
+    let budget = &next.budget;
+    Some(match next.kind.as_str() {
+        "retry" => match time(next.not_before_ms) {
+            Some(at) => format!("retry ({budget}), not before {at}"),
+            None => format!("retry ({budget})"),
+        },
+        "put_back" => "requeued, without using up a retry".to_owned(),
+        "spent" => format!("no retries left ({budget})"),
+        "max_attempts" => "no attempts left".to_owned(),
+        _ => return None,
+    })
 }
 
 /// Whether a cancelled job was killed because it outlasted its grace period.
@@ -118,7 +208,7 @@ pub fn was_killed_after_grace(reason: &Reason) -> bool {
     reason.kind == "cancelled" && reason.signal == Some(SIGKILL)
 }
 
-/// How a job ended, in a few words; `None` if it exited with code 0.
+/// The `reason` of a pipeline's job in JSON, which programs compare; `None` if it exited with code 0.
 pub(crate) fn short_reason_text(reason: &Reason) -> Option<String> {
     match (reason.kind.as_str(), reason.exit_code) {
         ("exited", Some(0)) => None,
@@ -139,8 +229,41 @@ fn with_exit_status(what: &str, reason: &Reason) -> String {
 #[cfg(test)]
 mod tests {
     use hodei_proto::v1::WorkerVerdict;
+    use hodei_state::{
+        ids::{Caller, JobId, UserId},
+        job::{self, Eviction},
+    };
 
     use super::*;
+    use crate::convert::to_proto;
+
+    #[test]
+    fn a_reason_names_the_job_that_caused_it() {
+        let other = JobId(0x5399_412b);
+        let named = |reason| Reason { job_name: "build".into(), ..to_proto::reason(&reason) };
+        let skipped = named(job::Reason::Skipped { failed: Some(other) });
+        let eviction = Eviction::Preempted { for_job: other };
+        let preempted = named(job::Reason::Evicted { eviction, exit_code: None, signal: Some(15) });
+
+        assert_eq!(full_reason_text(&skipped), "skipped: its dependency build did not succeed");
+        assert_eq!(full_reason_text(&preempted), "evicted (signal 15): preempted by job build (5399412b)");
+
+        let unnamed = Reason { job_name: String::new(), ..skipped.clone() };
+        assert_eq!(full_reason_text(&unnamed), format!("skipped: its dependency {other} did not succeed"));
+
+        let private = Reason { message: String::new(), ..skipped };
+        assert_eq!(full_reason_text(&private), "skipped: a dependency did not succeed");
+    }
+
+    #[test]
+    fn only_people_read_who_has_cancelled_a_job() {
+        let by = Caller::User(UserId(1));
+        let cancelled = job::Reason::Cancelled { by, reason: "too slow".into(), exit_code: None, signal: Some(9) };
+        let reason = Reason { by_name: "ana".into(), ..to_proto::reason(&cancelled) };
+
+        assert_eq!(full_reason_text(&reason), "cancelled by ana: too slow; killed after its grace period");
+        assert_eq!(reason_text(&reason), "cancelled: too slow; killed after its grace period");
+    }
 
     #[test]
     fn names_only_the_restrictions_that_apply() {

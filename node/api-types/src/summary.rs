@@ -16,7 +16,7 @@ use crate::{
     internal::constraint_text,
     jobfile::Gpus,
     json,
-    reason::{array_limit_text, blocker_text, reason_text},
+    reason::{array_limit_text, blocker_text, full_reason_text},
 };
 
 /// What a summary needs besides the job itself. A caller leaves the fields that it does not know at their defaults.
@@ -100,12 +100,13 @@ fn array_limit(job: &v1::Job) -> Option<String> {
 
 fn end_text(job: &v1::Job) -> String {
     let Some(reason) = &job.reason else { return String::new() };
-    let by = job.cancel.as_ref().map(|cancel| cancel.by_name.as_str()).unwrap_or_default();
-    match reason.kind.as_str() {
-        "exited" if job.state() == JobState::Succeeded && reason.message.is_empty() => String::new(),
-        "cancelled" if !by.is_empty() => reason_text(reason).replacen("cancelled", &format!("cancelled by {by}"), 1),
-        _ => reason_text(reason),
+    if reason.kind == "exited" && job.state() == JobState::Succeeded && reason.message.is_empty() {
+        return String::new();
     }
+
+    // Archives and nodes of older releases have the user's name only in the request to cancel.
+    let by_name = job.cancel.as_ref().map_or(&reason.by_name, |cancel| &cancel.by_name).clone();
+    full_reason_text(&v1::Reason { by_name, ..reason.clone() })
 }
 
 fn duration_ms(job: &v1::Job, now_ms: i64) -> Option<u64> {

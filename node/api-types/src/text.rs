@@ -3,6 +3,9 @@
 use hodei_proto::v1::{Identity, Role};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
+/// Formats Unix milliseconds, or returns `None` for 0. JSON uses [`time`], and a terminal the local time.
+pub type FormatTime = fn(i64) -> Option<String>;
+
 /// Formats Unix milliseconds as RFC 3339 in UTC; `None` for 0.
 #[must_use]
 pub fn time(ms: i64) -> Option<String> {
@@ -41,6 +44,18 @@ pub fn name(identity: Option<&Identity>) -> Option<String> {
 #[must_use]
 pub fn display_name(identity: &Identity) -> String {
     text(&identity.name).unwrap_or_else(|| role_and_id(identity))
+}
+
+/// The last eight digits of an id, as tables show it.
+pub fn short_id(id: &str) -> String {
+    let from = id.len().saturating_sub(8);
+    id.get(from..).unwrap_or(id).to_owned()
+}
+
+/// How text for people refers to a job, a pipeline or a worker, such as `train (5399412b)`. The id stays, because names
+/// need not be unique.
+pub fn label(name: &str, id: &str) -> String {
+    if name.is_empty() { short_id(id) } else { format!("{name} ({})", short_id(id)) }
 }
 
 /// Converts a protobuf string to an `Option`: empty means unset.

@@ -17,7 +17,7 @@ use std::{
 };
 
 use clap::ValueEnum;
-use hodei_api_types::json;
+use hodei_api_types::{convert::users::FIRST_ADMIN, json};
 use hodei_client::{
     failure::{CommandResult, Failure},
     stdio,
@@ -26,7 +26,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use tokio::time::sleep;
 
-pub use hodei_api_types::json::{display_name as party, role};
+pub use hodei_api_types::json::{display_name as party, label, role, short_id as short};
 
 #[cfg(test)]
 pub use self::terminal::as_on_terminal;
@@ -218,6 +218,7 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
 /// | `HOST?` | only if some row has a value, so that an unused feature adds no column |
 /// | `+HOST` | only on a terminal |
 /// | `-HOST` | only in a pipe |
+/// | `~VERSION` | unless the terminal is too narrow for the whole table. This mark comes first |
 /// | `CPU=FREE CPU` | as `CPU` in a pipe, and as `FREE CPU` on a terminal |
 #[must_use]
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
@@ -230,11 +231,12 @@ fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) ->
 
     let mut columns = Vec::new();
     for (index, marked) in header.iter().enumerate() {
-        let Some(title) = terminal::title(marked.trim_end_matches('?')) else { continue };
+        let Some(title) = terminal::title(marked.trim_start_matches('~').trim_end_matches('?')) else { continue };
         let cells: Vec<_> = rows.iter().map(|row| one_line(&row[index])).collect();
         let is_unused = marked.ends_with('?') && cells.iter().all(|cell| cell.is_empty());
         if !is_unused {
-            columns.push(layout::Column::new(title, cells));
+            let column = layout::Column::new(title, cells);
+            columns.push(if marked.starts_with('~') { column.secondary() } else { column });
         }
     }
 
@@ -254,6 +256,13 @@ pub fn fields<const N: usize>(width: usize, fields: [(&str, String); N]) -> Stri
 #[must_use]
 pub fn field(width: usize, name: &str, value: &str) -> String {
     format!("{name:<width$}{}", one_line(value))
+}
+
+/// As [`field`], for prose. On a terminal, a long value continues below its own beginning.
+pub fn wrapped_field(width: usize, name: &str, value: &str) -> String {
+    let Some(max_width) = terminal_width() else { return field(width, name, value) };
+    let lines = wrap(&one_line(value), max_width.saturating_sub(width));
+    format!("{name:<width$}{}", lines.join(&format!("\n{:width$}", "")))
 }
 
 /// Whether a terminal would hide this character, or take it as a command.
@@ -281,11 +290,34 @@ pub fn private_text(team: Option<&str>) -> String {
     format!("private to its owner{}", team.map(|team| format!(" and team {team}")).unwrap_or_default())
 }
 
-/// The last eight digits of an id, as tables show it.
-#[must_use]
-pub fn short(id: &str) -> String {
-    let from = id.len().saturating_sub(8);
-    id.get(from..).unwrap_or(id).to_owned()
+/// As [`label`] on a terminal. A pipe gets only the short id, which scripts expect.
+pub fn shown_label(name: &str, id: &str) -> String {
+    label(if is_terminal() { name } else { "" }, id)
+}
+
+/// How a sentence refers to the object of a command: as [`label`] on a terminal if it has a name, or else by its full id.
+pub fn subject(name: &str, id: &str) -> String {
+    if is_terminal() && !name.is_empty() { label(name, id) } else { id.to_owned() }
+}
+
+/// Whether a list has a user whose name somebody has chosen. Only then does a pipe get a column for names, so that the
+/// tables of a cluster with a single user keep the columns that scripts expect.
+pub fn has_chosen_name<'a>(names: impl IntoIterator<Item = Option<&'a str>>) -> bool {
+    names.into_iter().flatten().any(|name| !name.is_empty() && name != FIRST_ADMIN)
+}
+
+/// The marked title of a [`table`]'s column for the owners with these names.
+pub fn owner_title<'a>(names: impl IntoIterator<Item = Option<&'a str>>) -> &'static str {
+    if has_chosen_name(names) { "OWNER" } else { "~+OWNER" }
+}
+
+/// A cell below [`owner_title`]. An owner without a name is blank in a pipe, and `role/id` on a terminal.
+pub fn owner_cell(name: Option<&str>, role_and_id: Option<&str>) -> String {
+    let unnamed = || {
+        let (role, id) = role_and_id.filter(|_| is_terminal())?.split_once('/')?;
+        Some(format!("{role}/{}", short(id)))
+    };
+    name.map(str::to_owned).or_else(unnamed).unwrap_or_default()
 }
 
 /// Formats milliseconds as a duration, such as `1h 30m`.
@@ -324,6 +356,21 @@ mod tests {
         let text = |owner: &str| table(["ID", "FOR?", "OWNER?", "END"], [["1", "", owner, ""].map(str::to_owned)]);
         assert_eq!(text(""), "ID  END\n1");
         assert_eq!(text("ana"), "ID  OWNER  END\n1   ana");
+    }
+
+    #[test]
+    fn the_first_administrator_adds_no_column_to_a_pipe() {
+        let text = |names: &[Option<&str>]| {
+            let rows = names.iter().map(|name| ["1".to_owned(), owner_cell(*name, Some("user/0199-cd8a97ac"))]);
+            table(["ID", owner_title(names.iter().copied())], rows)
+        };
+
+        assert_eq!(text(&[Some(FIRST_ADMIN), None]), "ID\n1\n1");
+        assert_eq!(text(&[Some(FIRST_ADMIN), Some("ana")]), "ID  OWNER\n1   first-admin\n1   ana");
+        assert_eq!(
+            as_on_terminal(|| text(&[Some(FIRST_ADMIN), None])),
+            "ID  OWNER\n1   first-admin\n1   user/cd8a97ac"
+        );
     }
 
     #[test]

@@ -486,7 +486,7 @@ impl Subscriber {
             gone: gone.is_some(),
             lost: gone.unwrap_or_default(),
             restarts: has_started && has_next_attempt(state, key),
-            reason: end.map(|end| to_proto::reason(&end.reason)),
+            reason: end.map(|end| to_proto::named_reason(state, &end.reason)),
         };
         self.unreached.record(&event);
         self.send(Kind::AttemptEnd(event)).await

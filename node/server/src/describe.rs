@@ -4,9 +4,9 @@
 //! values only if `reader` is the job's owner ([`State::may_use_env`]). `reader` is `None` for descriptions that are
 //! archived or forwarded, and for API keys of scope `read`.
 
-use std::io;
+use std::{io, mem::take};
 
-use hodei_api_types::convert::{checkpoints, pipelines, submissions, to_proto};
+use hodei_api_types::convert::{checkpoints, names, pipelines, submissions, to_proto};
 use hodei_proto::v1::{AttemptUsage, Job, JobEnd, JobSpec, JobState, OutputTotals, Position, Reason, TaskOf};
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -56,7 +56,9 @@ pub fn brief_job(state: &State, job: JobId) -> Option<Job> {
 
 fn with_spec(state: &State, row: &Row, spec: Option<JobSpec>) -> Job {
     let mut wire = to_proto::job(row, state.attempts(row.id), spec);
+    wire.reason = wire.reason.take().map(|reason| names::reason(state, reason));
     for attempt in &mut wire.attempts {
+        *attempt = names::attempt(state, take(attempt));
         attempt.usage = usage(state, row.id, attempt.number);
     }
     if wire.spec.as_ref().is_some_and(|spec| spec.files.is_some()) {
@@ -98,9 +100,10 @@ fn omit_captured_values(job: &mut Job) {
 }
 
 /// Like [`job`], but adds a task's entry (its input item), or all entries of an array up to [`MAX_SHOWN_ENTRIES`]. Job
-/// lists omit entries, because they can be long.
+/// lists omit entries, because they can be long. They also omit the names of related objects, which this adds.
 pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId, reader: Option<Caller>) -> Option<Job> {
     let mut wire = job(handle, state, id, reader).await?;
+    wire.names = names::related_to(state, &wire);
     if let Some((array, number)) = state.task(id) {
         wire.task = Some(task_of(handle, state, array, number).await);
     }

@@ -13,8 +13,8 @@ use hodei_state::{
     score::{Choice, Score},
 };
 
-use super::{providers, to_proto};
-use crate::reason::array_limit_text;
+use super::{names, providers, to_proto};
+use crate::{reason::array_limit_text, text::label};
 
 const MAX_WORKERS: usize = 1_000;
 
@@ -52,6 +52,7 @@ pub fn response(
     let mut response = v1::GetSchedulingDecisionResponse {
         position: Some(position),
         job_id: job.map(|job| job.to_string()).unwrap_or_default(),
+        job_name: job.map(|job| names::job_name(state, &job.to_string())).unwrap_or_default(),
         state: row.map(|job| to_proto::state(job.state)).unwrap_or_default().into(),
         ahead: explanation.ahead,
         blocker: explanation.blocker.map(blocker).unwrap_or_default().to_owned(),
@@ -95,10 +96,11 @@ pub fn response(
 
     match &explanation.standing {
         JobStanding::Placed { attempt, .. } => {
-            response.attempt = state.attempt(attempt.job, attempt.attempt).map(to_proto::attempt);
+            let attempt = state.attempt(attempt.job, attempt.attempt).map(to_proto::attempt);
+            response.attempt = attempt.map(|attempt| names::attempt(state, attempt));
         }
         JobStanding::Ended { reason, at, .. } => {
-            response.reason = Some(to_proto::reason(reason));
+            response.reason = Some(to_proto::named_reason(state, reason));
             response.ended_at_ms = to_proto::ms(*at);
         }
         JobStanding::NotSubmitted | JobStanding::Pending => {}
@@ -119,9 +121,11 @@ fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<
         Some(Blocker::Lacking) => health_note(&explanation.workers),
         Some(Blocker::NoneSuits) => outdated_agent_note(&explanation.workers),
         Some(Blocker::TooSmall) => large_inputs_note(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
-        _ => explanation
-            .protected
-            .map(|other| format!("job {other} has a lower priority, but its better share protects it from preemption")),
+        _ => explanation.protected.map(|other| {
+            let id = other.to_string();
+            let job = label(&names::job_name(state, &id), &id);
+            format!("job {job} has a lower priority, but its better share protects it from preemption")
+        }),
     };
 
     blocker_note.or_else(|| {
@@ -309,6 +313,7 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         WorkerVerdict::NoCapacity { lacks, held_by, is_reserved, free_by } => v1::WorkerVerdict {
             lacks: lacks.iter().map(lack).collect(),
             held_by: held_by.iter().map(ToString::to_string).collect(),
+            held_by_names: held_by.iter().map(|job| names::job_name(state, &job.to_string())).collect(),
             reserved: *is_reserved,
             free_by_ms: to_proto::optional_ms(*free_by),
             ..with_verdict("no_room")

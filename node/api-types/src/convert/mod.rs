@@ -13,6 +13,7 @@ pub mod gpu_fractions;
 pub mod interactive;
 pub mod keys;
 pub mod limits;
+pub mod names;
 pub mod notifications;
 pub mod pipelines;
 pub mod providers;

@@ -7,7 +7,7 @@ use hodei_state::{
 use serde::Serialize;
 
 use super::{events, from_proto::FieldError};
-use crate::reason::reason_text;
+use crate::reason::full_reason_text;
 
 /// Reads the field `notify` of a request.
 ///
@@ -80,7 +80,7 @@ impl Message {
 /// Why a job has ended, or how many parts of an array or a pipeline have succeeded.
 fn detail(work: &EndedWork) -> Option<String> {
     match work {
-        EndedWork::Job { reason, .. } => reason.as_ref().map(|reason| reason_text(&events::reason(reason))),
+        EndedWork::Job { reason, .. } => reason.as_ref().map(|reason| full_reason_text(&events::reason(reason))),
         EndedWork::Array { tasks, .. } => Some(format!("{} of {} tasks succeeded", tasks.succeeded, tasks.all)),
         EndedWork::Pipeline { jobs, .. } => {
             (jobs.failed > 0).then(|| format!("{} of {} jobs did not succeed", jobs.failed, jobs.all))

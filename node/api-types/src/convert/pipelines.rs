@@ -7,7 +7,7 @@ use hodei_state::{
     command::{CreatePipeline, StartJob},
     extensions::Extensions,
     ids::{JobId, PipelineId},
-    job::{Job, JobState},
+    job::{Job, JobState, Reason},
     pipeline::{Hold, Pipeline, PipelineState},
     spec::{Extras, JobSpec},
     validate,
@@ -23,7 +23,7 @@ use super::{
     users::{with_charged_team, with_team},
 };
 
-/// The maximum number of a pipeline's jobs to scan when counting the running ones.
+/// The maximum number of a pipeline's jobs to scan when counting them by state.
 const MAX_JOBS_SCANNED: usize = 1_000;
 
 /// The command that creates a pipeline. Its digest covers the request, except the id and the idempotency key.
@@ -99,6 +99,7 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
     let wire = self::state(state, pipeline);
     let has_ended =
         pipeline.all_jobs_ended() && !matches!(wire, v1::PipelineState::Created | v1::PipelineState::Active);
+    let (jobs_skipped, jobs_cancelled) = skipped_and_cancelled(state, pipeline).unzip();
 
     v1::Pipeline {
         id: pipeline.id.to_string(),
@@ -111,6 +112,8 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
         jobs: pipeline.jobs.all,
         jobs_ended: pipeline.jobs.ended,
         jobs_failed: pipeline.jobs.failed,
+        jobs_skipped,
+        jobs_cancelled,
         jobs_running: if pipeline.all_jobs_ended() { 0 } else { running(state, pipeline) },
         limits: if pipeline.waits_for_limits() { state.awaited_limits(pipeline) } else { pipeline.limits() },
         waits_for_limits: pipeline.waits_for_limits(),
@@ -139,6 +142,27 @@ fn running(state: &State, pipeline: &Pipeline) -> u32 {
     u32::try_from(jobs.filter(runs).count()).unwrap_or(u32::MAX)
 }
 
+/// How many jobs of a pipeline were skipped, and how many were cancelled. `None` if there are too many jobs to tell.
+fn skipped_and_cancelled(state: &State, pipeline: &Pipeline) -> Option<(u32, u32)> {
+    if pipeline.jobs.failed == 0 {
+        return Some((0, 0));
+    }
+    if pipeline.jobs.all as usize > MAX_JOBS_SCANNED {
+        return None;
+    }
+
+    let mut skipped = 0;
+    let mut cancelled = 0;
+    for job in state.pipeline_jobs(pipeline.id, None).filter(|job| job.state == JobState::Cancelled) {
+        if matches!(job.reason.as_deref(), Some(Reason::Skipped { .. })) {
+            skipped += 1;
+        } else {
+            cancelled += 1;
+        }
+    }
+    Some((skipped, cancelled))
+}
+
 /// Converts a job to its short form in a pipeline.
 #[must_use]
 pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
@@ -151,7 +175,7 @@ pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
         started_at_ms: optional_ms(job.started_at),
         finished_at_ms: optional_ms(job.finished_at),
         depends_on: Vec::new(),
-        reason: job.reason.as_deref().map(to_proto::reason),
+        reason: job.reason.as_deref().map(|reason| to_proto::named_reason(state, reason)),
         array: state.array(job.id).map(|array| array_status(array, job.state.is_terminal())),
         allowed_failure: state.is_allowed_failure(job),
     }

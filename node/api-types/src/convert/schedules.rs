@@ -11,7 +11,7 @@ use super::{
     from_proto::FieldError,
     to_proto::{ms, named_identity, reason, wall_ms},
 };
-use crate::{reason::short_reason_text, text::time};
+use crate::{reason::reason_text, text::time};
 
 /// The maximum number of live runs that are listed for a schedule.
 const MAX_LIVE_RUNS: usize = 1_000;
@@ -102,7 +102,9 @@ pub fn failure(state: &State, schedule: &str, run: Run) -> String {
     };
 
     let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
-    let cause = job.reason.as_deref().and_then(|cause| short_reason_text(&reason(cause))).unwrap_or_default();
+    // This line goes into alerts, so it must not contain the job's own message.
+    let end = job.reason.as_deref().map(|end| v1::Reason { message: String::new(), ..reason(end) });
+    let cause = end.as_ref().map(reason_text).unwrap_or_default();
     format!("job {name} in the run of {due}: {cause}")
 }
 

@@ -13,7 +13,7 @@ use hodei_state::{
     spec::{Action, Constraint, Execution, JobSpec, OutputPolicy, Resources, Retry},
 };
 
-use crate::reason::worker_lost_text;
+use crate::reason::{cause_text, worker_lost_text};
 
 /// An upgrade that is not finalized.
 #[must_use]
@@ -138,6 +138,8 @@ pub fn attempt(attempt: &Attempt) -> v1::Attempt {
         },
         usage: None,
         outputs: None,
+        hostname: String::new(),
+        preempted_for_name: String::new(),
     }
 }
 
@@ -207,7 +209,7 @@ pub fn reason(reason: &Reason) -> v1::Reason {
         Reason::ExitedAfterKill { code } => v1::Reason {
             exit_code: Some(*code),
             cause: OUT_OF_MEMORY.into(),
-            message: "a process of the job was killed because memory had run out".into(),
+            message: cause_text(OUT_OF_MEMORY).into(),
             ..kind("exited")
         },
         Reason::Signaled { signal } => v1::Reason { signal: Some(*signal), ..kind("signaled") },
@@ -233,22 +235,19 @@ pub fn reason(reason: &Reason) -> v1::Reason {
             v1::Reason { deadline: deadline.into(), ..kind("timeout") }
         }
         Reason::Evicted { eviction, exit_code, signal } => {
-            let message = match eviction {
-                Eviction::Drained => "its worker is drained".to_owned(),
-                Eviction::WorkerShortage => "its worker was short of a resource, such as disk space".to_owned(),
-                Eviction::NoCapacity => "its worker had no free capacity in time".to_owned(),
-                Eviction::RoundEnded => hodei_proto::ROUND_ENDED.to_owned(),
-                Eviction::Preempted { for_job } => format!("preempted by job {for_job}"),
+            let cause = eviction_name(*eviction);
+            let (message, job_id) = match eviction {
+                Eviction::Preempted { for_job } => (format!("preempted by job {for_job}"), for_job.to_string()),
+                _ => (cause_text(cause).to_owned(), String::new()),
             };
-            let cause = eviction_name(*eviction).into();
-            v1::Reason { cause, message, exit_code: *exit_code, signal: *signal, ..kind("taken_back") }
+            let cause = cause.into();
+            v1::Reason { cause, message, job_id, exit_code: *exit_code, signal: *signal, ..kind("taken_back") }
         }
         Reason::Skipped { failed: Some(job) } => {
-            v1::Reason { message: format!("its dependency {job} did not succeed"), ..skipped(true) }
+            let message = format!("its dependency {job} did not succeed");
+            v1::Reason { message, job_id: job.to_string(), ..skipped(true) }
         }
-        Reason::Skipped { failed: None } => {
-            v1::Reason { message: "its condition is false".to_owned(), ..skipped(false) }
-        }
+        Reason::Skipped { failed: None } => v1::Reason { message: cause_text("condition").into(), ..skipped(false) },
         Reason::OutputsMissing { code, message } => {
             v1::Reason { exit_code: Some(*code), message: message.clone(), ..kind("outputs_missing") }
         }
@@ -256,6 +255,11 @@ pub fn reason(reason: &Reason) -> v1::Reason {
             v1::Reason { cause: start_failure_name(*cause).into(), message: message.clone(), ..kind("could_not_start") }
         }
     }
+}
+
+/// As [`reason`], with the names of the job and the user that it refers to.
+pub fn named_reason(state: &hodei_state::State, end: &Reason) -> v1::Reason {
+    super::names::reason(state, reason(end))
 }
 
 /// Why a job was skipped: because an upstream job failed if `failed` is true, and otherwise because of its condition.

@@ -11,6 +11,9 @@ use hodei_state::{
 
 use super::{from_proto::FieldError, to_proto::named_identity};
 
+/// The name that the first administrator gets when a cluster is founded.
+pub const FIRST_ADMIN: &str = "first-admin";
+
 /// Resolves an id to a name and a role. The role is unspecified if the user has not enrolled, or if the id belongs to a
 /// team. A team's name is `team:NAME`.
 #[must_use]
@@ -74,15 +77,6 @@ pub fn add_name(state: &State, identity: &mut v1::Identity) {
     if let (v1::Role::User | v1::Role::Admin, Ok(id)) = (identity.role(), identity.id.parse()) {
         state.name_of(Caller::User(id)).unwrap_or_default().clone_into(&mut identity.name);
     }
-}
-
-/// Fills in the names of the users in an event.
-#[must_use]
-pub fn with_names(state: &State, mut event: v1::ExecutionEvent) -> v1::ExecutionEvent {
-    for identity in [&mut event.by, &mut event.issued, &mut event.revoked].into_iter().flatten() {
-        add_name(state, identity);
-    }
-    event
 }
 
 /// Normalizes a user id, or a suffix of one, to lower-case hex digits without hyphens. Returns `None` if the string has

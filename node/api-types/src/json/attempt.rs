@@ -5,7 +5,10 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::file::OutputTotals;
-use crate::text::{text, time};
+use crate::{
+    reason::{full_reason_text, next_text, result_text},
+    text::{text, time},
+};
 
 view! {
     /// One attempt to run a job.
@@ -16,6 +19,8 @@ view! {
         pub number: u32,
         /// The worker that runs it.
         pub worker_id: Option<String> = text(&attempt.worker_id),
+        /// The host name of that worker, until the cluster forgets the worker.
+        pub hostname: Option<String> = text(&attempt.hostname),
         /// The session (agent process) that the attempt was assigned to.
         pub session_id: Option<String> = text(&attempt.session_id),
         /// The fencing token, higher for each later attempt of any job. The job receives it in `HODEI_FENCE`.
@@ -25,12 +30,18 @@ view! {
         pub ended_by: Option<String> = text(&attempt.ended_by),
         /// What happened to the job when the attempt ended; null while it is live.
         pub next: Option<Next> = attempt.next.as_ref().map(Next::from),
+        /// How the attempt ended, or that it is being evicted, for people to read.
+        pub result_text: Option<String> = result_text(attempt, full_reason_text),
+        /// `next` for people to read; null if the job ended with the attempt as usual.
+        pub next_text: Option<String> = next_text(attempt, time),
         /// Why the attempt was evicted: `drained`, `preempted`, `no_room` (it was assigned in advance and could not
         /// start in time), `lacking` (the worker was short of a resource, such as disk space) or `round_ended` (another
         /// rank ended the gang's round).
         pub taken_back: Option<String> = text(&attempt.taken_back),
         /// The job that preempted the attempt, if any.
         pub preempted_for: Option<String> = text(&attempt.preempted_for),
+        /// The name of that job.
+        pub preempted_for_name: Option<String> = text(&attempt.preempted_for_name),
         /// The digest of the image in its registry, or else its id on the engine; null if unknown.
         pub image_digest: Option<String> = text(&attempt.image_digest),
         /// Why the image could not be pulled, if the engine's earlier copy ran instead.
@@ -111,6 +122,8 @@ view! {
         /// `exited`, `signaled`, `out_of_memory`, `worker_lost`, `not_provisioned`, `cancelled`, `timeout`,
         /// `could_not_start`, `taken_back`, `skipped` or `outputs_missing`.
         pub kind: String,
+        /// The whole reason, for people to read. Its wording may change.
+        pub text: String = full_reason_text(reason),
         /// The exit code of the process.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub exit_code: Option<i32>,
@@ -120,6 +133,15 @@ view! {
         /// Who cancelled the job, as `role/id`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub by: Option<String> = text(&reason.by),
+        /// The name of the user in `by`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub by_name: Option<String> = text(&reason.by_name),
+        /// The dependency that did not succeed, or the job that preempted this one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub job_id: Option<String> = text(&reason.job_id),
+        /// The name of that job.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub job_name: Option<String> = text(&reason.job_name),
         /// Why the job was cancelled, or what went wrong.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub message: Option<String> = text(&reason.message),

@@ -26,10 +26,14 @@ pub struct Event {
     pub by_name: Option<String>,
     /// The affected job.
     pub job_id: Option<String>,
+    /// The name of that job, until the job is removed.
+    pub job_name: Option<String>,
     /// The number of the job's attempt.
     pub attempt: Option<u64>,
     /// The affected worker.
     pub worker_id: Option<String>,
+    /// The host name of that worker, until the cluster forgets the worker.
+    pub hostname: Option<String>,
     /// The affected node.
     pub node_id: Option<u64>,
     /// The affected token.
@@ -55,6 +59,8 @@ pub enum Details {
     JobPreempted {
         /// The preempting job.
         for_job_id: Option<String>,
+        /// Its name.
+        for_job_name: Option<String>,
     },
     /// `job_requeued`
     JobRequeued {
@@ -161,11 +167,15 @@ pub enum Details {
     Pipeline {
         /// The pipeline.
         pipeline_id: Option<String>,
+        /// Its name, until the pipeline is removed.
+        pipeline_name: Option<String>,
     },
     /// `pipeline_ended`
     PipelineEnded {
         /// The pipeline.
         pipeline_id: Option<String>,
+        /// Its name, until the pipeline is removed.
+        pipeline_name: Option<String>,
         /// `succeeded`, `failed` or `cancelled`.
         result: Option<String>,
     },
@@ -241,8 +251,10 @@ impl From<&v1::ExecutionEvent> for Event {
             by: event.by.as_ref().map(role_and_id),
             by_name: super::name(event.by.as_ref()),
             job_id: text(&event.job_id),
+            job_name: text(&event.job_name),
             attempt: number(event.attempt.into()),
             worker_id: text(&event.worker_id),
+            hostname: text(&event.hostname),
             node_id: number(event.node_id),
             token_id: text(&event.token_id),
             details: Details::of(event),
@@ -255,7 +267,9 @@ impl Details {
         let reason = || event.reason.as_ref().map(Reason::from);
         Some(match event.kind.as_str() {
             "job_ended" => Self::JobEnded { state: state(event.state()), reason: reason() },
-            "job_preempted" => Self::JobPreempted { for_job_id: text(&event.for_job_id) },
+            "job_preempted" => {
+                Self::JobPreempted { for_job_id: text(&event.for_job_id), for_job_name: text(&event.for_job_name) }
+            }
             "job_requeued" => Self::JobRequeued { reason: reason() },
             "jobs_removed" => Self::JobsRemoved { jobs: event.jobs },
             "secret_used" => Self::SecretUsed { secret: text(&event.secret), version: event.secret_version },
@@ -294,11 +308,13 @@ impl Details {
             "pool_put" | "pool_removed" | "worker_wanted" => Self::Pool { pool: text(&event.pool) },
             "worker_not_made" => Self::WorkerNotMade { failure: text(&event.failure) },
             "pipeline_created" | "pipeline_started" | "pipeline_cancelled" => {
-                Self::Pipeline { pipeline_id: text(&event.pipeline_id) }
+                Self::Pipeline { pipeline_id: text(&event.pipeline_id), pipeline_name: text(&event.pipeline_name) }
             }
-            "pipeline_ended" => {
-                Self::PipelineEnded { pipeline_id: text(&event.pipeline_id), result: text(&event.result) }
-            }
+            "pipeline_ended" => Self::PipelineEnded {
+                pipeline_id: text(&event.pipeline_id),
+                pipeline_name: text(&event.pipeline_name),
+                result: text(&event.result),
+            },
             "key_created" | "key_revoked" => Self::Key { key_id: text(&event.key_id) },
             "limit_put" | "limit_removed" => Self::Limit { limit: text(&event.name) },
             "job_priority_changed" => Self::PriorityChanged { priority: event.priority },

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     reason::{blocker_text, restriction_text},
     text::{text, time},
+    verdict::{pool_text, worker_text},
 };
 
 /// What the scheduler would do with a job now, and why.
@@ -113,12 +114,16 @@ pub struct Verdict {
     /// `ends_soon`, `too_small`, `other_team`, `not_isolating`, `other_owner`, `on_request`, `over_limit`, `declines`,
     /// `architecture` or `constraint`.
     pub verdict: String,
+    /// The verdict with its details, for people to read. Its wording may change.
+    pub text: String,
     /// For `fits`, `avoided` and `unheard`: the worker's score for the job.
     pub score: Option<Score>,
     /// For `no_room` and `too_small`: the resources that the worker is short of.
     pub lacks: Vec<Shortage>,
     /// For `no_room`: some of the jobs that occupy the worker.
     pub held_by: Vec<String>,
+    /// The names of the jobs in `held_by`, in the same order; an empty string for a job without a name.
+    pub held_by_names: Vec<String>,
     /// For `no_room`: whether the worker has free capacity that is reserved for the jobs in `held_by`.
     pub reserved: bool,
     /// For `no_room`: the latest time by which timeouts will have freed enough capacity; null if that is not certain.
@@ -148,6 +153,8 @@ view! {
         /// `serves`, `other_images`, `unsuitable`, `no_provider`, `full`, `trouble` (its engine fails) or
         /// `image_fails`.
         pub verdict: String,
+        /// The verdict with its details, for people to read. Its wording may change.
+        pub text: String = pool_text(pool, time),
         /// The provider that would provision the worker, or that is failing.
         pub provider: Option<String> = text(&pool.provider),
         /// The kind of failure, such as `unreachable` or `image_missing`.
@@ -246,9 +253,11 @@ impl From<&v1::WorkerVerdict> for Verdict {
             worker_id: worker.worker_id.clone(),
             hostname: worker.hostname.clone(),
             verdict: worker.verdict.clone(),
+            text: worker_text(worker, time),
             score: worker.score.as_ref().map(Score::from),
             lacks: worker.lacks.iter().map(Shortage::from).collect(),
             held_by: worker.held_by.clone(),
+            held_by_names: worker.held_by_names.clone(),
             reserved: worker.reserved,
             free_by: time(worker.free_by_ms),
             state: text(&worker.state),

@@ -158,6 +158,8 @@ view! {
         pub reason: Option<Reason> = task.reason.as_ref().map(Reason::from),
         /// The worker of its newest attempt.
         pub worker_id: Option<String> = text(&task.worker_id),
+        /// The host name of that worker, until the cluster forgets the worker.
+        pub hostname: Option<String> = text(&task.hostname),
         /// When its process started.
         pub started_at: Option<String> = time(task.started_at_ms),
         /// When it ended.

@@ -67,7 +67,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub use self::{
-    attempt::{AttemptUsage, Choice, Reason},
+    attempt::{Attempt, AttemptUsage, Choice, Reason},
     audit::AuditLine,
     backup::{Backup, Finding},
     ca::{AddedCa, Ca, CaRequest},
@@ -101,7 +101,7 @@ pub use self::{
     },
     worker::{Capacity, RemovedWorker, Worker, WorkerAndAttempts, attempt_state},
 };
-pub use crate::text::{display_name, name, role, role_and_id, text, time};
+pub use crate::text::{FormatTime, display_name, label, name, role, role_and_id, short_id, text, time};
 
 /// Converts an object to the JSON value that is sent or printed, with its keys in alphabetical order.
 ///

@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use super::job::state;
 use crate::{
-    reason::short_reason_text,
+    reason::{full_reason_text, short_reason_text},
     text::{role_and_id, text, time},
 };
 
@@ -74,6 +74,10 @@ view! {
         pub jobs_ended: u32,
         /// The number of its jobs that have ended without success.
         pub jobs_failed: u32,
+        /// How many of `jobs_failed` were skipped; null if the pipeline has too many jobs to count them.
+        pub jobs_skipped: Option<u32>,
+        /// How many of `jobs_failed` were cancelled; null like `jobs_skipped`.
+        pub jobs_cancelled: Option<u32>,
         /// The concurrency limits that count the entire pipeline once, from its start to its end. While the pipeline
         /// waits for a slot, the list also includes the limits of its jobs.
         pub limits: Vec<String>,
@@ -116,6 +120,8 @@ view! {
         pub depends_on: Vec<String>,
         /// Why it ended, in a few words; null for an exit with code 0.
         pub reason: Option<String> = job.reason.as_ref().and_then(short_reason_text),
+        /// Why it ended, in full and for people to read.
+        pub reason_text: Option<String> = job.reason.as_ref().map(full_reason_text),
         /// Whether the job has failed, but has `allow_failure`.
         pub allowed_failure: bool,
     }

@@ -96,6 +96,8 @@ view! {
         pub first_submitted_at: Option<String> = time(class.first_submitted_at_ms),
         /// Why the first job waits; null if nothing blocks it.
         pub blocker: Option<String> = text(&class.blocker),
+        /// A human-readable description of the blocker.
+        pub blocker_text: String = blocker_text(&class.blocker).to_owned(),
         /// Why the other jobs wait, except those counted in `behind`; null if nothing blocks them.
         pub others_blocker: Option<String> = text(&class.others_blocker),
         /// If there is capacity for only some jobs of the class, the number of jobs that are left over.

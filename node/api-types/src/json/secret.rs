@@ -4,7 +4,7 @@ use hodei_proto::v1::{self, Role};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::text::{role_and_id, time};
+use crate::text::{role_and_id, text, time};
 
 view! {
     /// A secret.
@@ -43,10 +43,14 @@ pub struct SecretUse {
     pub version: u64,
     /// The job.
     pub job_id: String,
+    /// The job's name, until the job is removed.
+    pub job_name: Option<String>,
     /// The number of the attempt, from 1.
     pub attempt: u32,
     /// The worker that ran it.
     pub worker_id: String,
+    /// The worker's host name, until the cluster forgets the worker.
+    pub hostname: Option<String>,
     /// Who had submitted the job, as `role/id`.
     pub owner: String,
     /// The name of the user in `owner`.
@@ -81,6 +85,8 @@ impl From<&v1::SecretUse> for SecretUse {
             job_id: attempt.job_id,
             attempt: attempt.attempt,
             worker_id: used.worker_id.clone(),
+            job_name: text(&used.job_name),
+            hostname: text(&used.hostname),
             owner: identity_text(used.owner.as_ref()),
             owner_name: super::name(used.owner.as_ref()),
         }

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 
 use serde_json::Value;
 
-use super::{attempt::Attempt, *};
+use super::*;
 
 fn objects() -> [(&'static str, Value); 24] {
     let scheduler = Scheduler {

@@ -109,6 +109,8 @@ pub fn secret_use() -> SecretUse {
         version: 4,
         attempt: Some(AttemptRef { job_id: JOB.into(), attempt: 2, fence: 1_040 }),
         worker_id: WORKER.into(),
+        job_name: "nightly".into(),
+        hostname: "build-7".into(),
         owner: admin(),
         at_ms: NOON + 1_000,
     }

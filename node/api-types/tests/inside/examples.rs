@@ -85,6 +85,9 @@ fn reason(kind: &str) -> Reason {
         message: "wrong branch".into(),
         deadline: "backstop".into(),
         cause: "not_found".into(),
+        job_id: EARLIER_JOB.into(),
+        job_name: "build".into(),
+        by_name: "ana".into(),
     }
 }
 
@@ -204,6 +207,8 @@ pub fn attempt() -> Attempt {
         taken_back: "preempted".into(),
         outputs: Some(OutputTotals { files: 3, bytes: 12_000 }),
         preempted_for: EARLIER_JOB.into(),
+        preempted_for_name: "build".into(),
+        hostname: "build-7".into(),
         usage: Some(hodei_proto::v1::AttemptUsage { cpu_ms: 6_500, peak_memory_kib: 300_000 }),
     }
 }
@@ -273,6 +278,7 @@ pub fn job(command: Command) -> Job {
         runs_alone: true,
         outputs: Some(OutputTotals { files: 3, bytes: 12_000 }),
         omitted: Vec::new(),
+        names: [(PIPELINE.to_owned(), "release".to_owned())].into(),
     }
 }
 
@@ -280,6 +286,7 @@ pub fn explanation() -> GetSchedulingDecisionResponse {
     GetSchedulingDecisionResponse {
         position: position(),
         job_id: JOB.into(),
+        job_name: "nightly".into(),
         standing: "pending".into(),
         attempt: Some(attempt()),
         state: JobState::Pending.into(),
@@ -306,6 +313,7 @@ pub fn explanation() -> GetSchedulingDecisionResponse {
             score: score(),
             lacks: vec![Lack { what: "memory_mb".into(), needed: 2_048, there: 1_024 }],
             held_by: vec![EARLIER_JOB.into()],
+            held_by_names: vec!["build".into()],
             reserved: true,
             free_by_ms: NOON + 60_000,
             state: "Draining".into(),
@@ -426,6 +434,10 @@ pub fn event(kind: &str) -> ExecutionEvent {
         force: true,
         set_aside: set_aside(),
         for_job_id: EARLIER_JOB.into(),
+        job_name: "nightly".into(),
+        hostname: "build-7".into(),
+        for_job_name: "build".into(),
+        pipeline_name: "release".into(),
         secret: "db/password".into(),
         secret_version: 4,
         revoked: Some(Identity { role: Role::User.into(), id: ADMIN.into(), name: "ana".into() }),

@@ -34,6 +34,8 @@ pub fn pipeline() -> GetPipelineResponse {
         jobs: 3,
         jobs_ended: 2,
         jobs_failed: 1,
+        jobs_skipped: Some(1),
+        jobs_cancelled: Some(0),
         jobs_running: 1,
         last_started: Some(pipeline_job()),
         retry_of: PIPELINE.into(),

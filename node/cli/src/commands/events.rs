@@ -6,6 +6,7 @@ use std::str::FromStr;
 use hodei_api_types::{
     error,
     json::{self, position},
+    verdict::losses_text,
 };
 use hodei_client::resuming::{ResumingStream, StreamItem};
 use hodei_proto::v1::{
@@ -153,7 +154,7 @@ fn line(event: &ExecutionEvent, format: Format) -> String {
     }
 }
 
-/// Lists the event's non-empty fields, such as `job 1a2b3c4d/1, worker 5e6f7a8b`.
+/// Lists the event's non-empty fields, such as `job 1a2b3c4d/1, worker 5e6f7a8b`. A terminal also gets their names.
 fn text(event: &ExecutionEvent) -> String {
     let mut words = Vec::new();
     let mut add = |name: &str, value: String| {
@@ -162,12 +163,9 @@ fn text(event: &ExecutionEvent) -> String {
         }
     };
 
-    let attempt = if event.attempt > 0 { format!("/{}", event.attempt) } else { String::new() };
-    if !event.job_id.is_empty() {
-        add("job", format!("{}{attempt}", output::short(&event.job_id)));
-    }
-    add("worker", output::short(&event.worker_id));
-    add("for job", output::short(&event.for_job_id));
+    add("job", job_text(event));
+    add("worker", output::shown_label(&event.hostname, &event.worker_id));
+    add("for job", output::shown_label(&event.for_job_name, &event.for_job_id));
     let version = if event.secret_version > 0 { format!(" version {}", event.secret_version) } else { String::new() };
     add("secret", format!("{}{version}", event.secret));
     add("id", output::short(&event.user_id));
@@ -185,7 +183,7 @@ fn text(event: &ExecutionEvent) -> String {
 
     add("provider", event.provider.clone());
     add("pool", event.pool.clone());
-    add("pipeline", output::short(&event.pipeline_id));
+    add("pipeline", output::shown_label(&event.pipeline_name, &event.pipeline_id));
     add("has", event.result.clone());
     add("key", output::short(&event.key_id));
     add("failure", event.failure.clone());
@@ -211,7 +209,7 @@ fn text(event: &ExecutionEvent) -> String {
     add("until", output::time_text(event.deadline_ms).unwrap_or_default());
     if let Some(aside) = &event.set_aside {
         add("until", output::time_text(aside.until_ms).unwrap_or_default());
-        add("after", super::worker::losses_text(aside));
+        add("after", losses_text(aside));
     }
 
     add("by", event.by.as_ref().map(party).unwrap_or_default());
@@ -222,6 +220,15 @@ fn text(event: &ExecutionEvent) -> String {
         add("by", "force".to_owned());
     }
     words.join(", ")
+}
+
+fn job_text(event: &ExecutionEvent) -> String {
+    let job = output::shown_label(&event.job_name, &event.job_id);
+    match event.attempt {
+        0 => job,
+        attempt if output::is_terminal() => format!("{job}, attempt {attempt}"),
+        attempt => format!("{job}/{attempt}"),
+    }
 }
 
 fn party(identity: &Identity) -> String {
@@ -254,6 +261,21 @@ mod tests {
         for wrong in ["", "x", "1.", ".1", "1.x", "-1", "1.2.3"] {
             assert!(wrong.parse::<Since>().is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn only_a_terminal_gets_the_names_of_jobs_and_workers() {
+        let event = ExecutionEvent {
+            job_id: "0199-5399412b".into(),
+            job_name: "train".into(),
+            attempt: 2,
+            worker_id: "0199-2e3f4a5b".into(),
+            hostname: "gpu1".into(),
+            ..ExecutionEvent::default()
+        };
+
+        assert_eq!(text(&event), "job 5399412b/2, worker 2e3f4a5b");
+        assert_eq!(output::as_on_terminal(|| text(&event)), "job train (5399412b), attempt 2, worker gpu1 (2e3f4a5b)");
     }
 
     #[test]

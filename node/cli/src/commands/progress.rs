@@ -39,15 +39,27 @@ pub struct JobCounts {
     pub ended: u32,
     /// Jobs that are assigned to a worker.
     pub running: u32,
-    /// Jobs that have ended without success. They also count in `ended`.
+    /// Jobs that have failed or timed out. Like skipped and cancelled jobs, they also count in `ended`.
     pub failed: u32,
+    pub skipped: u32,
+    pub cancelled: u32,
+}
+
+impl JobCounts {
+    /// Counts the jobs without success, such as `1 failed, 2 skipped`.
+    pub fn unsuccessful_text(self) -> String {
+        let others = [(self.skipped, "skipped"), (self.cancelled, "cancelled")];
+        let others = others.into_iter().filter(|(count, _)| *count > 0);
+        let parts = [(self.failed, "failed")].into_iter().chain(others);
+        parts.map(|(count, result)| format!("{count} {result}")).collect::<Vec<_>>().join(", ")
+    }
 }
 
 impl std::fmt::Display for JobCounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { total: all, ended, running, failed } = *self;
+        let Self { total: all, ended, running, .. } = *self;
         let waiting = all.saturating_sub(ended).saturating_sub(running);
-        write!(f, "{ended} of {all} ended, {running} running, {waiting} waiting, {failed} failed")
+        write!(f, "{ended} of {all} ended, {running} running, {waiting} waiting, {}", self.unsuccessful_text())
     }
 }
 
@@ -57,7 +69,7 @@ mod tests {
 
     #[test]
     fn what_neither_runs_nor_has_ended_waits() {
-        let counts = JobCounts { total: 10, ended: 4, running: 2, failed: 1 };
+        let counts = JobCounts { total: 10, ended: 4, running: 2, failed: 1, ..JobCounts::default() };
         assert_eq!(counts.to_string(), "4 of 10 ended, 2 running, 4 waiting, 1 failed");
     }
 }

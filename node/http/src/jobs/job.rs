@@ -140,6 +140,8 @@ pub struct Attempt {
     pub status: &'static str,
     /// Its worker.
     pub worker_id: Option<String>,
+    /// The host name of that worker, until the cluster forgets the worker.
+    pub hostname: Option<String>,
     /// The exit code of the process, if it exited.
     pub exit_code: Option<i32>,
     /// When the worker was chosen.
@@ -155,6 +157,10 @@ pub struct Attempt {
     /// Why it ended, as on the command line.
     #[schema(value_type = Option<json::Reason>)]
     pub reason: Value,
+    /// How the attempt ended, or that it is being evicted, for people to read.
+    pub result_text: Option<String>,
+    /// Whether and when the job was retried after this attempt, for people to read.
+    pub next_text: Option<String>,
     /// Why this worker was chosen, as on the command line.
     #[schema(value_type = Option<json::Choice>)]
     pub choice: Value,
@@ -234,7 +240,6 @@ impl From<&v1::Job> for Job {
         let view = json::Job::from(job);
         let newest = job.attempts.last();
         let spec = job.spec.as_ref();
-        let attempts = job.attempts.iter().zip(view.attempts);
 
         Self {
             id: ids::job(&job.id),
@@ -250,10 +255,11 @@ impl From<&v1::Job> for Job {
             completed_at: view.finished_at,
             execution: newest.map(|_| Execution::of_job(job)),
             reason: json::value(view.reason),
-            attempts: attempts
-                .map(|(attempt, view)| {
-                    Attempt::new(&job.id, attempt, json::value(view.reason), json::value(view.choice))
-                })
+            attempts: job
+                .attempts
+                .iter()
+                .zip(view.attempts)
+                .map(|(attempt, view)| Attempt::new(&job.id, attempt, view))
                 .collect(),
             hostname: None,
             summary: job.summary.as_deref().map(Summary::from),
@@ -343,7 +349,7 @@ impl Execution {
 }
 
 impl Attempt {
-    fn new(job: &str, attempt: &v1::Attempt, reason: Value, choice: Value) -> Self {
+    fn new(job: &str, attempt: &v1::Attempt, view: json::Attempt) -> Self {
         Self {
             id: ids::execution(job, Some(attempt.number)),
             number: attempt.number,
@@ -355,12 +361,15 @@ impl Attempt {
             completed_at: json::time(attempt.finished_at_ms),
             log_count: attempt.log.map(|log| log.lines),
             log_lost: attempt.log.map(|log| log.dropped),
-            reason,
-            choice,
-            image_digest: json::text(&attempt.image_digest),
-            pull_error: json::text(&attempt.pull_error),
-            outputs: attempt.outputs.as_ref().map(json::OutputTotals::from),
-            usage: attempt.usage.map(json::AttemptUsage::from),
+            hostname: view.hostname,
+            reason: json::value(view.reason),
+            result_text: view.result_text,
+            next_text: view.next_text,
+            choice: json::value(view.choice),
+            image_digest: view.image_digest,
+            pull_error: view.pull_error,
+            outputs: view.outputs,
+            usage: view.usage,
         }
     }
 }

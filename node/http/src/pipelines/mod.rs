@@ -94,6 +94,10 @@ pub struct Pipeline {
     pub jobs_ended: u32,
     /// The number of its jobs that have ended without success.
     pub jobs_failed: u32,
+    /// How many of `jobs_failed` were skipped; null if the pipeline has too many jobs to count them.
+    pub jobs_skipped: Option<u32>,
+    /// How many of `jobs_failed` were cancelled; null like `jobs_skipped`.
+    pub jobs_cancelled: Option<u32>,
     /// The concurrency limits in which the pipeline itself takes a slot. While the pipeline waits, the list also has
     /// the limits of its jobs.
     pub limits: Vec<String>,
@@ -199,6 +203,8 @@ impl From<&v1::Pipeline> for Pipeline {
             job_count: view.job_count,
             jobs_ended: view.jobs_ended,
             jobs_failed: view.jobs_failed,
+            jobs_skipped: view.jobs_skipped,
+            jobs_cancelled: view.jobs_cancelled,
             limits: view.limits,
             waits_for_limits: view.waits_for_limits,
             changed: view.changed,

@@ -161,6 +161,8 @@ impl<T: Redact> Redact for Vec<T> {
 fn hide_message(reason: &mut Option<v1::Reason>) {
     if let Some(reason) = reason {
         reason.message.clear();
+        reason.job_id.clear();
+        reason.job_name.clear();
     }
 }
 
@@ -217,7 +219,7 @@ impl Redact for (v1::ListTasksResponse, Option<Ownership>) {
             #[rustfmt::skip]
             keep!(task, Task {
                 number, state, job_id, attempt, exit_code, reason, worker_id, started_at_ms, finished_at_ms, last_attempt,
-                cancel_requested, held,
+                cancel_requested, held, hostname,
             });
             hide_message(&mut task.reason);
             if let Some(attempt) = &mut task.last_attempt {
@@ -238,6 +240,7 @@ impl Redact for v1::Pipeline {
         keep!(self, Pipeline {
             id, name, state, created_by, team, created_at_ms, updated_at_ms, started_at_ms, ended_at_ms, jobs, jobs_ended,
             jobs_failed, jobs_running, last_started, retry_of, waits_for_limits, has_file, schedule, result, changed,
+            jobs_skipped, jobs_cancelled,
         });
         self.redacted = true;
     }
@@ -278,7 +281,7 @@ impl Redact for v1::GetSchedulingDecisionResponse {
         #[rustfmt::skip]
         keep!(self, GetSchedulingDecisionResponse {
             position, job_id, standing, attempt, state, reason, ended_at_ms, ahead, blocker, backoff_until_ms, chosen_worker_id,
-            start, start_at_ms, heard, open,
+            start, start_at_ms, heard, open, job_name,
         });
 
         hide_message(&mut self.reason);

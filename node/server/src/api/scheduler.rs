@@ -137,7 +137,7 @@ impl Scheduler {
         Ok(GetAvailableWorkersResponse {
             workers,
             position: Some(describe::position(position)),
-            warnings: self.warnings.agent_warnings(self.handle.node_id()),
+            warnings: self.warnings.agent_warnings(self.handle.node_id(), &state),
             next_page_token,
             undelivered_logs: undelivered_logs.into_iter().map(Into::into).collect(),
         })

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::convert::{
     from_proto::{self, FieldError},
-    to_proto,
+    names, to_proto,
 };
 use hodei_proto::v1::{
     ListSecretUsesRequest, ListSecretUsesResponse, ListSecretsRequest, ListSecretsResponse, PutSecretRequest,
@@ -185,6 +185,8 @@ fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseCursor,
             version,
             attempt: Some(to_proto::attempt_ref(&used.attempt)),
             worker_id: used.worker.to_string(),
+            job_name: names::job_name(state, &used.attempt.job.to_string()),
+            hostname: names::hostname(state, &used.worker.to_string()),
             owner: Some(to_proto::named_identity(state, &used.owner)),
             at_ms: to_proto::ms(used.at),
         };

@@ -123,6 +123,8 @@ pub fn counts(array: &ArrayStatus) -> JobCounts {
         ended: array.succeeded + array.failed + array.cancelled,
         running: array.running,
         failed: array.failed,
+        skipped: 0,
+        cancelled: array.cancelled,
     }
 }
 
@@ -131,11 +133,12 @@ pub async fn progress(client: &Client, jobs: &[String]) -> Option<String> {
     let mut total = JobCounts::default();
     for job in jobs {
         if let Some(array) = get(client, job, true).await.ok()?.array {
-            let JobCounts { total: all, ended, running, failed } = counts(&array);
+            let JobCounts { total: all, ended, running, failed, cancelled, .. } = counts(&array);
             total.total += all;
             total.ended += ended;
             total.running += running;
             total.failed += failed;
+            total.cancelled += cancelled;
         }
     }
 

@@ -2,15 +2,13 @@
 
 use hodei_api_types::json::CancelledJob;
 use hodei_proto::v1::{CancelJobRequest, CancelJobResponse};
-use serde::Serialize;
 
-use super::{get::get, selection::Jobs, selector};
+use super::{confirmation::Confirmation, get::get, selection::Jobs, selector};
 use crate::{
     Global,
     client::Client,
     commands::confirm,
     exit::{CommandResult, Failure},
-    output::Output,
 };
 
 /// Cancel jobs.
@@ -24,23 +22,6 @@ pub struct Args {
     /// Reason to record with the job
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
-}
-
-impl Output for CancelledJob {
-    fn table(&self) -> String {
-        match self.state {
-            "Cancelled" => format!("job {} is cancelled", self.id),
-            state => format!("job {} is being cancelled (now {state})", self.id),
-        }
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.id.clone()
-    }
 }
 
 impl Args {
@@ -58,10 +39,17 @@ impl Args {
         }
 
         let jobs = self.jobs.into_selection(client).await?;
-        let reason = &self.reason;
-        let cancel_one = |job: String| async move { Ok(CancelledJob::from(&cancel(client, &job, reason).await?)) };
-        jobs.run_each(global.output, cancel_one).await
+        jobs.run_each(global.output, |job| cancel_and_confirm(client, job, &self.reason)).await
     }
+}
+
+async fn cancel_and_confirm(client: &Client, job: String, reason: &str) -> Result<Confirmation<CancelledJob>, Failure> {
+    let cancelled = CancelledJob::from(&cancel(client, &job, reason).await?);
+    let predicate = match cancelled.state {
+        "Cancelled" => "is cancelled".to_owned(),
+        state => format!("is being cancelled (now {state})"),
+    };
+    Ok(Confirmation::new(client, cancelled.id.clone(), &predicate, cancelled).await)
 }
 
 /// Requests the cancellation, which is committed when this returns.

@@ -4,18 +4,15 @@ mod follow;
 
 use hodei_api_types::{
     clock, convert::limits::limit_display_name, internal, jobfile::units::DurationText, json::Explanation,
-    price::cost_text, summary::amount_text,
+    price::cost_text, verdict,
 };
-use hodei_proto::v1::{
-    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, Lack, PoolVerdict, Score, WorkerVerdict,
-};
+use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, Score, WorkerVerdict};
 use hodei_state::limit::EACH_USER;
 use serde::Serialize;
 
 use super::{job_help, selector, show, task_of};
 use crate::{
     Global,
-    commands::worker::set_aside_text,
     exit::CommandResult,
     output::{self, Output},
 };
@@ -62,11 +59,14 @@ impl Output for SchedulingDecision {
         let mut lines = Vec::new();
         let mut add = |name: &str, value: String| {
             if !value.is_empty() {
-                lines.push(output::field(11, name, &value));
+                lines.push(output::wrapped_field(11, name, &value));
             }
         };
 
         add("id", answer.job_id.clone());
+        if output::is_terminal() {
+            add("name", answer.job_name.clone());
+        }
         add("standing", answer.standing.replace('_', " "));
         add("because", cause_text(answer));
         add("note", answer.note.clone());
@@ -83,6 +83,9 @@ impl Output for SchedulingDecision {
         if let Some(attempt) = &answer.attempt {
             add("attempt", attempt.number.to_string());
             add("worker", attempt.worker_id.clone());
+            if output::is_terminal() {
+                add("host", attempt.hostname.clone());
+            }
             let choice = attempt.choice.unwrap_or_default();
             let among = format!("the best of {} suitable workers", choice.candidates);
             add("chosen", among + &score_suffix(choice.score.as_ref()));
@@ -102,7 +105,8 @@ impl Output for SchedulingDecision {
         // Pools for other images matter only if no worker can run the job.
         let has_no_suitable_worker = ["no_worker", "none_suits"].contains(&answer.blocker.as_str());
         for pool in answer.pools.iter().filter(|pool| pool.verdict != "other_images" || has_no_suitable_worker) {
-            lines.push(format!("pool {}: {}", pool.pool, output::one_line(&pool_text(pool))));
+            let title = format!("pool {}: ", pool.pool);
+            lines.push(output::wrapped_field(title.len(), &title, &verdict::pool_text(pool, output::time_text)));
         }
 
         if answer.workers_left_off > 0 {
@@ -221,106 +225,30 @@ fn backfill_hint(timeout_ms: u64) -> String {
     format!("With --timeout {} or less, it would start now.", DurationText(timeout_ms))
 }
 
-fn pool_text(pool: &PoolVerdict) -> String {
-    let failed = || {
-        let next = output::time_text(pool.next_try_at_ms).map(|at| format!("; next try {at}")).unwrap_or_default();
-        format!("{}: {}{next}", pool.failure, pool.message)
-    };
-
-    match pool.verdict.as_str() {
-        "serves" if !pool.message.is_empty() => {
-            format!("{} provisions workers for it, but {}", pool.provider, pool.message)
-        }
-        "serves" => format!("{} provisions workers for it", pool.provider),
-        "missing" => "there is no such pool".to_owned(),
-        "other_images" => "has no workers for this image, or for jobs without one".to_owned(),
-        "unsuitable" if !pool.message.is_empty() => pool.message.clone(),
-        "unsuitable" => "its workers would be too small or not meet the constraints".to_owned(),
-        "no_provider" => "none of its providers is active".to_owned(),
-        "full" => format!("has reached its worker limit: {}", pool.message),
-        "trouble" => format!("{} fails: {}", pool.provider, failed()),
-        "image_fails" => failed(),
-        other => other.to_owned(),
-    }
-}
-
+/// A terminal gets the same verdict as the dashboard. A pipe keeps the scores and raw amounts that scripts read.
 fn verdict_text(worker: &WorkerVerdict) -> String {
-    let score = || score_suffix(worker.score.as_ref());
-    let lacks = || {
-        let lacks = worker.lacks.iter().map(|lack| format!("{} of {} {}", lack.there, lack.needed, lack.what));
-        lacks.collect::<Vec<_>>().join(", ")
-    };
+    let text = verdict::worker_text(worker, output::time_text);
+    if output::is_terminal() {
+        return text;
+    }
 
+    let lacks = worker.lacks.iter().map(|lack| format!("{} of {} {}", lack.there, lack.needed, lack.what));
+    let lacks = lacks.collect::<Vec<_>>().join(", ");
     match worker.verdict.as_str() {
-        "fits" => format!("fits{}", score()),
-        "avoided" => format!("fits, but the job has just failed or was declined there{}", score()),
-        "unheard" => match worker.heard_ms_ago {
-            Some(ms) => format!("fits, but its last heartbeat was {} s ago{}", ms / 1_000, score()),
-            None => format!("fits, but has sent no heartbeat yet{}", score()),
-        },
-        "no_room" if output::is_terminal() => no_capacity_text(worker),
-        "too_small" if output::is_terminal() => format!("too small: {}", shortages_text(worker, "has")),
+        "fits" | "avoided" | "unheard" => text + &score_suffix(worker.score.as_ref()),
         "no_room" => {
             let held: Vec<_> = worker.held_by.iter().map(|job| output::short(job)).collect();
             let by = output::time_text(worker.free_by_ms).map(|at| format!(", free by {at}")).unwrap_or_default();
             let relation = if worker.reserved { "reserved for" } else { "held by" };
-            format!("free: {}; {relation} {}{by}", lacks(), held.join(" "))
+            format!("free: {lacks}; {relation} {}{by}", held.join(" "))
         }
-        "set_aside" => {
-            let aside = worker.set_aside.as_ref().map(set_aside_text).unwrap_or_default();
-            format!("set aside {aside}")
+        "too_small" => format!("too small: {lacks}"),
+        "constraint" | "architecture" => {
+            let needed = internal::constraint_as_written(&worker.constraint.clone().unwrap_or_default());
+            format!("needs {needed}, but has {}", worker.actual.as_deref().unwrap_or("none"))
         }
-        "lacking" => format!("gets no jobs; it lacks {}", worker.lacking),
-        "ends_soon" => {
-            format!("ends {}, too soon for the job's timeout", output::time_text(worker.ends_at_ms).unwrap_or_default())
-        }
-        "other_team" => "runs only the jobs of its team".to_owned(),
-        "not_isolating" => "the rights are private, and its agent runs without --isolate".to_owned(),
-        "on_request" => "runs only jobs that name its pool".to_owned(),
-        "over_limit" => "the job is exclusive, and its limits allow no worker of this size".to_owned(),
-        "other_owner" => "the rights are private, and it has served another owner".to_owned(),
-        "tasks_fail" => "avoided for now, because the array's tasks fail quickly there".to_owned(),
-        "declines" => "lacks the job's working directory, account or program".to_owned(),
-        "takes_none" => format!("takes no jobs: {}", worker.state),
-        "too_small" => format!("too small: {}", lacks()),
-        "constraint" | "architecture" => unmet_constraint_text(worker),
-        other => other.to_owned(),
+        _ => text,
     }
-}
-
-fn unmet_constraint_text(worker: &WorkerVerdict) -> String {
-    let constraint = worker.constraint.clone().unwrap_or_default();
-    let shown = if output::is_terminal() {
-        internal::constraint_text(&constraint)
-    } else {
-        internal::constraint_as_written(&constraint)
-    };
-    if output::is_terminal() && internal::is_internal_constraint(&constraint) {
-        return format!("the job needs {shown}");
-    }
-
-    match &worker.actual {
-        Some(actual) => format!("needs {shown}, but has {actual}"),
-        None => format!("needs {shown}, but has none"),
-    }
-}
-
-fn no_capacity_text(worker: &WorkerVerdict) -> String {
-    let jobs = worker.held_by.iter().map(|job| output::short(job)).collect::<Vec<_>>().join(" ");
-    if worker.reserved {
-        return format!("reserved for job {jobs}");
-    }
-
-    let by = output::time_text(worker.free_by_ms).map(|at| format!("; free by {at}")).unwrap_or_default();
-    format!("busy with {jobs}: {}{by}", shortages_text(worker, "can offer"))
-}
-
-fn shortages_text(worker: &WorkerVerdict, verb: &str) -> String {
-    let text = |lack: &Lack| {
-        let [there, needed] = [lack.there, lack.needed].map(|amount| amount_text(&lack.what, amount));
-        format!("it {verb} {there}, and the job needs {needed}")
-    };
-    worker.lacks.iter().map(text).collect::<Vec<_>>().join("; ")
 }
 
 /// The score to append to a verdict. It is omitted on a terminal, because it means nothing to users.
@@ -344,6 +272,8 @@ fn score_text(score: &Score) -> String {
 
 #[cfg(test)]
 mod tests {
+    use hodei_proto::v1::PoolVerdict;
+
     use super::*;
 
     #[test]

@@ -2,14 +2,12 @@
 
 use hodei_api_types::json::StartedJob;
 use hodei_proto::v1::HoldJobRequest;
-use serde::Serialize;
 
-use super::{selection::Jobs, selector};
+use super::{confirmation::Confirmation, selection::Jobs, selector};
 use crate::{
     Global,
     client::Client,
     exit::{CommandResult, Failure},
-    output::Output,
 };
 
 /// Hold pending jobs: they do not start until `job release`. A held array starts no further tasks.
@@ -20,25 +18,6 @@ pub struct Args {
     jobs: Jobs,
 }
 
-impl Output for StartedJob {
-    fn table(&self) -> String {
-        let StartedJob { id, held } = self;
-        if *held {
-            format!("job {id} is held; `hodei-node job release {id}` starts it")
-        } else {
-            format!("job {id} is released")
-        }
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.id.clone()
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
@@ -47,8 +26,10 @@ impl Args {
     }
 }
 
-async fn hold(client: &Client, job: String) -> Result<StartedJob, Failure> {
+async fn hold(client: &Client, job: String) -> Result<Confirmation<StartedJob>, Failure> {
     let message = HoldJobRequest { job: selector(&job) };
-    let answer = client.write(&message).await?;
-    Ok(StartedJob { id: answer.id, held: true })
+    let id = client.write(&message).await?.id;
+
+    let predicate = format!("is held; `hodei-node job release {id}` starts it");
+    Ok(Confirmation::new(client, id.clone(), &predicate, StartedJob { id, held: true }).await)
 }

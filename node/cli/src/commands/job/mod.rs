@@ -4,6 +4,7 @@ mod array;
 mod attach;
 pub mod cancel;
 mod completeness;
+mod confirmation;
 mod download;
 pub mod ending;
 pub mod exec;

@@ -4,7 +4,7 @@ use hodei_api_types::json::StartedJob;
 use hodei_proto::v1::{StartJobRequest, StartRestoredRequest};
 use uuid::Uuid;
 
-use super::{job_help, selection::Jobs, selector};
+use super::{confirmation::Confirmation, job_help, selection::Jobs, selector};
 use crate::{
     Global,
     client::Client,
@@ -59,9 +59,9 @@ async fn release_restored(client: &Client) -> CommandResult {
     }
 }
 
-async fn release(client: &Client, job: String) -> Result<StartedJob, Failure> {
+async fn release(client: &Client, job: String) -> Result<Confirmation<StartedJob>, Failure> {
     let id = Uuid::now_v7().to_string();
     let message = StartJobRequest { id, job: selector(&job), ..StartJobRequest::default() };
-    let answer = client.write(&message).await?;
-    Ok(StartedJob { id: answer.id, held: false })
+    let id = client.write(&message).await?.id;
+    Ok(Confirmation::new(client, id.clone(), "is released", StartedJob { id, held: false }).await)
 }

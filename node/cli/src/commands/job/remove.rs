@@ -7,11 +7,10 @@ use hodei_proto::v1::RemoveJobRequest;
 use hodei_state::ids::JobId;
 use serde::Serialize;
 
-use super::{get::get, selection::Jobs};
+use super::{confirmation::Confirmation, get::get, selection::Jobs};
 use crate::{
     Global,
     exit::{CommandResult, Failure},
-    output::Output,
 };
 
 /// The minimum request timeout for a removal, which may have to archive a large job first.
@@ -46,20 +45,6 @@ struct Removed {
     id: String,
 }
 
-impl Output for Removed {
-    fn table(&self) -> String {
-        format!("job {} is removed", self.id)
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.id.clone()
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
@@ -75,9 +60,11 @@ impl Args {
 
         let client = &global.client()?.with_min_timeout(REMOVAL_TIMEOUT);
         let remove_one = async |id: String| {
+            // The job's name can only be read before the removal.
+            let confirmation = Confirmation::new(client, id.clone(), "is removed", Removed { id: id.clone() }).await;
             let answer = client.write(&RemoveJobRequest { id: id.clone(), from_archive }).await?;
             check_archive(from_archive, answer.from_archive, &format!("job {id}"))?;
-            Ok(Removed { id })
+            Ok(confirmation)
         };
         jobs.run_each(global.output, remove_one).await
     }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use hodei_api_types::reason::reason_text;
 use hodei_proto::v1::{AttemptLogEnd, Job, JobState, Reason};
 
+use super::show::reason_text;
 use crate::output;
 
 /// Reports at the end of an attempt's log that another attempt follows. `prefix` names the job if there are several.

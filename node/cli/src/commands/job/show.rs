@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-pub use hodei_api_types::reason::reason_text;
 use hodei_api_types::{
     clock,
     jobfile::{Gpus, units::DurationText},
     json::{self, state, timeout_ms},
+    reason,
     summary::{Context, duration_text, summarize},
 };
 use hodei_proto::v1::{Job, JobFiles, JobSpec, JobState, JobSummary, Reason, command};
@@ -68,7 +68,7 @@ impl Output for JobDetails {
             ("not pulled", job.attempts.last().and_then(attempts::pull_error_text).unwrap_or_default()),
             ("command", job.spec.as_ref().map(command_text).unwrap_or_default()),
             ("content", private_text(job).unwrap_or_default()),
-            ("inputs", files.map(inputs_text).unwrap_or_default()),
+            ("inputs", files.map(|files| inputs_text(job, files)).unwrap_or_default()),
             ("outputs", files.map(outputs_text).unwrap_or_default()),
             ("checkpoint", summary.checkpoint),
             ("not saved", job.checkpoint_error.clone()),
@@ -79,7 +79,8 @@ impl Output for JobDetails {
             ("queue", job.spec.as_ref().map(|spec| spec.queue.clone()).unwrap_or_default()),
             ("limits", job.spec.as_ref().map(|spec| spec.limits.join(", ")).unwrap_or_default()),
             ("held", job.hold.as_ref().map(attempts::hold_text).unwrap_or_default()),
-            ("pipeline", job.pipeline_id.clone()),
+            ("-pipeline", job.pipeline_id.clone()),
+            ("+pipeline", output::label(related_name(job, &job.pipeline_id), &job.pipeline_id)),
             ("about", job.description.clone()),
             ("owner", job.submitted_by.as_ref().map(output::party).unwrap_or_default()),
             ("team", team(job).unwrap_or_default()),
@@ -102,10 +103,10 @@ impl Output for JobDetails {
             lines.push(output::table(
                 [
                     "ATTEMPT",
-                    "WORKER",
+                    "WORKER=HOST",
                     "-SESSION",
                     "+DIGEST?",
-                    "ASSIGNED",
+                    "~ASSIGNED",
                     "STARTED",
                     "ENDED",
                     "+DURATION",
@@ -158,12 +159,18 @@ pub fn private_text(job: &Job) -> Option<String> {
     job.redacted.then(|| output::private_text(team(job).as_deref()))
 }
 
-fn inputs_text(files: &JobFiles) -> String {
+/// The name of the job's pipeline or of a job that it gets inputs from; empty if it is unknown.
+fn related_name<'a>(job: &'a Job, id: &str) -> &'a str {
+    job.names.get(id).map_or("", String::as_str)
+}
+
+fn inputs_text(job: &Job, files: &JobFiles) -> String {
     let uploads = files.bundles.iter().map(|digest| format!("upload {}", output::short(digest)));
     let inputs = files.inputs.iter().take(MAX_SHOWN_INPUTS).map(|input| {
         let source = if input.path.is_empty() { "all".to_owned() } else { shell_word(&input.path) };
         let to = if input.to.is_empty() { String::new() } else { format!(" to {}", shell_word(&input.to)) };
-        format!("{source} of job {}{to}{}", output::short(&input.job_id), optional(input.optional))
+        let upstream = output::shown_label(related_name(job, &input.job_id), &input.job_id);
+        format!("{source} of job {upstream}{to}{}", optional(input.optional))
     });
 
     let more =
@@ -219,32 +226,50 @@ impl JobList {
                 output::short(&job.worker_id),
                 host,
                 hosts.and(job.spec.as_ref()).map(gpus_text).unwrap_or_default(),
-                // The host is unknown if the cluster has forgotten the worker, or the node runs an older release.
+                // The summary has no host if it was computed here, or the cluster has forgotten the worker.
                 json::text(&summary.host).unwrap_or_else(|| placed_on(job)),
                 summary.duration_ms.map(duration_text).unwrap_or_default(),
                 hosts.and(summary.time_left_ms).map(duration_text).unwrap_or_default(),
                 summary.requested,
                 summary.used,
                 time(job.submitted_at_ms),
-                json::name(job.submitted_by.as_ref()).unwrap_or_default(),
+                owner_cell(job),
                 team(job).unwrap_or_default(),
                 restore_note.map_or(summary.reason, str::to_owned),
             ]
         });
 
-        // `+` marks a column for terminals, `-` one for pipes, and `?` one that is omitted if empty.
+        // `output::table` explains the marks `+`, `-`, `~` and `?`.
+        let submitted = if hosts.is_some() { "SUBMITTED" } else { "~SUBMITTED" };
+        let owner = output::owner_title(self.0.iter().map(|job| Some(job.submitted_by.as_ref()?.name.as_str())));
         #[rustfmt::skip]
         let header = [
             "ID", "NAME", "-STATE", "+STATE", "-REASON", "-ATTEMPT", "-WORKER", "-HOST?", "GPUS?", "+HOST?", "+DURATION?",
-            "+LEFT?", "+REQUESTED?", "+USED?", "SUBMITTED", "OWNER?", "TEAM?", "+REASON?",
+            "+LEFT?", "+REQUESTED?", "+USED?", submitted, owner, "TEAM?", "+REASON?",
         ];
         output::table(header, rows)
     }
 }
 
-/// The id of the worker on which a job runs or has ended.
+fn owner_cell(job: &Job) -> String {
+    let owner = job.submitted_by.as_ref();
+    output::owner_cell(json::name(owner).as_deref(), owner.map(json::role_and_id).as_deref())
+}
+
+/// The worker on which a job runs or has ended.
 fn placed_on(job: &Job) -> String {
-    if job.state() == JobState::Pending { String::new() } else { output::short(&job.worker_id) }
+    let newest = job.attempts.last().filter(|_| job.state() != JobState::Pending);
+    newest.map(|attempt| worker_cell(&attempt.hostname, &attempt.worker_id)).unwrap_or_default()
+}
+
+/// A cell of the column `WORKER=HOST`: the host name on a terminal if it is known, and otherwise the worker's short id.
+pub fn worker_cell(hostname: &str, id: &str) -> String {
+    json::text(hostname).filter(|_| output::is_terminal()).unwrap_or_else(|| output::short(id))
+}
+
+/// Why a job or an attempt ended. A pipe gets the shorter wording, which scripts match.
+pub fn reason_text(reason: &Reason) -> String {
+    if output::is_terminal() { reason::full_reason_text(reason) } else { reason::reason_text(reason) }
 }
 
 /// Formats the number of GPUs: `4`, or `2x4` for four on each of two machines. Pipes get whole numbers.

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use hodei_api_types::json::{self, state};
+use hodei_api_types::{
+    json::{self, state},
+    reason::reason_text,
+};
 use hodei_proto::v1::{JobState, ListTasksRequest, Task};
 use serde::Serialize;
 
@@ -45,20 +48,20 @@ impl Output for Tasks {
                 state(task.state()).to_owned(),
                 task.reason.as_ref().map(show::reason_text).unwrap_or_default(),
                 duration(task),
-                output::short(&task.worker_id),
+                show::worker_cell(&task.hostname, &task.worker_id),
                 output::short(&task.job_id),
             ]
         });
 
         if self.0.iter().all(|task| task.entry.is_none()) {
-            return output::table(["TASK", "STATE", "REASON", "TOOK=DURATION", "WORKER", "JOB"], rows);
+            return output::table(["TASK", "STATE", "REASON", "TOOK=DURATION", "WORKER=HOST", "JOB"], rows);
         }
 
         let rows = rows.zip(&self.0).map(|([number, state, reason, took, worker, job], task)| {
             let entry = task.entry.as_deref().unwrap_or_default().replace(char::is_control, " ");
             [number, state, reason, took, worker, job, entry]
         });
-        output::table(["TASK", "STATE", "REASON", "TOOK=DURATION", "WORKER", "JOB", "ENTRY"], rows)
+        output::table(["TASK", "STATE", "REASON", "TOOK=DURATION", "WORKER=HOST", "JOB", "ENTRY"], rows)
     }
 
     fn json(&self) -> impl Serialize {
@@ -84,7 +87,7 @@ fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
             task.entry.clone().unwrap_or_default(),
             state(task.state()).to_owned(),
             task.exit_code.map(|code| code.to_string()).unwrap_or_default(),
-            task.reason.as_ref().map(show::reason_text).unwrap_or_default(),
+            task.reason.as_ref().map(reason_text).unwrap_or_default(),
             json::time(task.started_at_ms).unwrap_or_default(),
             json::time(task.finished_at_ms).unwrap_or_default(),
             task.worker_id.clone(),

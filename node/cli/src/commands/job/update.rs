@@ -5,6 +5,7 @@ use hodei_proto::v1::UpdateJobRequest;
 use serde::Serialize;
 
 use super::{
+    confirmation::Confirmation,
     options::{cores, size},
     selection::Jobs,
     selector,
@@ -13,7 +14,7 @@ use crate::{
     Global,
     client::Client,
     exit::{CommandResult, Failure},
-    output::{self, Output},
+    output,
 };
 
 /// Change unfinished jobs. Each keeps its id, its age and its dependents.
@@ -74,20 +75,6 @@ struct UpdatedJob {
     changed: bool,
 }
 
-impl Output for UpdatedJob {
-    fn table(&self) -> String {
-        format!("job {} {}", self.id, if self.changed { "is updated" } else { "already has these values" })
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.id.clone()
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
@@ -97,7 +84,7 @@ impl Args {
     }
 }
 
-async fn update(client: &Client, job: String, changes: &Changes) -> Result<UpdatedJob, Failure> {
+async fn update(client: &Client, job: String, changes: &Changes) -> Result<Confirmation<UpdatedJob>, Failure> {
     let request = UpdateJobRequest {
         job: selector(&job),
         timeout_ms: changes.timeout,
@@ -111,5 +98,8 @@ async fn update(client: &Client, job: String, changes: &Changes) -> Result<Updat
 
     let answer = client.write(&request).await?;
     output::warn(&answer.warnings);
-    Ok(UpdatedJob { id: answer.id, changed: answer.changed })
+
+    let predicate = if answer.changed { "is updated" } else { "already has these values" };
+    let updated = UpdatedJob { id: answer.id.clone(), changed: answer.changed };
+    Ok(Confirmation::new(client, answer.id, predicate, updated).await)
 }

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use super::{
     array,
     ending::{TIMED_OUT, exit_code, has_ended},
+    failed_tasks,
     get::get_with_retries,
     restarts::Restarts,
     selection::Jobs,
@@ -64,7 +65,12 @@ impl Args {
 
         let exit = ended.iter().map(exit_code).find(|exit| *exit != 0).unwrap_or(0);
         let first = Owner::Job(ended.first().map(|job| job.id.clone()).unwrap_or_default());
-        output::print(global.output, &JobList(ended))?;
+        let ended = JobList(ended);
+        output::print(global.output, &ended)?;
+        for job in &ended.0 {
+            failed_tasks::report(&client, job).await;
+        }
+
         self.fetch.download_after_exit(&client, &first, exit, global.output).await
     }
 }
@@ -134,7 +140,7 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
                 StreamItem::Message(answer) => {
                     let Some(job) = answer.job else { continue };
                     for note in restarts.notes(&job) {
-                        output::note(format_args!("hodei: job {}: {note}", output::short(&job.id)));
+                        output::note(format_args!("hodei: job {}: {note}", output::label(&job.name, &job.id)));
                     }
                     if has_ended(&job) {
                         ended.insert(job.id.clone(), job);

@@ -27,10 +27,13 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
+        let mut name = String::new();
         if confirm::can_prompt() {
             let request = GetPipelineRequest { pipeline: self.pipeline.clone(), ..Default::default() };
-            if let Some(found) = client.read(&request).await?.pipeline.filter(|found| found.name == self.pipeline) {
-                confirm::cancel(global, &format!("pipeline {}", found.name), found.created_by.as_ref()).await?;
+            let found = client.read(&request).await?.pipeline.unwrap_or_default();
+            name = found.name;
+            if name == self.pipeline {
+                confirm::cancel(global, &format!("pipeline {name}"), found.created_by.as_ref()).await?;
             }
         }
 
@@ -38,7 +41,7 @@ impl Args {
         let answer = client.write(&message).await?;
         if global.output != Format::Quiet {
             let outcome = if answer.had_ended { "has already ended; nothing was cancelled" } else { "is cancelled" };
-            output::note(format_args!("pipeline {} {outcome}", answer.id));
+            output::note(format_args!("pipeline {} {outcome}", output::subject(&name, &answer.id)));
             note_rollbacks(&answer);
         }
         Ok(0)

@@ -1,6 +1,8 @@
 //! `pipeline get`.
 
-use hodei_api_types::json::{PipelineAndJobs, PipelineJob};
+use std::collections::BTreeSet;
+
+use hodei_api_types::json::{Pipeline, PipelineAndJobs, PipelineJob};
 use hodei_api_types::summary::state_label;
 use hodei_proto::v1::{GetPipelineRequest, GetPipelineResponse};
 use serde::Serialize;
@@ -9,17 +11,18 @@ use super::pipeline_help;
 use crate::{
     Global,
     client::Client,
+    commands::progress::JobCounts,
     exit::{CommandResult, Failure},
     output::{self, Output},
 };
 
-/// Show a pipeline with its jobs, newest first.
+/// Show a pipeline with its jobs, each after its dependencies.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node pipeline get release")]
 pub struct Args {
     #[arg(value_name = "ID", help = pipeline_help!())]
     pipeline: String,
-    /// Show at most this many jobs
+    /// Show at most this many jobs, the newest ones
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     limit: u32,
 }
@@ -27,9 +30,7 @@ pub struct Args {
 impl Output for PipelineAndJobs {
     fn table(&self) -> String {
         let pipeline = &self.pipeline;
-        let jobs = format!("{}, {} ended, {} failed", pipeline.job_count, pipeline.jobs_ended, pipeline.jobs_failed);
         let result = pipeline.result.clone().filter(|result| !result.eq_ignore_ascii_case(pipeline.state));
-        let labels: Vec<_> = pipeline.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let params: Vec<_> = pipeline.params.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
 
         let fields = [
@@ -38,11 +39,11 @@ impl Output for PipelineAndJobs {
             ("about", pipeline.description.clone().unwrap_or_default()),
             ("state", pipeline.state.to_owned()),
             ("result", result.unwrap_or_default()),
-            ("labels", labels.join(" ")),
+            ("labels", labels_text(pipeline)),
             ("replaces", pipeline.replace.clone().unwrap_or_default()),
             ("notify", pipeline.notify.clone().unwrap_or_default()),
             (if pipeline.waits_for_limits { "waits for" } else { "limits" }, pipeline.limits.join(", ")),
-            ("jobs", jobs),
+            ("jobs", jobs_text(pipeline)),
             ("content", if pipeline.redacted { output::private_text(pipeline.team.as_deref()) } else { String::new() }),
             ("template", pipeline.template.clone().unwrap_or_default()),
             ("schedule", pipeline.schedule.clone().unwrap_or_default()),
@@ -58,8 +59,12 @@ impl Output for PipelineAndJobs {
 
         let mut sections = vec![output::fields(11, fields)];
         if !self.jobs.is_empty() {
-            let header = ["JOB", "NAME", "-STATE", "+STATE", "+DURATION", "REASON", "AFTER", "SUBMITTED"];
-            sections.push(output::table(header, self.jobs.iter().map(job_row)));
+            let header = ["JOB", "NAME", "-STATE", "+STATE", "+DURATION", "-REASON", "AFTER", "~SUBMITTED", "+REASON?"];
+            // A pipe keeps the order that scripts expect, newest first, unless the jobs form a graph.
+            let is_graph = self.jobs.iter().any(|job| !job.depends_on.is_empty());
+            let jobs =
+                if is_graph || output::is_terminal() { in_run_order(&self.jobs) } else { self.jobs.iter().collect() };
+            sections.push(output::table(header, jobs.into_iter().map(job_row)));
         }
         sections.join("\n\n")
     }
@@ -73,16 +78,62 @@ impl Output for PipelineAndJobs {
     }
 }
 
-fn job_row(job: &PipelineJob) -> [String; 8] {
+/// Counts a pipeline's ended jobs by result. In a pipeline that is too large for that, all without success count as failed.
+pub(super) fn job_counts(pipeline: &Pipeline) -> JobCounts {
+    let [skipped, cancelled] = [pipeline.jobs_skipped, pipeline.jobs_cancelled].map(Option::unwrap_or_default);
+    let failed = pipeline.jobs_failed.saturating_sub(skipped + cancelled);
+    JobCounts { total: pipeline.job_count, ended: pipeline.jobs_ended, running: 0, failed, skipped, cancelled }
+}
+
+fn jobs_text(pipeline: &Pipeline) -> String {
+    let unsuccessful = if pipeline.jobs_skipped.is_none() && pipeline.jobs_failed > 0 {
+        format!("{} failed, skipped or cancelled", pipeline.jobs_failed)
+    } else {
+        job_counts(pipeline).unsuccessful_text()
+    };
+    format!("{}, {} ended, {unsuccessful}", pipeline.job_count, pipeline.jobs_ended)
+}
+
+pub(super) fn labels_text(pipeline: &Pipeline) -> String {
+    pipeline.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+/// Sorts jobs into stages, so that each follows its dependencies. Within a stage, the oldest job comes first.
+fn in_run_order(newest_first: &[PipelineJob]) -> Vec<&PipelineJob> {
+    let mut sorted = Vec::new();
+    let mut remaining: Vec<_> = newest_first.iter().rev().collect();
+    loop {
+        let unsorted: BTreeSet<_> = remaining.iter().filter_map(|job| job.name.as_deref()).collect();
+        let is_ready = |job: &&PipelineJob| job.depends_on.iter().all(|name| !unsorted.contains(name.as_str()));
+        let (stage, later): (Vec<_>, Vec<_>) = remaining.iter().copied().partition(is_ready);
+        if stage.is_empty() {
+            sorted.extend(later);
+            return sorted;
+        }
+
+        sorted.extend(stage);
+        remaining = later;
+    }
+}
+
+/// Why a job did not succeed: in full on a terminal, and in the few words that scripts match in a pipe.
+pub(super) fn reason_cell(job: &PipelineJob) -> Option<String> {
+    let short = job.reason.clone()?;
+    Some(job.reason_text.clone().filter(|_| output::is_terminal()).unwrap_or(short))
+}
+
+fn job_row(job: &PipelineJob) -> [String; 9] {
+    let reason = reason_cell(job).unwrap_or_default();
     [
         output::short(&job.id),
         job.name.clone().unwrap_or_default(),
         if job.held { "held".to_owned() } else { job.state.to_owned() },
         state_label(job.state, job.held, job.reason.as_deref() == Some("skipped")).to_owned(),
         output::duration_between(job.started_at.as_ref(), job.finished_at.as_ref()),
-        job.reason.clone().unwrap_or_default(),
+        reason.clone(),
         job.depends_on.join(", "),
         output::shown_time(job.submitted_at.as_ref()),
+        reason,
     ]
 }
 
@@ -113,5 +164,37 @@ impl Args {
             message.pipeline = page.pipeline.map_or(message.pipeline, |pipeline| pipeline.id);
             message.page_token = page.next_page_token;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn skipped_jobs_do_not_count_as_failed() {
+        let text = |jobs_skipped, jobs_cancelled| {
+            let counts = v1::Pipeline { jobs: 4, jobs_ended: 4, jobs_failed: 3, ..v1::Pipeline::default() };
+            jobs_text(&Pipeline::from(&v1::Pipeline { jobs_skipped, jobs_cancelled, ..counts }))
+        };
+
+        assert_eq!(text(Some(2), Some(0)), "4, 4 ended, 1 failed, 2 skipped");
+        assert_eq!(text(Some(0), Some(3)), "4, 4 ended, 0 failed, 3 cancelled");
+        assert_eq!(text(None, None), "4, 4 ended, 3 failed, skipped or cancelled");
+    }
+
+    #[test]
+    fn jobs_follow_their_dependencies() {
+        let job = |name: &str, depends_on: &[&str]| {
+            let depends_on = depends_on.iter().map(|&name| name.to_owned()).collect();
+            PipelineJob::from(&v1::PipelineJob { name: name.to_owned(), depends_on, ..v1::PipelineJob::default() })
+        };
+        let newest_first =
+            [job("test", &["build"]), job("lint", &["unlisted"]), job("deploy", &["test", "lint"]), job("build", &[])];
+
+        let names: Vec<_> = in_run_order(&newest_first).iter().filter_map(|job| job.name.as_deref()).collect();
+        assert_eq!(names, ["build", "lint", "test", "deploy"]);
     }
 }

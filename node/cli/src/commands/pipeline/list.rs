@@ -3,7 +3,10 @@
 use hodei_api_types::json::Pipeline;
 use hodei_proto::v1::{ListPipelinesRequest, PipelineState};
 
-use super::check_flags;
+use super::{
+    check_flags,
+    get::{job_counts, labels_text},
+};
 use crate::{
     Global,
     commands::{job::options::Pair, repeats::RepeatFlags},
@@ -72,7 +75,12 @@ impl Args {
             message.page_token = page.next_page_token;
         };
 
-        let header = ["ID", "NAME", "STATE", "JOBS", "ENDED", "FAILED", "+DURATION", "UPDATED", "OWNER?", "TEAM?"];
+        let owner = output::owner_title(pipelines.iter().map(|pipeline| pipeline.created_by_name.as_deref()));
+        #[rustfmt::skip]
+        let header = [
+            "ID", "NAME", "STATE", "JOBS", "~ENDED", "-FAILED", "+FAILED", "~+DURATION", "UPDATED", owner, "TEAM?",
+            "+LABELS?",
+        ];
         output::print_list(global.output, &pipelines, header, row, |pipeline| &pipeline.id)?;
         if has_more {
             output::note_more(pipelines.len(), "pipelines");
@@ -84,17 +92,20 @@ impl Args {
     }
 }
 
-fn row(pipeline: &Pipeline) -> [String; 10] {
+fn row(pipeline: &Pipeline) -> [String; 12] {
     [
         output::short(&pipeline.id),
         pipeline.name.clone(),
         pipeline.state.to_owned(),
         pipeline.job_count.to_string(),
         pipeline.jobs_ended.to_string(),
+        // Scripts expect the number of all jobs without success.
         pipeline.jobs_failed.to_string(),
+        job_counts(pipeline).failed.to_string(),
         output::duration_between(pipeline.started_at.as_ref(), pipeline.finished_at.as_ref()),
         output::shown_time(pipeline.updated_at.as_ref()),
-        pipeline.created_by_name.clone().unwrap_or_default(),
+        output::owner_cell(pipeline.created_by_name.as_deref(), pipeline.created_by.as_deref()),
         pipeline.team.clone().unwrap_or_default(),
+        labels_text(pipeline),
     ]
 }

@@ -1,6 +1,6 @@
 //! `pipeline remove`.
 
-use hodei_proto::v1::{GetPipelineRequest, RemovePipelineRequest};
+use hodei_proto::v1::{GetPipelineRequest, Pipeline, RemovePipelineRequest};
 
 use super::pipeline_help;
 use crate::{
@@ -25,13 +25,13 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let found = client.read(&GetPipelineRequest { pipeline: self.pipeline, ..Default::default() }).await?;
-        let id = found.pipeline.unwrap_or_default().id;
+        let Pipeline { id, name, .. } = found.pipeline.unwrap_or_default();
 
         let client = client.with_min_timeout(REMOVAL_TIMEOUT);
         let answer = client.write(&RemovePipelineRequest { id: id.clone(), from_archive: self.from_archive }).await?;
         check_archive(self.from_archive, answer.from_archive, &format!("pipeline {id}"))?;
         if global.output != Format::Quiet {
-            output::note(format_args!("pipeline {id} is removed"));
+            output::note(format_args!("pipeline {} is removed", output::subject(&name, &id)));
         }
         Ok(0)
     }

@@ -20,7 +20,11 @@ use hodei_providers::check_image;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::{cancel::note_rollbacks, check_flags};
+use super::{
+    cancel::note_rollbacks,
+    check_flags,
+    get::{job_counts, reason_cell},
+};
 use crate::{
     Global,
     client::Client,
@@ -358,7 +362,7 @@ async fn report_allowed_failures(client: &Client, id: &str) -> Result<(), Failur
     jobs.sort_by_key(|job| job.finished_at_ms);
 
     for job in jobs.iter().take(MAX_NAMED_FAILURES) {
-        let reason = json::PipelineJob::from(job).reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+        let reason = reason_cell(&json::PipelineJob::from(job)).map(|reason| format!(": {reason}")).unwrap_or_default();
         output::note(format_args!("hodei: job {} has failed, which is allowed{reason}", job.name));
     }
     if jobs.len() > MAX_NAMED_FAILURES {
@@ -425,7 +429,7 @@ async fn report_result(client: &Client, pipeline: &Pipeline) -> CommandResult {
         return Ok(0);
     }
     if pipeline.result == "cancelled" {
-        output::note(format_args!("hodei: pipeline {id} was cancelled or replaced"));
+        output::note(format_args!("hodei: pipeline {} was cancelled or replaced", output::subject(&pipeline.name, id)));
         return Ok(ending::CANCELLED);
     }
 
@@ -482,10 +486,5 @@ async fn page(client: &Client, pipeline: &str, limit: u32, page_token: String) -
 
 fn counts(answer: &GetPipelineResponse) -> JobCounts {
     let current = answer.pipeline.clone().unwrap_or_default();
-    JobCounts {
-        total: current.jobs,
-        ended: current.jobs_ended,
-        running: current.jobs_running,
-        failed: current.jobs_failed,
-    }
+    JobCounts { running: current.jobs_running, ..job_counts(&json::Pipeline::from(&current)) }
 }

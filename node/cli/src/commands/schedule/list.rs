@@ -14,8 +14,8 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&ListSchedulesRequest {}).await?;
         let schedules: Vec<_> = answer.schedules.iter().map(Schedule::from).collect();
-        let header =
-            ["NAME", "NEXT", "LAST", "RESULT", "CRON", "TIMEZONE", "HEALTH", "LAST SUCCESS", "OWNER?", "TEAM?"];
+        let owner = output::owner_title(schedules.iter().map(|schedule| schedule.owner_name.as_deref()));
+        let header = ["NAME", "NEXT", "LAST", "RESULT", "CRON", "TIMEZONE", "HEALTH", "LAST SUCCESS", owner, "TEAM?"];
         output::print_list(global.output, &schedules, header, row, |schedule| &schedule.name)
     }
 }
@@ -36,7 +36,7 @@ fn row(schedule: &Schedule) -> [String; 10] {
         schedule.timezone.clone(),
         schedule.health.clone().unwrap_or_default(),
         output::shown_time(schedule.last_success.as_ref().and_then(|run| run.at.as_ref())),
-        schedule.owner_name.clone().unwrap_or_default(),
+        output::owner_cell(schedule.owner_name.as_deref(), schedule.owner.as_deref()),
         schedule.team.clone().unwrap_or_default(),
     ]
 }

@@ -3,7 +3,7 @@
 use hodei_api_types::json::SecretUse;
 use hodei_proto::v1::ListSecretUsesRequest;
 
-use crate::{Global, exit::CommandResult, output};
+use crate::{Global, commands::job::show::worker_cell, exit::CommandResult, output};
 
 /// List the attempts that were assigned with secrets, newest first, even if they could not start. The list outlasts the jobs.
 #[derive(Debug, clap::Args)]
@@ -33,7 +33,7 @@ impl Args {
             message.page_token = page.next_page_token;
         };
 
-        let header = ["TIME", "NAME", "VERSION", "JOB", "WORKER", "OWNER"];
+        let header = ["TIME", "NAME", "VERSION", "JOB", "+JOB NAME?", "WORKER=HOST", "OWNER"];
         output::print_list(global.output, &uses, header, row, |used| &used.job_id)?;
         if has_more {
             output::note_more(uses.len(), "uses");
@@ -42,13 +42,14 @@ impl Args {
     }
 }
 
-fn row(used: &SecretUse) -> [String; 6] {
+fn row(used: &SecretUse) -> [String; 7] {
     [
         output::shown_time(used.at.as_ref()),
         used.name.clone(),
         used.version.to_string(),
         format!("{}/{}", output::short(&used.job_id), used.attempt),
-        output::short(&used.worker_id),
+        used.job_name.clone().unwrap_or_default(),
+        worker_cell(used.hostname.as_deref().unwrap_or_default(), &used.worker_id),
         used.owner_name.as_ref().unwrap_or(&used.owner).clone(),
     ]
 }

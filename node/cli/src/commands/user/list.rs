@@ -13,13 +13,14 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let users = users(&global.client()?).await?;
         let users: Vec<_> = users.iter().map(User::from).collect();
+        let has_chosen_name = output::has_chosen_name(users.iter().map(|user| user.name.as_deref()));
         let header = [
             "ID",
             "ROLE",
             "STATE",
             "ENROLLED",
             "REVOKED",
-            "NAME?",
+            if has_chosen_name { "NAME" } else { "+NAME?" },
             "ACCOUNT?",
             "TEAMS?",
             "CHARGED TO?",

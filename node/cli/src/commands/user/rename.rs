@@ -8,7 +8,7 @@ use crate::{Global, exit::CommandResult, output};
 /// Give a user or an administrator a name.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Names are unique in any letter case. A former name still means the same user, and no other user can get it.\n\nExample:\n  hodei-node user rename 0c1d2e3f ana"
+    after_help = "Names are unique in any letter case. A former name still means the same user, and no other user can get it.\n\nExample:\n  hodei-node user rename first-admin ana"
 )]
 pub struct Args {
     /// The user's name or id, or at least four of the id's last digits

@@ -96,7 +96,7 @@ async fn wait(client: &Client, id: &str, started: Instant, deadline: Option<Dura
         let status = match poll(client, id).await {
             Ok((worker, logs)) if worker.running == 0 && logs.is_empty() => return Ok(worker),
             Ok((worker, _)) if worker.drain.is_none() && worker.removed_at_ms == 0 => {
-                return Err(Failure::other(format!("worker {id} was undrained")));
+                return Err(Failure::other(format!("worker {} was undrained", output::label(&worker.hostname, id))));
             }
             Ok((worker, _)) if worker.running > 0 => waiting_for(&worker),
             Ok((worker, logs)) => {

@@ -19,7 +19,7 @@ pub struct Args {
     /// Also show workers that are gone
     #[arg(long)]
     all: bool,
-    /// Also show the free GPUs and their model
+    /// Also show the free GPUs and their model, and the columns that do not fit the terminal
     #[arg(long)]
     wide: bool,
     /// Accept an answer that may be out of date; works even if most nodes are down

@@ -11,7 +11,7 @@ mod undrain;
 
 use clap::Subcommand;
 pub use list::read_workers;
-pub use show::{cores_text, health_failure, losses_text, set_aside_text};
+pub use show::{cores_text, health_failure};
 
 use crate::{Global, exit::CommandFuture};
 

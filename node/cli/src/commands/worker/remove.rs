@@ -22,14 +22,15 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         // Do not look up a full id: an agent that has enrolled but never connected has no worker to find.
-        let worker_id = match self.worker.parse::<WorkerId>() {
-            Ok(id) => id.to_string(),
-            Err(_) => get_unique(&client, &self.worker).await?.id,
+        let (worker_id, hostname) = match self.worker.parse::<WorkerId>() {
+            Ok(id) => (id.to_string(), String::new()),
+            Err(_) => get_unique(&client, &self.worker).await.map(|worker| (worker.id, worker.hostname))?,
         };
 
         let message = UnregisterWorkerRequest { worker_id: worker_id.clone(), force: self.force, ..Default::default() };
         client.write(&message).await?;
         let removed = RemovedWorker::new(worker_id);
-        output::print_value(global.output, &format!("worker {} is removed", removed.id), &removed, &removed.id)
+        let worker = output::subject(&hostname, &removed.id);
+        output::print_value(global.output, &format!("worker {worker} is removed"), &removed, &removed.id)
     }
 }

@@ -1,9 +1,9 @@
 //! Prints workers.
 
-use hodei_api_types::{internal::is_internal_label, json, summary::size_text};
+use hodei_api_types::{internal::is_internal_label, json, summary::size_text, verdict::set_aside_text};
 use hodei_proto::{
     GPU_LABEL,
-    v1::{Capacity, Worker, WorkerAttempt, WorkerDrain, WorkerSetAside},
+    v1::{Capacity, Worker, WorkerAttempt, WorkerDrain},
 };
 use hodei_state::provider::Pool;
 use serde::Serialize;
@@ -27,7 +27,10 @@ impl Output for WorkerDetails {
             ("drains", time(worker.drains_at_ms)),
             ("reason", worker.drain_reason.clone()),
             ("ends", time(worker.ends_at_ms)),
-            ("set aside", worker.set_aside.as_ref().map(set_aside_text).unwrap_or_default()),
+            (
+                "set aside",
+                worker.set_aside.as_ref().map(|aside| set_aside_text(aside, output::time_text)).unwrap_or_default(),
+            ),
             ("health check", health_failure(worker).unwrap_or_default().to_owned()),
             ("removed", time(worker.removed_at_ms)),
             ("host", worker.hostname.clone()),
@@ -69,8 +72,10 @@ impl Output for WorkerList {
             let free = worker.free.unwrap_or_default();
             let all = worker.capacity.unwrap_or_default();
             let shows_gpus = self.is_wide || (output::is_terminal() && all.gpu > 0);
+            let gateway = worker.gateway.map(|node| node.to_string()).unwrap_or_default();
             [
                 output::short(&worker.id),
+                worker.hostname.clone(),
                 state(worker),
                 format!("{}/{}", free.slots, all.slots),
                 format!("{}/{}", cores_text(free.cpu_millis), cores_text(all.cpu_millis)),
@@ -78,35 +83,40 @@ impl Output for WorkerList {
                 memory_share(free.memory_mb, all.memory_mb),
                 if shows_gpus { format!("{}/{}", free.gpu, all.gpu) } else { String::new() },
                 if shows_gpus { label(worker, GPU_LABEL) } else { String::new() },
-                worker.gateway.map(|node| node.to_string()).unwrap_or_default(),
+                gateway.clone(),
                 worker.hostname.clone(),
                 worker.version.clone(),
                 worker.team.clone(),
                 label(worker, Pool::LABEL),
                 labels(worker),
+                worker.version.clone(),
+                gateway,
                 reasons(worker),
             ]
         });
 
-        // `output::table` explains the marks `+`, `-`, `=` and `?`.
+        // `output::table` explains the marks `+`, `-`, `=`, `~` and `?`.
         let header = [
             "ID",
+            "+HOST",
             "STATE",
             "FREE=FREE SLOTS",
             "CPU=FREE CORES",
             "-MEMORY MB",
             "+FREE MEMORY",
             "GPUS=FREE GPUS?",
-            "GPU MODEL?",
-            "GATEWAY",
-            "HOST",
-            "VERSION",
-            "TEAM?",
-            "+POOL?",
-            "LABELS",
+            "~GPU MODEL?",
+            "-GATEWAY",
+            "-HOST",
+            "-VERSION",
+            "~TEAM?",
+            "~+POOL?",
+            "~LABELS",
+            "~+VERSION",
+            "~+GATEWAY",
             "REASON?",
         ];
-        output::table(header, rows)
+        output::table(header.map(|title| if self.is_wide { title.trim_start_matches('~') } else { title }), rows)
     }
 
     fn json(&self) -> impl Serialize {
@@ -173,25 +183,6 @@ pub fn health_failure(worker: &Worker) -> Option<&str> {
     worker.lacking.strip_prefix(hodei_common::LACKS_HEALTH)
 }
 
-/// Describes until when a flapping worker gets no new jobs, and why.
-#[must_use]
-pub fn set_aside_text(aside: &WorkerSetAside) -> String {
-    format!("until {}, after {}", time(aside.until_ms), losses_text(aside))
-}
-
-/// Formats the losses for which a worker was set aside, such as `2 lost sessions and 1 lost attempt`.
-#[must_use]
-pub fn losses_text(aside: &WorkerSetAside) -> String {
-    if aside.sessions == 0 && aside.attempts == 0 {
-        return "jobs of several users failed there and succeeded elsewhere".to_owned();
-    }
-
-    let kinds = [(aside.sessions, "session"), (aside.attempts, "attempt")];
-    let lost = kinds.iter().filter(|(count, _)| *count > 0);
-    let lost = lost.map(|(count, noun)| format!("{count} lost {noun}{}", if *count == 1 { "" } else { "s" }));
-    lost.collect::<Vec<_>>().join(" and ")
-}
-
 fn attempt_state_text(attempt: &WorkerAttempt) -> String {
     let state = json::attempt_state(attempt);
     if attempt.taken_back { format!("{state}, being evicted") } else { state.to_owned() }
@@ -246,6 +237,8 @@ fn time(ms: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use hodei_proto::v1::WorkerSetAside;
+
     use super::*;
 
     #[test]
@@ -307,7 +300,7 @@ mod tests {
         );
         assert_eq!(
             words(output::as_on_terminal(|| list.table())),
-            "ID STATE FREE SLOTS FREE CORES FREE MEMORY FREE GPUS GPU MODEL GATEWAY HOST VERSION LABELS 4/4 8/8 1.5/32 GiB 2/2 A100 zone=a"
+            "ID HOST STATE FREE SLOTS FREE CORES FREE MEMORY FREE GPUS GPU MODEL LABELS VERSION GATEWAY 4/4 8/8 1.5/32 GiB 2/2 A100 zone=a"
         );
     }
 

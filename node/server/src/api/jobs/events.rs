@@ -6,8 +6,10 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use hodei_api_types::convert::events::{self, KINDS, kind, matches_kind};
-use hodei_api_types::convert::users::with_names;
+use hodei_api_types::convert::{
+    events::{self, KINDS, kind, matches_kind},
+    names,
+};
 use hodei_common::background::Background;
 use hodei_proto::v1::{ExecutionEvent, ExecutionEventStreamRequest, ExecutionEventStreamResponse};
 use hodei_raft::{Handle, Topic};
@@ -135,7 +137,7 @@ impl Query {
             if self.hides_repeats && is_routine(&record.event) {
                 has_hidden_repeats = true;
             } else {
-                page.push(with_names(state, events::event(&record)));
+                page.push(names::event(state, events::event(&record)));
             }
         }
 
@@ -160,7 +162,7 @@ pub fn newest(state: &State, query: &Query, before: Option<EventPosition>, limit
         }
         page.push_front(record);
     }
-    page.iter().map(|record| with_names(state, events::event(record))).collect()
+    page.iter().map(|record| names::event(state, events::event(record))).collect()
 }
 
 /// Begins a stream. Without `follow` it ends with the newest event of `state`.

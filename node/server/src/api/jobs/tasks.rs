@@ -1,6 +1,6 @@
 //! `ListTasks`: the tasks of an array.
 
-use hodei_api_types::convert::{from_proto, to_proto};
+use hodei_api_types::convert::{from_proto, names, to_proto};
 use hodei_proto::v1::{self, ListTasksRequest, ListTasksResponse};
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -120,6 +120,7 @@ fn archived_task(number: u32, job: v1::Job) -> v1::Task {
         attempt: job.attempt,
         exit_code: job.exit_code,
         reason: job.reason,
+        hostname: job.attempts.last().map(|newest| newest.hostname.clone()).unwrap_or_default(),
         worker_id: job.worker_id,
         started_at_ms: job.started_at_ms,
         finished_at_ms: job.finished_at_ms,
@@ -178,15 +179,16 @@ fn task(state: &State, array: &Array, position: u32) -> v1::Task {
     };
 
     let Job { id, attempt, ref reason, started_at, finished_at, .. } = *job;
-    let newest = state.attempt(id, attempt);
+    let worker_id = state.attempt(id, attempt).map(|newest| newest.worker.to_string()).unwrap_or_default();
     v1::Task {
         number,
         state: to_proto::state(state.display_state(job)).into(),
         job_id: id.to_string(),
         attempt,
         exit_code: reason.as_deref().and_then(Reason::exit_code),
-        reason: reason.as_deref().map(to_proto::reason),
-        worker_id: newest.map(|attempt| attempt.worker.to_string()).unwrap_or_default(),
+        reason: reason.as_deref().map(|reason| to_proto::named_reason(state, reason)),
+        hostname: names::hostname(state, &worker_id),
+        worker_id,
         started_at_ms: to_proto::optional_ms(started_at),
         finished_at_ms: to_proto::optional_ms(finished_at),
         ..v1::Task::default()

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use hodei_api_types::clock;
+use hodei_api_types::{clock, convert::names};
 use hodei_common::certificate::Validity;
 use hodei_logs::{
     copies::{
@@ -387,7 +387,7 @@ impl Warnings {
     }
 
     #[must_use]
-    pub fn agent_warnings(&self, me: NodeId) -> Vec<String> {
+    pub fn agent_warnings(&self, me: NodeId, state: &State) -> Vec<String> {
         let mut late = BTreeMap::new();
         let mut lacking = BTreeMap::new();
         for v1::Warnings { late_agents, lacking_agents, .. } in self.reports(me).into_values() {
@@ -395,9 +395,14 @@ impl Warnings {
             lacking.extend(lacking_agents);
         }
 
-        let late = late.into_iter().map(|(worker, age)| not_renewed(&format!("worker {worker}"), age));
-        let lacking =
-            lacking.into_iter().map(|(worker, warning)| format!("worker {worker} gets no jobs; it lacks {warning}"));
+        let subject = |id: &str| match names::hostname(state, id).as_str() {
+            "" => format!("worker {id}"),
+            host => format!("worker {host} ({id})"),
+        };
+        let late = late.into_iter().map(|(worker, age)| not_renewed(&subject(&worker), age));
+        let lacking = lacking
+            .into_iter()
+            .map(|(worker, warning)| format!("{} gets no jobs; it lacks {warning}", subject(&worker)));
         late.chain(lacking).collect()
     }
 
@@ -456,15 +461,15 @@ mod tests {
         two.record_agent_report(WorkerId(1), 4 * DAY_SECS + 7, "");
         two.record_agent_report(WorkerId(2), 4 * DAY_SECS, "");
         two.record_agent_report(WorkerId(2), DAY_SECS, "");
-        assert!(one.overdue_certificates(1).is_empty() && one.agent_warnings(1).is_empty());
+        assert!(one.overdue_certificates(1).is_empty() && one.agent_warnings(1, &State::new()).is_empty());
         one.record_node_report(2, Some(two.local_report()));
         one.record_node_report(3, None);
         let said = one.overdue_certificates(1);
         assert_eq!(said[0].1, "node 2 has not renewed its certificate for 5 days; its log says why");
         assert_eq!((said.len(), &said), (2, &two.overdue_certificates(2)), "the node and its agent");
-        let late = one.agent_warnings(1);
+        let late = one.agent_warnings(1, &State::new());
         assert!(late.len() == 1 && late[0].starts_with(&format!("worker {} ", WorkerId(1))), "{late:?}");
-        assert_eq!(late, two.agent_warnings(2));
+        assert_eq!(late, two.agent_warnings(2, &State::new()));
     }
 
     #[test]
@@ -485,9 +490,9 @@ mod tests {
         two.record_agent_report(WorkerId(1), 0, "inodes: 0 free in /data");
         one.record_node_report(2, Some(two.local_report()));
         let expected = format!("worker {} gets no jobs; it lacks inodes: 0 free in /data", WorkerId(1));
-        assert_eq!(one.agent_warnings(1), [expected]);
+        assert_eq!(one.agent_warnings(1, &State::new()), [expected]);
         two.record_agent_report(WorkerId(1), 0, "");
         one.record_node_report(2, Some(two.local_report()));
-        assert!(one.agent_warnings(1).is_empty());
+        assert!(one.agent_warnings(1, &State::new()).is_empty());
     }
 }

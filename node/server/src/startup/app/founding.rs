@@ -1,13 +1,16 @@
-//! Founds a cluster: the founder commits the `Init` command, and then the tokens that `bootstrap` has created.
+//! Founds a cluster: the founder commits the `Init` command, the first administrator's name, and then the tokens that
+//! `bootstrap` has created.
 
 use std::time::Duration;
 
-use hodei_api_types::clock;
+use hodei_api_types::{clock, convert::users::FIRST_ADMIN};
 use hodei_client::failure::Failure;
 use hodei_common::base32;
 use hodei_raft::Handle;
 use hodei_state::{
-    command::{Command, CreateToken, Envelope, Init},
+    access::ACCESS_LEVEL,
+    command::{AccessCommand, Command, CreateToken, Envelope, Init},
+    extensions::Extensions,
     ids::Caller,
     outcome::Outcome,
 };
@@ -47,6 +50,14 @@ pub async fn complete(
     handle.initialize().await.map_err(|error| refused(&error))?;
     commit(handle, Caller::Node(identity.node_id), Command::Init(init)).await?;
 
+    // An older release may have prepared the data directory, at a feature level without names.
+    let admin = Caller::Admin(founder.admin);
+    if identity.level >= ACCESS_LEVEL && handle.inspect(|state| state.name_of(admin).is_none()) {
+        let name = FIRST_ADMIN.to_owned();
+        let rename = AccessCommand::RenameUser { user: founder.admin, name, extensions: Extensions::default() };
+        commit(handle, admin, rename.into()).await?;
+    }
+
     for token in &founder.tokens {
         let secret = base32::decode(&token.secret).ok_or_else(|| refused(&"a token is damaged"))?;
         let seconds_left = u64::try_from(token.expires_at - clock::unix_seconds()).unwrap_or_default();
@@ -54,7 +65,7 @@ pub async fn complete(
             let ttl_ms = seconds_left.saturating_mul(1_000);
             let uses = token.uses;
             let create = CreateToken { token: token.id, role: token.role, secret, ttl_ms, uses };
-            commit(handle, Caller::Admin(founder.admin), Command::CreateToken(create)).await?;
+            commit(handle, admin, Command::CreateToken(create)).await?;
         }
     }
 

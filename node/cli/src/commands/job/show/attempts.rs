@@ -1,16 +1,19 @@
 //! The attempts of a job, as the rows of a table.
 
-use hodei_api_types::json;
+use hodei_api_types::{
+    json,
+    reason::{next_text, result_text},
+};
 use hodei_proto::v1::{Attempt, CancelRequest, JobHold};
 
-use super::{reason_text, time};
+use super::{reason_text, time, worker_cell};
 use crate::output;
 
 /// One attempt as a row: where and when it ran, how it ended and what happened then.
 pub fn row(attempt: &Attempt) -> [String; 10] {
     [
         attempt.number.to_string(),
-        output::short(&attempt.worker_id),
+        worker_cell(&attempt.hostname, &attempt.worker_id),
         output::short(&attempt.session_id),
         short_digest(&attempt.image_digest),
         time(attempt.assigned_at_ms),
@@ -20,8 +23,8 @@ pub fn row(attempt: &Attempt) -> [String; 10] {
             json::time(attempt.started_at_ms).as_ref(),
             json::time(attempt.finished_at_ms).as_ref(),
         ),
-        result_text(attempt),
-        next_text(attempt),
+        result_text(attempt, reason_text).unwrap_or_default(),
+        next_text(attempt, output::time_text).unwrap_or_default(),
     ]
 }
 
@@ -32,42 +35,6 @@ fn short_digest(digest: &str) -> String {
 
 pub fn pull_error_text(attempt: &Attempt) -> Option<String> {
     json::text(&attempt.pull_error).map(|error| format!("used the engine's copy of the image: {error}"))
-}
-
-fn result_text(attempt: &Attempt) -> String {
-    let Some(reason) = &attempt.reason else {
-        return match attempt.taken_back.as_str() {
-            "" => String::new(),
-            "preempted" => format!("being preempted for {}", output::short(&attempt.preempted_for)),
-            _ => "being evicted".to_owned(),
-        };
-    };
-
-    let detail = match attempt.ended_by.as_str() {
-        // This is the normal case and needs no mention: the worker has reported the result.
-        "result" | "" => "",
-        "declined" => " (declined)",
-        "expiry" if reason.message.ends_with("(lease expired)") => "",
-        "expiry" => " (lease expired)",
-        "dead" => " (found dead when the agent restarted, or by its provider)",
-        _ => " (in another way)",
-    };
-    reason_text(reason) + detail
-}
-
-fn next_text(attempt: &Attempt) -> String {
-    let Some(next) = &attempt.next else { return String::new() };
-    let budget = &next.budget;
-    match next.kind.as_str() {
-        "retry" => match output::time_text(next.not_before_ms) {
-            Some(at) => format!("retry ({budget}), not before {at}"),
-            None => format!("retry ({budget})"),
-        },
-        "put_back" => "requeued, without using up a retry".to_owned(),
-        "spent" => format!("no retries left ({budget})"),
-        "max_attempts" => "no attempts left".to_owned(),
-        _ => String::new(),
-    }
 }
 
 /// Who asked to cancel the job, and why.
