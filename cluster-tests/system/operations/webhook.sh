@@ -67,7 +67,11 @@ PATH=$work/bin:$PATH
 has_mails() { [[ $(find "$work/mails/new" -type f | wc -l) == "$1" ]]; }
 doctor_says() { [[ $(hodei doctor) == *"$1"* ]]; }
 # mail_about ID: the file with the mail.
-mail_about() { grep --recursive --files-with-matches "^Subject: .*${1: -8}" "$work/mails/new"; }
+mail_about() { grep --recursive --files-with-matches --extended-regexp "^(Subject:)? .*${1: -8}" "$work/mails/new"; }
+subject() {
+  python3 -c 'import email, email.policy, sys; print(email.message_from_file(sys.stdin, policy=email.policy.default)["subject"])' \
+    < "$(mail_about "$1")"
+}
 headers() { sed '/^$/q' "$(mail_about "$1")"; }
 body() { sed '1,/^$/d' "$(mail_about "$1")" | base64 --decode; }
 
@@ -85,8 +89,8 @@ wait_for "the finding about the server" doctor_says "exit status: 75"
 start smtp aiosmtpd --nosetuid --listen "127.0.0.1:$smtp_port" --class aiosmtpd.handlers.Mailbox "$work/mails"
 wait_for "the mail" has_mails 1
 expect "the recipients" "X-RcptTo: ana@example.org" "$(headers "$job" | grep ^X-RcptTo)"
-expect_in "the subject" "Subject: Hodei job ${job: -8}: Failed" "$(headers "$job")"
-expect "headers with the job's name" 0 "$(headers "$job" | grep --count bob)"
+expect "the subject" "Hodei job $name (${job: -8}): Failed" "$(subject "$job")"
+expect "headers with the job's name unencoded" 0 "$(headers "$job" | grep --count bob)"
 expect_like "the body" "job $name failed: exit code 1*hodei-node job get $job*" "$(body "$job")"
 
 say "==> mail for work from Python"
@@ -104,6 +108,7 @@ END
 )
 wait_for "the pipeline's mail" mail_about "$pipeline"
 wait_for "one more mail, for the second job" has_mails 3
+expect_in "a plain name in the subject" "Subject: Hodei pipeline ci (${pipeline: -8}): Succeeded" "$(headers "$pipeline")"
 expect_like "the body" "pipeline ci succeeded*hodei-node pipeline get $pipeline*" "$(body "$pipeline")"
 
 say "==> input that mail rejects"
