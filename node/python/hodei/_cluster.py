@@ -10,7 +10,7 @@ from urllib.parse import quote
 from ._errors import ConfigError
 from ._local import DevCluster
 from .api import _files, _jobs, _options, _target
-from .api._connection import Connection, Retry
+from .api._connection import Connection
 from .api._jobs import Job, Pipeline
 from .api._options import CallOptions, JobOptions, Notify, Sendable
 from .api._target import StrPath
@@ -196,7 +196,7 @@ class Cluster:
         body = {fields.get(key, key): None if value == "any" else value for key, value in settings.items()}
         for key in body.keys() & {"default_timeout", "max_timeout"}:
             body[key] = _options.duration(body[key])
-        return Retry(self._connection).json("PUT", f"/limits/{quote(name, safe='')}", json=body)
+        return self._connection.update("PUT", f"/limits/{quote(name, safe='')}", body)
 
     def users(self) -> list[dict[str, Any]]:
         """The users with their email addresses, as `hodei-node user list` shows them. For administrators."""
@@ -204,7 +204,7 @@ class Cluster:
 
     def set_email(self, user: str, email: str | None) -> None:
         """Sets the address for the notifications of the user with this name or id. `None` removes it. For administrators."""
-        Retry(self._connection).json("PUT", f"/users/{quote(user, safe='')}/email", json={"email": email})
+        self._connection.update("PUT", f"/users/{quote(user, safe='')}/email", {"email": email})
 
 
 def connect(

@@ -3,7 +3,7 @@
 from datetime import datetime, timedelta, timezone
 
 import pytest
-from harness import eventually
+from harness import Fleet, Proxy, eventually
 
 import hodei
 
@@ -31,3 +31,30 @@ def test_a_follower_is_told_of_a_restart(cluster: hodei.Cluster, caplog: pytest.
     job = cluster.run(["sh", "-c", "echo $HODEI_ATTEMPT; test $HODEI_ATTEMPT = 2"], spec={"retry": {"failure": 1}})
     assert list(job.logs(follow=True)) == ["1", "2"]
     assert "has started again, as attempt 2" in caplog.text
+
+
+def test_a_retried_update_does_not_undo_a_later_change(fleet: Fleet, cluster: hodei.Cluster) -> None:
+    job = cluster.run(["true"], cpu=1000)
+    tries: list[bytes] = []
+
+    def loses_first_answer(request: bytes, _passed: int) -> bool:
+        if not request.startswith(b"PATCH"):
+            return False
+
+        tries.append(request)
+        if len(tries) > 1:
+            return False
+
+        assert job.info["timeout"] == "1h"
+        job.update(timeout="2h")
+        return True
+
+    # Plain HTTP lets the proxy read the requests.
+    with (
+        Proxy(fleet.nodes[0].http_address, loses_first_answer) as proxy,
+        hodei.connect(f"http://{proxy.address}", key=fleet.key("admin")) as unlucky,
+    ):
+        unlucky.job(job.id).update(timeout="1h")
+
+    assert len(tries) == 2
+    assert job.info["timeout"] == "2h"

@@ -1,7 +1,7 @@
 """Requests to the HTTP API that survive the loss of a node.
 
-Every request may be repeated: it reads, has an idempotency key, or has no further effect. So `Retry` tries one node after the other
-until a deadline. A `Connection` also knows what has to be stopped when it is closed or the process exits.
+Every request may be repeated: it reads, or has an id by which the cluster applies it at most once. So `Retry` tries one node after the
+other until a deadline. A `Connection` also knows what has to be stopped when it is closed or the process exits.
 """
 
 import atexit
@@ -9,6 +9,7 @@ import json
 import logging
 import os
 import time
+import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from email.message import Message
@@ -34,6 +35,8 @@ RESUME_TIMEOUT = 90.0
 # An outage that lasts longer is logged.
 QUIET_OUTAGE = 30.0
 REPEATED_WARNING_INTERVAL = 60.0
+# How long an update may be retried. The cluster forgets request ids, and would then apply a retry as a new change.
+MAX_UPDATE_TIME = 300.0
 ERRORS: dict[int, type[ApiError]] = {
     **dict.fromkeys((400, 413), InvalidRequest),
     **dict.fromkeys((401, 403), NotAllowed),
@@ -70,6 +73,10 @@ class Connection:
 
     def get(self, path: str, **params: str | int) -> Json:
         return Retry(self).json("GET", path, params=params)
+
+    def update(self, method: str, path: str, body: Json) -> Json:
+        """Changes a stored value. All tries share a request id, so that a retry cannot undo another client's later change."""
+        return Retry(self, min(self.timeout, MAX_UPDATE_TIME), writes=True).json(method, path, json=body)
 
     def pages(self, path: str, **params: str | int) -> Iterator[Json]:
         """The items of a list, in the largest pages that a node allows."""
@@ -132,6 +139,7 @@ class Retry:
         self._connection = connection
         self._patience = connection.timeout if patience is None else patience
         self._writes = writes
+        self._request_id = uuid.uuid4().hex if writes else ""
         self.may_be_done = False
         self._server = ""
         self._response: Response | None = None
@@ -178,6 +186,8 @@ class Retry:
         headers, path = dict(headers or {}), with_query(f"/api/v1{path}", params or {})
         if json is not None:
             content, headers["Content-Type"] = _encode(json).encode(), "application/json"
+        if self._request_id:
+            headers["Hodei-Request-Id"] = self._request_id
         if key := self._connection.target.key:
             headers["Authorization"] = f"Bearer {key}"
         self._response = response = self._connection.pool().request(self._server, method, path, headers, content, timeout)

@@ -226,7 +226,7 @@ class Job(_Work):
             changes["timeout"] = None if timeout == "none" else _options.duration(timeout)
 
         path = self._path if task is None else self._path + quote(f"[{task}]")
-        Retry(self._connection, writes=True).json("PATCH", path, json=changes)
+        self._connection.update("PATCH", path, changes)
         return self
 
     def logs(self, follow: bool = False) -> Iterator[str]:
@@ -415,7 +415,7 @@ def release(connection: Connection, job: Job) -> None:
     """Removes a job with its logs and files, as soon as it has ended. If that fails, retention removes it."""
     with suppress(HodeiError, TimeoutError):
         Job(connection, job._info).wait(MAX_WAIT)
-        retry = Retry(connection, CANCEL_TIMEOUT)
+        retry = Retry(connection, CANCEL_TIMEOUT, writes=True)
         while True:
             with retry:
                 retry.send("POST", f"{job._path}/remove")
@@ -486,7 +486,7 @@ def submit(
         if retry.may_be_done and not keep:
             # Repeating the request tells the id.
             with suppress(HodeiError):
-                info = Retry(connection, CANCEL_TIMEOUT).json("POST", path, **request)
+                info = Retry(connection, CANCEL_TIMEOUT, writes=True).json("POST", path, **request)
                 try_to_cancel(connection, "job" if path.startswith("/jobs") else "pipeline", info["id"])
         raise
 
