@@ -130,7 +130,9 @@ describe("the same from the command line", { concurrency: 3 }, () => {
       { charged_team: "payers" },
       { retry: { preemption: 1 } },
       { constraints: [zone("=", "<5")] },
-      { command: { script: { content: "echo $0\n" } }, checkpoint: "state" },
+      { command: { script: { content: "echo $0\n" } } },
+      { command: { script: { content: "train\n" } }, checkpoint: "state" },
+      { command: { script: { content: "make\n" } }, image: "alpine" },
       { output_policy: "drop", outputs: [{ path: "a", optional: true }], exclude_outputs: ["b"] },
       { array: { ids: "1-9:2", max_parallel: 2 }, depends_on: [things.waiting.replace("job_", "")], if: "always" },
     ];

@@ -2,6 +2,10 @@
 
 import { short } from "./format.js";
 
+const MAX_INLINE_SCRIPT_CHARACTERS = 500;
+/** Matches a script that names its interpreter, begins like an option of bash, or refers to its own file. */
+const NEEDS_OWN_FILE = /^(#!|[-+])|\$\{?0|BASH_SOURCE/;
+
 /** The fields of a spec that need no flag if they have these values. */
 const DEFAULTS = {
   priority: 0, preemptible: false, exclusive: false, output_policy: "block", lost_after: "2m", grace_period: "10s", checkpoint_every: "10m",
@@ -77,13 +81,27 @@ export function commandLine(job) {
   const words = ["hodei-node job", spec.array || spec.depends_on || job.pipeline_id ? "submit" : "run"];
   if (job.pipeline_id) words.push(`--pipeline ${short(job.pipeline_id)} --hold=false`);
 
-  // A script needs a job file, because only the agent knows its interpreter: it follows a `#!` line, and uses sh if there is no bash.
-  const { command, ...options } = spec;
-  const written = command?.shell && flags(options);
+  const { command: _, ...options } = spec;
+  const program = commandWords(spec);
+  const written = program && flags(options);
   if (!written) return `${words.join(" ")} --file - <<'END'\n${JSON.stringify(spec, null, 2)}\nEND`;
 
-  const { cmd, args = [] } = command.shell;
-  return [...words, ...written, "--", ...[cmd, ...args].map(quote)].join(" ");
+  return [...words, ...written, "--", ...program.map(quote)].join(" ");
+}
+
+/**
+ * The words after `--`, or null if a script differs from `bash -c`. `agent/src/attempts/executor/script.rs` decides how a script runs:
+ * it follows a `#!` line, uses sh in a container without bash, and adds a trap for a checkpoint.
+ */
+function commandWords({ command, image, constraints, checkpoint }) {
+  const { shell, script } = command ?? {};
+  if (shell) return [shell.cmd, ...(shell.args ?? [])];
+  if (!script || script.interpreter || script.content.length > MAX_INLINE_SCRIPT_CHARACTERS) return null;
+
+  const namesPool = ({ attribute, operator }) => attribute === "label.hodei.pool" && operator !== "not_exists";
+  const mayLackBash = image || constraints?.some(namesPool);
+  if (mayLackBash || checkpoint || NEEDS_OWN_FILE.test(script.content)) return null;
+  return ["bash", "-euo", "pipefail", "-c", script.content.replace(/\n$/, "")];
 }
 
 /** Leaves out the fields that were not given. A zero or an empty string stays, because it differs from the default. */
