@@ -5,7 +5,7 @@ import { describe, test } from "node:test";
 
 import { shows, until } from "./browser.js";
 import { api, cancel, gate, run, things } from "./cluster.js";
-import { enrol, use } from "./use.js";
+import { enrol, hodei, use } from "./use.js";
 
 describe("lists", { concurrency: 3 }, () => {
   use("filters stand in the address, and older jobs are one link away", "jobs", async (page) => {
@@ -87,6 +87,92 @@ describe("lists", { concurrency: 3 }, () => {
     }
   });
 
+  use("a form in one row keeps what is typed while its response is pending", "limits", async (page) => {
+    let respond;
+    const mayRespond = new Promise((resolve) => (respond = resolve));
+    await page.route(/\/limits\/slow$/, (route) => mayRespond.then(() => route.continue()));
+    const [name, running] = ["name", "running"].map((field) => page.locator(`input[name=${field}]`));
+
+    await name.fill("slow");
+    await running.fill("2");
+    await Promise.all([page.waitForRequest(/\/limits\/slow$/), page.keyboard.press("Enter")]);
+    await name.fill("next");
+    respond();
+
+    await until(page, () => document.querySelector("input[name=running]").value === "");
+    assert.equal(await name.inputValue(), "next");
+    await api("limits/slow", undefined, "DELETE");
+  });
+
+  use("builds of one pipeline show their branches, and are found by them", "", async (page) => {
+    for (const branch of ["main", "fix-login"]) {
+      hodei(["pipeline", "submit", "-f", "-", "--label", `branch=${branch}`], "name = 'branch-ci'\njobs.test.run = 'true'");
+    }
+    const hasRows = (count) => document.querySelectorAll("tbody tr").length === count;
+
+    await page.go("pipelines");
+    await page.getByRole("searchbox", { name: "name" }).fill("nch-c");
+    await page.keyboard.press("Enter");
+    await until(page, hasRows, 2);
+
+    await page.getByRole("link", { name: "branch=fix-login" }).click();
+    await until(page, hasRows, 1);
+    assert.equal(await page.getByRole("searchbox", { name: "label" }).inputValue(), "branch=fix-login");
+  });
+
+  use("a worker's bars show what is taken, and its label finds it", "", async (page) => {
+    const { items: [first, second] } = await api("workers");
+    const total = { ...first.resources.total, slots: 4 };
+    const busy = { ...first, labels: { zone: "b" }, resources: { ...first.resources, total, free: { ...total, slots: 1 } } };
+    await page.route(/\/v1\/workers$/, (route) => route.fulfill({ json: { items: [second, busy], next_cursor: null } }));
+
+    await page.go("workers");
+    await page.getByRole("link", { name: "zone=b" }).click();
+    const row = page.getByRole("table", { name: "Workers" }).locator("tbody tr:only-child");
+    await row.getByText("3/4").waitFor();
+    assert.equal(await row.getByRole("meter", { name: "Slots" }).locator("i").evaluate((i) => i.style.getPropertyValue("--part")), "0.75");
+  });
+
+  use("what runs comes first on a worker's page", "", async (page) => {
+    const [old, newer] = await Promise.all([things.running, things.build].map((id) => api(`jobs/${id}`)));
+    await page.route(/\/v1\/jobs\?/, (route) => {
+      const items = route.request().url().includes("status=") ? [old] : [newer, old];
+      return route.fulfill({ json: { items, next_cursor: null } });
+    });
+    await page.go(`workers/${things.worker}`);
+    await page.getByRole("link", { name: "build" }).waitFor();
+    assert.deepEqual(await page.locator("tbody .name").allTextContents(), ["running", "build"]);
+  });
+
+  use("names stay readable on a phone", "", async (page) => {
+    await page.setViewportSize({ width: 390, height: 844 });
+    for (const list of ["jobs?name=cancelled", "pipelines?name=nightly", "schedules", "workers"]) {
+      await page.go(list);
+      const width = await page.locator("td.main").first().evaluate((cell) => cell.offsetWidth);
+      assert.ok(width >= 130, `${list}: a name has ${width} pixels`);
+    }
+  });
+
+  use("the overview's charts cover the time that has data", "", async (page) => {
+    let age = 0;
+    await page.route(/metrics\/series/, (route) => {
+      const query = new URL(route.request().url()).searchParams;
+      const step = parseInt(query.get("step")) * 1000;
+      const points = [];
+      for (let at = Date.parse(query.get("since")); at < Date.now(); at += step) {
+        points.push({ at: new Date(at).toISOString(), value: at + step > Date.now() - age ? 1 : null });
+      }
+      return route.fulfill({ json: { items: [{ labels: { state: "running" }, points }] } });
+    });
+
+    for (const [minutes, range] of [[2, "5 min ago"], [70, "2 h ago"], [1000, "24 h ago"]]) {
+      age = minutes * 60_000;
+      await page.go("limits");
+      await page.go("");
+      await page.locator(".ends", { hasText: range }).first().waitFor();
+    }
+  });
+
   test("a user sees only their own jobs, with GPUs and hosts", async () => {
     const { hodei, page } = await enrol("mia");
     const waits = hodei(["job", "submit", "--name", "train", "--gpu", "3", "--", "true"]);
@@ -117,7 +203,7 @@ describe("lists", { concurrency: 3 }, () => {
     await pages.getByRole("link", { name: "Audit log" }).click();
     await page.getByRole("heading", { name: "Audit log" }).waitFor();
     await groups.getByRole("link", { name: "Resources" }).click();
-    await page.getByRole("columnheader", { name: "Free slots" }).waitFor();
+    await page.getByRole("columnheader", { name: "Slots taken" }).waitFor();
     assert.doesNotMatch(await page.locator("main").innerText(), /hodei\.\w+=/);
   });
 
@@ -228,6 +314,20 @@ describe("arrays and pipelines", { concurrency: 3 }, () => {
     await page.keyboard.press("Enter");
     await page.locator("h1", { hasText: "sign" }).waitFor();
     await page.getByText("exit code 4").first().waitFor();
+  });
+
+  use("a long pipeline's graph fits the page", "", async (page) => {
+    const steps = Array.from({ length: 7 }, (_, n) => `jobs.step-${n + 1} = {run = "true", depends_on = ["step-${n}"]}`);
+    const { id } = await api("pipelines/run", { file: ["name = 'long'", "jobs.step-0.run = 'false'", ...steps].join("\n") });
+    await page.go(`pipelines/${id}`);
+
+    for (const width of [1440, 800, 390]) {
+      await page.setViewportSize({ width, height: 844 });
+      await until(page, () => {
+        const boxes = [...document.querySelectorAll(".node")].map((node) => node.getBoundingClientRect());
+        return boxes.length === 8 && boxes.every(({ right, width }) => right <= innerWidth && width >= 120);
+      });
+    }
   });
 
   use("a pipeline file is checked, runs, is cancelled and retried", "pipelines", async (page) => {

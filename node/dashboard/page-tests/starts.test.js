@@ -56,7 +56,7 @@ describe("what starts when", { concurrency: 3 }, () => {
     const admin = await openWith(undefined, "security");
     await admin.locator("tr", { hasText: "hers" }).getByRole("cell", { name: "ana", exact: true }).waitFor();
     await admin.go("audit?who=bob&on=read");
-    await admin.locator("tr", { hasText: "PutTemplate" }).getByRole("cell", { name: "bob", exact: true }).waitFor();
+    await admin.locator("tr", { hasText: "Save template" }).getByRole("cell", { name: "bob", exact: true }).waitFor();
     assert.equal(await admin.getByRole("cell", { name: "ana", exact: true }).count(), 0);
     await admin.context().close();
     await Promise.all([ana, bob].map(({ page }) => page.context().close()));

@@ -2,6 +2,7 @@
 
 import { anchor, ApiError, button, calmly, el, empty, follow, get, liveState, navLink, optional, route, session, show } from "./lib/all.js";
 import { help, keys } from "./lib/keys.js";
+import { audit } from "./pages/audit.js";
 import { cluster } from "./pages/cluster.js";
 import { events } from "./pages/events.js";
 import { job } from "./pages/job.js";
@@ -11,7 +12,7 @@ import { logs } from "./pages/logs.js";
 import { overview } from "./pages/overview.js";
 import { pipeline, pipelines } from "./pages/pipelines.js";
 import { schedule, schedules } from "./pages/schedules.js";
-import { audit, security } from "./pages/security.js";
+import { security } from "./pages/security.js";
 import { signIn } from "./pages/sign-in.js";
 import { submit } from "./pages/submit.js";
 import { template, templates } from "./pages/templates.js";

@@ -6,6 +6,7 @@ export * from "./filters.js";
 export * from "./format.js";
 export * from "./job-words.js";
 export * from "./live.js";
+export * from "./names.js";
 export * from "./owners.js";
 export * from "./parts.js";
 export * as route from "./route.js";

@@ -1,4 +1,4 @@
-// What the scheduler and the attempts of a job say, in the words of the command line.
+// What the scheduler and the attempts of a job say.
 
 import { condition, internalNeed } from "./command-line.js";
 import { cores, plural, size, who, words } from "./format.js";
@@ -24,23 +24,20 @@ function waitText(seconds) {
   return `in about ${shown.map(([unit, count]) => `${count} ${unit}`).join(" ")}`;
 }
 
-/** @param {Schema<"Reason"> | null | undefined} reason */
+/** Shows the times in a text of the node in the browser's time zone. */
+const withLocalTimes = (text) => text.replace(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, exact);
+
+/** The node words a reason. Of nodes before 0.8.0, this shows the fields. @param {any} reason */
 export function reason(reason) {
   if (!reason) return "";
-  const message = reason.message ? `: ${reason.message}` : "";
-  switch (reason.kind) {
-    case "exited": return `exit code ${reason.exit_code}${message}`;
-    case "signaled": return `ended by signal ${reason.signal}${message}`;
-    case "cancelled": return `cancelled${reason.by ? ` by ${who(reason, "by")}` : ""}${message}`;
-    case "outputs_missing": return `exit code ${reason.exit_code}, but its outputs are missing${message}`;
-    case "secret_unavailable": return `a secret could not be read${message}`;
-    case "skipped": return `skipped${message}`;
-    case "timeout": return { backstop: "stopped by its worker", start: "not started in time" }[reason.deadline ?? ""] ?? "took longer than its time-out";
-    default: {
-      const cause = reason.cause === "no_input" ? "an input is missing" : words(reason.cause ?? "");
-      return words(reason.kind) + (message.includes(cause) ? "" : `, ${cause}`) + message;
-    }
-  }
+  if (reason.text) return reason.text;
+
+  const kinds = {
+    exited: `exit code ${reason.exit_code}`, signaled: `signal ${reason.signal}`, taken_back: "evicted",
+    timeout: reason.deadline === "start" ? "not started in time" : "timed out",
+  };
+  const by = reason.by ? ` by ${who(reason, "by")}` : "";
+  return (kinds[reason.kind] ?? words(reason.kind)) + by + (reason.message ? `: ${reason.message}` : "");
 }
 
 const ATTRIBUTE_NAMES = { "label.hodei.pool": "pool", "label.hodei.gpu": "GPU model" };
@@ -50,56 +47,31 @@ export const constraints = (all) => (all ?? []).filter((one) => !internalNeed(on
   .map((one) => condition({ ...one, attribute: ATTRIBUTE_NAMES[one.attribute] ?? one.attribute })).join(", ");
 
 function amount(what, amount) {
-  if (what === "cpu_millis") return `${cores(amount)} cores`;
+  if (what === "cpu_millis") return `${cores(amount)} ${amount === 1000 ? "core" : "cores"}`;
   if (what === "memory_mb") return `${size(amount)} of memory`;
   if (what === "storage_mb") return `${size(amount)} of disk`;
   return what === "gpu" ? plural(amount, "GPU") : plural(amount, words(what).replace(/s$/, ""));
 }
 
-/** @param {Schema<"Verdict">} worker */
+/** The node words a verdict on a worker. Of nodes before 0.8.0, this shows the fields. @param {any} worker */
 export function verdict(worker) {
-  const lacks = () => (worker.lacks ?? []).map((lack) => `needs ${amount(lack.what, lack.needed)}, ${lack.there ? `${amount(lack.what, lack.there)} there` : "none there"}`).join("; ");
-  const until = (at) => (at ? ` until ${exact(at)}` : "");
-  switch (worker.verdict) {
-    case "fits": return "fits";
-    case "avoided": return "fits, but the job has just failed or was declined there";
-    case "unheard": return typeof worker.heard_ms_ago !== "number" ? "fits, but has sent no heartbeat yet"
-      : `fits, but its last heartbeat was ${Math.round(worker.heard_ms_ago / 1000)} s ago`;
-    case "no_room":
-      if (worker.reserved) return "reserved for a job ahead";
-      return `busy: ${lacks()}${worker.free_by ? `; free by ${exact(worker.free_by)}` : ""}`;
-    case "set_aside": return `gets no jobs${until(worker.set_aside?.until)}, because it has lost or failed some`;
-    case "lacking": return `gets no jobs; it lacks ${worker.lacking}`;
-    case "ends_soon": return `runs jobs only${until(worker.ends_at)}, which is too short for the timeout`;
-    case "other_team": return "runs only the jobs of its team";
-    case "not_isolating": return "the rights are private, and its agent runs without --isolate";
-    case "on_request": return "runs only jobs that name its pool";
-    case "over_limit": return "the job is exclusive, and its limits allow no worker of this size";
-    case "other_owner": return "the rights are private, and it has served another owner";
-    case "tasks_fail": return "avoided for now, because the array's tasks fail quickly there";
-    case "declines": return "lacks the job's working directory, account or program";
-    case "takes_none": return `takes no jobs: ${(worker.state ?? "").toLowerCase()}`;
-    case "too_small": return `too small: ${lacks()}`;
-    case "constraint":
-    case "architecture": {
-      const { actual, ...failed } = worker.constraint ?? {};
-      if (internalNeed(failed)) return `the job needs ${internalNeed(failed)}`;
-      return `needs ${constraints([failed])}, but has ${actual || "none"}`;
-    }
-    default: return words(worker.verdict);
+  if (worker.text) return withLocalTimes(worker.text);
+
+  if (worker.constraint) {
+    const { actual, ...failed } = worker.constraint;
+    return internalNeed(failed) ? `the job needs ${internalNeed(failed)}` : `needs ${constraints([failed])}, but has ${actual || "none"}`;
   }
+
+  const kinds = { no_room: worker.reserved ? "reserved for a job ahead" : "busy", takes_none: "takes no jobs", unheard: "no heartbeat" };
+  const lacks = (worker.lacks ?? []).map(({ what, needed, there }) => `needs ${amount(what, needed)}, has ${amount(what, there)}`);
+  const details = lacks.join("; ") || worker.lacking || worker.state?.toLowerCase();
+  return (kinds[worker.verdict] ?? words(worker.verdict)) + (details ? `: ${details}` : "");
 }
 
-/** @param {Schema<"PoolVerdict">} pool */
+/** Like `verdict`, for a pool. @param {any} pool */
 export function pool(pool) {
-  const next = pool.next_try_at ? `; next try ${exact(pool.next_try_at)}` : "";
-  return {
-    serves: `${pool.provider} provisions workers for it${pool.message ? `, but ${pool.message}` : ""}`,
-    other_images: "has no workers for this image, or for jobs without one",
-    unsuitable: pool.message || "its workers would be too small or not meet the constraints",
-    no_provider: "none of its providers is active",
-    full: `has reached its worker limit${pool.message ? `: ${pool.message}` : ""}`,
-    trouble: `${pool.provider} fails: ${words(pool.failure ?? "")}: ${pool.message ?? ""}${next}`,
-    image_fails: `${words(pool.failure ?? "")}: ${pool.message ?? ""}${next}`,
-  }[pool.verdict] ?? words(pool.verdict);
+  if (pool.text) return withLocalTimes(pool.text);
+
+  const kind = pool.verdict === "serves" ? `${pool.provider} provisions workers for it` : words(pool.verdict);
+  return [kind, pool.failure && words(pool.failure), pool.message].filter(Boolean).join(": ");
 }

@@ -1,8 +1,7 @@
 // Parts that several pages have in common.
 
 import { el } from "./dom.js";
-import { cores, count, short, size } from "./format.js";
-import { to } from "./route.js";
+import { cores, count, size } from "./format.js";
 import { ended } from "./status.js";
 
 export const head = (title, beside = null, ...actions) =>
@@ -36,8 +35,6 @@ export const anchor = (href, text, kind = "") => el("a", { href, class: kind }, 
 
 export const navLink = (href, text, isCurrent, kind = "") => el("a", { href, class: kind, "aria-current": isCurrent && "page" }, text);
 
-export const link = (list, id, word = short(id), kind = "") => anchor(to(`${list}/${id}`), word, kind);
-
 export const empty = (title, ...hint) =>
   el("div.empty", el("p.strong", title), hint.length ? el("p", hint) : null);
 
@@ -50,14 +47,16 @@ export const facts = (pairs) =>
     pairs.filter(([, value]) => (value ?? "") !== "" && value !== false)
       .map(([name, value]) => el("div", { key: name }, el("dt", name), el("dd", value))));
 
-function meter(label, used, total, write = count) {
+/** In every bar, the filled part is the part that is taken. */
+export function takenBar(label, used, total) {
   const part = total > 0 ? Math.min(1, used / total) : 0;
-  return el("div.meter",
-    el("span", label),
-    el("span.num", `${write(used)} of ${write(total)} taken`),
-    el("span", { class: part > 0.9 ? "bar full" : "bar", role: "meter", "aria-label": label, "aria-valuemin": 0,
-      "aria-valuemax": total, "aria-valuenow": used }, el("i", { vars: { "--part": part } })));
+  const values = { "aria-valuemin": 0, "aria-valuemax": total, "aria-valuenow": used };
+  return el("span", { class: part > 0.9 ? "bar full" : "bar", role: "meter", "aria-label": label, ...values },
+    el("i", { vars: { "--part": part } }));
 }
+
+const meter = (label, used, total, write = count) =>
+  el("div.meter", el("span", label), el("span.num", `${write(used)} of ${write(total)} taken`), takenBar(label, used, total));
 
 export const meters = (used, total) =>
   /** @type {any[]} */ ([["Slots", "slots"], ["Cores", "cpu_millis", cores], ["Memory", "memory_mb", size], ["Disk", "storage_mb", size], ["GPUs", "gpu"]])
@@ -134,9 +133,24 @@ export const submitted = (run) => (event) => {
 };
 
 /** A form in one row. `act` gets the values of its fields by name. */
-export const rowForm = (label, verb, act, ...fields) => el("form.filters", { "aria-label": label, onsubmit: submitted(async ({ target }) => {
-  if (await attempt(() => act(Object.fromEntries([...new FormData(target)].map(([name, value]) => [name, String(value).trim()]))))) target.reset();
-}) }, fields, el("button", verb));
+export function rowForm(label, verb, act, ...fields) {
+  const submit = async ({ target: form }) => {
+    const values = Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()]));
+    const edited = new Set();
+    const noteEdit = (event) => edited.add(event.target);
+
+    form.addEventListener("input", noteEdit);
+    const isDone = await attempt(() => act(values));
+    form.removeEventListener("input", noteEdit);
+    if (!isDone) return;
+
+    // Clear the form, but keep what the user has typed while the response was pending.
+    const kept = new Map([...edited].map((control) => [control, control.value]));
+    form.reset();
+    for (const [control, value] of kept) control.value = value;
+  };
+  return el("form.filters", { "aria-label": label, onsubmit: submitted(submit) }, fields, el("button", verb));
+}
 
 /** A button that asks before it acts. In a row of a table, it names its `subject`. */
 export const askingButton = (verb, question, act, subject = "") =>

@@ -41,7 +41,7 @@ function nodes(cluster) {
     ]);
 }
 
-const keyTable = (keys, load) => table("API keys", ["Name.main", "Scope", "Owner.wide", "Created.num.wide", "Ends.num", actionsColumn()],
+const keyTable = (keys, load) => table("API keys", ["Name.main", "Scope", "Owner.wide", "Created.num.wide", "Expires.num", actionsColumn()],
   keys, "id", (key) => [
     key.name, key.scope, who(key, "owner"), ago(key.created_at), key.expires_at ? ago(key.expires_at) : "never",
     may("user") && askingButton("Revoke", `Revoke the key ${key.name}? Whoever uses it loses access at once.`, async () => {
@@ -55,14 +55,16 @@ const keyTable = (keys, load) => table("API keys", ["Name.main", "Scope", "Owner
 const form = (create) => rowForm("New key", "Create a key", create,
   input("name", "name", { required: true }),
   field("may", select([["read", "read"], ["user", "read and run jobs"], ["admin", "do everything"]].slice(0, may("admin") ? 3 : 2), "read", { name: "scope" })),
-  field("ends after", select([["1d", "a day"], ["30d", "30 days"], ["365d", "a year"]], "30d", { name: "ttl" })));
+  field("expires after", select([["1d", "a day"], ["30d", "30 days"], ["365d", "a year"]], "30d", { name: "ttl" })));
 
 const needsAction = (finding) => finding.severity !== "notice";
 const isShown = (finding) => needsAction(finding) || ["mixed_releases", "upgrade_pending"].includes(finding.code);
 
+/** @param {Schema<"Finding">} found */
 function finding(found) {
-  const text = `${found.message[0].toUpperCase()}${found.message.slice(1)}.${found.command ? ` What helps: ${found.command}` : ""}`;
-  return el("li", status(needsAction(found) ? "SET_ASIDE" : "PENDING", text));
+  const text = `${found.message[0].toUpperCase()}${found.message.slice(1)}.`;
+  const advice = found.command && [" Suggested command: ", code(found.command)];
+  return el("li", status(needsAction(found) ? "SET_ASIDE" : "PENDING", /** @type {any} */ ([text, advice])));
 }
 
 /** The verdict is that of `doctor`. @param {Cluster} cluster */
@@ -70,7 +72,7 @@ export function health(cluster) {
   if (!cluster.leader || cluster.findings.some(({ code }) => code === "no_quorum")) {
     return { state: "LOST", text: "no majority, nothing can be changed" };
   }
-  const text = `${cluster.nodes.filter((node) => node.healthy).length} of ${cluster.nodes.length} nodes are healthy`;
+  const text = `${cluster.nodes.filter((node) => node.healthy).length} of ${plural(cluster.nodes.length, "node")} healthy`;
   const warnings = cluster.findings.filter(needsAction).length;
   return warnings ? { state: "SET_ASIDE", text: `${text}, ${plural(warnings, "warning")}` } : { state: "HEALTHY", text };
 }

@@ -67,10 +67,12 @@ function details(event) {
   const parts = [
     event.kind === "job_ended" && event.state.toLowerCase(), event.result, event.reason && reason(event.reason),
     event.jobs && plural(event.jobs, "job"),
-    event.secret, event.role && `for the role ${event.role}`, event.issued && `let in ${who(event, "issued")}`, event.revoked && who(event, "revoked"),
+    event.secret, event.role && `for the role ${event.role}`, event.user_id && event.name && `to ${event.name}`,
+    event.issued && `enrolled ${who(event, "issued")}`, event.revoked && who(event, "revoked"),
     event.feature_level && `to ${event.feature_level}`, event.deadline && `until ${exact(event.deadline)}`, event.until && `until ${exact(event.until)}`,
     event.limit, event.schedule, event.template, event.version && `version ${event.version}`, typeof event.priority === "number" && `priority ${event.priority}`,
-    event.paused === false && "goes on", event.run && words(event.run.result), event.provider, event.pool, event.failure && words(event.failure), event.force && "by force",
+    event.paused === false && "resumed", event.run && words(event.run.result),
+    event.provider, event.pool, event.failure && words(event.failure), event.force && "by force",
   ].filter(Boolean);
   return parts.length > 0 && el("small", [...new Set(parts)].join(" · "));
 }
@@ -78,9 +80,10 @@ function details(event) {
 /** @param {Happening} event */
 function about(event) {
   return [
-    event.job_id && ["job ", link("jobs", event.job_id), Number(event.attempt) > 1 && ` attempt ${event.attempt}`],
-    event.worker_id && ["worker ", link("workers", event.worker_id)],
-    event.pipeline_id && ["pipeline ", link("pipelines", event.pipeline_id)],
+    event.job_id && ["job ", link("jobs", event.job_id, event.job_name), Number(event.attempt) > 1 && ` attempt ${event.attempt}`],
+    event.for_job_id && ["for job ", link("jobs", event.for_job_id, event.for_job_name)],
+    event.worker_id && ["worker ", link("workers", event.worker_id, event.hostname)],
+    event.pipeline_id && ["pipeline ", link("pipelines", event.pipeline_id, event.pipeline_name)],
     event.node_id && `node ${event.node_id}`, event.token_id && `token ${short(event.token_id)}`, event.key_id && `key ${short(event.key_id)}`,
   ].filter(Boolean).map((one) => el("span", one, " "));
 }

@@ -1,13 +1,16 @@
-// The jobs of a pipeline as a graph: each stands to the right of those that it depends on.
+// The jobs of a pipeline as a graph: each stands to the right of those that it depends on, or below them if the page is too narrow.
 
 import { count, el, ended, progress, stateOf, stateWord, status, svg, took } from "../lib/all.js";
 import { jobLink } from "./jobs.js";
 
-// In pixels, as in style.css.
-const WIDTH = 190;
-const HEIGHT = 50;
-const ACROSS = WIDTH + 60;
-const DOWN = HEIGHT + 14;
+// Sizes in pixels. A box has the same height in style.css.
+const BOX_HEIGHT = 50;
+const MAX_BOX_WIDTH = 190;
+const READABLE_BOX_WIDTH = 120;
+const MIN_BOX_WIDTH = 104;
+/** The gaps between a box and its dependencies, and between the boxes of one layer. */
+const LAYER_GAP = 32;
+const BOX_GAP = 12;
 /** A matrix with more jobs is one box. */
 const MAX_UNFOLDED = 6;
 /** More boxes could not be read. */
@@ -17,21 +20,55 @@ const MAX_BOXES = 200;
 export function graph(jobs, filtered) {
   const boxes = fold(jobs, filtered);
   if (boxes.length > MAX_BOXES || (boxes.length === jobs.length && !jobs.some((job) => job.depends_on.length || job.allowed_failure))) return null;
-  const columns = place(boxes);
-  const highest = Math.max(...columns.map((column) => column.length));
-  const left = (cell) => cell.column * ACROSS;
-  // Short columns stand in the middle, but not far below the beginning of long ones.
-  const top = (cell) => (cell.row + Math.min(3, (highest - columns[cell.column].length) / 2)) * DOWN;
+
+  const layers = place(boxes);
+  const available = pageWidth();
+  const { isVertical, boxWidth, size, corner } = layout(layers, available);
+
   const line = (from, to) => {
-    const [x, y, right, below] = [left(from) + WIDTH, top(from) + HEIGHT / 2, left(to), top(to) + HEIGHT / 2];
-    return `M${x} ${y}C${x + 30} ${y} ${right - 30} ${below} ${right} ${below}${to.job ? "" : `h${WIDTH}`}`;
+    const [start, end] = [corner(from), corner(to)];
+    if (isVertical) {
+      const [x, y, toX] = [start.x + boxWidth / 2, start.y + BOX_HEIGHT, end.x + boxWidth / 2];
+      return `M${x} ${y}C${x} ${end.y} ${toX} ${y} ${toX} ${end.y}${to.job ? "" : `v${BOX_HEIGHT}`}`;
+    }
+
+    const [x, y, toY] = [start.x + boxWidth, start.y + BOX_HEIGHT / 2, end.y + BOX_HEIGHT / 2];
+    return `M${x} ${y}C${end.x} ${y} ${x} ${toY} ${end.x} ${toY}${to.job ? "" : `h${boxWidth}`}`;
   };
-  const cells = columns.flat();
-  const size = { width: columns.length * ACROSS - 60, height: highest * DOWN };
-  return el("div.scroll.graph", { role: "group", "aria-label": "Jobs and what they depend on" },
-    el("div", { vars: { width: `${size.width}px`, height: `${size.height}px` } },
-      svg("svg", { ...size, "aria-hidden": "true" }, svg("path", { d: cells.flatMap((cell) => cell.from.map((from) => line(from, cell))).join("") })),
-      cells.filter((cell) => cell.job).map((cell) => node(cell.job, { left: `${left(cell)}px`, top: `${top(cell)}px` }))));
+  const box = (cell) => node(cell.job, { left: `${corner(cell).x}px`, top: `${corner(cell).y}px`, width: `${boxWidth}px` });
+
+  const cells = layers.flat();
+  const lines = cells.flatMap((cell) => cell.from.map((from) => line(from, cell)));
+  return [
+    el("div.scroll.graph", { role: "group", "aria-label": "Jobs and what they depend on" },
+      el("div", { vars: { width: `${size.width}px`, height: `${size.height}px` } },
+        svg("svg", { ...size, "aria-hidden": "true" }, svg("path", { d: lines.join("") })),
+        cells.filter((cell) => cell.job).map(box))),
+    size.width > available && el("p.quiet", "Scroll sideways to see the whole graph."),
+  ];
+}
+
+function pageWidth() {
+  const content = /** @type {HTMLElement} */ (document.getElementById("content"));
+  return content.clientWidth - 2 * parseFloat(getComputedStyle(content).paddingLeft);
+}
+
+/** Chooses the direction and the width of the boxes so that the graph fits the `available` width. `corner` is a cell's upper left. */
+function layout(layers, available) {
+  const largest = Math.max(...layers.map((layer) => layer.length));
+  const fittingWidth = (boxes, gap) => Math.floor((available + gap) / boxes) - gap;
+  const [sideways, downwards] = [fittingWidth(layers.length, LAYER_GAP), fittingWidth(largest, BOX_GAP)];
+  const isVertical = sideways < READABLE_BOX_WIDTH && downwards > sideways;
+  const boxWidth = Math.max(MIN_BOX_WIDTH, Math.min(MAX_BOX_WIDTH, isVertical ? downwards : sideways));
+
+  const layerStep = (isVertical ? BOX_HEIGHT : boxWidth) + LAYER_GAP;
+  const boxStep = (isVertical ? boxWidth : BOX_HEIGHT) + BOX_GAP;
+  const point = (along, across) => (isVertical ? { x: across, y: along } : { x: along, y: across });
+  // Short layers stand in the middle, but not far from the beginning of long ones.
+  const corner = ({ column, row }) => point(column * layerStep, (row + Math.min(3, (largest - layers[column].length) / 2)) * boxStep);
+
+  const end = point(layers.length * layerStep - LAYER_GAP, largest * boxStep - BOX_GAP);
+  return { isVertical, boxWidth, size: { width: end.x, height: end.y }, corner };
 }
 
 /** A box for each job, or for a large matrix, which names its failures first. @param {PipelineJob[]} jobs */

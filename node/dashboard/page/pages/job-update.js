@@ -55,7 +55,7 @@ function openDialog(job, changed) {
   dialog("Update the job", () => {}, el("form", { onsubmit: submitted(save) },
     el("div.settings", shown.map(([label, key, value, props]) => input(label, key, { value: value ?? "", ...props }))),
     el("p.quiet", hint), problem,
-    el("div.actions", button("Keep", (event) => event.target.closest("dialog").close()), el("button.primary", "Update"))));
+    el("div.actions", button("Close", (event) => event.target.closest("dialog").close()), el("button.primary", "Update"))));
 }
 
 export const updateButton = (job, changed) => button("Update", () => openDialog(job, changed));

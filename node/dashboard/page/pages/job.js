@@ -2,7 +2,8 @@
 
 import {
   ago, anchor, attempt as attempted, button, code, command, constraints, count, el, empty, ended, exact, facts, filters, heading, link, may,
-  mayRerunJobs, navLink, pager, post, privateTo, progress, reason, route, stateOf, status, table, tags, timeLeft, took, waiting, who,
+  jobName, mayRerunJobs, navLink, pager, post, privateTo, progress, reason, route, stateOf, status, table, tags, timeLeft, took,
+  waiting, who,
 } from "../lib/all.js";
 import { commandLine, pairs, quote } from "../lib/command-line.js";
 import { checkpointFact, resumeButton } from "./checkpoints.js";
@@ -10,7 +11,7 @@ import { attemptFiles, filesTab } from "./files.js";
 import { jobLog } from "./job-log.js";
 import { updateButton } from "./job-update.js";
 import { liveUsage } from "./job-usage.js";
-import { cancelButton, duration, GROUPS, host, jobLink, jobName, retryButton, statusFilter } from "./jobs.js";
+import { cancelButton, duration, GROUPS, host, jobLink, retryButton, statusFilter } from "./jobs.js";
 import { placement } from "./placement.js";
 import { NOTIFY_TEXTS } from "./users.js";
 
@@ -175,7 +176,7 @@ function definition(spec) {
     facts([
       ["Tasks", spec.array?.ids ?? spec.array?.count], ["Machines", spec.machines], ["Image", spec.image], ["Cores", cpu], ["Memory", memory && `${memory} MiB`], ["Disk", storage && `${storage} MiB`],
       ["GPUs", fraction || gpu || null], ["Architecture", architecture], ["Timeout", spec.timeout], ["User", spec.user],
-      ["Directory", spec.working_directory], ["Must hold", constraints(spec.constraints)], ["Preferred", constraints(spec.preferences)],
+      ["Directory", spec.working_directory], ["Constraints", constraints(spec.constraints)], ["Preferred", constraints(spec.preferences)],
       ["Secrets", spec.secrets?.map((secret) => secret.name).join(", ")],
       ["Depends on", spec.depends_on.length > 0 && spec.depends_on.map((id) => [link("jobs", `job_${id}`), " "])], ["If", spec.if],
       ["Uploads", spec.bundles.map((digest) => digest.slice(0, 12)).join(", ")],

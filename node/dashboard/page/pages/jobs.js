@@ -1,9 +1,9 @@
 // The list of jobs. Its filters are in the address.
 
 import {
-  ago, anchor, ask, askingButton, attempt, button, code, el, empty, ended, filterChoice, filtered, filterField, filters, head, hoursAgo,
-  link, may, mayRerunJobs, notice, pager, plural, post, progress, route, session, short, sinceField, stateOf, status, table, tags,
-  timeLeft, took, who, withoutRepeats,
+  ago, anchor, ask, attempt, button, code, el, empty, ended, filterChoice, filtered, filterField, filters, head, hoursAgo,
+  jobName, link, may, mayRerunJobs, notice, pager, plural, post, progress, route, session, short, sinceField, stateOf, status, table,
+  tags, timeLeft, took, who, withoutRepeats,
 } from "../lib/all.js";
 
 /** @type {[string, string][]} */
@@ -13,13 +13,6 @@ export const GROUPS = [
 ];
 
 export const jobLink = (id) => route.to(`jobs/${id}`);
-
-/** @param {Job} job */
-export function jobName({ id, name, spec, task }) {
-  const { shell, script } = /** @type {any} */ (spec?.command ?? {});
-  const command = shell ? [shell.cmd, ...(shell.args ?? [])].join(" ") : script?.content.trim();
-  return (name || command?.slice(0, 60) || `…${short(id)}`) + (task === null ? "" : `[${task}]`);
-}
 
 /** @param {Job} job */
 export function host({ status, execution, summary }) {
@@ -36,10 +29,17 @@ export const statusFilter = (groups = GROUPS) => filterChoice("Status", "status"
 export const repeatsFilter = () => filterChoice("Frequent schedules", "repeats", [["Hide repeats", ""], ["Show repeats", "show"]]);
 
 /** @param {"jobs" | "pipelines"} list */
-export const cancelButton = (list, id, name) => askingButton("Cancel", `Cancel ${name}?`, async () => {
-  await post(`${list}/${id}/cancel`);
-  return `${name} is being cancelled`;
-});
+export function cancelButton(list, id, name) {
+  const noun = list === "jobs" ? "job" : "pipeline";
+  return button("Cancel", async () => {
+    if (!await ask(`Cancel the ${noun} “${name}”?`, `Cancel the ${noun}`, `Keep the ${noun}`)) return;
+
+    await attempt(async () => {
+      await post(`${list}/${id}/cancel`);
+      return `The ${noun} “${name}” is being cancelled`;
+    });
+  });
+}
 
 /** @param {"jobs" | "pipelines"} list @param {() => Promise<boolean>} isConfirmed */
 export const startRetry = (list, id, isConfirmed, changes = {}) => attempt(async () => {
@@ -108,7 +108,12 @@ function actions(listed, chosen, draw) {
     if (failed.length) throw new Error(`${plural(failed.length, "job")} of ${some.length} not ${done}: ${failed[0].reason.message}`);
     return `${plural(some.length, "job")} ${done}`;
   });
-  const cancel = async () => await ask(`Cancel ${plural(live.length, "job")}?`, "Cancel") && each(live, (id) => post(`jobs/${id}/cancel`), "cancelled");
+
+  const cancel = async () => {
+    const jobs = plural(live.length, "job");
+    if (await ask(`Cancel ${jobs}?`, `Cancel ${jobs}`, `Keep ${jobs}`)) await each(live, (id) => post(`jobs/${id}/cancel`), "cancelled");
+  };
+
   // A retry depends on the newest retries of its dependencies, so these come first.
   let last = Promise.resolve();
   const inTurn = (id) => (last = last.catch(() => {}).then(() => post(`jobs/${id}/retry`)).then(() => {}));
@@ -128,13 +133,14 @@ export function jobTable(/** @type {Job[]} */ items, chosen = /** @type {any} */
   };
   const all = chosen && box(chosen.size === items.length, "Select all", choose(items));
   const columns = [
-    [all, "box", "optional"], "Status.state", "Job.main", "Submitted.num", "Duration.num.wide", "Left.num.wide.optional",
+    [all, "box", "optional"], "Status.state", "Job.main", "Submitted.num.wide", "Duration.num.wide", "Left.num.wide.optional",
     "Requested.wide.optional", "Used.wide.optional", "Host.wide", "By.wide", "Id.wide.id",
   ];
   return table("Jobs", columns, items, "id", (job) => [
     chosen && box(chosen.has(job.id), `Select ${jobName(job)}`, choose([job])), status(stateOf(job)),
     [link("jobs", job.id, jobName(job), "name"), " ", tags(job.labels, (name, value) => route.to("jobs", { label: `${name}=${value}` })),
-      job.array && progress(job), job.summary?.reason && el("small", { class: job.summary.fits_nothing && "bad" }, job.summary.reason)],
+      job.array && progress(job), job.summary?.reason && el("small", { class: job.summary.fits_nothing && "bad" }, job.summary.reason),
+      el("small.narrow", ago(job.created_at))],
     ago(job.created_at), duration(job) ?? "–", timeLeft(job.times_out_at),
     job.summary?.requested, job.summary?.used, host(job) ?? "–", who(job, "submitted_by"),
     el("span", { title: job.id }, short(job.id)),

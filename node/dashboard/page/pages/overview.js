@@ -1,7 +1,7 @@
 // Whether all is well.
 
 import {
-  ago, anchor, count, el, empty, head, hoursAgo, meters, panel, plural, route, shape, startAgent, stateWord, withoutRepeats,
+  ago, anchor, count, el, empty, head, meters, now, panel, plural, route, shape, startAgent, stateWord, withoutRepeats,
 } from "../lib/all.js";
 import { chart } from "../lib/chart.js";
 import { health } from "./cluster.js";
@@ -12,31 +12,48 @@ const FAILURES = 8;
 const endedLast = (jobs) => jobs.toSorted((a, b) => Date.parse(b.completed_at ?? "") - Date.parse(a.completed_at ?? "")).slice(0, FAILURES);
 const ENDED = { completed: "good", failed: "bad", timeout: "bad", cancelled: "quiet" };
 const WORK = { running: "busy", pending: "wait", scheduled: "quiet" };
+/** The time ranges of the charts, the longest first. The nodes take a sample every 10 seconds, and keep a day of them. */
+const RANGES = [
+  { name: "24 h", minutes: 1440, stepSeconds: 1800 }, { name: "6 h", minutes: 360, stepSeconds: 600 },
+  { name: "2 h", minutes: 120, stepSeconds: 180 }, { name: "45 min", minutes: 45, stepSeconds: 60 },
+  { name: "15 min", minutes: 15, stepSeconds: 30 }, { name: "5 min", minutes: 5, stepSeconds: 10 },
+];
+const MAX_CHART_AGE_MS = 60_000;
+
+/** Loads the charts' series for the shortest range that has all of their data. A node without metrics has none. @param {View} view */
+async function loadHistory(view, range = RANGES[0]) {
+  const startOf = ({ minutes }) => now() - minutes * 60_000;
+  const query = { step: `${range.stepSeconds}s`, since: new Date(startOf(range)).toISOString() };
+  const load = async (metric) => (await view.optional("metrics/series", { metric, ...query }))?.items ?? [];
+  const [ended, work] = await Promise.all([load("hodei_jobs_ended_total"), load("hodei_jobs")]);
+
+  // A long step says only roughly when the data begins, so a shorter range may lead to an even shorter one.
+  const times = [...ended, ...work].flatMap(({ points }) => points.filter(({ value }) => value).map(({ at }) => Date.parse(at ?? "")));
+  const shortest = times.length ? RANGES.findLast((other) => startOf(other) <= Math.min(...times)) : undefined;
+  return shortest && shortest.minutes < range.minutes ? loadHistory(view, shortest) : { range, ended, work };
+}
 
 /** @param {View} view */
 export function overview(view) {
-  let charts = [];
-  let chartsAt = 0;
+  let history = null;
+  let historyExpiresAt = 0;
 
-  // A node without metrics has no charts. They change slowly.
-  const day = async () => {
-    if (Date.now() - chartsAt < 60_000) return;
-    chartsAt = Date.now();
-    const query = { step: "30m", since: hoursAgo(24) };
-    const series = async (metric) => (await view.optional("metrics/series", { metric, ...query }))?.items;
-    charts = await Promise.all([series("hodei_jobs_ended_total"), series("hodei_jobs")]);
+  const refreshHistory = async () => {
+    if (Date.now() < historyExpiresAt) return;
+    history = await loadHistory(view);
+    historyExpiresAt = Date.now() + Math.min(MAX_CHART_AGE_MS, history.range.stepSeconds * 1000);
   };
 
   view.keep(async () => {
     const [queue, cluster, failures] = await Promise.all([
       view.get("queue"), view.get("cluster"),
-      withoutRepeats(view, "jobs", { status: "FAILED,TIMEOUT", limit: 100, summary: true }), day(),
+      withoutRepeats(view, "jobs", { status: "FAILED,TIMEOUT", limit: 100, summary: true }), refreshHistory(),
     ]);
-    const [ended, work] = charts;
+    const { range, ended, work } = history;
     view.show(head("Overview"), numbers(queue, cluster),
       el("div.columns", waits(queue), capacity(queue)),
-      charts.some((series) => series?.length) && el("div.columns",
-        dayChart("Jobs that ended", ended, ENDED), dayChart("Jobs at work", work, WORK)),
+      ended.length + work.length > 0 && el("div.columns",
+        historyChart("Ended jobs", ended, ENDED, range), historyChart("Running and waiting jobs", work, WORK, range)),
       el("section", { key: "failures" }, el("h2", "Recent failures"),
         failures.items.length ? jobTable(endedLast(failures.items))
           : empty(failures.next_cursor ? "None of the newest jobs has failed." : "No job has failed.",
@@ -45,11 +62,11 @@ export function overview(view) {
   }, "job");
 }
 
-const dayChart = (title, series, tones) => series?.length > 0 && chart(title,
-  series[0].points.map(({ at }) => new Date(at).toLocaleTimeString("en-GB").slice(0, 5)),
+const historyChart = (title, series, tones, range) => series.length > 0 && chart(title,
+  series[0].points.map(({ at }) => new Date(at).toLocaleTimeString("en-GB", { timeStyle: range.stepSeconds < 60 ? "medium" : "short" })),
   series.map(({ labels: { state }, points }) =>
     ({ name: stateWord(state.toUpperCase()), tone: tones[state], values: points.map(({ value }) => value) })),
-  ["24 h ago", "now"]);
+  [`${range.name} ago`, "now"]);
 
 /** @param {Queue} queue @param {Cluster} cluster */
 function numbers(queue, cluster) {
@@ -60,11 +77,13 @@ function numbers(queue, cluster) {
   const held = queue.blocked.find((row) => row.blocker === "held")?.jobs ?? 0;
   const waiting = queue.pending - held;
   const away = workers.draining + workers.set_aside + workers.lacking + workers.absent;
+  const oldest = queue.oldest_submitted_at ? ["oldest submitted ", ago(queue.oldest_submitted_at)] : "no job is waiting";
+
   return el("div.tiles",
     tile(route.to("jobs", { status: "RUNNING" }), "Running", count(queue.running), queue.scheduled ? `${count(queue.scheduled)} about to start` : "jobs"),
     tile(route.to("jobs", { status: "PENDING,SCHEDULED" }), "Pending", count(waiting),
-      held ? `${count(held)} more are held` : queue.oldest_submitted_at ? ["the oldest came ", ago(queue.oldest_submitted_at)] : "nothing waits"),
-    tile(route.to("workers"), "Workers", count(workers.ready), away ? `take jobs, ${count(away)} do not` : "take jobs"),
+      held ? `and ${plural(held, "held job")}` : oldest),
+    tile(route.to("workers"), "Workers", count(workers.ready), away ? `available, ${count(away)} unavailable` : "available"),
     tile(route.to("cluster"), "Cluster", [shape(state), cluster.leader ? ` Node ${cluster.leader} leads` : " No leader"], text));
 }
 
@@ -74,15 +93,15 @@ function waits(queue) {
   return panel("What jobs wait for", rows.length
     ? el("ul.counts", rows.map((row) => el("li", { key: row.blocker ?? "" },
       el("span.num", count(row.jobs)),
-      el("span", row.blocker_text, row.until && el("small", " the first goes on ", ago(row.until))))),
-    queue.jobs_not_judged > 0 && el("li", el("span.num", count(queue.jobs_not_judged)), "more were not looked at"))
-    : empty("No job waits.", queue.running ? `${plural(queue.running, "job")} at work.` : ""));
+      el("span", row.blocker_text, row.until && el("small", " (the earliest can start ", ago(row.until), ")")))),
+    queue.jobs_not_judged > 0 && el("li", el("span.num", count(queue.jobs_not_judged)), "not examined yet"))
+    : empty("No job is waiting.", queue.running ? `${plural(queue.running, "job")} running.` : ""));
 }
 
 /** @param {Queue} queue */
 function capacity({ capacity: total, used, workers }) {
   if (!total || !workers.ready) {
-    return panel("Capacity", empty("No worker takes jobs.", startAgent()));
+    return panel("Capacity", empty("No worker is available.", startAgent()));
   }
   return panel("Capacity", meters(used, total));
 }

@@ -1,8 +1,9 @@
 // Pipelines: jobs that wait for each other, or named groups of jobs.
 
 import {
-  ago, anchor, button, code, count, el, empty, ended, facts, filters, head, heading, link, may, mayRetryPipeline, navLink, pager, plural,
-  post, privateTo, route, show, status, table, tags, textarea, took, who, withoutRepeats,
+  ago, anchor, button, code, count, el, empty, ended, facts, filterChoice, filtered, filterField, filters, head, heading, link, may,
+  mayRetryPipeline, navLink, pager, plural, post, privateTo, route, session, short, show, status, table, tags, textarea, took, who,
+  withoutRepeats,
 } from "../lib/all.js";
 import { filesTab } from "./files.js";
 import { graph } from "./graph.js";
@@ -16,23 +17,47 @@ const PLACE = "hodei.pipeline";
 const MOST = 1000;
 const owner = (pipeline) => who(pipeline, "created_by");
 
+/** @type {[string, string][]} */
+const GROUPS = [
+  ["All", ""], ["Created", "CREATED"], ["Active", "ACTIVE"], ["Failed", "FAILED"], ["Succeeded", "COMPLETED"], ["Cancelled", "CANCELLED"],
+];
+
 /** @param {View} view */
 export function pipelines(view) {
   const form = runForm(view);
+  const { name, label, status, owner, cursor } = Object.fromEntries(view.query);
+  const query = { name: name && `*${name}*`, label, status, owner, cursor };
+
+  const list = (page) => {
+    if (page.items.length) return pipelineTable(page.items);
+    if (page.problem) return empty("No pipeline can match these filters.", page.problem);
+    if (page.next_cursor) return empty("No pipeline on this page matches the filters.", "Older pipelines are on the next page.");
+    return Object.values(query).some(Boolean)
+      ? empty("No pipeline matches these filters.", anchor(route.to("pipelines"), "Show all pipelines"))
+      : empty("There are no pipelines yet.", "Run a file with jobs that depend on each other.");
+  };
+
   view.keep(async () => {
-    const cursor = view.query.get("cursor");
-    const page = await withoutRepeats(view, "pipelines", { cursor });
-    view.show(head("Pipelines"), may("user") && el("div", { mount: form }), filters(repeatsFilter()),
-    page.items.length ? table("Pipelines",
-      ["Status.state", "Pipeline.main", "Jobs.num", "Started.num", "Duration.num.wide", "By.wide"],
-      page.items, "id", (pipeline) => [
-        status(pipeline.status), [link("pipelines", pipeline.id, pipeline.name, "name"), pipeline.description && el("small", pipeline.description)],
-        count(pipeline.job_count), ago(pipeline.started_at), took(pipeline.started_at, pipeline.completed_at),
-        owner(pipeline),
-      ]) : empty("There are no pipelines yet.", "Run a file with jobs that wait for each other."),
-    pager(page.next_cursor));
+    const page = await filtered(withoutRepeats(view, "pipelines", query));
+    view.show(head("Pipelines"), may("user") && el("div", { mount: form }),
+      filters(statusFilter(GROUPS), filterChoice("Whose", "owner", [["Anyone's", ""], ["Mine", session.caller.id]]),
+        filterField("name", { "data-key": "/" }), filterField("label", { placeholder: "branch=main" }), repeatsFilter()),
+      list(page), pager(page.next_cursor));
   }, "job");
 }
+
+const labelFilter = (name, value) => route.to("pipelines", { label: `${name}=${value}` });
+
+/** @param {Schema<"Pipeline">[]} pipelines */
+const pipelineTable = (pipelines) => table("Pipelines",
+  ["Status.state", "Pipeline.main", "Jobs.num.wide", "Started.num", "Duration.num.wide", "By.wide", "Id.wide.id"],
+  pipelines, "id", (pipeline) => [
+    status(pipeline.status),
+    [link("pipelines", pipeline.id, pipeline.name, "name"), " ", tags(pipeline.labels, labelFilter),
+      pipeline.description && el("small", pipeline.description)],
+    count(pipeline.job_count), ago(pipeline.started_at), took(pipeline.started_at, pipeline.completed_at), owner(pipeline),
+    el("span", { title: pipeline.id }, short(pipeline.id)),
+  ]);
 
 /** @param {View} view */
 function runForm(view) {
@@ -73,6 +98,9 @@ export function pipeline(view) {
   const id = view.path[1];
   const filter = { status: view.query.get("status"), cursor: view.query.get("cursor") };
   const wantedFiles = view.query.get("tab") === "files" ? filesTab(view, "pipelines", id) : null;
+  // The graph's layout depends on the width of the page.
+  addEventListener("resize", () => view.reload(), { signal: view.signal });
+
   const tab = (word, query, current) => navLink(route.to(`pipelines/${id}`, query), word, current);
   view.keep(async () => {
     const pipeline = await view.get(`pipelines/${id}`);
@@ -86,7 +114,7 @@ export function pipeline(view) {
       facts([["About", pipeline.description], ["Jobs", count(pipeline.job_count)], ["Created", ago(pipeline.created_at)], ["Duration", took(pipeline.started_at, pipeline.completed_at)],
         ["By", owner(pipeline)], ["Team", pipeline.team], ["Notifies", NOTIFY_TEXTS[pipeline.notify ?? ""]],
         [pipeline.waits_for_limits ? "Waits for the limits" : "Limits", pipeline.limits.join(", ")],
-        ["Parameters", tags(pipeline.params)], ["Labels", tags(pipeline.labels)],
+        ["Parameters", tags(pipeline.params)], ["Labels", tags(pipeline.labels, labelFilter)],
         ["Template", pipeline.template && link("templates", pipeline.template, pipeline.template)],
         ["Schedule", pipeline.schedule && link("schedules", pipeline.schedule, pipeline.schedule)],
         ["Changed", pipeline.changed ? "by a retry with other files" : null],

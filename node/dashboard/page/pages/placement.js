@@ -21,7 +21,7 @@ export function placement(told, job) {
     told.overdue && el("p", "The job is overdue. Overdue jobs go before all shares, the oldest first."),
     told.making && el("p", `${told.making.provider} is creating a worker for it${told.making.message ? `: ${told.making.message}` : ""}.`),
     facts([["Limit", told.limit && (told.limit.reason ?? `${told.limit.name}: ${count(told.limit.now)} of ${plural(told.limit.running ?? 0, "job")}`)],
-      ["Before it in the queue", ahead], ["Expected start", start(told.start) + caveat],
+      ["Ahead in the queue", ahead], ["Expected start", start(told.start) + caveat],
       ["Estimated duration", told.estimated_duration_ms != null && span(told.estimated_duration_ms)],
       ["Estimated cost", told.estimated_cost != null && money(told.estimated_cost)]]),
     told.backfill_timeout && el("p", "With ", el("code", `--timeout ${told.backfill_timeout}`), " or less, it would start now."),
@@ -36,7 +36,7 @@ export function placement(told, job) {
 function workers(told) {
   return [
     table("Workers", ["Worker", "Verdict.main"], told.workers, "worker_id", (worker) => [
-      el("span.status", shape(SHAPE[worker.verdict] ?? "CANCELLED"), link("workers", worker.worker_id, worker.hostname || worker.worker_id)),
+      el("span.status", shape(SHAPE[worker.verdict] ?? "CANCELLED"), link("workers", worker.worker_id, worker.hostname || undefined)),
       verdict(worker),
     ]),
     told.workers_left_off > 0 && el("p.quiet", `and ${plural(told.workers_left_off, "more worker")}`),
@@ -48,5 +48,5 @@ function chosen(attempt) {
   const choice = attempt?.choice;
   if (!choice) return attempt ? empty("Nothing is known about the choice of its worker.") : empty("It ended before a worker was chosen.");
   const { candidates } = choice;
-  return el("p.lead", candidates > 1 ? `Its worker was the best of ${candidates} on which it fitted.` : "It fitted on one worker.");
+  return el("p.lead", candidates > 1 ? `Hodei chose the best of ${count(candidates)} suitable workers.` : "Only one worker was suitable.");
 }

@@ -12,11 +12,11 @@ import { teamField } from "./users.js";
 const EXAMPLE = `name = "backup"
 run = "./backup.sh"
 `;
-const OVERLAP = { skip: "leave the next one out", replace: "cancel the last one", allow: "let both run" };
-const MISSED = { latest: "make up for the last one", none: "leave it out" };
+const OVERLAP = { skip: "skip the new run", replace: "cancel the last run", allow: "let both run" };
+const MISSED = { latest: "start the latest one late", none: "skip them" };
 const TROUBLES = { failed: "Last run failed", refused: "Refused", overdue: "Overdue", owner_revoked: "Owner revoked" };
 const HOUR = 3_600_000;
-const RESULTS = { missed: "nobody could start it in time", overlapped: "left out, because the last run had not ended", refused: "refused" };
+const RESULTS = { missed: "missed", overlapped: "skipped, because the last run had not ended", refused: "refused" };
 
 /** @param {Schema<"Schedule">} schedule */
 function state({ paused, health }) {
@@ -81,7 +81,7 @@ export function schedule(view) {
       due = 0;
     });
     const pause = found.paused ? then("Resume", () => post(`schedules/${name}/resume`)) : then("Pause", () => post(`schedules/${name}/pause`));
-    const remove = askingButton("Remove", `Remove the schedule ${name}? What it has started goes on.`, async () => {
+    const remove = askingButton("Remove", `Remove the schedule ${name}? Its current runs continue.`, async () => {
       await request("DELETE", `schedules/${name}`);
       route.go("schedules");
     });
@@ -95,8 +95,8 @@ export function schedule(view) {
         ["Times", [code(found.cron), " ", found.timezone]], ["Next run", found.next_at ? [ago(found.next_at), ` (${exact(found.next_at)})`] : found.paused ? "paused" : "never"],
         ["Last success", ago(found.last_success?.at)],
         ["Starts", work?.template ? link("templates", work.template, work.template) : work && "a file"], ["Sent files", work?.bundles?.length ? plural(work.bundles.length, "upload") : null],
-        ["If the last run has not ended", OVERLAP[found.overlap]], ["If nobody could start it", MISSED[found.missed]], ["For", who(found, "owner")],
-        ["Team", found.team],
+        ["If the last run has not ended", OVERLAP[found.overlap]], ["If runs were missed", MISSED[found.missed]],
+        ["Owner", who(found, "owner")], ["Team", found.team],
       ]),
       runs.length ? table("Runs", ["Due.num", "Started.main", "Outcome"], runs, "at", (run) => [
         [exact(run.due ?? run.at), run.due && el("small", `started ${exact(run.at)}`)], result(run), outcome(run),
@@ -117,11 +117,11 @@ async function maySave(view, name, known) {
   const takeover = scheduleTakeover(present);
   const verb = known ? "Save" : "Replace";
   const warnings = [
-    !known && `The schedule ${name} exists already.`,
-    known && terms(present) !== terms(known) && `The schedule ${name} was changed while you were editing it.`,
+    !known && "It exists already.",
+    known && terms(present) !== terms(known) && "It was changed while you were editing it.",
     takeover,
   ].filter(Boolean);
-  return !warnings.length || ask([`${verb} ${name}?`, ...warnings].join(" "), takeover ? `${verb} and take it over` : verb);
+  return !warnings.length || ask([`${verb} the schedule ${name}?`, ...warnings].join(" "), takeover ? `${verb} and take it over` : verb);
 }
 
 /** Adds a schedule, or replaces one. @param {View} view @param {Schema<"Schedule"> | null} known */
@@ -180,7 +180,7 @@ function form(view, known) {
     field("starts", template),
     !known && teamField(view).element,
     field("if the last run has not ended", select(Object.entries(OVERLAP), known?.overlap ?? "skip", { name: "overlap" })),
-    field("if nobody could start it", select(Object.entries(MISSED), known?.missed ?? "latest", { name: "missed" })),
+    field("if runs were missed", select(Object.entries(MISSED), known?.missed ?? "latest", { name: "missed" })),
     input("expect a success within (hours)", "hours", {
       type: "number", min: "0", step: "any", value: String((known?.expect_success_within_ms ?? 0) / HOUR || ""),
     })),

@@ -1,12 +1,7 @@
-// The cluster's CAs, and for administrators its secrets and its audit log.
+// The cluster's CAs, and for administrators its secrets.
 
-import {
-  ago, code, count, el, empty, facts, filterChoice, filtered, filterField, filters, head, hoursAgo, may, pager, plural, section, table, who,
-  words,
-} from "../lib/all.js";
+import { ago, code, count, el, empty, facts, head, may, section, table, who, words } from "../lib/all.js";
 import { userName } from "./users.js";
-
-const PERIODS = [["Last day", "1"], ["Last week", "7"], ["Last year", "365"]];
 
 /** @param {View} view */
 export function security(view) {
@@ -31,28 +26,4 @@ const secretTable = (/** @type {Schema<"ClusterSecret">[]} */ secrets) => table(
     [secret.name, secret.source && el("small", `${secret.source}: ${secret.reference}`)],
     secret.users ? secret.users.map(userName).join(", ") || "nobody" : "everybody",
     ago(secret.put_at), who(secret, "put_by"),
-  ]);
-
-/** @param {View} view */
-export function audit(view) {
-  const { days, on, who: party, cursor } = Object.fromEntries(view.query);
-  const since = hoursAgo((Number(days) || 1) * 24);
-  if (!may("admin")) return view.show(head("Audit log"), empty("Only administrators may read the audit log."));
-  view.keep(async () => {
-    const page = await filtered(view.get("audit", { since, on, who: party, cursor }));
-    view.show(head("Audit log"),
-      filters(filterChoice("Period", "days", PERIODS, "1"), filterField("on", { "data-key": "/" }), filterField("who")),
-      (page.silent_nodes ?? []).map(({ node, reason }) => el("p.lead", `The lines of node ${node} are missing: ${reason}`)),
-      page.removed_nodes?.length > 0 && el("p.quiet", `The lines of removed nodes are missing: ${page.removed_nodes.join(", ")}`),
-      page.items.length ? auditTable(page.items) : empty("No line matches these filters.", page.problem ?? ""),
-      pager(page.next_cursor, "Oldest", "Newer"));
-  }, null);
-}
-
-const auditTable = (/** @type {Schema<"AuditLine">[]} */ lines) => table("Audit log",
-  ["When.num.wide", "Who", "Request.main", "Result", "From.wide"],
-  lines, null, (line) => [
-    ago(line.at), [line.name ?? who(line, "who"), line.by === "ca_key" && el("small", "with the key of the CA")],
-    [line.did, line.action && ` (${line.action})`, line.on && el("small", line.on), line.requests && el("small", plural(line.requests, "request"))],
-    words(line.result), line.from,
   ]);

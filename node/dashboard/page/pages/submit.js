@@ -1,6 +1,6 @@
 // A job file, checked by the server while somebody types.
 
-import { bare, button, choice, el, head, may, post, route, session, status, textarea, verdict, who } from "../lib/all.js";
+import { bare, button, choice, el, head, may, plural, post, route, session, status, textarea, verdict, who } from "../lib/all.js";
 import { given } from "../lib/command-line.js";
 import { jobLink } from "./jobs.js";
 import { teamField } from "./users.js";
@@ -127,7 +127,7 @@ function said(checked, text) {
     el("p.strong", status("COMPLETED", "The job file is valid")),
     el("p", told.blocker ? `It would stay pending: ${told.blocker_text}.` : "It would start now."),
     told.note && el("p", told.note),
-    fits.length > 0 && el("p", `It fits on ${fits.length} of ${told.workers.length} workers.`),
+    fits.length > 0 && el("p", `It fits on ${fits.length} of ${plural(told.workers.length, "worker")}.`),
     !fits.length && el("ul.verdicts", told.workers.slice(0, 8).map((worker) => el("li", { key: bare(worker.worker_id) }, el("strong", worker.hostname), " ", verdict(worker)))),
   ];
 }

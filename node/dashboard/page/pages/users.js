@@ -5,7 +5,7 @@ import {
   table,
 } from "../lib/all.js";
 
-export const userName = ({ name, id }) => name ?? `user ${short(id)}`;
+export const userName = ({ name, id, role = "user" }) => name ?? `${role} ${short(id)}`;
 
 /** A choice of the team for new work, and a function that reads it. It is hidden while there are no teams. @param {View} view */
 export function teamField(view, onchange = () => {}) {

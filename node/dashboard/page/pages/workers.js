@@ -1,12 +1,14 @@
 // Workers, and the providers and pools that provision some of them.
 
 import {
-  ago, anchor, askingButton, attempt, button, code, cores, count, el, empty, exact, facts, filtered, filterField, filters, head, heading, link,
-  may, meters, pager, post, route, section, share, short, size, span, startAgent, status, table, tags, who, withoutRepeats, words,
+  ago, all, anchor, askingButton, attempt, button, code, cores, count, el, empty, exact, facts, filtered, filterField, filters, head,
+  heading, link, may, meters, pager, post, route, section, share, short, size, span, startAgent, status, table, tags, takenBar, who,
+  withoutRepeats, words, workerName,
 } from "../lib/all.js";
 import { jobTable } from "./jobs.js";
 
-const title = (worker) => worker.hostname || `…${short(worker.id)}`;
+const MAX_RECENT_JOBS = 50;
+const MAX_LIVE_JOBS = 1_000;
 
 /** The API has some of a worker in two more objects. */
 const whole = (/** @type {Schema<"Worker">} */ worker) => ({ ...worker.details, ...worker.resources, ...worker });
@@ -19,19 +21,35 @@ function state(worker) {
   return status(worker.status);
 }
 
+/** The API cannot select workers by their labels, so a search by label reads all of them. @param {View} view */
+async function findWorkers(view, { cursor, worker, label }) {
+  if (!label) return filtered(view.get("workers", { cursor, worker }));
+
+  const wanted = label.split(",").map((pair) => pair.split(/=(.*)/));
+  const hasLabels = ({ labels }) => wanted.every(([key, value]) => Object.hasOwn(labels, key) && (value ?? labels[key]) === labels[key]);
+  const page = worker ? await filtered(view.get("workers", { worker })) : { items: await all("workers", view.signal) };
+  return { ...page, items: page.items.filter((one) => hasLabels(whole(one))) };
+}
+
 /** @param {View} view */
 export function workers(view) {
+  const { cursor, worker, label } = Object.fromEntries(view.query);
   view.keep(async () => {
-    const [cursor, worker] = [view.query.get("cursor"), view.query.get("worker")];
     const [workers, providers, pools] = await Promise.all([
-      filtered(view.get("workers", { cursor, worker })), view.optional("providers"), view.optional("pools"),
+      findWorkers(view, { cursor, worker, label }), view.optional("providers"), view.optional("pools"),
     ]);
+
     const list = () => {
       if (workers.items.length) return workerTable(workers.items.map(whole));
       if (workers.problem) return empty("No worker can be shown.", workers.problem);
+      if (label) return empty("No worker has this label.", anchor(route.to("workers"), "Show all workers"));
       return empty("There are no workers yet.", "Create a token with ", code("hodei-node token create --role agent"), ". ", startAgent());
     };
-    view.show(head("Workers"), (worker || cursor || workers.next_cursor) && filters(filterField("worker", { placeholder: "host or id", "data-key": "/" })),
+
+    view.show(head("Workers"),
+      filters(
+        filterField("label", { placeholder: "zone=a", "data-key": "/" }),
+        (worker || cursor || workers.next_cursor) && filterField("worker", { placeholder: "host or id" })),
       list(), pager(workers.next_cursor, "First", "Next"),
       providers && section("Providers", providers.items.length ? providerTable(providers.items)
         : empty("No providers are configured.", "A provider provisions workers on demand, for example with Docker: ",
@@ -40,29 +58,35 @@ export function workers(view) {
   }, "worker");
 }
 
-function usage(worker, key, write = count) {
+function taken(worker, name, key, write = count) {
   const { total, free } = worker;
   if (!total || !free) return "–";
+
   const used = total[key] - free[key];
-  return el("span.usage", { title: `${write(used)} of ${write(total[key])} taken` },
-    el("span.bar", el("i", { vars: { "--part": total[key] ? free[key] / total[key] : 0 } })),
-    share(free[key], total[key], write));
+  return el("span.usage", { title: `${write(free[key])} free` }, takenBar(name, used, total[key]), share(used, total[key], write));
 }
 
-const workerTable = (workers) => table("Workers",
-  [
-    "Status.state", "Worker.main", "Free slots.num", "Free cores.num.wide", "Free memory.num.wide", "Free GPUs.num.optional",
+const labelFilter = (name, value) => route.to("workers", { label: `${name}=${value}` });
+
+function workerTable(workers) {
+  const namesakes = Map.groupBy(workers, workerName);
+  const columns = [
+    "Status.state", "Worker.main", "Slots taken.num", "Cores taken.num.wide", "Memory taken.num.wide", "GPUs taken.num.optional",
     "GPU model.wide.optional", "Pool.wide.optional", "Type.wide.optional", "Node.num.wide", "Version.wide",
-  ],
-  workers, "id", (worker) => [
+  ];
+
+  return table("Workers", columns, workers, "id", (worker) => [
     state(worker),
-    [link("workers", worker.id, title(worker), "name"), " ", tags(ownLabels(worker)),
+    [link("workers", worker.id, workerName(worker), "name"), " ",
+      namesakes.get(workerName(worker))?.[1] && [el("code.quiet", short(worker.id)), " "], tags(ownLabels(worker), labelFilter),
       worker.team && el("small", `only for the team ${worker.team}`),
       worker.drains_at && el("small", `drains ${exact(worker.drains_at)}`), worker.drain_reason && el("small", worker.drain_reason)],
-    worker.total ? usage(worker, "slots") : `${count(worker.capacity)} free`, usage(worker, "cpu_millis", cores), usage(worker, "memory_mb", size),
-    worker.total?.gpu > 0 && usage(worker, "gpu"), worker.labels["hodei.gpu"], worker.labels["hodei.pool"],
+    worker.total ? taken(worker, "Slots", "slots") : `${count(worker.capacity)} free`,
+    taken(worker, "Cores", "cpu_millis", cores), taken(worker, "Memory", "memory_mb", size),
+    worker.total?.gpu > 0 && taken(worker, "GPUs", "gpu"), worker.labels["hodei.gpu"], worker.labels["hodei.pool"],
     worker.type, worker.gateway, worker.version,
   ]);
+}
 
 const providerTable = (/** @type {Schema<"Provider">[]} */ providers) => table("Providers", ["Status.state", "Provider.main", "Kind", "Workers.num"],
   providers, "name", (provider) => [
@@ -80,21 +104,32 @@ const poolTable = (/** @type {Schema<"Pool">[]} */ pools) => table("Pools",
     pool.startup_ms != null && span(pool.startup_ms), pool.providers.join(", "),
   ]);
 
+/** Orders the jobs that hold the most of a worker first. @param {Job} a @param {Job} b */
+function byRequest(a, b) {
+  const difference = (key) => (b.spec?.resources[key] ?? 0) - (a.spec?.resources[key] ?? 0);
+  const exclusive = Number(b.spec?.exclusive ?? false) - Number(a.spec?.exclusive ?? false);
+  return exclusive || difference("gpu") || difference("cpu_cores") || difference("memory_mb");
+}
+
 /** @param {View} view */
 export function worker(view) {
   const id = view.path[1];
-  const query = { worker: id, limit: 50, summary: true };
+  const query = { worker: id, summary: true };
   const load = async () => {
     const [found, jobs, live] = await Promise.all([
-      view.get(`workers/${id}`), withoutRepeats(view, "jobs", query), view.get("jobs", { ...query, status: "RUNNING" }),
+      view.get(`workers/${id}`),
+      withoutRepeats(view, "jobs", { ...query, limit: MAX_RECENT_JOBS }),
+      view.get("jobs", { ...query, status: "RUNNING,SCHEDULED", limit: MAX_LIVE_JOBS }),
     ]);
-    jobs.items.unshift(...live.items.filter((one) => jobs.items.every((job) => job.id !== one.id)));
+    const liveIds = new Set(live.items.map((job) => job.id));
+    jobs.items = [...live.items.toSorted(byRequest), ...jobs.items.filter((job) => !liveIds.has(job.id))];
+
     const worker = whole(found);
-    view.title(title(worker));
+    view.title(workerName(worker));
     const { total, free } = worker;
     const used = total && free && Object.fromEntries(Object.keys(total).map((key) => [key, total[key] - free[key]]));
     view.show(
-      heading("Workers", title(worker), state(worker), may("admin") && drainButton(worker, load)),
+      heading("Workers", workerName(worker), state(worker), may("admin") && drainButton(worker, load)),
       reasons(worker),
       el("div.columns", used && el("div.panel", meters(used, total)),
         facts([["Only for the team", worker.team], ["Type", worker.type], ["Architecture", worker.architecture], ["Kernel", worker.kernel], ["Agent", worker.version], ["Connected to node", worker.gateway],
@@ -115,7 +150,7 @@ export function worker(view) {
 function reasons({ drain, set_aside: aside, lacking }) {
   if (drain) {
     return el("p.lead", `It gets no more jobs: ${who(drain, "by")} drained it `, ago(drain.at), ". ",
-      drain.deadline ? `Jobs that still run at ${exact(drain.deadline)} go back to the queue.` : "Its jobs may run to their end.");
+      drain.deadline ? `Jobs that still run at ${exact(drain.deadline)} go back to the queue.` : "Its running jobs continue.");
   }
   if (!aside) return lacking ? el("p.lead", `It gets no jobs, because it lacks ${lacking}`) : null;
 
@@ -133,7 +168,7 @@ function drainButton(worker, load) {
   const undrain = () => attempt(() => then(post(`workers/${worker.id}/undrain`), "The worker gets jobs again"));
   // Without a key, this would be the element of "Drain", which ignores clicks until its own request has ended.
   if (worker.drain || worker.set_aside) return button("Let it work again", undrain, { key: "undrain" });
-  const drain = askingButton("Drain", `Drain ${title(worker)}? It gets no more jobs; those that run may end.`,
+  const drain = askingButton("Drain", `Drain ${workerName(worker)}? It gets no new jobs, and its running jobs continue.`,
     () => then(post(`workers/${worker.id}/drain`), "The worker is being drained"));
   return [worker.drains_at && button("Cancel the planned drain", undrain, { key: "undrain" }), drain];
 }
