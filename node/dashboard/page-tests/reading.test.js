@@ -118,6 +118,68 @@ describe("logs", { concurrency: 3 }, () => {
     await page.locator(".marked", { hasText: "check 2" }).waitFor();
   });
 
+  use("the end of a long line can be reached, and a search scrolls to its hit", "", async (page) => {
+    const job = await run("printf '%0300d: the cause\\n%09000d needle\\n' 0 0");
+    const isEndVisible = (row) => {
+      const range = new Range();
+      range.selectNodeContents(document.querySelectorAll(".log .text")[row]);
+      const text = range.getBoundingClientRect();
+      const box = document.querySelector(".lines").getBoundingClientRect();
+      return text.right > box.left && text.right <= box.right;
+    };
+
+    await page.go(`jobs/${job.id}`);
+    await page.getByRole("button", { name: "4,007 more characters" }).waitFor();
+    await page.locator(".lines").evaluate((box) => (box.scrollLeft = 1500));
+    await until(page, isEndVisible, 0);
+
+    await page.getByLabel("Search the log").fill("needle");
+    await shows(page, [`${"0".repeat(300)}: the cause`, `${"0".repeat(9000)} needle`]);
+    await until(page, isEndVisible, 1);
+  });
+
+  use("a line is one row, however it arrives", "", async (page) => {
+    const gates = [gate(), gate(), gate()];
+    const [first, second, third] = gates.map(({ wait }) => wait);
+    const job = await running("pieces", `printf 'login '; ${first}; echo slow >&2; ${second}; printf '... '; ${third}; echo passed; echo end`);
+    const whole = ["login ... passed", "slow", "end"];
+
+    await page.go(`jobs/${job.id}`);
+    for (const [n, shown] of [["login "], ["login ", "slow"], ["login ... ", "slow"]].entries()) {
+      await shows(page, shown);
+      gates[n].open();
+    }
+    await shows(page, whole);
+    await cancel(job);
+
+    await page.go(`logs?job=${job.id}`);
+    await page.locator(".merged > div").first().waitFor();
+    assert.deepEqual(await page.locator(".merged > div > span").allTextContents(), whole);
+
+    await page.go(`jobs/${job.id}`);
+    await page.locator(".log .foot", { hasText: "3 lines" }).waitFor();
+    await page.getByLabel("Streams").selectOption("stdout");
+    await shows(page, ["login ... passed", "end"]);
+  });
+
+  use("a hit shows its whole line, also far from the end of the log", "", async (page) => {
+    // The agent cuts this line into two pieces, and the hit is in the second.
+    const job = await run("seq 2000; printf 'begin%070000dneedle\\n' 0; seq 2000");
+    await page.go(`jobs/${job.id}`);
+    await page.getByRole("button", { name: "Only hits" }).click();
+    await page.getByLabel("Search the log").fill("needle");
+    await shows(page, [`begin${"0".repeat(70_000)}needle`]);
+    await page.getByText("1 hit", { exact: true }).waitFor();
+
+    await page.getByRole("button", { name: "Only hits" }).click();
+    await page.getByRole("button", { name: "Next hit" }).click();
+    await until(page, () => {
+      const hit = document.querySelector(".log .hit");
+      const texts = [hit?.previousSibling, hit?.nextSibling].map((row) => row?.querySelector(".text").textContent);
+      return texts.join() === "2000,1";
+    });
+  });
+
   use("new lines are found, too", "", async (page) => {
     const { wait, open } = gate();
     const job = await running("searched", `echo needle 1; ${wait}; echo hay; echo needle 2`);

@@ -1,6 +1,6 @@
 // The tool bar of a log.
 
-import { button, count, el, select, show } from "../lib/all.js";
+import { button, count, el, plural, select, show } from "../lib/all.js";
 
 /** @param {LogViewer} viewer */
 export function bar(viewer) {
@@ -46,7 +46,7 @@ function hits({ text, problem, hits, at }) {
   if (problem) return problem;
   if (!text) return "";
   if (!hits.length) return "No hits";
-  return at < 0 ? `${count(hits.length)} hits` : `${count(at + 1)} of ${count(hits.length)}`;
+  return at < 0 ? plural(hits.length, "hit") : `${count(at + 1)} of ${count(hits.length)}`;
 }
 
 const toggle = (title, word, on, change) => button(word, change, { "aria-pressed": String(on), title, repeats: true });

@@ -64,6 +64,16 @@ export class Find {
     return this.hits[this.at];
   }
 
+  /** Whether a line has a hit. */
+  matches(text) {
+    return Boolean(this.text && this.#pattern?.test(text));
+  }
+
+  /** The range of the first hit in an element, if it has one. @param {HTMLElement} element */
+  firstIn(element) {
+    return this.text && this.#pattern ? found(element, this.#pattern).next().value : undefined;
+  }
+
   /** Marks hits. @param {Iterable<HTMLElement>} elements */
   mark(elements) {
     if (!("highlights" in CSS)) return;

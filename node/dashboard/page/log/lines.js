@@ -3,7 +3,7 @@
 
 import { get } from "../lib/all.js";
 import { carry } from "./ansi.js";
-import { lastFrame } from "./redraws.js";
+import { Pieces } from "./pieces.js";
 
 const BLOCK = 500;
 const BLOCKS_KEPT = 60;
@@ -13,7 +13,7 @@ const NEAR = 100;
 export class Lines {
   total = 0;
   problem = "";
-  widest = 0;
+  pieces = new Pieces(this);
   /** Whether a line may be drawn over later. */
   redrawn = false;
   /** @type {Map<number, Line[]>} */
@@ -52,9 +52,10 @@ export class Lines {
       if (!block) this.#blocks.set(place, (block = []));
       block[n % BLOCK] = line;
       if (n >= this.total) this.total = n + 1;
-      if (line.line.length > this.widest) this.widest = Math.max(this.widest, lastFrame(line.line).length);
       if (line.partial && line.line.includes("\r")) this.redrawn = true;
     }
+    for (const line of lines) this.pieces.add(line.sequence - 1);
+
     // A map keeps the order of insertion: the first block is the oldest.
     for (const place of this.#blocks.keys()) {
       if (this.#blocks.size <= BLOCKS_KEPT) break;
@@ -62,9 +63,9 @@ export class Lines {
     }
   }
 
-  /** Fetches what is not at hand. @param {number[]} wanted in ascending order */
+  /** Fetches what is not at hand. @param {number[]} wanted */
   need(wanted) {
-    const missing = wanted.filter((n) => n < this.total && !this.at(n) && !this.#asked.has(n));
+    const missing = [...new Set(wanted)].filter((n) => n < this.total && !this.at(n) && !this.#asked.has(n)).toSorted((a, b) => a - b);
     for (let from = 0; from < missing.length; ) {
       let to = from;
       while (to + 1 < missing.length && missing[to + 1] - missing[to] < NEAR && missing[to + 1] - missing[from] < BLOCK) to++;

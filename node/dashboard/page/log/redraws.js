@@ -1,14 +1,21 @@
 // A progress bar sends its line in pieces, and each draws over those before it. `node/http/src/logs/line.rs` has the same rule.
 
+const isBlank = (line) => /^\r*$/.test(line.line);
+
+/** Whether a piece adds to the `previous` entry of its stream, and does not draw over it. @param {Line} previous @param {Line} piece */
+export const isContinuation = (previous, piece) =>
+  Boolean(previous.partial) && (isBlank(piece) || !(previous.line.endsWith("\r") || /\r[^\r]/.test(piece.line)));
+
 /** Returns a function that takes the next line of a `source`, and returns the pieces that this line hides. */
 export function redraws() {
   const unfinished = new Map();
   return (/** @type {Line} */ line, source = line.stream) => {
-    const { pieces = [], returned = false } = unfinished.get(source) ?? {};
-    const blank = pieces.length > 0 && /^\r*$/.test(line.line);
-    const hidden = blank ? [line] : returned || /\r[^\r]/.test(line.line) ? pieces.splice(0) : [];
-    if (!blank) pieces.push(line);
-    unfinished.set(source, line.partial && { pieces, returned: line.line.endsWith("\r") });
+    const { pieces = [], previous = null } = unfinished.get(source) ?? {};
+    unfinished.set(source, line.partial && { pieces, previous: line });
+    if (previous && isBlank(line)) return [line];
+
+    const hidden = previous && !isContinuation(previous, line) ? pieces.splice(0) : [];
+    pieces.push(line);
     return hidden;
   };
 }

@@ -68,12 +68,24 @@ export class Scroller {
     else this.update();
   }
 
-  /** Draws again, also those rows that are `old`. @param {(row: any, n: number) => boolean} [old] */
-  update(old = () => false) {
+  /** The row at the upper edge. */
+  get topRow() {
+    return Math.max(0, this.#anchor().row);
+  }
+
+  /**
+   * Draws again, also those rows that are `old`.
+   * @param {(row: any, n: number) => boolean} [old]
+   * @param {number} [shift] how far the number of the row at the upper edge has changed
+   */
+  update(old = () => false, shift = 0) {
     if (!this.#view) return;
+
     // The browser tells of a scroll only before the next frame.
     this.#scrolled();
     const anchor = this.#anchor();
+    anchor.row += shift;
+
     for (const [n, row] of this.rows) {
       if (!old(row, n)) continue;
       row.remove();

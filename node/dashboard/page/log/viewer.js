@@ -1,5 +1,6 @@
 // The log of one attempt. Lines arrive from the page's stream (`receive`) or are fetched when somebody scrolls to them.
-// A row is a line, unless only some lines are shown: those of one stream, those with a hit, or those that no progress bar has drawn over.
+// A row is a line with all of its pieces. The viewer may show only some lines: those of one stream, those with a hit, or those that no
+// progress bar has drawn over.
 
 import { attempt, button, count, download, el, get, plural, route, show, span } from "../lib/all.js";
 import { draw } from "./ansi.js";
@@ -7,11 +8,12 @@ import { bar } from "./bar.js";
 import { Find } from "./find.js";
 import { Lines } from "./lines.js";
 import { lastFrame, redraws } from "./redraws.js";
+import { Rows } from "./rows.js";
 import { Scroller } from "./scroller.js";
 
 const HEIGHT = 18;
-/** A line can be 64 KiB long. More than this is shown only when asked for. */
-const LONGEST = 5_000;
+/** A longer line is cut after this many characters, unless it has a hit or the user asks for the rest. */
+const MAX_SHOWN_CHARACTERS = 5_000;
 
 export class Viewer {
   taste = { wrap: false, times: "", ...JSON.parse(localStorage.getItem("hodei.log") ?? "{}") };
@@ -19,13 +21,17 @@ export class Viewer {
   stream = "";
   only = false;
   find = new Find();
-  /** The lines that are shown, if not all. @type {number[] | null} */
-  chosen = null;
+  /** The long lines whose rest the user has asked for. @type {Set<number>} */
+  expanded = new Set();
   #apart = new Find();
   #hiddenBy = redraws();
   #folds = false;
   #waiting = false;
   #unseen = 0;
+  /** The width in pixels of the widest row so far. */
+  #width = 0;
+  /** Whether the current hit has yet to be scrolled into view sideways. */
+  #revealsHit = false;
 
   /** @param {LogOptions} options */
   constructor({ execution, attempt, signal, marked = null, attempts = null }) {
@@ -35,6 +41,7 @@ export class Viewer {
     /** @type {[number, number] | null} */
     this.marked = marked;
     this.lines = new Lines(execution, signal, () => this.#soon());
+    this.rows = new Rows(this.lines);
     this.block = el("div.block", { onclick: (event) => {
       if (event.target.className === "no") this.mark(Number(event.target.textContent) - 1, event.shiftKey);
     } });
@@ -46,7 +53,7 @@ export class Viewer {
     this.bar = bar(this);
     this.element = el("div.log", this.bar.element, this.nothing, this.box, el("div.foot", attempts, this.said, this.more));
     this.scroller = new Scroller(this.box, this.spacer, this.block, {
-      height: HEIGHT, row: (n) => lineRow(this, this.line(n), this.lines.at(this.line(n - 1))), drawn: () => this.#drawn(),
+      height: HEIGHT, row: (n) => lineRow(this, this.line(n)), drawn: () => this.#drawn(),
     });
     this.#look();
     const size = new ResizeObserver(() => this.scroller.resized());
@@ -54,8 +61,9 @@ export class Viewer {
     signal.addEventListener("abort", () => size.disconnect());
   }
 
+  /** The number of the first piece in a row. */
   line(row) {
-    return this.chosen ? this.chosen[row] : row;
+    return this.lines.pieces.of(this.rows.entry(row))[0];
   }
 
   /** @param {Line[]} lines */
@@ -68,7 +76,8 @@ export class Viewer {
       if (this.stream && line.stream !== this.stream) continue;
       if (this.find.text) this.find.add(line, hidden);
       if (this.stream || this.#folds) this.#apart.add(line, hidden);
-      if (!this.scroller.following && !hidden.length) this.#unseen++;
+      const beginsRow = !hidden.length && this.lines.pieces.of(line.sequence - 1)[0] === line.sequence - 1;
+      if (!this.scroller.following && beginsRow) this.#unseen++;
     }
     if (fresh.length && this.find.text) this.bar.update();
     this.nothing.hidden = true;
@@ -103,9 +112,8 @@ export class Viewer {
 
   /** Shows a line, or the next one if it is not among the chosen. */
   toLine(n) {
-    const row = this.chosen ? this.chosen.findLastIndex((line) => line < n) + 1 : n;
-    this.scroller.total = this.#rows();
-    this.scroller.toRow(Math.min(Math.max(0, row), Math.max(0, this.scroller.total - 1)));
+    this.#renumber();
+    this.scroller.toRow(Math.max(0, Math.min(this.rows.rowOf(n), this.rows.count - 1)));
   }
 
   /** @param {boolean} further whether to extend the marked lines */
@@ -127,11 +135,12 @@ export class Viewer {
   }
 
   step(step) {
-    const top = this.line(Math.min(this.scroller.first + 30, this.#rows() - 1)) ?? 0;
+    const top = this.line(Math.min(this.scroller.first + 30, this.rows.count - 1)) ?? 0;
     const hit = this.find.step(top, step);
     if (hit !== null) {
       this.toLine(hit);
       this.hit = hit;
+      this.#revealsHit = true;
       this.scroller.update(() => true);
     }
     this.bar.update();
@@ -145,8 +154,8 @@ export class Viewer {
       this.find.problem = source.problem;
     }
     const place = this.marked?.[0] ?? this.line((this.scroller.first + this.scroller.last) >> 1);
-    this.chosen = source && !source.problem ? source.hits : null;
-    this.scroller.total = this.#rows();
+    this.rows.chosen = source && !source.problem ? source.hits : null;
+    this.#renumber();
     if (stays && !this.scroller.following) this.toLine(place);
     else this.scroller.following = true;
     this.scroller.update(() => true);
@@ -174,10 +183,12 @@ export class Viewer {
     this.element.classList.toggle("wrap", this.taste.wrap);
     this.scroller.uneven = this.taste.wrap;
     this.block.style.minWidth = "";
+    this.#width = 0;
   }
 
-  #rows() {
-    return this.chosen ? this.chosen.length : this.lines.total;
+  #renumber() {
+    this.rows.update();
+    this.scroller.total = this.rows.count;
   }
 
   #soon() {
@@ -186,8 +197,14 @@ export class Viewer {
     requestAnimationFrame(() => {
       this.#waiting = false;
       if (this.signal.aborted) return;
-      this.scroller.total = this.#rows();
-      this.scroller.update((row, n) => row.waits || row.line !== this.line(n));
+
+      // Joining pieces above the view changes the numbers of all rows in it.
+      const top = this.scroller.topRow;
+      const topEntry = top < this.rows.count ? this.rows.entry(top) : null;
+      this.#renumber();
+      const isOld = (row, n) => row.waits || row.line !== this.line(n) || row.pieces !== this.lines.pieces.of(row.line).length;
+      this.scroller.update(isOld, topEntry === null ? 0 : this.rows.rowOf(topEntry) - top);
+
       if (this.#folds || !this.lines.redrawn) return;
       this.#folds = true;
       this.choose(true);
@@ -195,12 +212,31 @@ export class Viewer {
   }
 
   #drawn() {
-    this.lines.need([...this.block.children].filter((row) => row.waits).map((row) => row.line));
-    // Long lines are not wrapped: the width stays, so that the bar below does not jump.
-    if (!this.taste.wrap) this.block.style.minWidth = `calc(${Math.min(this.lines.widest, 8000)}ch + var(--gutter))`;
+    const rows = [...this.block.children];
+    this.lines.need(rows.flatMap((row) => this.lines.pieces.missing(row.line)));
+
+    // The width never shrinks, so that the horizontal scroll bar does not jump.
+    if (!this.taste.wrap && this.block.offsetWidth > Math.max(this.#width, this.box.clientWidth)) {
+      this.#width = this.block.offsetWidth;
+      this.block.style.minWidth = `max(100%, ${this.#width}px)`;
+    }
+
     if (this.find.text) this.find.mark(this.#texts());
+    if (this.#revealsHit) this.#revealHit();
     if (this.scroller.following) this.#unseen = 0;
     this.#foot();
+  }
+
+  /** Scrolls sideways to the current hit, once its line is loaded. A hit near the line's beginning leaves that beginning in view. */
+  #revealHit() {
+    const row = this.block.querySelector(".hit");
+    if (!row || this.lines.pieces.missing(row.line).length) return;
+    this.#revealsHit = false;
+
+    const hit = this.find.firstIn(row.querySelector(".text"))?.getBoundingClientRect();
+    if (!hit) return;
+    const { left } = row.getBoundingClientRect();
+    this.box.scrollLeft = hit.right - left <= this.box.clientWidth ? 0 : hit.left - left - this.box.clientWidth / 3;
   }
 
   #texts() {
@@ -209,10 +245,12 @@ export class Viewer {
 
   #foot() {
     const { total, problem } = this.lines;
-    const shown = this.stream || this.only && this.find.text ? `${count(this.#rows())} of ${plural(total, "line")}` : plural(this.#rows(), "line");
+    const isFiltered = this.stream || this.only && this.find.text;
+    const all = total - this.lines.pieces.continuations;
+    const shown = isFiltered ? `${count(this.rows.count)} of ${plural(all, "line")}` : plural(this.rows.count, "line");
     const text = [(total || !this.unknown) && shown, this.unknown || problem, this.ending].filter(Boolean).join(" · ");
     if (this.said.textContent !== text) this.said.textContent = text;
-    this.more.hidden = this.scroller.following || !this.#rows();
+    this.more.hidden = this.scroller.following || !this.rows.count;
     const word = this.#unseen ? `${plural(this.#unseen, "new line")} ↓` : "To the end ↓";
     if (this.more.textContent !== word) this.more.textContent = word;
   }
@@ -228,27 +266,40 @@ export class Viewer {
   }
 }
 
-/** The row `waits` if the line is not at hand yet. */
-function lineRow(/** @type {Viewer} */ viewer, n, above) {
-  const line = viewer.lines.at(n);
-  const marked = viewer.marked && n >= viewer.marked[0] && n <= viewer.marked[1];
-  const goes = above?.partial && above.stream === line?.stream;
-  const classes = ["line", line?.stream, marked && "marked", viewer.hit === n && "hit"].filter(Boolean).join(" ");
+/** The row of the line that begins with entry `n`. The row `waits` if a piece is not loaded yet. @param {Viewer} viewer */
+function lineRow(viewer, n) {
+  const numbers = viewer.lines.pieces.of(n);
+  const pieces = numbers.map((piece) => viewer.lines.at(piece));
+  const [first] = pieces;
+  const waits = pieces.includes(undefined);
+
+  const [from, to] = viewer.marked ?? [-1, -1];
+  const isMarked = numbers.some((piece) => piece >= from && piece <= to);
+  const classes = ["line", first?.stream, isMarked && "marked", numbers.includes(viewer.hit) && "hit"].filter(Boolean).join(" ");
+
   const row = el("div", { class: classes },
     el("span.no", n + 1),
-    viewer.taste.times && el("span.at", line ? time(viewer, line.timestamp) : ""),
-    line?.stream === "stderr" ? el("span.kind", { title: "standard error" }, "!") : goes && el("span.kind", { title: "goes on" }, "↪"),
-    el("span.text", line ? text(line, viewer.lines.coloursBefore(n)) : ""));
-  return Object.assign(row, { line: n, waits: !line });
+    viewer.taste.times && el("span.at", first ? time(viewer, first.timestamp) : ""),
+    first?.stream === "stderr" && el("span.kind", { title: "stderr" }, "!"),
+    el("span.text", waits ? "" : text(viewer, n, pieces)));
+  return Object.assign(row, { line: n, pieces: numbers.length, waits });
 }
 
-function text(line, colours) {
-  if (line.stream === "gap") return "Lines are missing here: their worker lost them.";
-  const whole = line.line.length > LONGEST ? lastFrame(line.line) : line.line;
-  if (whole.length <= LONGEST) return draw(whole, colours);
-  return [draw(whole.slice(0, LONGEST), colours), button(`${whole.length - LONGEST} more characters`, (event) => {
-    event.currentTarget.parentElement.replaceChildren(...draw(whole, colours));
-  }, { class: "small" })];
+/** @param {Viewer} viewer @param {any[]} pieces */
+function text(viewer, n, pieces) {
+  if (pieces[0].stream === "gap") return "Lines are missing here: their worker lost them.";
+
+  const written = pieces.map(({ line }) => line).join("");
+  const whole = written.length > MAX_SHOWN_CHARACTERS ? lastFrame(written) : written;
+  const colours = viewer.lines.coloursBefore(n);
+  if (whole.length <= MAX_SHOWN_CHARACTERS || viewer.expanded.has(n) || viewer.find.matches(whole)) return draw(whole, colours);
+
+  const expand = () => {
+    viewer.expanded.add(n);
+    viewer.scroller.update((row) => row.line === n);
+  };
+  const rest = plural(whole.length - MAX_SHOWN_CHARACTERS, "more character");
+  return [draw(whole.slice(0, MAX_SHOWN_CHARACTERS), colours), button(rest, expand, { class: "small" })];
 }
 
 function time(viewer, at) {

@@ -2,7 +2,7 @@
 
 import { code, el, empty, exact, field, filtered, filterField, filters, head, hoursAgo, plural, route, setFilter, sinceField } from "../lib/all.js";
 import { carry, draw } from "../log/ansi.js";
-import { redraws } from "../log/redraws.js";
+import { isContinuation, redraws } from "../log/redraws.js";
 
 /** @param {View} view */
 export function logs(view) {
@@ -19,7 +19,7 @@ export function logs(view) {
         sinceField("since")),
       !found ? empty("Name a pipeline, a label or jobs.", "On the command line: ", code("hodei-node job logs -f --label team=ci"))
         : found.problem ? empty("This cannot be searched.", found.problem)
-        : found.items.length ? lines(found) : empty("There is no such line."));
+        : found.items.length ? lines(found, { isSearch: Boolean(filter.q) }) : empty("There is no such line."));
   }, "job");
 }
 
@@ -33,15 +33,36 @@ function painter() {
   };
 }
 
-function visible(items) {
+/** One item for each line that a terminal would show. In the result of a search, other pieces may be missing between two hits. */
+function wholeLines(items, { isSearch }) {
+  const sourceOf = (line) => `${line.job_id}.${line.attempt}.${line.stream}`;
   const hiddenBy = redraws();
-  const hidden = new Set(items.flatMap((line) => hiddenBy(line, line.job_id + line.attempt + line.stream)));
-  return items.filter((line) => !hidden.has(line));
+  const hidden = new Set(items.flatMap((line) => hiddenBy(line, sourceOf(line))));
+
+  const rows = [];
+  const newest = new Map();
+  for (const piece of items) {
+    const { previous = null, row: open = null } = newest.get(sourceOf(piece)) ?? {};
+    const continues = open && isContinuation(previous, piece) && (!isSearch || piece.sequence === previous.sequence + 1);
+    const row = continues ? open : !hidden.has(piece) && { ...piece, line: "" };
+    if (row && !continues) rows.push(row);
+    if (row) row.line += piece.line;
+    newest.set(sourceOf(piece), { previous: piece, row });
+  }
+  return rows;
 }
 
-const lines = ({ items, complete }, paint = painter()) => [
-  !complete && el("p.quiet", `The last ${plural(items.length, "line")}. There are more.`),
-  el("div.merged.scroll", { tabindex: 0, role: "log", "aria-label": "Output" }, visible(items).map((line) => el("div", { class: line.stream, key: `${line.job_id}.${line.attempt}.${line.sequence}` },
-    el("a", { href: route.to(`jobs/${line.job_id}`, { tab: "log", line: line.sequence, attempt: line.attempt }), title: exact(line.timestamp) }, line.name),
-    el("span", paint(line))))),
-];
+function lines({ items, complete }, options) {
+  const paint = painter();
+  const rows = wholeLines(items, options).map((line) => {
+    const href = route.to(`jobs/${line.job_id}`, { tab: "log", line: line.sequence, attempt: line.attempt });
+    return el("div", { class: line.stream, key: `${line.job_id}.${line.attempt}.${line.sequence}` },
+      el("a", { href, title: exact(line.timestamp) }, line.name),
+      el("span", paint(line)));
+  });
+
+  return [
+    !complete && el("p.quiet", `The last ${plural(rows.length, "line")}. There are more.`),
+    el("div.merged.scroll", { tabindex: 0, role: "log", "aria-label": "Output" }, rows),
+  ];
+}
