@@ -36,7 +36,7 @@ pub fn pack(name: &str, content: Vec<u8>) -> Packed {
 pub async fn upload(channel: Channel, packed: &Packed, attempt: Option<AttemptRef>) -> Result<(), Status> {
     let Packed { bundle, bytes } = packed.clone();
     let data = if bundle.size <= SMALL_BYTES { bytes.clone() } else { Bytes::new() };
-    let first = UploadRequest { bundle: Some(bundle), attempt, data };
+    let first = UploadRequest { bundle: Some(bundle), attempt, data, ..UploadRequest::default() };
     let (ask, asked) = oneshot::channel::<u64>();
     let rest = stream::once(asked).filter_map(move |offset| {
         let data = offset.ok().map(|offset| bytes.slice(offset as usize..)).filter(|data| !data.is_empty());

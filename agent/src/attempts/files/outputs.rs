@@ -222,7 +222,12 @@ pub(super) async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content:
         Content::Inline(data) => (data.clone(), None),
         Content::Streamed(source) => (Bytes::new(), Some(source)),
     };
-    let first = UploadRequest { bundle: Some(bundle.clone()), attempt: Some(tries.attempt.wire.clone()), data };
+    let first = UploadRequest {
+        bundle: Some(bundle.clone()),
+        attempt: Some(tries.attempt.wire.clone()),
+        data,
+        ..Default::default()
+    };
     let (sender, requests) = nodes::requests(&first);
     // For an inline bundle, this drops the sender and so ends the request stream.
     let streamed = source.zip(Some(sender));

@@ -71,7 +71,7 @@ impl Upload<'_> {
         let is_inline = self.bundle.size <= MAX_INLINE_BYTES;
         let data = if is_inline { self.read(0).await? } else { Bytes::new() };
         let (requests, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
-        let first = UploadRequest { bundle: Some(self.bundle.clone()), attempt: None, data };
+        let first = UploadRequest { bundle: Some(self.bundle.clone()), data, ..UploadRequest::default() };
         requests.try_send(first).expect("the queue is new");
         // For an inline bundle, this drops the sender and so ends the request stream.
         let requests = (!is_inline).then_some(requests);

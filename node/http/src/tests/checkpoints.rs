@@ -39,7 +39,8 @@ async fn start(spec: Value) -> (Node, Agent, String) {
 /// Uploads the file `n` with a number as its content, and returns the digest.
 async fn upload(node: &Node, run: &v1::RunJob, number: u64) -> String {
     let v1::SmallBundle { bundle, data } = bundle("n", number.to_string().as_bytes());
-    let request = v1::UploadRequest { bundle: bundle.clone(), attempt: run.attempt.clone(), data };
+    let request =
+        v1::UploadRequest { bundle: bundle.clone(), attempt: run.attempt.clone(), data, ..Default::default() };
     let mut responses = node.api.files.upload(as_agent(), stream::iter([Ok(request)])).await.unwrap();
     responses.recv().await.unwrap().unwrap();
     bundle.unwrap().digest

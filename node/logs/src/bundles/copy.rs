@@ -31,11 +31,13 @@ pub(super) struct CopySource {
     pub info: BundleInfo,
     pub file: Arc<BundleFile>,
     pub written: watch::Receiver<u64>,
+    /// Who may resume the upload on the other node, as in [`super::store::BundleStore::slot`].
+    pub uploader: String,
 }
 
 impl CopySource {
     pub fn whole(info: BundleInfo, file: BundleFile) -> Self {
-        Self { info, file: Arc::new(file), written: watch::channel(info.size).1 }
+        Self { info, file: Arc::new(file), written: watch::channel(info.size).1, uploader: String::new() }
     }
 }
 
@@ -88,7 +90,7 @@ impl Bundles {
 
     async fn copy_to(&self, node: NodeId, source: &CopySource, accepted: &Notify) -> Result<(), Status> {
         let (requests, body) = mpsc::channel(1);
-        let _ = requests.try_send(first_request(&source.info));
+        let _ = requests.try_send(UploadRequest { uploader: source.uploader.clone(), ..first_request(&source.info) });
         let opening = async {
             let mut answers = self.shared.peers.copy_bundle(node, body).await?;
             let Kind::Offset(offset) = next(&mut answers).await? else { return Err(unexpected()) };

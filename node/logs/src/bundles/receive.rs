@@ -121,13 +121,13 @@ impl Writer {
 
 impl Bundles {
     /// Starts or resumes receiving a large bundle, and reserves disk space for its missing bytes.
-    pub(super) async fn start_reception(&self, info: BundleInfo) -> Result<Reception, Status> {
+    pub(super) async fn start_reception(&self, info: BundleInfo, uploader: String) -> Result<Reception, Status> {
         let pin = self.pin(info.digest);
         let busy = |_| error::unavailable(format!("node {} receives too many uploads", self.hub.node()));
         let permit = self.shared.receptions.clone().try_acquire_owned().map_err(busy)?;
 
         // If another stream keeps this bundle's partial upload locked, start a separate upload in a new slot.
-        let mut slot = match timeout(TAKEOVER_TIMEOUT, self.store.slot(info.digest).lock_owned()).await {
+        let mut slot = match timeout(TAKEOVER_TIMEOUT, self.store.slot(info.digest, &uploader).lock_owned()).await {
             Ok(slot) => slot,
             Err(_) => Slot::default().lock_owned().await,
         };
@@ -158,7 +158,7 @@ impl Bundles {
 
             let file = Arc::new(file);
             let written = watch::Sender::new(offset);
-            let source = CopySource { info, file: file.clone(), written: written.subscribe() };
+            let source = CopySource { info, file: file.clone(), written: written.subscribe(), uploader };
             let writer = Writer { slot, file, claim, written, _permit: permit };
             Ok(Reception { offset, source, writer: Some(writer), _pin: pin })
         });
@@ -247,7 +247,7 @@ impl Bundles {
                 return Err(error::invalid("bundle.size", "more than 64 KiB"));
             }
 
-            let reception = bundles.start_reception(info).await?;
+            let reception = bundles.start_reception(info, first.uploader).await?;
             offset.ask_from(reception.offset);
             bundles.receive(reception, data(requests)).await.map(|()| info)
         })

@@ -39,7 +39,7 @@ use crate::{pack_files::PackFiles, store::remove_directory};
 /// How long a pin stays in effect after it is dropped. By then, the sending node has committed the copy or given up.
 pub const COMMIT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// The partial upload of a digest. The stream that writes to it holds the lock.
+/// One uploader's partial upload of a digest. The stream that writes to it holds the lock.
 pub type Slot = Arc<tokio::sync::Mutex<Option<PartialUpload>>>;
 
 /// The directory of bundles. Methods that access files are blocking.
@@ -52,7 +52,7 @@ pub struct BundleStore {
     pins: Mutex<HashMap<Digest, Pins>>,
     /// Held from checking a bundle's pins until its file is removed.
     removal: Mutex<()>,
-    slots: Mutex<HashMap<Digest, Slot>>,
+    slots: Mutex<HashMap<(Digest, String), Slot>>,
     /// Large bundles in which a reader has found damage. They do not count as copies, but intact blocks are served.
     damaged_digests: Mutex<HashSet<Digest>>,
     /// Notified when a reader has found damage.
@@ -128,8 +128,11 @@ impl BundleStore {
     }
 
     /// The slot for a bundle's partial upload, created if needed. Does not block.
-    pub fn slot(&self, digest: Digest) -> Slot {
-        self.slots.lock().entry(digest).or_default().clone()
+    ///
+    /// Each uploader has a slot of its own. An upload gives the right to read the bundle, so nobody may complete
+    /// another's by sending only its last bytes. `uploader` is a caller as text, or empty if a node has the whole file.
+    pub fn slot(&self, digest: Digest, uploader: &str) -> Slot {
+        self.slots.lock().entry((digest, uploader.to_owned())).or_default().clone()
     }
 
     /// Whether a copy is here, as far as is known without reading it.

@@ -17,7 +17,7 @@ use hodei_state::{
     command::Command,
     extensions::Extensions,
     files::{BundleInfo, StoredBundle},
-    ids::{NodeId, UserId},
+    ids::{Caller, NodeId, UserId},
     team::TEAMS_LEVEL,
 };
 use tokio::{
@@ -60,6 +60,8 @@ pub(super) struct QueuedBundle {
 pub struct Uploader {
     /// `None`: an agent.
     pub user: Option<UserId>,
+    /// The caller that streams the bytes, and may resume the upload. `None` if this node has packed the bundle.
+    pub caller: Option<Caller>,
     /// The user must send all bytes even if the cluster has them, because an upload gives the right to read the bundle.
     pub must_prove: bool,
 }
@@ -105,7 +107,7 @@ impl Bundles {
         };
 
         async move {
-            self.ingest(info, Uploader { user, must_prove: false }, Bytes::new(), Box::new(request_bytes))
+            self.ingest(info, Uploader { user, ..Uploader::default() }, Bytes::new(), Box::new(request_bytes))
                 .await
                 .map(|()| info)
         }
@@ -130,7 +132,7 @@ impl Bundles {
     /// # Errors
     /// No quorum.
     pub fn commit(&self, stored: StoredBundle, user: Option<UserId>) -> BoxFuture<'_, Result<(), Status>> {
-        self.add(stored.info, Uploader { user, must_prove: false }, stored.holders).boxed()
+        self.add(stored.info, Uploader { user, ..Uploader::default() }, stored.holders).boxed()
     }
 
     /// Stores and records a bundle. `inline_bytes` is empty unless a small bundle came inline with the first request.
@@ -180,7 +182,7 @@ impl Bundles {
                 let bytes = with_timeout(IDLE_TIMEOUT, collect(request_bytes(0), info.size)).await?;
                 self.ingest_small(SmallBundle { info, bytes }, Flush::Batched).await?
             } else {
-                self.ingest_large(info, request_bytes).await?
+                self.ingest_large(info, uploader, request_bytes).await?
             };
 
             hodei_state::failpoint!("bundle::before-commit");
@@ -218,8 +220,14 @@ impl Bundles {
         self.hub.ledger().commit(command, Instant::now() + self.hub.extend_timeout(QUORUM_TIMEOUT)).await
     }
 
-    async fn ingest_large(&self, info: BundleInfo, request_bytes: RequestBytes) -> Result<Option<NodeId>, Status> {
-        let reception = self.start_reception(info).await?;
+    async fn ingest_large(
+        &self,
+        info: BundleInfo,
+        uploader: Uploader,
+        request_bytes: RequestBytes,
+    ) -> Result<Option<NodeId>, Status> {
+        let caller = uploader.caller.map(|caller| caller.to_string()).unwrap_or_default();
+        let reception = self.start_reception(info, caller).await?;
         let source = reception.source.clone();
         let accepted = Notify::new();
 

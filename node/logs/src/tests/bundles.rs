@@ -67,10 +67,15 @@ impl Cluster {
     }
 
     fn begin(&self, node: NodeId, packed: &Packed) -> Upload {
+        self.begin_as(1, node, packed)
+    }
+
+    fn begin_as(&self, user: u128, node: NodeId, packed: &Packed) -> Upload {
+        let caller = Some(hodei_state::ids::Caller::User(hodei_state::ids::UserId(user)));
         let (requests, body) = mpsc::channel(64);
         let answers = self.node(node).upload(
             packed.info,
-            crate::bundles::Uploader::default(),
+            crate::bundles::Uploader { caller, ..Default::default() },
             Bytes::new(),
             ReceiverStream::new(body).map(Ok),
         );
@@ -301,6 +306,24 @@ async fn an_upload_resumes_past_a_stale_stream_and_on_the_second_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_its_uploader_resumes_a_partial_upload() {
+    let cluster = Cluster::new();
+    let packed = Packed::new(LARGE);
+    let mut interrupted = cluster.begin_as(1, 1, &packed);
+    assert_eq!(interrupted.next().await.unwrap(), Some(0));
+    interrupted.send(&packed.bytes.slice(..PIECE));
+    sleep(Duration::from_millis(1)).await;
+    drop(interrupted);
+
+    // Node 2 has the second copy of the first piece.
+    for node in [1, 2] {
+        assert_eq!(cluster.begin_as(2, node, &packed).next().await.unwrap(), Some(0), "another user on node {node}");
+    }
+
+    assert_eq!(cluster.upload(2, &packed).await.unwrap(), Some(PIECE));
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_uploads_of_one_digest_both_end_even_if_the_partner_dies() {
     let cluster = Cluster::new();
     let packed = Packed::new(LARGE);
@@ -379,7 +402,7 @@ async fn a_copy_goes_only_when_a_current_state_lacks_it_and_no_commit_can_come()
     let request = |packed: &Packed, data| UploadRequest {
         bundle: Some(hodei_api_types::convert::files::bundle(&packed.info)),
         data,
-        attempt: None,
+        ..UploadRequest::default()
     };
     let bundles = vec![request(small, small.bytes.clone())];
     cluster.node(2).store_small_copies(v1::CopySmallBundlesRequest { bundles }).await.unwrap();

@@ -82,7 +82,8 @@ impl Files {
         // content even if the cluster already stores it.
         let must_prove =
             call.caller.user().is_some() && !call.private_bundles(&self.handle, vec![info.digest]).await?.is_empty();
-        Ok(self.bundles.upload(info, Uploader { user: call.caller.user(), must_prove }, first.data, requests))
+        let uploader = Uploader { user: call.caller.user(), caller: Some(call.caller), must_prove };
+        Ok(self.bundles.upload(info, uploader, first.data, requests))
     }
 
     /// Stores a bundle that this node has packed for the caller.
