@@ -23,6 +23,12 @@ const WINDOW: usize = 64 << 10;
 /// The id of callers that are no replicas.
 const STRANGER: NodeId = 0;
 
+/// How often the connections of each node were closed, or [`DEAD`].
+type Cuts = BTreeMap<NodeId, u32>;
+
+/// Marks a node whose new connections are closed too.
+const DEAD: u32 = u32::MAX;
+
 /// One direction of a connection between two replicas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Flow {
@@ -43,7 +49,7 @@ pub struct Net {
     /// The sockets of dead nodes. They do not listen, and keep other tests from listening at their ports.
     dead: Mutex<Vec<TcpSocket>>,
     held: watch::Sender<BTreeSet<Flow>>,
-    cut: watch::Sender<BTreeSet<NodeId>>,
+    cuts: watch::Sender<Cuts>,
 }
 
 impl Net {
@@ -54,13 +60,12 @@ impl Net {
         self.addresses.lock().insert(node, nobody.local_addr().unwrap());
         self.dead.lock().push(nobody);
         self.channels.lock().retain(|(_, to), _| *to != node);
-        self.cut.send_modify(|cut| _ = cut.insert(node));
+        self.cuts.send_modify(|cuts| _ = cuts.insert(node, DEAD));
     }
 
     /// Closes the connections of a node. New ones can be opened.
     pub fn cut(&self, node: NodeId) {
-        self.cut.send_modify(|cut| _ = cut.insert(node));
-        self.cut.send_modify(|cut| _ = cut.remove(&node));
+        self.cuts.send_modify(|cuts| *cuts.entry(node).or_default() += 1);
     }
 
     /// Allows or refuses new connections to a node. Existing connections stay.
@@ -104,10 +109,10 @@ impl Net {
         }
         let address = *self.addresses.lock().get(&to)?;
         let connect = || {
-            let (held, cut) = (self.held.subscribe(), self.cut.subscribe());
+            let (held, cuts) = (self.held.subscribe(), self.cuts.subscribe());
             let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
             endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
-                relay(address, (from, to), held.clone(), cut.clone())
+                relay(address, (from, to), held.clone(), cuts.clone())
             }))
         };
         Some(self.channels.lock().entry((from, to)).or_insert_with(connect).clone())
@@ -137,8 +142,10 @@ async fn relay(
     address: SocketAddr,
     (from, to): (NodeId, NodeId),
     held: watch::Receiver<BTreeSet<Flow>>,
-    mut cut: watch::Receiver<BTreeSet<NodeId>>,
+    mut cuts: watch::Receiver<Cuts>,
 ) -> io::Result<TokioIo<DuplexStream>> {
+    let count = move |cuts: &Cuts| [from, to].map(|node| cuts.get(&node).copied());
+    let cuts_before = count(&cuts.borrow());
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let (theirs, ours) = duplex(WINDOW);
@@ -147,8 +154,9 @@ async fn relay(
         let requests = pass(requests, client, Flow::Requests(from, to), held.clone());
         let answers = pass(server, answers, Flow::Answers(from, to), held);
         tokio::select! {
+            biased;
+            _ = cuts.wait_for(|cuts| count(cuts) != cuts_before || cuts_before.contains(&Some(DEAD))) => {}
             _ = async { tokio::join!(requests, answers) } => {}
-            _ = cut.wait_for(|cut| cut.contains(&from) || cut.contains(&to)) => {}
         }
     });
     Ok(TokioIo::new(theirs))
