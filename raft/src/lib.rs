@@ -69,8 +69,8 @@ pub mod wal;
 pub use config::{Config, Dialer, FoundingId, StorageConfig};
 pub use error::{Fatal, MembershipError, NotDone, ProposeError, ReadError, StartError};
 pub use handle::{
-    ClusterFull, Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Unhealthy, UpcomingEntry, View, start,
-    start_simulated,
+    ClusterFull, Deduplication, Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Unhealthy, UpcomingEntry,
+    View, start, start_simulated,
 };
 pub use machine::{
     INLINE_LIMIT, JobWatch, Topic,

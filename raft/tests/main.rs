@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod at_most_once;
 mod codecs;
 mod failover;
 mod levels;

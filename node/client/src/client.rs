@@ -3,10 +3,11 @@
 //!
 //! A request goes to one server. The same message, with the same ids, goes to the next server if the first one cannot
 //! be reached or reports that it did nothing (`not_done`), or if its response is lost. This repeats until the deadline.
-//! Retries are safe, because every command is idempotent by an id that its client chose before the first try.
+//! All tries of a write carry the same request id, so the cluster applies the change at most once.
 //!
 //! A definite answer ends the request. Without one, the result at the deadline is "unreachable" (exit code 69) if no
-//! try can have had an effect, and "unknown" (75) if one may have had an effect.
+//! try can have had an effect, and "unknown" (75) if one may have had an effect. The refusal of an unsafe write is
+//! unknown too after such a try, because that try may be its cause: a secret cannot be removed twice.
 //!
 //! If a server is slow to accept a connection, the next one is tried in parallel ([`race`]). The server that responded
 //! is tried first the next time ([`crate::known_servers`]).
@@ -17,6 +18,7 @@ pub mod listing;
 pub mod resuming;
 pub mod submitter;
 mod transfer;
+mod unsafe_writes;
 mod upload;
 
 use std::{
@@ -33,17 +35,21 @@ use std::{
 use hodei_api_types::error;
 use hodei_common::{blocking::spawn_blocking, gap, retry::Rotation};
 use hodei_proto::Rpc;
+use hodei_state::{ids::RequestId, request::REPEAT_PERIOD_MS};
 use parking_lot::Mutex;
 use rustls::{AlertDescription, ClientConfig};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::{Code, Response, Status, metadata::MetadataMap, transport::Channel};
 
-use self::call::{AnyCall, AnyResponse, Reply, erased, typed, unary};
+use self::{
+    call::{AnyCall, AnyResponse, Reply, erased, typed, unary},
+    unsafe_writes::UNSAFE_WRITES,
+};
 use crate::{
     failure::Failure,
     known_servers::KnownServers,
     net::{
-        NOTE_KEY, SERVERS_KEY,
+        NOTE_KEY, REQUEST_ID_KEY, SERVERS_KEY,
         connector::{self, ConnectError, Traffic},
     },
     race,
@@ -76,6 +82,8 @@ pub struct Conn {
     /// The channel, for a generated client.
     pub channel: Channel,
     timeout: Option<Duration>,
+    /// The id of a write.
+    request_id: Option<RequestId>,
 }
 
 impl Conn {
@@ -84,6 +92,9 @@ impl Conn {
         let mut request = tonic::Request::new(message);
         if let Some(timeout) = self.timeout {
             request.set_timeout(server_timeout(timeout));
+        }
+        if let Some(id) = self.request_id {
+            request.metadata_mut().insert(REQUEST_ID_KEY, id.to_string().parse().expect("a UUID is ASCII"));
         }
         request
     }
@@ -94,6 +105,8 @@ impl Conn {
 enum RequestKind {
     Read,
     Write,
+    /// A write that the cluster recognizes as repeated only for a limited time.
+    UnsafeWrite,
     WriteOnce,
 }
 
@@ -225,12 +238,13 @@ impl Client {
         Ok(first)
     }
 
-    /// Sends a request for a change. The request may be sent several times, so it must be idempotent.
+    /// Sends a request for a change. The request may be sent several times, always with the same id.
     ///
     /// # Errors
     /// A definite refusal, not done within the request timeout (exit code 69), or outcome unknown (exit code 75).
     pub fn write<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
-        typed(self.call(RequestKind::Write, self.request_timeout, unary(request)))
+        let kind = if UNSAFE_WRITES.contains(&R::PATH) { RequestKind::UnsafeWrite } else { RequestKind::Write };
+        typed(self.call(kind, self.request_timeout, unary(request)))
     }
 
     /// As [`Client::write`], but `call` makes each try with a generated client, and can change the error of that try.
@@ -314,7 +328,8 @@ impl Client {
 
     /// Sends `call` to one server after another, until it succeeds, is definitely refused, or `timeout` has passed.
     async fn retry(&self, kind: RequestKind, timeout: Duration, mut call: AnyCall<'_>) -> Result<AnyResponse, Failure> {
-        let deadline = Instant::now() + timeout;
+        let mut deadline = Instant::now() + timeout;
+        let request_id = (kind != RequestKind::Read).then(|| RequestId(rand::random()));
         let mut failures = FailedTries::default();
         let mut tries = 0;
         // How many servers in a row have answered with `TryError::AskAnother`.
@@ -326,13 +341,14 @@ impl Client {
                 return Err(failures.failure(kind));
             }
 
-            match self.try_once(self.try_timeout(remaining), &mut call).await {
+            let started = Instant::now();
+            match self.try_once(self.try_timeout(remaining), request_id, &mut call).await {
                 Ok(answer) => {
                     *self.last_error.lock() = None;
                     self.was_answered.store(true, Ordering::Relaxed);
                     return Ok(answer);
                 }
-                Err(TryError::Definite(failure)) => return Err(failure),
+                Err(TryError::Definite(refusal)) => return Err(failures.refused(kind, refusal)),
                 Err(TryError::AskAnother(failure)) => {
                     refusals += 1;
                     // Report a unanimous refusal, unless an earlier try may have taken effect.
@@ -349,6 +365,9 @@ impl Client {
                     if sent && kind == RequestKind::WriteOnce {
                         return Err(failures.failure(kind));
                     }
+                    if sent && kind == RequestKind::UnsafeWrite {
+                        deadline = deadline.min(started + Duration::from_millis(REPEAT_PERIOD_MS));
+                    }
                 }
             }
 
@@ -358,11 +377,16 @@ impl Client {
     }
 
     /// One try on the current server.
-    async fn try_once(&self, timeout: Duration, call: &mut AnyCall<'_>) -> Result<AnyResponse, TryError> {
+    async fn try_once(
+        &self,
+        timeout: Duration,
+        request_id: Option<RequestId>,
+        call: &mut AnyCall<'_>,
+    ) -> Result<AnyResponse, TryError> {
         let deadline = Instant::now() + timeout;
         let (server, channel) = self.connected(deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let conn = Conn { channel, timeout: Some(timeout) };
+        let conn = Conn { channel, timeout: Some(timeout), request_id };
 
         match timeout_at(deadline, call.send(conn)).await {
             Ok(Ok(response)) => {
@@ -505,6 +529,17 @@ impl FailedTries {
         self.may_have_had_effect |= sent;
     }
 
+    /// The result of a request whose last try was refused.
+    fn refused(&self, kind: RequestKind, refusal: Failure) -> Failure {
+        if kind != RequestKind::UnsafeWrite || !self.may_have_had_effect {
+            return refusal;
+        }
+        Failure::unknown(format!(
+            "outcome unknown: {}; the next try was refused: {}",
+            self.last_reason, refusal.message
+        ))
+    }
+
     fn failure(self, kind: RequestKind) -> Failure {
         let reason =
             if self.last_reason.is_empty() { "the request timeout is too short".to_owned() } else { self.last_reason };
@@ -559,6 +594,22 @@ mod tests {
         assert_eq!(sent(&Status::cancelled("Timeout expired")), Some(true));
         assert_eq!(sent(&error::invalid("name", "shorter")), None);
         assert_eq!(sent(&error::not_allowed("no")), None);
+    }
+
+    #[test]
+    fn an_unsafe_write_that_is_refused_after_a_lost_answer_is_unknown() {
+        let result = |kind, sent| {
+            let mut tries = FailedTries::default();
+            tries.add(sent, None, "n1: gone".into());
+            tries.refused(kind, Failure::other("no secret db"))
+        };
+
+        let unknown = result(RequestKind::UnsafeWrite, true);
+        assert_eq!(unknown.exit, 75);
+        assert_eq!(unknown.message, "outcome unknown: n1: gone; the next try was refused: no secret db");
+
+        assert_eq!(result(RequestKind::UnsafeWrite, false).message, "no secret db");
+        assert_eq!(result(RequestKind::Write, true).message, "no secret db");
     }
 
     #[test]

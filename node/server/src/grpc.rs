@@ -123,7 +123,7 @@ fn add_reflection(routes: &mut RoutesBuilder) {
 }
 
 fn call<T>(request: &Request<T>) -> Result<Call, Status> {
-    Ok(Call::new(auth::peer(request)?.caller, deadline::of(request)))
+    Call::new(auth::peer(request)?.caller, deadline::of(request)).with_request_id(request.metadata().as_ref())
 }
 
 /// SHA-256 of the key of the client's certificate.

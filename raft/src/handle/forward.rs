@@ -2,7 +2,7 @@
 //!
 //! One bidirectional call to the leader carries many commands per message. Answers come in any order and are matched by
 //! id. If the call is lost, the outcome of its unanswered commands is unknown: the leader may have appended them.
-//! [`Handle::propose`](super::Handle::propose) retries those as well, because every client command is idempotent.
+//! [`Handle::propose`](super::Handle::propose) retries those as well, and wraps the commands that are unsafe to repeat.
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 

@@ -23,6 +23,7 @@ mod forward;
 mod health;
 mod leadership;
 mod members;
+mod once;
 pub(crate) mod propose;
 mod quorum;
 mod read;
@@ -55,6 +56,7 @@ use self::{forward::Forwarder, propose::Proposer, quorum::Quorum, read::ReadInde
 pub use self::{
     health::Unhealthy,
     leadership::Leadership,
+    once::Deduplication,
     propose::MAX_COMMAND,
     start::{start, start_simulated},
     status::{ClusterFull, PeerStatus, Status},
@@ -84,6 +86,14 @@ pub struct Reply {
     pub outcome: Outcome,
     /// The entry that contains the command.
     pub position: Position,
+}
+
+/// A command as it is proposed, with the facts that its retries need.
+struct EncodedCommand {
+    bytes: Bytes,
+    required_level: u32,
+    /// Whether it is a [`Command::Once`].
+    is_once: bool,
 }
 
 /// A cheap copy of the state as of a position.
@@ -117,6 +127,8 @@ pub(crate) struct Inner {
     term_clock: watch::Receiver<Option<leadership::TermClock>>,
     /// Notified when an append stream from the leader fails.
     pub(crate) leader_stream_broken: Arc<Notify>,
+    /// The newest transfer of leadership that this node has started.
+    transfer: Mutex<Option<transfer::StartedTransfer>>,
     proposer: Proposer,
     upcoming: watch::Sender<Option<UpcomingEntry>>,
     forwarder: Forwarder,
@@ -154,22 +166,43 @@ impl Handle {
 
     /// Sends a command to the leader, and waits for its outcome.
     ///
-    /// Retries until `deadline`, even if an earlier attempt may have taken effect: commands are idempotent by id, nonce
-    /// or fence. The error says whether the command certainly had no effect, or whether its outcome is unknown.
+    /// Retries until `deadline`, even if an earlier try may have taken effect. These retries apply an unsafe command at
+    /// most once ([`hodei_state::request`]). The error says whether the command certainly had no effect, or whether its
+    /// outcome is unknown.
     pub fn propose(&self, envelope: Envelope, deadline: Instant) -> BoxFuture<'_, Result<Reply, ProposeError>> {
-        // Keep the envelope out of the future to save memory: thousands of proposals may wait at once.
-        let required_level = envelope.command.feature_level();
-        let command = codec::encode_command(&envelope);
-        drop(envelope);
-        Box::pin(self.propose_encoded(required_level, command, deadline))
+        self.propose_with(envelope, Deduplication::OwnRetries, deadline)
     }
 
-    async fn propose_encoded(
+    /// As [`Handle::propose`], for a caller that has retries of its own, or needs no deduplication.
+    pub fn propose_with(
         &self,
-        required_level: u32,
-        command: Bytes,
+        envelope: Envelope,
+        deduplication: Deduplication,
         deadline: Instant,
-    ) -> Result<Reply, ProposeError> {
+    ) -> BoxFuture<'_, Result<Reply, ProposeError>> {
+        match deduplication.request_id(&envelope.command) {
+            Some(request) => Box::pin(self.propose_once(envelope, request, deadline)),
+            None => Box::pin(self.propose_as_is(envelope, deadline)),
+        }
+    }
+
+    fn propose_as_is(
+        &self,
+        envelope: Envelope,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send + '_ {
+        // Keep the envelope out of the future to save memory: thousands of proposals may wait at once.
+        let command = EncodedCommand {
+            bytes: codec::encode_command(&envelope),
+            required_level: envelope.command.feature_level(),
+            is_once: matches!(envelope.command, Command::Once(_)),
+        };
+        drop(envelope);
+        self.propose_encoded(command, deadline)
+    }
+
+    async fn propose_encoded(&self, command: EncodedCommand, deadline: Instant) -> Result<Reply, ProposeError> {
+        let EncodedCommand { bytes: command, required_level, is_once } = command;
         self.check_level_linearizable(required_level, deadline).await?;
         if command.len() > MAX_COMMAND {
             return Err(NotDone::TooLarge { bytes: command.len(), limit: MAX_COMMAND }.into());
@@ -186,6 +219,11 @@ impl Handle {
                 Some(Answer::Applied(position, outcomes)) => {
                     let outcome = outcomes.into_iter().next();
                     let outcome = outcome.expect("an entry has one outcome per command");
+
+                    // The state keeps no refusal, so an earlier try that is still under way may yet be accepted.
+                    if let (true, Outcome::Refused(refusal), Some(reason)) = (is_once, &outcome, &unknown_outcome) {
+                        return Err(ProposeError::Unknown(format!("{reason}; the next try was refused: {refusal}")));
+                    }
                     return Ok(Reply { outcome, position });
                 }
                 Some(Answer::NotDone(reason)) => {

@@ -178,6 +178,7 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::Profile(_)
         | RowKey::Notification(_)
         | RowKey::NotificationCounters
+        | RowKey::RequestOutcome(..)
         | RowKey::ArchiveMark
         | RowKey::Retention
         | RowKey::ClockSteps

@@ -6,9 +6,10 @@ use hodei_state::{
         Command, Envelope, JobFinished, PutLimit, PutTemplate, RemoveByName, ReplaceNode, RetentionCommand, UseToken,
     },
     extensions::Extensions,
-    ids::{Caller, JobId, Millis, PipelineId, Role, UserId, WallTime},
+    ids::{Caller, JobId, Millis, PipelineId, RequestId, Role, UserId, WallTime},
     job::AttemptUsage,
     job::LogEnd,
+    request::ONCE_LEVEL,
     retention::Shortage,
     spec::Body,
 };
@@ -38,7 +39,16 @@ impl Dice {
         Envelope { caller: ADMIN, command }
     }
 
+    /// Some unsafe commands get one of three request ids, so that they also arrive as repeats.
     pub fn rare(&self, state: &State) -> Envelope {
+        let mut envelope = self.rare_command(state);
+        if state.feature_level() >= ONCE_LEVEL && self.x.is_multiple_of(5) {
+            envelope.command = envelope.command.at_most_once(RequestId(u128::from(self.b % 3)));
+        }
+        envelope
+    }
+
+    fn rare_command(&self, state: &State) -> Envelope {
         let (node, job) = (Caller::Node(1), JobId(1 + u128::from(self.a % 12)));
         let name = ["s0", "S0", "s1"][usize::from(self.a % 3)].to_string();
         let (caller, command) = match self.kind % 23 {

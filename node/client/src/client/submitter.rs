@@ -209,7 +209,7 @@ impl Driver<'_> {
             async move { JobExecutionServiceClient::new(conn.channel).queue_jobs(sent).await }
         });
 
-        let responses = downcast(self.client.try_once(self.client.try_timeout(remaining), &mut call).await?);
+        let responses = downcast(self.client.try_once(self.client.try_timeout(remaining), None, &mut call).await?);
         // Connecting may have switched servers, so read the address afterwards.
         Ok(Stream { server: self.client.server(), requests, responses })
     }

@@ -3,19 +3,22 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, TryFutureExt as _};
+use hodei_client::net::REQUEST_ID_KEY;
 use hodei_proto::v1::Position;
-use hodei_raft::{Handle, View};
+use hodei_raft::{Deduplication, Handle, View};
 use hodei_state::{
     State,
     access::OwnedObject,
     command::{Command, Envelope},
-    ids::Caller,
+    ids::{Caller, RequestId},
     key::Scope,
     outcome::Outcome,
     team::Viewer,
 };
+use http::HeaderMap;
 use tokio::time::Instant;
 use tonic::Status;
+use uuid::Uuid;
 
 use crate::{audit, describe, error};
 
@@ -27,6 +30,8 @@ pub struct Call {
     pub deadline: Instant,
     /// The scope of the request's API key, if it is narrower than the caller's role.
     pub key_scope: Option<Scope>,
+    /// Which tries of the request count as one change.
+    pub deduplication: Deduplication,
 }
 
 /// The timeout for each later step of a long-lived request, such as a stream.
@@ -36,7 +41,29 @@ impl Call {
     /// A request with all rights of the caller's role.
     #[must_use]
     pub fn new(caller: Caller, by: Instant) -> Self {
-        Self { caller, deadline: by, key_scope: None }
+        Self { caller, deadline: by, key_scope: None, deduplication: Deduplication::OwnRetries }
+    }
+
+    /// Takes the request's id from its header `Hodei-Request-Id`, if it has one.
+    pub fn with_request_id(self, headers: &HeaderMap) -> Result<Self, Status> {
+        let Some(value) = headers.get(REQUEST_ID_KEY) else { return Ok(self) };
+        let id = Uuid::try_parse_ascii(value.as_bytes())
+            .map_err(|_| error::invalid("Hodei-Request-Id", "a random UUID, or 32 hex digits"))?;
+        Ok(Self { deduplication: Deduplication::Request(RequestId(id.as_u128())), ..self })
+    }
+
+    /// The call for one of several unsafe commands of the same kind. Without a step of its own, the second command
+    /// would count as a repeat of the first.
+    #[must_use]
+    pub fn for_step(self, step: &str) -> Self {
+        let Deduplication::Request(id) = self.deduplication else { return self };
+        Self { deduplication: Deduplication::Request(id.for_step(step)), ..self }
+    }
+
+    /// The call for a loop that changes any number of jobs. The state keeps no outcome for them.
+    #[must_use]
+    pub fn for_batch(self) -> Self {
+        Self { deduplication: Deduplication::Off, ..self }
     }
 
     /// Renews the deadline, for the next step of a long-lived request.
@@ -67,7 +94,7 @@ impl Call {
     /// Acts as `owner`, to rerun that user's pipeline or schedule.
     #[must_use]
     pub fn on_behalf_of(self, owner: Caller) -> Self {
-        if owner == self.caller { self } else { Self::new(owner, self.deadline) }
+        if owner == self.caller { self } else { Self { caller: owner, key_scope: None, ..self } }
     }
 
     /// Checks that the caller may change an object.
@@ -100,7 +127,8 @@ impl Call {
     ) -> impl Future<Output = Result<(Outcome, Position), Status>> + Send {
         audit::record_command(handle, &command);
         let envelope = Envelope { caller: self.caller, command };
-        let propose = move |envelope| handle.propose(envelope, self.deadline).map_err(error::propose);
+        let propose =
+            move |envelope| handle.propose_with(envelope, self.deduplication, self.deadline).map_err(error::propose);
 
         // A log entry does not carry the API key's scope, so `apply` would grant an administrator's restricted key full
         // rights. Check ownership here instead. A plain submission needs that check only if jobs are private.
@@ -145,6 +173,12 @@ impl Call {
             (Outcome::Refused(refusal), _) => Err(error::refusal(&refusal)),
             done => Ok(done),
         }
+    }
+
+    /// Waits until this node has applied a change that the request has committed. The error says that the outcome is
+    /// unknown: it must not claim that nothing happened.
+    pub async fn wait_applied(self, handle: &Handle, committed: Position) -> Result<(), Status> {
+        handle.wait_applied(committed.index, self.deadline).await.map_err(error::outcome_unknown)
     }
 }
 

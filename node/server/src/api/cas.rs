@@ -141,8 +141,7 @@ impl Cas {
 
     async fn commit(&self, call: Call, change: CaChange) -> Result<Committed, Status> {
         let (outcome, position) = call.commit(&self.handle, Command::ChangeCa(Box::new(change))).await?;
-        // The change is committed, so an error must not claim that nothing happened.
-        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::outcome_unknown)?;
+        call.wait_applied(&self.handle, position).await?;
         Ok(Committed { is_new: outcome == Outcome::Done, state: self.handle.view().state, position: Some(position) })
     }
 

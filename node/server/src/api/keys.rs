@@ -105,7 +105,7 @@ impl Keys {
             Extensions::default()
         };
         let (_, position) = call.commit(&self.handle, Command::RevokeKey { key: id, extensions }).await?;
-        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::outcome_unknown)?;
+        call.wait_applied(&self.handle, position).await?;
 
         // List only the descendants that were usable before this request.
         let after = self.handle.view().state;

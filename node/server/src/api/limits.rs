@@ -58,7 +58,7 @@ impl Limits {
         let put = limits::put_limit(name.clone(), request, self.handle.inspect(State::feature_level));
         let (_, position) = call.commit(&self.handle, Command::PutLimit(Box::new(put))).await?;
 
-        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
+        call.wait_applied(&self.handle, position).await?;
         let limit = self.handle.inspect(|state| state.limit(&name).map(|limit| limits::limit(state, limit)));
         Ok(PutLimitResponse { limit, position: Some(position) })
     }
@@ -83,8 +83,9 @@ impl Limits {
     pub async fn remove_limit(&self, call: Call, request: RemoveLimitRequest) -> Result<RemoveLimitResponse, Status> {
         let mut position = None;
         for name in self.row_names(call, &request.name).await? {
+            let step = call.for_step(&name);
             let command = Command::RemoveLimit(RemoveByName { name, extensions: Extensions::default() });
-            position = Some(call.commit(&self.handle, command).await?.1);
+            position = Some(step.commit(&self.handle, command).await?.1);
         }
         Ok(RemoveLimitResponse { position })
     }

@@ -171,7 +171,7 @@ impl Pipelines {
                 }
                 Ok((Outcome::Unchanged, position)) => {
                     // The first command had nothing to cancel. The pipeline may have ended since the read above.
-                    self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
+                    call.wait_applied(&self.handle, position).await?;
                     let had_ended = self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(has_ended));
                     return Ok(answer(Some(position), had_ended));
                 }
@@ -225,8 +225,7 @@ impl Pipelines {
     /// # Errors
     /// No such job, the job does not wait, no quorum.
     pub async fn hold_job(&self, call: Call, request: HoldJobRequest) -> Result<HoldJobResponse, Status> {
-        let View { state, .. } = call.view(&self.handle, false).await?;
-        let job = find::job(&state, request.job.as_ref(), call.caller)?;
+        let (_, job) = find::job_to_change(&self.handle, call, request.job.as_ref()).await?;
         let (outcome, position) =
             call.commit(&self.handle, Command::HoldJob { job, extensions: Extensions::default() }).await?;
         let changed = outcome != Outcome::Unchanged;
@@ -239,8 +238,7 @@ impl Pipelines {
     /// Bad input, no such job, the job has ended, no quorum.
     #[boxed]
     pub async fn start_job(&self, call: Call, mut request: StartJobRequest) -> Result<StartJobResponse, Status> {
-        let View { state, .. } = call.view(&self.handle, false).await?;
-        let job = find::job(&state, request.job.as_ref(), call.caller)?;
+        let (state, job) = find::job_to_change(&self.handle, call, request.job.as_ref()).await?;
         if let Some(spec) = &mut request.spec
             && let Some(old) = state.job(job).and_then(|job| state.submission(job))
         {

@@ -152,7 +152,7 @@ impl Schedules {
 
     async fn commit_change(&self, call: Call, name: &str, command: Command) -> Result<GetScheduleResponse, Status> {
         let (_, position) = call.commit(&self.handle, command).await?;
-        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
+        call.wait_applied(&self.handle, position).await?;
         self.describe(call, self.handle.view(), name).await
     }
 

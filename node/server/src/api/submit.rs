@@ -296,7 +296,7 @@ pub async fn add_entries(
         position = call.commit(handle, command).await?.1;
     }
 
-    handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
+    call.wait_applied(handle, position).await?;
     let missing = handle.inspect(|state| state.array(array).map_or(0, hodei_state::array::Array::missing_entries));
     Ok((missing, position))
 }

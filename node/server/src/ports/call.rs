@@ -18,6 +18,8 @@ impl<S: Sync> FromRequestParts<S> for Call {
         let peer = peer.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
         let scope = parts.extensions.get::<Scope>().copied().unwrap_or(Scope::Read);
         let limited_to = (Some(scope) < Scope::widest(peer.caller)).then_some(scope);
-        Ok(Self { caller: peer.caller, deadline: deadline::of_headers(&parts.headers), key_scope: limited_to })
+
+        let call = Self { key_scope: limited_to, ..Self::new(peer.caller, deadline::of_headers(&parts.headers)) };
+        Ok(call.with_request_id(&parts.headers)?)
     }
 }

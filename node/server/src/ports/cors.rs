@@ -11,7 +11,7 @@ use tonic::body::Body;
 
 const ALLOWED_METHODS: HeaderValue = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE");
 const ALLOWED_HEADERS: HeaderValue = HeaderValue::from_static(
-    "authorization, content-type, idempotency-key, last-event-id, range, if-range, if-none-match",
+    "authorization, content-type, hodei-request-id, idempotency-key, last-event-id, range, if-range, if-none-match",
 );
 /// The response headers that the dashboard reads, besides those that CORS always exposes.
 const EXPOSED_HEADERS: HeaderValue =

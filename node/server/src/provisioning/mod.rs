@@ -27,11 +27,11 @@ use std::{
     time::Duration,
 };
 
-use hodei_raft::{Handle, Leadership, Topic};
+use hodei_raft::{Deduplication, Handle, Leadership, Topic};
 use hodei_state::{
     State,
     command::{Command, Envelope},
-    ids::{Caller, ClusterId, NodeId, WorkerId},
+    ids::{Caller, ClusterId, NodeId, RequestId, WorkerId},
     outcome::Outcome,
     provider::Provider,
 };
@@ -195,9 +195,10 @@ impl Provisioner {
     /// task on a follower would read a stale state and repeat its last step.
     async fn commit(&self, command: Command) -> Outcome {
         let caller = Caller::Node(self.handle.node_id());
+        let request = Deduplication::Request(RequestId(rand::random()));
         let reply = loop {
             let envelope = Envelope { caller, command: command.clone() };
-            match self.handle.propose(envelope, self.handle.deadline(PROPOSE_TIMEOUT)).await {
+            match self.handle.propose_with(envelope, request, self.handle.deadline(PROPOSE_TIMEOUT)).await {
                 Ok(reply) => break reply,
                 Err(error) => {
                     tracing::debug!(%error, "cannot commit a worker report; retrying");

@@ -54,6 +54,7 @@ enum Right<'a> {
 
 fn required_right(command: &Command) -> Right<'_> {
     match command {
+        Command::Once(once) => required_right(&once.command),
         Command::NodeHello(hello) => Right::ThisNode(hello.node),
         Command::ReplaceNode(replace) => Right::ThisNode(replace.node),
         Command::Recover { survivor } => Right::ThisNode(*survivor),

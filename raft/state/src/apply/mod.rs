@@ -7,6 +7,7 @@ mod attempts;
 mod caller;
 mod cluster;
 pub mod invariants;
+mod once;
 mod queue;
 mod security;
 mod workflows;
@@ -82,15 +83,16 @@ impl State {
         }
     }
 
-    /// Authorizes a command and calls its handler. Only `Init` is not authorized here, because no identity exists yet.
+    /// Authorizes a command and calls its handler.
     fn dispatch(&mut self, context: Context, command: &Command) -> Result {
-        if let Command::Init(init) = command {
-            return self.initialise(context, init);
+        // No identity exists before `Init`, and `Once` dispatches the command that it wraps.
+        if !matches!(command, Command::Init(_) | Command::Once(_)) {
+            self.check_caller(context, command)?;
         }
-        self.check_caller(context, command)?;
 
         match command {
-            Command::Init(_) => Err(Refusal::WrongClusterState),
+            Command::Init(init) => self.initialise(context, init),
+            Command::Once(once) => self.apply_once(context, once),
             Command::NodeHello(hello) => self.node_hello(hello),
             Command::RemoveNode { node } => self.remove_node(context, *node),
             Command::ReplaceNode(replace) => self.replace_node(replace),

@@ -21,6 +21,7 @@ impl Command {
             Self::StartPipeline(start) => Some(&mut start.file),
             Self::PutSchedule(put) => Some(&mut put.work),
             Self::PutTemplate(put) => Some(&mut put.file),
+            Self::Once(once) => once.command.body_mut(),
             _ => None,
         }
     }

@@ -34,6 +34,7 @@ use crate::model::{
     job::{Deadline, Eviction, Reason, StartFailure},
     limit::{EACH_USER, EACH_USER_LEVEL},
     notification::NOTIFICATIONS_LEVEL,
+    request::ONCE_LEVEL,
     spec::{Body, Extras, JobSpec, OutputPolicy},
 };
 
@@ -155,6 +156,7 @@ impl Command {
             Self::SaveCheckpoint(_) => CHECKPOINT_LEVEL,
             Self::StartRound { .. } => 5,
             Self::ChangeScheduler(_) => 6,
+            Self::Once(once) => once.command.feature_level().max(ONCE_LEVEL),
         }
     }
 }

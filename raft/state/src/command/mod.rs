@@ -7,6 +7,7 @@ pub mod fields;
 mod jobs;
 pub mod level;
 mod members;
+mod once;
 mod pipelines;
 mod providers;
 mod retention;
@@ -41,6 +42,7 @@ pub use access::{AccessCommand, CreateKey, UsersChange};
 pub use cas::{AddCa, CaChange};
 pub use jobs::{Clearance, PutLimit, RemoveByName, SetPriority, SubmitJob, UpdateJob};
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
+pub use once::Once;
 pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitWithOptions};
 pub use providers::{OrderWorker, PutPool, PutProvider};
 pub use retention::RetentionCommand;
@@ -503,6 +505,16 @@ pub enum Command {
     UpdateJob(Box<UpdateJob>),
     /// An administrator's [`Command::DrainWorker`] with a time or a reason. Needs feature level 7.
     DrainWithOptions(Box<DrainWithOptions>),
+    /// Gives an unstarted task its job, which other commands can then name. The task still starts in its turn
+    /// ([`crate::array`]). Needs feature level 8.
+    PrepareTask {
+        array: JobId,
+        number: u32,
+        extensions: Extensions,
+    },
+    /// Applies an unsafe command, unless it was accepted before under the same id ([`crate::request`]). Needs feature
+    /// level 8.
+    Once(Box<Once>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -143,6 +143,10 @@ id!(
     /// An API key. The id is not the key's secret.
     KeyId
 );
+id!(
+    /// A request for a change. All tries of the request have the same id ([`crate::request`]).
+    RequestId
+);
 
 const UUID_HYPHEN_POSITIONS: [usize; 4] = [8, 13, 18, 23];
 

@@ -10,7 +10,7 @@ mod security;
 mod workers;
 mod workflows;
 
-pub use cluster::{clock_step, events, notification, registry, retention};
+pub use cluster::{clock_step, events, notification, registry, request, retention};
 pub use jobs::{array, captured, checkpoint, files, gang, interactive, job, spec, start_time, timeout};
 pub use scheduling::{borrowing, fit, footprint, gpu_fraction, limit, score, usage};
 pub use security::{access, ca, key, secret, secret_link, secrets_key, team};

@@ -24,6 +24,7 @@ mod prices;
 pub mod providers;
 mod registry;
 mod repeats;
+mod requests;
 mod restore;
 mod results;
 pub(crate) mod rows;

@@ -51,6 +51,7 @@ impl State {
         self.rebuild_limits_and_pipelines()?;
         self.rebuild_attempts()?;
         self.rebuild_tombstones();
+        self.rebuild_request_outcomes();
         self.rebuild_credentials()?;
         self.rebuild_workers();
         self.rebuild_dependencies();

@@ -14,7 +14,10 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use hodei_api_types::error;
-use hodei_client::{Conn, net::SERVERS_KEY};
+use hodei_client::{
+    Conn,
+    net::{REQUEST_ID_KEY, SERVERS_KEY},
+};
 use hodei_common::sha256;
 use hodei_proto::v1::ErrorDetail;
 use hodei_web::MAX_REQUEST_BODY_BYTES;
@@ -28,11 +31,20 @@ use uuid::Uuid;
 use crate::commands::same_user::SameUserListener;
 use crate::{client::Client, exit::Failure};
 
-/// The header that makes it safe to send a request to a second node.
+/// The header that makes it safe to send a submission to a second node.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The request headers that are forwarded to the nodes.
-const FORWARDED_HEADERS: [&str; 8] =
-    ["accept", "content-type", IDEMPOTENCY_KEY, "if-none-match", "if-range", "last-event-id", "range", "user-agent"];
+const FORWARDED_HEADERS: [&str; 9] = [
+    "accept",
+    "content-type",
+    REQUEST_ID_KEY,
+    IDEMPOTENCY_KEY,
+    "if-none-match",
+    "if-range",
+    "last-event-id",
+    "range",
+    "user-agent",
+];
 /// The response headers that are removed, because they concern only the connection to the node.
 const STRIPPED_HEADERS: [&str; 4] = ["connection", "transfer-encoding", "keep-alive", SERVERS_KEY];
 
@@ -146,6 +158,11 @@ impl UpstreamRequest {
             let key = HeaderValue::from_str(&format!("ui-{}", Uuid::new_v4()));
             headers.insert(IDEMPOTENCY_KEY, key.expect("a UUID is ASCII"));
         }
+        if !head.method.is_safe() && !headers.contains_key(REQUEST_ID_KEY) {
+            let id = HeaderValue::from_str(&Uuid::new_v4().to_string());
+            headers.insert(REQUEST_ID_KEY, id.expect("a UUID is ASCII"));
+        }
+
         let path = head.uri.path_and_query().cloned();
         Self { method: head.method.clone(), uri: path.map_or_else(Uri::default, Uri::from), headers, body }
     }
@@ -200,7 +217,7 @@ mod tests {
         let outgoing = UpstreamRequest::new(&head, Bytes::new());
         assert_eq!(outgoing.uri, "/api/v1/jobs?a=b");
         let names: Vec<_> = outgoing.headers.keys().map(header::HeaderName::as_str).collect();
-        assert_eq!(names, ["content-type", IDEMPOTENCY_KEY]);
+        assert_eq!(names, ["content-type", IDEMPOTENCY_KEY, REQUEST_ID_KEY]);
         assert_eq!((bearer(&head.headers), form_key(b"x=1&key=k")), (Some("k"), Some("k")));
     }
 }

@@ -55,7 +55,7 @@ impl Cluster {
         command: AccessCommand,
     ) -> Result<PutTeamResponse, Status> {
         let (_, position) = self.commit(call, command.into()).await?;
-        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
+        call.wait_applied(&self.handle, position).await?;
 
         let team = self.handle.inspect(|state| state.team(name).map(|team| users::team(state, team)));
         let mut warnings = definitions::warnings(&self.handle, before, &position).await;

@@ -77,7 +77,7 @@ impl Cluster {
         if let Some(user) = replaced_user {
             // Warn about the schedules and templates that the user's revoked keys may have stored. Wait until the
             // revocation is applied here, so that the list is complete.
-            self.handle.wait_applied(position.index, call.deadline).await.map_err(error::outcome_unknown)?;
+            call.wait_applied(&self.handle, position).await?;
             warnings = remaining_definitions(&self.handle.view().state, user);
         }
 

@@ -63,7 +63,7 @@ impl Pipelines {
                 constraints: Vec::new(),
                 extensions: Extensions::default(),
             };
-            call.propose(&self.handle, Command::StartJob(Box::new(start)))
+            call.for_batch().propose(&self.handle, Command::StartJob(Box::new(start)))
         });
 
         let mut starts = std::pin::pin!(starts.buffer_unordered(MAX_CONCURRENT_STARTS));

@@ -286,7 +286,7 @@ impl Pipelines {
         // Wait until this node has applied the command, if the steps below need the pipeline's row: to resume an
         // existing pipeline, or to warn about jobs that exceed a limit of the pipeline's team.
         if existing || state.limits().next().is_some() {
-            self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
+            call.wait_applied(&self.handle, position).await?;
         }
 
         // For a repeated request, resume the submission if it was interrupted.
@@ -360,7 +360,7 @@ impl Pipelines {
         for name in &run.held {
             // A refusal is harmless: the job has already ended, and will not run.
             let hold = Command::HoldJob { job: planned_job_id(pipeline, name), extensions: Extensions::default() };
-            call.propose(&self.handle, hold).await?;
+            call.for_batch().propose(&self.handle, hold).await?;
         }
         Ok(warnings.into_iter().take(MAX_WARNINGS).collect())
     }

@@ -71,7 +71,7 @@ impl Secrets {
         let command =
             AccessCommand::SetSecretUsers { name: request.name.clone(), change, extensions: Extensions::default() };
         let (_, position) = call.commit(&self.handle, command.into()).await?;
-        self.handle.wait_applied(position.index, call.deadline).await.map_err(error::read)?;
+        call.wait_applied(&self.handle, position).await?;
 
         let users = self.handle.inspect(|state| users::of_secret(state, &request.name));
         let warnings = definitions::warnings(&self.handle, &before, &position).await;

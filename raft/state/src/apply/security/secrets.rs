@@ -11,6 +11,7 @@ use crate::{
         ids::{AttemptRef, Caller, SecretId, UserId, WorkerId},
         job::Job,
         outcome::{Outcome, Refusal},
+        request::ONCE_LEVEL,
         secret::{
             MAX_BYTES, MAX_PAST_VERSIONS, MAX_SEAL_OVERHEAD, MAX_SECRETS, MAX_VALUE, Secret, SecretUse,
             WITHHOLDING_LEVEL,
@@ -84,9 +85,16 @@ impl State {
 
     /// Removes a secret. Jobs that name it and have not started yet will fail.
     pub(in crate::apply) fn remove_secret(&mut self, secret: SecretId) -> Result {
-        let Some(name) = self.secret(secret).map(|secret| secret.name.clone()) else { return Ok(Outcome::Unchanged) };
+        // The proposer has looked up the newest version, but a `put` may have overtaken its command. From this level on
+        // the command is never a repeat, so it removes that newer version.
+        let overtaken =
+            || self.secrets().find(|newer| self.feature_level() >= ONCE_LEVEL && newer.past.contains(&secret));
+        let Some(found) = self.secret(secret).or_else(overtaken) else { return Ok(Outcome::Unchanged) };
+
+        let id = found.id;
+        let name = found.name.clone();
         self.put_secret_users(&name, None);
-        self.delete_secret(secret);
+        self.delete_secret(id);
         Ok(Outcome::Done)
     }
 

@@ -4,4 +4,5 @@ pub mod clock_step;
 pub mod events;
 pub mod notification;
 pub mod registry;
+pub mod request;
 pub mod retention;

@@ -26,7 +26,9 @@ use self::{
 };
 use crate::model::{
     array::Array,
-    ids::{Caller, JobId, KeyId, LogPosition, Millis, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
+    ids::{
+        Caller, JobId, KeyId, LogPosition, Millis, PipelineId, RequestId, SecretId, TokenId, UserId, WallTime, WorkerId,
+    },
     job::{Job, JobState, RetriesUsed},
     key::ApiKey,
     pipeline::{JobOptions, Pipeline},
@@ -137,6 +139,8 @@ pub struct Indexes {
     pub finished_pipelines: OrdSet<(bool, Millis, PipelineId)>,
     /// Tombstones by the time when they expire.
     pub(crate) tombstones: OrdSet<(Millis, JobId)>,
+    /// The kept outcomes of unsafe commands, oldest first.
+    pub(crate) request_outcomes: OrdSet<(Millis, Caller, RequestId)>,
     /// Live attempts by worker.
     pub live: OrdMap<LiveKey, LiveAttempt>,
     pub shared_gpus: SharedGpusByWorker,

@@ -1,6 +1,6 @@
 //! The encoding of row keys. It preserves their order, so storage keeps each table together and sorted.
 
-use crate::model::ids::{Caller, JobId, KeyId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId};
+use crate::model::ids::{Caller, JobId, KeyId, PipelineId, RequestId, SecretId, TokenId, UserId, WallTime, WorkerId};
 
 /// A part of a [`super::RowKey`]. Its encoding has a fixed length.
 pub(super) trait KeyPart: Sized {
@@ -36,7 +36,7 @@ macro_rules! key_parts {
 }
 
 key_parts!(u8, u32, u64, u128: |number| number.to_be_bytes(), Self::from_be_bytes);
-key_parts!(JobId, KeyId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId: |id| id.0, Self);
+key_parts!(JobId, KeyId, PipelineId, RequestId, SecretId, TokenId, UserId, WallTime, WorkerId: |id| id.0, Self);
 
 impl KeyPart for Caller {
     fn write(self, bytes: &mut Vec<u8>) {

@@ -19,12 +19,14 @@ use crate::{
         access, array, ca, checkpoint, clock_step, dependencies,
         events::EventPosition,
         files::{self, Digest},
-        ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
+        ids::{
+            Caller, JobId, KeyId, Millis, NodeId, PipelineId, RequestId, SecretId, TokenId, UserId, WallTime, WorkerId,
+        },
         job,
         key::ApiKey,
         limit, notification, pipeline,
         provider::{self, name_key},
-        registry, retention, schedule, secret, secret_link, secrets_key, team, template, usage,
+        registry, request, retention, schedule, secret, secret_link, secrets_key, team, template, usage,
     },
 };
 
@@ -267,4 +269,6 @@ rows! {
     61, level 7, CheckpointOptions(job: JobId) => checkpoint_options: Table<checkpoint::CheckpointOptions>;
     /// The checkpoints of a job, or of an array's task with this number.
     62, level 7, Checkpoints(job: JobId, number: u32) => checkpoints: Table<checkpoint::Checkpoints>;
+    /// The outcome of an unsafe command, for its repeats.
+    63, level 8, RequestOutcome(caller: Caller, id: RequestId) => request_outcomes: Table<request::RequestOutcome>;
 }
