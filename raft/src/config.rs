@@ -78,6 +78,8 @@ pub struct StorageConfig {
     pub snapshot_log_bytes: u64,
     /// Number of entries that stay in the log behind a snapshot, for followers that lag.
     pub keep_entries: u64,
+    /// Maximum size of those entries together.
+    pub keep_bytes: u64,
     /// Entries are purged in batches of at least this many.
     pub purge_batch: u64,
     /// Size of sled's page cache in bytes.
@@ -92,6 +94,7 @@ impl Default for StorageConfig {
             log: log_store::Options::default(),
             snapshot_log_bytes: 64 << 20,
             keep_entries: 10_000,
+            keep_bytes: 32 << 20,
             purge_batch: 1_000,
             sled_cache: 64 << 20,
             write_interval: Duration::from_secs(1),

@@ -124,6 +124,8 @@ fn approximate_size(entry: &Entry) -> usize {
 pub(crate) trait Log: Send + Sync {
     /// The last entry, durable or not, or the last purged one if the log is empty.
     fn last(&self) -> Option<LogId>;
+    /// See [`Wal::newest_beyond_bytes`].
+    fn newest_beyond_bytes(&self, last: u64, max_bytes: u64) -> Option<u64>;
     /// Submits an empty write, to measure the latency of the disk.
     fn probe_disk(&self);
     /// See [`LogStore::close`].
@@ -133,6 +135,10 @@ pub(crate) trait Log: Send + Sync {
 impl<F: Fs> Log for LogStore<F> {
     fn last(&self) -> Option<LogId> {
         self.inner.wal.last().map(log_id)
+    }
+
+    fn newest_beyond_bytes(&self, last: u64, max_bytes: u64) -> Option<u64> {
+        self.inner.wal.newest_beyond_bytes(last, max_bytes)
     }
 
     fn probe_disk(&self) {

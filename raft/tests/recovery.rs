@@ -72,6 +72,30 @@ async fn fill(cluster: &Cluster, first: u128, bytes: usize) -> u128 {
 }
 
 #[tokio::test]
+async fn large_entries_do_not_stay_behind_a_snapshot() {
+    const SCRIPT_BYTES: usize = 20 << 10;
+    let mut cluster = Cluster::start(1, |config| {
+        config.storage.snapshot_log_bytes = 8 << 10;
+        config.storage.keep_bytes = 50 << 10;
+    })
+    .await;
+    let kept_behind_snapshot = |cluster: &Cluster| {
+        let status = cluster.node(1).status();
+        status.snapshot_index - status.purged_index
+    };
+
+    // The log has far fewer entries than openraft would keep, and two of them fit.
+    fill(&cluster, 1, SCRIPT_BYTES).await;
+    until("the excess is purged", || kept_behind_snapshot(&cluster) == 2).await;
+
+    cluster.stop(1).await;
+    cluster.tweak = |config| config.storage.keep_bytes = 30 << 10;
+    restart(&mut cluster, 1).await;
+    until("the start has purged the new excess", || kept_behind_snapshot(&cluster) <= 1).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_restarted_node_has_the_same_state() {
     let mut cluster = Cluster::start(3, slow_elections).await;
     for job in 1..=50 {

@@ -107,6 +107,7 @@ async fn start_on<F: Fs>(
         leadership,
         term_clock: term_clock_receiver,
         leader_stream_broken: Arc::default(),
+        transfer: Mutex::default(),
         proposer,
         upcoming,
         forwarder,
@@ -145,10 +146,12 @@ async fn open_log(config: &Config) -> Result<LogStore, StartError> {
 /// How long to wait for a snapshot before triggering it again. A trigger has no effect during a build.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Triggers a snapshot when enough log has been applied. openraft then purges the log that the snapshot covers.
+/// Triggers a snapshot when enough log has been applied. openraft then purges the log that the snapshot covers, except
+/// for a number of entries.
 async fn take_snapshots(handle: Handle) {
     let replica = &handle.inner.replica;
     loop {
+        purge_excess(&handle).await;
         replica.snapshot_due.notified().await;
 
         let applied = *replica.applied().borrow();
@@ -174,6 +177,17 @@ async fn take_snapshots(handle: Handle) {
         if has_raft_stopped {
             return;
         }
+    }
+}
+
+/// Limits the size of the entries that stay behind the snapshot. openraft only counts them, and each may have megabytes.
+async fn purge_excess(handle: &Handle) {
+    let Inner { config, log, raft, snapshots, .. } = &*handle.inner;
+    let Some(snapshot) = snapshots.current_id() else { return };
+
+    if let Some(excess) = log.newest_beyond_bytes(snapshot.index(), config.storage.keep_bytes) {
+        // This fails only if openraft has stopped, which `monitor_raft` reports.
+        let _ = raft.trigger().purge_log(excess).await;
     }
 }
 

@@ -158,6 +158,15 @@ impl<F> Index<F> {
         range.start..end
     }
 
+    /// The newest entry that must be purged, so that the entries up to `last` take at most `max_bytes` together.
+    pub(crate) fn newest_beyond_bytes(&self, last: u64, max_bytes: u64) -> Option<u64> {
+        let mut bytes = 0;
+        clip(&(0..last.saturating_add(1)), self.range()).rev().find(|index| {
+            bytes += self.entry(*index).map_or(0, |entry| u64::from(entry.len));
+            bytes > max_bytes
+        })
+    }
+
     /// Returns the last entry of each term in `range`.
     pub(crate) fn term_ends(&self, range: Range<u64>) -> Vec<EntryId> {
         let mut ends: Vec<EntryId> = Vec::new();

@@ -221,6 +221,11 @@ impl<F: Fs> Wal<F> {
         self.index.lock().limit_to_bytes(range, max_bytes)
     }
 
+    /// The newest entry that must be purged, so that the entries up to `last` take at most `max_bytes` together.
+    pub fn newest_beyond_bytes(&self, last: u64, max_bytes: u64) -> Option<u64> {
+        self.index.lock().newest_beyond_bytes(last, max_bytes)
+    }
+
     /// Returns the last entry of each term in `range`.
     #[must_use]
     pub fn term_ends(&self, range: Range<u64>) -> Vec<EntryId> {
