@@ -1,6 +1,6 @@
 //! A leader whose process has died is replaced at once. A leader that only lost its connections stays.
 
-use crate::nodes::{self, Cluster, until};
+use crate::nodes::{self, Cluster, Flow, until};
 use hodei_raft::Config;
 
 /// The election time-outs are longer than the test, so they elect nobody.
@@ -34,5 +34,20 @@ async fn a_leader_that_only_lost_its_connections_stays_leader() {
     cluster.submit(2, 2).await;
     cluster.converged().await;
     assert_eq!(cluster.node(1).status().term, term, "nobody was elected");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_leader_whose_successor_cannot_be_elected_stands_again() {
+    let mut cluster = Cluster::start(3, |_| {}).await;
+    cluster.hand_over(1).await;
+    cluster.stop(3).await;
+
+    // Node 2 still answers the leader, but its requests for votes reach nobody.
+    cluster.net.hold([Flow::Requests(2, 1)]);
+    let transfer = cluster.node(1).transfer_leader(Some(2)).await;
+    assert!(transfer.is_err(), "{transfer:?}");
+
+    cluster.submit(1, 1).await;
     cluster.shutdown().await;
 }

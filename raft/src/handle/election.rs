@@ -47,6 +47,7 @@ impl Handle {
         let metrics = raft.server_metrics().borrow_watched().clone();
         if metrics.state.is_leader() {
             sleep(timing.heartbeat).await;
+            self.step_down_if_transfer_failed().await?;
             return raft.trigger().heartbeat().await;
         }
 

@@ -1,14 +1,19 @@
 //! Transfers leadership to a responsive voter.
 //!
-//! openraft makes the leader step down in favour of its successor, and cannot undo that: if the successor is down, the
-//! cluster has no leader until the next election. So the leader first checks which voters respond. Another node may
-//! still win the election, which is reported as an error.
+//! A leader that has started a transfer accepts no more writes in its term, and openraft cannot undo that. So the leader
+//! first checks which voters respond. If nobody has taken over after two election timeouts, the leader steps down, and
+//! may stand again. The transfer fails if any node but the successor wins.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::BoxFuture;
 use hodei_state::ids::NodeId;
-use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
+use openraft::{
+    Instant as _,
+    async_runtime::watch::WatchReceiver,
+    errors::{Fatal, RaftError},
+    raft::VoteRequest,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Handle;
@@ -18,6 +23,7 @@ use crate::{
         peers::CallError,
         wire::{TransferRequestV1, TransferResponseV1},
     },
+    types::{TypeConfig, Vote},
 };
 
 /// How long to wait until another node leads.
@@ -30,6 +36,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct LeaderTerm {
     pub leader: NodeId,
     pub term: u64,
+}
+
+/// A transfer, as the leader that has started it remembers it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StartedTransfer {
+    /// The vote by which this node led.
+    vote: Vote,
+    successor: NodeId,
+    started_at: Instant,
 }
 
 /// A voter, other than the leader, as the leader sees it.
@@ -48,7 +63,7 @@ impl Handle {
     /// # Errors
     /// - [`MembershipError::Refused`] if the successor is not a voter or does not respond. Nothing has changed.
     /// - [`MembershipError::NoQuorum`] if no leader is known. Nothing has changed.
-    /// - [`MembershipError::OtherElected`] if another node was elected.
+    /// - [`MembershipError::OtherElected`] if another node was elected, or the old leader again.
     /// - [`MembershipError::Unknown`] if the leader was asked and did not answer, or if no other node led within the
     ///   time limit.
     pub fn transfer_leader(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<LeaderTerm, MembershipError>> {
@@ -71,12 +86,10 @@ impl Handle {
             let elected = timeout_at(deadline, self.wait_for_leader_after(term)).await;
             let elected =
                 elected.map_err(|_| MembershipError::Unknown("no other node has taken over yet".to_owned()))?;
-            match to {
-                Some(to) if to != elected.leader => {
-                    Err(MembershipError::OtherElected { leader: elected.leader, term: elected.term })
-                }
-                _ => Ok(elected),
+            if elected.leader == old_leader || to.is_some_and(|to| to != elected.leader) {
+                return Err(MembershipError::OtherElected { leader: elected.leader, term: elected.term });
             }
+            Ok(elected)
         })
     }
 
@@ -106,7 +119,40 @@ impl Handle {
             }
         };
 
+        // A repeated request must not postpone the step-down, so the first transfer of a term counts.
+        let vote = self.inner.raft.server_metrics().borrow_watched().vote;
+        {
+            let mut transfer = self.inner.transfer.lock();
+            if transfer.is_none_or(|earlier| earlier.vote != vote) {
+                *transfer = Some(StartedTransfer { vote, successor, started_at: Instant::now() });
+            }
+        }
+
         self.inner.raft.trigger().transfer_leader(successor).await.map_err(|_| MembershipError::Stopped)
+    }
+
+    /// On the leader: ends its term if its transfer has not led to an election within two election timeouts.
+    pub(super) async fn step_down_if_transfer_failed(&self) -> Result<(), Fatal<TypeConfig>> {
+        let raft = &self.inner.raft;
+        let vote = raft.server_metrics().borrow_watched().vote;
+        let timeout = 2 * self.inner.peers.timeouts.timing().election_max;
+        let transfer = *self.inner.transfer.lock();
+        let Some(failed) = transfer.filter(|it| it.vote == vote && it.started_at.elapsed() >= timeout) else {
+            return Ok(());
+        };
+
+        // openraft has no command to step down, but a vote for another node has that effect. The successor can use this
+        // vote only by asking for it, and its log is checked then.
+        tracing::warn!(successor = failed.successor, "no node has taken over the leadership; stepping down");
+        let request = VoteRequest {
+            vote: Vote::new(vote.leader_id.term + 1, failed.successor),
+            last_log_id: self.inner.log.last(),
+            leadership_transfer_from: Some(vote),
+        };
+        match raft.vote(request).await {
+            Err(RaftError::Fatal(fatal)) => Err(fatal),
+            _ => Ok(()),
+        }
     }
 
     /// On the leader: returns the other voters.
