@@ -286,23 +286,20 @@ impl ChildSetup<'_> {
         clone_args.exit_signal = libc::SIGCHLD.unsigned_abs().into();
         clone_args.cgroup = group.as_raw_fd().unsigned_abs().into();
 
-        // On x86-64 the child shares this process's memory, and needs no pipe to report a failure.
-        let pipe = if cfg!(target_arch = "x86_64") { None } else { Some(FailurePipe::new()?) };
-        match self.clone(&mut clone_args, pipe.as_ref().map(FailurePipe::end)) {
-            pid if pid > 0 => {
-                let shared = || Failure::decode(self.failure.load(Ordering::Relaxed));
-                Ok((Pid::from_raw(narrow(pid)), pipe.map_or_else(shared, FailurePipe::failure)))
-            }
-            error => Err(io::Error::from_raw_os_error(narrow(-error))),
+        // The failpoint lets tests on x86-64 take the path of all other architectures.
+        #[cfg(target_arch = "x86_64")]
+        if !hodei_common::armed!("tune::portable-spawn") {
+            return self.clone_sharing_memory(&mut clone_args);
         }
+        self.clone_copying_memory(&clone_args)
     }
 
-    /// Calls `clone3` to create a child that shares this process's memory until exec. Returns the pid, or the negative
-    /// errno.
+    /// Calls `clone3` to create a child that shares this process's memory until exec. Such a child needs no pipe to
+    /// report a failure.
     #[cfg(target_arch = "x86_64")]
-    fn clone(&self, clone_args: &mut libc::clone_args, _: Option<RawFd>) -> c_long {
+    fn clone_sharing_memory(&self, clone_args: &mut libc::clone_args) -> io::Result<(Pid, Option<Failure>)> {
         unsafe extern "C" fn child(setup: *const std::ffi::c_void) -> ! {
-            // SAFETY: `clone` has passed a `ChildSetup`, and does not continue before this process has stopped using
+            // SAFETY: the parent has passed a `ChildSetup`, and does not continue before this process has stopped using
             // its memory.
             unsafe { &*setup.cast::<ChildSetup<'_>>() }.become_job(None, SignalHandlers::Cleared, None)
         }
@@ -312,7 +309,7 @@ impl ChildSetup<'_> {
         clone_args.stack = stack.as_mut_ptr() as u64;
         clone_args.stack_size = CHILD_STACK_BYTES as u64;
 
-        let result;
+        let result: c_long;
         // SAFETY: the new process resumes after the system call on its own stack, and calls `child`, which never
         // returns. All signals are blocked. This thread is suspended until the new process has called exec or exited,
         // so everything borrowed outlives its use, and the two processes never use the memory at the same time.
@@ -335,18 +332,22 @@ impl ChildSetup<'_> {
                 lateout("r11") _,
             );
         }
-        result
+
+        match result {
+            pid if pid > 0 => Ok((Pid::from_raw(narrow(pid)), Failure::decode(self.failure.load(Ordering::Relaxed)))),
+            error => Err(io::Error::from_raw_os_error(narrow(-error))),
+        }
     }
 
-    /// Returns the pid, or the negative errno.
-    #[cfg(not(target_arch = "x86_64"))]
-    fn clone(&self, clone_args: &mut libc::clone_args, failure: Option<RawFd>) -> c_long {
+    /// Calls `clone3` to create a child with a copy of this process's memory.
+    fn clone_copying_memory(&self, clone_args: &libc::clone_args) -> io::Result<(Pid, Option<Failure>)> {
+        let pipe = FailurePipe::new()?;
         // SAFETY: without CLONE_VM and without a stack this is a fork: the child has a copy of all memory, and
         // it only calls `become_job`. The kernel writes nothing to the structure.
         match unsafe { libc::syscall(libc::SYS_clone3, ptr::from_ref(clone_args), size_of_val(clone_args)) } {
-            0 => self.become_job(None, SignalHandlers::Cleared, failure),
-            -1 => -c_long::from(Errno::last_raw()),
-            pid => pid,
+            0 => self.become_job(None, SignalHandlers::Cleared, Some(pipe.end())),
+            pid if pid > 0 => Ok((Pid::from_raw(narrow(pid)), pipe.failure())),
+            _ => Err(io::Error::last_os_error()),
         }
     }
 
