@@ -1,4 +1,4 @@
-"""`Cluster`, and the ways to get one."""
+"""`Cluster`, the entry point of the package, and the functions that create one."""
 
 import os
 import weakref
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# A local cluster that stops answering does not come back.
+# Seconds to retry a local cluster. The timeout is short, because nothing restarts such a cluster.
 LOCAL_OUTAGE = 30.0
 
-# In the order in which they were opened.
+# The open clusters, oldest first.
 _clusters: "weakref.WeakKeyDictionary[Cluster, None]" = weakref.WeakKeyDictionary()
 
 
@@ -50,7 +50,7 @@ class Cluster:
         self.close()
 
     def close(self) -> None:
-        """Cancels the maps without a name and the calls of executors, and stops a local cluster."""
+        """Cancels unnamed maps and the calls of executors. If the cluster is local, also stops it."""
         _clusters.pop(self, None)
         self._connection.close()
 
@@ -67,31 +67,33 @@ class Cluster:
     ) -> Results[T]:
         """Starts a call of `function` for each item, and returns at once. Further iterables give further arguments.
 
-        With a `name`, the calls outlive this process, and `attach` returns to them. Without one, Ctrl-C and `close` cancel them.
+        A map with a `name` outlives this process, and `attach` finds it again. Ctrl-C and `close` cancel a map without a name.
         """
         _options.check(options, CallOptions)
         listed = list(zip(items, *more, strict=False) if more else items)
         return _results.start(self._connection, function, listed, bool(more), chunksize, max_parallel, progress, options)
 
     def attach(self, name: str, *, trust: bool = False, progress: bool | None = None, stream_output: bool = False) -> Results[Any]:
-        """The results of your newest map with this name, or of the map with this id.
+        """Returns the results of your newest map with this name, or of the map with this id.
 
-        Reading results runs code that their owner chose. So those of other users need `trust=True`.
+        Unpickling results can run any code that their owner chose, so another user's results need `trust=True`.
         """
         return _results.attach(self._connection, name, trust, progress, stream_output)
 
     def executor(
         self, max_workers: int | None = None, *, interrupt: bool | None = None, batch: bool = False, **options: "Unpack[CallOptions]"
     ) -> Executor:
-        """A `concurrent.futures.Executor` that runs at most `max_workers` calls at once.
+        """Returns a `concurrent.futures.Executor` that runs at most `max_workers` calls at once.
 
-        With `interrupt`, `cancel` also stops a call that runs. Without, futures behave as in the standard library.
-        With `batch`, short calls share a task. It changes the defaults to `interrupt=False` and `warm=True`.
+        With `interrupt`, `Future.cancel` also stops a running call. Otherwise futures behave as in the standard library.
+
+        With `batch`, short calls share a task, and the defaults change to `interrupt=False` and `warm=True`.
         """
         if not isinstance(batch, bool):
             raise TypeError("batch: expected True or False")
         if batch and interrupt:
             raise ValueError("interrupt: a call of a batch cannot be stopped without its neighbours; leave out interrupt= or batch=")
+
         if batch and options.get("warm") is None:
             options["warm"] = True
         return Executor(self._connection, max_workers, options, not batch if interrupt is None else interrupt, batch=batch)
@@ -108,9 +110,10 @@ class Cluster:
         notify: Notify = None,
         **options: "Unpack[JobOptions]",
     ) -> Job:
-        """Submits a job. `command` is a program with its arguments, or a Bash script. With `machines`, it runs on so many at once.
+        """Submits a job. `command` is a program with its arguments, or a Bash script.
 
-        `checkpoint` is a directory of the job that the cluster saves, and restores for the next attempt.
+        `machines` is the number of machines on which the job runs at the same time. `checkpoint` is a directory of the job that the cluster
+        saves, and restores for the next attempt.
         """
         _options.check(options, JobOptions)
         spec = _options.merged(_options.job_file(options), {"machines": machines, "notify": _options.notify_on(notify)})
@@ -123,25 +126,28 @@ class Cluster:
         if exclude_outputs:
             _options.extend(spec, "exclude_outputs", _options.as_list(exclude_outputs))
         _files.warn_of_unexpanded([*_options.as_list(outputs), *_options.as_list(exclude_outputs)])
+
         if isinstance(command, str):
             spec["command"] = {"script": {"content": command}}
         else:
             words = [os.fspath(word) for word in command]
             spec["command"] = {"shell": {"cmd": words[0] if words else "", "args": words[1:]}}
+
         bundles, keep = _selection.bundles(_options.as_list(options.get("send"))), bool(spec.get("name"))
         info = _jobs.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=spec.pop("idempotency_key", ""))
         return Job(self._connection, info, cancel_on_interrupt=not keep)
 
     def job(self, name: str) -> Job:
-        """The job with this id, or your newest one with this name. If you have none, it is another user's, with a warning."""
+        """Returns the job with this id, or your newest job with this name. Falls back to another user's job, with a warning."""
         return Job(self._connection, _jobs.find(self._connection, "job", name))
 
     def jobs(
         self, name: str | None = None, *, since: datetime | timedelta | str | None = None, hide_repeats: bool = False
     ) -> Iterator[Job]:
-        """The jobs of all users, newest first. `name` is a glob, and `since` the earliest submission, or how long ago that was.
+        """Lists the jobs of all users, newest first.
 
-        `hide_repeats` omits the repeated runs of frequent schedules.
+        `name` is a glob. `since` is the earliest submission time, or a duration before now. `hide_repeats` omits the repeated runs of
+        frequent schedules.
         """
         return _jobs.search(self._connection, name, since, hide_repeats=hide_repeats)
 
@@ -156,11 +162,15 @@ class Cluster:
         replace: str | None = None,
         notify: Notify = None,
     ) -> Pipeline:
-        """Starts the pipeline in a file. It cancels the earlier pipelines of the group `replace`, and waits for their end."""
+        """Starts the pipeline that `file` defines.
+
+        `replace` names a group. The new pipeline cancels the group's earlier pipelines, and waits until they have ended.
+        """
         text = _jobs.read_pipeline_file(file)
         given = {name: value for name, value in (params or {}).items() if value is not None}
         values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}
         bundles = _selection.bundles(_options.as_list(send))
+
         options = {
             "team": _options.team_of(team),
             "charged_team": _options.charged_team(),
@@ -169,11 +179,12 @@ class Cluster:
             "notify": _options.notify_on(notify),
         }
         body = {"file": text, "params": values, **{name: value for name, value in options.items() if value}}
+
         info = _jobs.submit(self._connection, "/pipelines/run", body, bundles, keep=False)
         return Pipeline(self._connection, _jobs.warned(info), _selection.bundles, cancel_on_interrupt=True)
 
     def pipeline(self, name: str) -> Pipeline:
-        """The pipeline with this id or this name, as for `job`."""
+        """Returns the pipeline with this id or name. Names are resolved as in `job`."""
         return Pipeline(self._connection, _jobs.find(self._connection, "pipeline", name), _selection.bundles)
 
     def usage(self, since: str | None = None, until: str | None = None, *, by: str = "user", daily: bool = False) -> list[dict[str, Any]]:
@@ -217,28 +228,29 @@ def connect(
     timeout: float = 60.0,
     outage: float = 900.0,
 ) -> Cluster:
-    """Connects to the cluster of the command line, or to `url`: addresses of nodes, or URLs of the HTTP API.
+    """Connects to a cluster. `url` has node addresses or URLs of the HTTP API, and defaults to the command line's cluster.
 
-    `key` is an API key, `identity` a directory with a certificate. A request tries the nodes for `timeout` seconds. A wait for
-    results outlasts `outage` seconds in which no node answers. `proxy` is the URL of an HTTP proxy.
+    `key` is an API key, `identity` a directory with a client certificate, and `proxy` the URL of an HTTP proxy. A request is retried for
+    `timeout` seconds. Waiting for results fails only if no node answers for `outage` seconds.
     """
     return Cluster(_connected(_target.resolve(url, key, ca, identity, proxy), timeout, outage))
 
 
 def local(workers: int | None = None, *, nodes: int = 1) -> Cluster:
-    """Starts a cluster on this machine that runs `workers` jobs at once, by default one for each core. `close` removes it."""
+    """Starts a cluster on this machine that runs `workers` jobs at once, by default one per core. `close` deletes the cluster."""
     dev = DevCluster(_options.positive("workers", workers), nodes)
     try:
         connection = _connected(_target.resolve(dev.access["servers"], None, None, dev.access["identity"]), LOCAL_OUTAGE, LOCAL_OUTAGE)
     except BaseException:
         dev.stop()
         raise
+
     connection.defer(dev.stop)
     return Cluster(connection, dev.access["dashboard"])
 
 
 def _connected(target: _target.Target, timeout: float, outage: float) -> Connection:
-    """Checks the credentials, and learns of the other nodes."""
+    """Opens a connection. Its first request checks the credentials and discovers the other nodes."""
     connection = Connection(target, timeout, outage)
     try:
         connection.get("/pools")
@@ -251,9 +263,9 @@ def _connected(target: _target.Target, timeout: float, outage: float) -> Connect
 
 
 def register_joblib(cluster: Cluster | None = None, **options: "Unpack[CallOptions]") -> None:
-    """Makes `joblib.parallel_config(backend="hodei")` work. That takes `cluster` and the options, too.
+    """Registers the back end for `joblib.parallel_config(backend="hodei")`, which also accepts `cluster` and the options.
 
-    Without a cluster, it uses the newest one that is open, or else `connect()`.
+    Without a cluster, the back end uses the newest open one, or else calls `connect()`.
     """
     import joblib
 

@@ -4,7 +4,7 @@ from concurrent.futures import BrokenExecutor
 
 
 class HodeiError(Exception):
-    """The base of all of them."""
+    """The base class of the package's exceptions."""
 
     __module__ = "hodei"
 
@@ -27,7 +27,7 @@ class ApiError(HodeiError):
 
 
 class InvalidRequest(ApiError, ValueError):
-    """Bad input, which `field` names."""
+    """The request has an invalid value. `field` names it."""
 
 
 class NotAllowed(ApiError):
@@ -43,7 +43,7 @@ class Conflict(ApiError):
 
 
 class Unavailable(ApiError):
-    """No node could serve the request in time. It had no effect."""
+    """No node could serve the request in time. The request had no effect."""
 
 
 class OutcomeUnknown(ApiError):
@@ -51,7 +51,7 @@ class OutcomeUnknown(ApiError):
 
 
 class Untrusted(HodeiError):
-    """Results belong to another user, so reading them would run that user's code."""
+    """The results belong to another user, and unpickling them would run that user's code."""
 
 
 class JobFailed(HodeiError):
@@ -67,11 +67,11 @@ class TaskFailed(HodeiError):
 
 
 class WorkerError(HodeiError):
-    """The worker cannot make the call as the client would: it has another Python, or lacks a module or a file."""
+    """The worker cannot run the call as the client would: it has another Python version, or lacks a module or a file."""
 
 
 class InitializerFailed(WorkerError, BrokenExecutor):
-    """The initializer raised an exception. An executor takes no more calls."""
+    """The initializer raised an exception. An executor accepts no more calls afterwards."""
 
 
 class RemoteError(HodeiError):

@@ -10,23 +10,24 @@ import tempfile
 
 from ._errors import ConfigError
 
-# `dev` gives its agent eight seconds.
+# Seconds to wait for `hodei-node dev` to exit. It needs up to eight to stop its agent.
 STOP_TIMEOUT = 20.0
 
 
 class DevCluster:
-    """It ends with this process, however that ends, because its stdin is closed then."""
+    """A running `hodei-node dev`. It exits when its stdin is closed, so it never outlives this process."""
 
     def __init__(self, workers: int | None, nodes: int) -> None:
         scripts = sysconfig.get_path("scripts")
-        # Jobs inherit the PATH, and so get this Python.
+        # Jobs inherit this PATH, so they find the client's Python first.
         path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
         program = shutil.which("hodei-node", path=os.pathsep.join([scripts, path]))
         if not program:
             raise ConfigError("hodei.local() needs hodei-node and hodei-agent: install the hodei_bin wheel, or put them in the PATH")
+
         command = [program, "dev", "--embedded", f"--nodes={nodes}", *([f"--capacity={workers}"] if workers else [])]
         with tempfile.TemporaryFile() as errors:
-            # In its own session, Ctrl-C does not reach it.
+            # A separate session keeps Ctrl-C from reaching the cluster.
             self._process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE,
@@ -35,16 +36,19 @@ class DevCluster:
                 env={**os.environ, "PATH": path},
                 start_new_session=True,
             )
+
             try:
-                # `dev` has deadlines for its start.
+                # This read needs no timeout, because `hodei-node dev` exits if its start takes too long.
                 line = self._process.stdout.readline() if self._process.stdout else b""
             except BaseException:
                 self.stop()
                 raise
+
             if not line:
                 self.stop()
                 errors.seek(0)
                 raise ConfigError(f"{program} did not start a cluster: {errors.read().decode(errors='replace').strip()}")
+
         self.access: dict[str, str] = json.loads(line)
 
     def stop(self) -> None:

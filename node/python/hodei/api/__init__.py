@@ -1,1 +1,1 @@
-"""The client of the HTTP API: connections that outlast the loss of a node, jobs, pipelines and files. It knows nothing of calls."""
+"""The client of the HTTP API: connections with failover, jobs, pipelines and files. It knows nothing of Python calls."""

@@ -1,7 +1,7 @@
 """Requests to the HTTP API that survive the loss of a node.
 
-Every request may be repeated: it reads, or has an id by which the cluster applies it at most once. So `Retry` tries one node after the
-other until a deadline. A `Connection` also knows what has to be stopped when it is closed or the process exits.
+Every request is safe to retry: it only reads, or it has an id by which the cluster applies it at most once. `Retry` therefore tries one
+node after the other until a deadline. A `Connection` holds the list of nodes, and the cleanups to run when it is closed.
 """
 
 import atexit
@@ -24,15 +24,15 @@ from ._target import Target
 
 Json = dict[str, Any]
 
-# Nodes answer within 15 seconds, and streams have a keep-alive at that interval.
+# Nodes answer within 15 seconds, and send a keep-alive on streams at the same interval.
 READ_TIMEOUT = 20.0
-# An attempt gets so long, however little time is left.
+# The shortest read timeout of an attempt, even if the request's deadline is nearer.
 MIN_READ_TIMEOUT = 3.0
 MIN_RETRY_DELAY = 0.05
 MAX_RETRY_DELAY = 1.0
-# An upload that is under way outlasts a gap of a minute in the network.
+# Extra seconds for an upload that has made progress, so that it survives a network outage of a minute.
 RESUME_TIMEOUT = 90.0
-# An outage that lasts longer is logged.
+# A warning is logged once an outage has lasted this many seconds.
 QUIET_OUTAGE = 30.0
 REPEATED_WARNING_INTERVAL = 60.0
 # How long an update may be retried. The cluster forgets request ids, and would then apply a retry as a new change.
@@ -47,11 +47,13 @@ ERRORS: dict[int, type[ApiError]] = {
 
 log = logging.getLogger("hodei")
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
-# What has to be stopped, and with which connection.
+# The cleanups registered with `Connection.defer`, each with its connection.
 _deferred: dict[Callable[[], None], "Connection"] = {}
 
 
 class Connection:
+    """The state that all requests to one cluster share: its nodes, the credentials, the timeouts and the open sockets."""
+
     def __init__(self, target: Target, timeout: float, outage: float) -> None:
         self.target = target
         self.timeout = timeout
@@ -59,7 +61,7 @@ class Connection:
         self.servers = list(target.servers)
         self.caller = ""
         self.is_closed = False
-        # Nodes of release 0.4.0 take no files with a submission, and give none with a wait.
+        # Whether small files can be inlined in submissions and in the responses to waits. Release 0.4.0 supports neither.
         self.carries_files = True
         self._warned: dict[str, float] = {}
         self._pools: dict[int, Pool] = {}
@@ -68,7 +70,7 @@ class Connection:
         raise TypeError("a connection to a cluster cannot be pickled")
 
     def pool(self) -> Pool:
-        """A forked process gets its own, and leaves the sockets of its parent alone."""
+        """Returns the connection pool of this process. A forked child must not use its parent's sockets."""
         return self._pools.get(os.getpid()) or self._pools.setdefault(os.getpid(), Pool(self.target.tls, self.target.proxy))
 
     def get(self, path: str, **params: str | int) -> Json:
@@ -79,11 +81,11 @@ class Connection:
         return Retry(self, min(self.timeout, MAX_UPDATE_TIME), writes=True).json(method, path, json=body)
 
     def pages(self, path: str, **params: str | int) -> Iterator[Json]:
-        """The items of a list, in the largest pages that a node allows."""
+        """Yields all items of a list, requesting the largest pages that a node allows."""
         return self.items(path, limit=1000, **params)
 
     def items(self, path: str, patience: float | None = None, /, **params: str | int) -> Iterator[Json]:
-        """The items of all pages of a list. `patience` is as for `Retry`."""
+        """Yields the items of all pages of a list. `patience` is the retry timeout for each page."""
         while True:
             page = Retry(self, patience).json("GET", path, params=params)
             yield from page["items"]
@@ -92,13 +94,14 @@ class Connection:
             params["cursor"] = page["next_cursor"]
 
     def learn(self, headers: Message) -> None:
-        """Each response names the caller and all nodes."""
+        """Updates the caller's id and the list of nodes from the headers of a response."""
         self.caller = headers.get("hodei-caller", self.caller)
         if self.target.reaches_nodes and (members := headers.get("hodei-servers")):
             wanted = dict.fromkeys([*self.target.servers, *members.split(",")])
             self.servers = list(dict.fromkeys([server for server in self.servers if server in wanted] + list(wanted)))
 
     def demote(self, server: str) -> None:
+        """Moves a server that has failed to the end of the list."""
         self.servers = sorted(self.servers, key=lambda other: other == server)
 
     def warn(self, topic: str, message: str) -> None:
@@ -119,20 +122,21 @@ class Connection:
         for stop, connection in reversed(_deferred.copy().items()):
             if connection is self and _deferred.pop(stop, None) is not None:
                 stop()
+
         self.is_closed = True
         if pool := self._pools.pop(os.getpid(), None):
             pool.close()
 
 
 class Retry:
-    """The attempts of one request. Its `with` block is one attempt, and swallows the errors that another node may not have:
+    """Retries one request across the nodes. Each `with` block is one attempt, and suppresses the errors that are worth a retry:
 
         while True:
             with retry:
                 return retry.send("GET", path).json()
 
-    It raises an error when nothing has worked for `patience` seconds. A server that has answered with `Retry-After` is left alone for
-    so long, while the others are tried.
+    Entering the block raises an error after `patience` seconds without progress. A server that has answered with `Retry-After` is
+    skipped until that time. `writes` marks a request that changes something: all its attempts carry the same request id.
     """
 
     def __init__(self, connection: Connection, patience: float | None = None, *, writes: bool = False) -> None:
@@ -140,6 +144,7 @@ class Retry:
         self._patience = connection.timeout if patience is None else patience
         self._writes = writes
         self._request_id = uuid.uuid4().hex if writes else ""
+        # Whether a failed attempt of a write may have taken effect.
         self.may_be_done = False
         self._server = ""
         self._response: Response | None = None
@@ -147,18 +152,18 @@ class Retry:
         self.note_progress()
 
     def note_progress(self) -> None:
-        """Gives a stream a new deadline."""
+        """Restarts the timeout and the backoff, for example after a stream has delivered data."""
         self._failures = 0
         self._since = time.monotonic()
         self._errors: dict[str, BaseException] = {}
 
     def outlast_gap(self) -> None:
-        """Gives an upload that has advanced the time to begin again after a gap."""
+        """Extends the timeout of an upload that has made progress, so that it can restart after a network outage."""
         waited = time.monotonic() - self._since
         self._patience = max(self._patience, waited + min(RESUME_TIMEOUT, self._connection.outage))
 
     def json(self, method: str, path: str, *, takes: float = 0.0, **request: Any) -> Json:
-        """The body of the response. `takes` is how long the request keeps a healthy node busy."""
+        """Retries the request until it succeeds, and returns its JSON body. `takes` is how many seconds a healthy node needs for it."""
         while True:
             with self:
                 left = self._since + self._patience - time.monotonic()
@@ -182,7 +187,7 @@ class Retry:
         content: bytes | Iterable[bytes] = b"",
         quiet: bool = False,
     ) -> Response:
-        """A successful response, whose body is not read yet. Unless `quiet`, its notes are logged, such as whose job a name means."""
+        """Makes one attempt, and returns a successful response with its body unread. Logs the response's notes unless `quiet`."""
         headers, path = dict(headers or {}), with_query(f"/api/v1{path}", params or {})
         if json is not None:
             content, headers["Content-Type"] = _encode(json).encode(), "application/json"
@@ -190,6 +195,7 @@ class Retry:
             headers["Hodei-Request-Id"] = self._request_id
         if key := self._connection.target.key:
             headers["Authorization"] = f"Bearer {key}"
+
         self._response = response = self._connection.pool().request(self._server, method, path, headers, content, timeout)
         if not 200 <= response.status < 300:
             if response.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
@@ -202,11 +208,14 @@ class Retry:
         return response
 
     def __enter__(self) -> None:
+        """Chooses the server for the next attempt, after a backoff if all servers have failed."""
         rounds, tried = divmod(self._failures, len(self._connection.servers))
-        # Nodes that fail at once do not keep a short request from trying the others.
+        # The deadline is checked after each round, so that even a short timeout tries every node. Slow failures cut the round short.
         if self._failures and (not tried or time.monotonic() > self._since + self._patience + MIN_READ_TIMEOUT):
             self._give_up_if_hopeless()
             time.sleep(min(MIN_RETRY_DELAY * 2 ** min(rounds, 10), MAX_RETRY_DELAY))
+
+        # Take the first server that has not asked for a delay with `Retry-After`, or wait for one.
         while not self._connection.is_closed:
             now = time.monotonic()
             self._server = min(self._connection.servers, key=lambda server: max(self._not_before.get(server, now), now))
@@ -220,12 +229,15 @@ class Retry:
         if self._response:
             self._response.close()
             self._response = None
+
         if isinstance(error, KeyboardInterrupt):
             self.may_be_done = self._writes
         if not isinstance(error, TransportError | Unavailable):
             if isinstance(error, ApiError):
                 error.not_done = not self.may_be_done and (error.not_done or not self._writes)
             return False
+
+        # The error is transient: record it, and suppress it so that the caller's loop tries again.
         was_not_sent = isinstance(error, ConnectError)
         self.may_be_done |= self._writes and not (error.not_done if isinstance(error, ApiError) else was_not_sent)
         self._failures += 1
@@ -234,13 +246,16 @@ class Retry:
         return True
 
     def _give_up_if_hopeless(self) -> None:
+        """Raises an error if the deadline has passed, or if all servers fail because of a wrong configuration."""
         errors, waited = self._errors, time.monotonic() - self._since
         reasons = "; ".join(f"{server}: {str(error) or type(error).__name__}" for server, error in errors.items())
+
         is_complete = errors.keys() >= set(self._connection.servers)
         if is_complete and all(map(_is_rejected_certificate, errors.values())):
             raise ConfigError(f"TLS failed; check that the identity or `ca` belongs to this cluster, and is not expired ({reasons})")
         if is_complete and all(isinstance(error, ProxyRefused) for error in errors.values()):
             raise ConfigError(f"proxy: check its credentials, and that it permits connections to these ports ({reasons})")
+
         codes = {error.code for error in errors.values() if isinstance(error, ApiError)}
         if waited < self._patience:
             if waited > QUIET_OUTAGE:
@@ -252,15 +267,16 @@ class Retry:
 
 
 def cut_short() -> Unavailable:
-    """A proxy may hide that its connection to the node broke."""
+    """Returns the error for a truncated response. A proxy may end a response cleanly although its connection to the node broke."""
     return Unavailable("the response ended early", not_done=False)
 
 
 def _retry_after(headers: Message) -> float:
-    """Seconds. The header has a number or a date, which counts from the response's own."""
+    """Returns the `Retry-After` delay in seconds. A date in that header is taken relative to the response's `Date`."""
     value = headers.get("retry-after", "").strip()
     if value.isdecimal():
         return float(value)
+
     with suppress(OverflowError, ValueError):
         if until := parsedate_tz(value):
             sent = parsedate_tz(headers.get("date", ""))
@@ -278,7 +294,7 @@ def _api_error(response: Response) -> ApiError:
         body = response.json()
         return kind(body["message"], code=body["code"], field=(body["details"] or {}).get("field"), not_done=body["not_done"])
     except (ValueError, KeyError, TypeError):
-        # A proxy has answered, or another program.
+        # The body is not an error of Hodei, so it came from a proxy or from another program.
         message = f"{response.url} answered {response.status} {response.reason}"
         return kind(message, not_done=response.status < 500)
 

@@ -1,4 +1,4 @@
-"""Tars: the bundles that jobs get, and the downloads of what they return."""
+"""Bundles: the tar archives of input files that are uploaded for jobs."""
 
 import base64
 import io
@@ -21,28 +21,28 @@ from ._connection import Connection, Json, Retry, cut_short, log
 from ._http import Response
 
 BLOCK_SIZE = 1 << 20
-# Larger bundles and results are kept on disk.
+# Bundles and results above this size are kept on disk instead of in memory.
 MAX_MEMORY_BYTES = 16 << 20
-# Bytes a second at which a node is assumed to receive, pack and copy an upload.
+# The slowest expected rate at which a node stores an upload, in bytes per second. It determines the upload's timeout.
 MIN_STORE_RATE = 5 << 20
-# The limits of the files in a submission. Names count as bytes.
+# The limits on the files that are inlined in a submission. File names count towards the size.
 MAX_SMALL_FILES = 100
 MAX_SMALL_BYTES = 32 << 10
-# How often a file is read if it changes meanwhile.
+# How many times to read a file that keeps changing while it is packed.
 PACKING_TRIES = 5
-# What a shell or Git would expand in a pattern.
+# Matches the syntax that a shell or Git would expand, but that an output pattern takes literally.
 UNEXPANDED = re.compile(r"^[!~]|(?<!\\)(\$[A-Za-z_{]\w*|\{[^}]*(,|\.\.)[^}]*\})")
 
 
 def spool(owner: object) -> IO[bytes]:
-    """A temporary file that lives as long as its owner."""
+    """Returns a temporary file that is closed when `owner` is garbage-collected."""
     file = tempfile.SpooledTemporaryFile(MAX_MEMORY_BYTES)  # noqa: SIM115
     weakref.finalize(owner, file.close).atexit = False
     return file
 
 
 class Content(NamedTuple):
-    """A file as it once was."""
+    """A snapshot of a file's data and metadata."""
 
     data: bytes
     mode: int = 0o644
@@ -53,15 +53,19 @@ Entry = tuple[str, bytes | Content | Path]
 
 
 class Bundle:
-    """Files for jobs. A value is the content of a file, or a path to copy."""
+    """The input files of a job. Each entry has a name, and either the file's content or a path to copy.
+
+    A few small files stay in memory, so that a submission can inline them. Anything more is packed into a tar archive at once.
+    """
 
     def __init__(self, files: Iterable[Entry]) -> None:
-        # Empty until it is uploaded.
+        # The digest that the cluster has given the bundle. It is empty before the upload.
         self.digest = ""
         self.size = 0
-        # Its files, as long as it has no tar.
+        # The files by name while the bundle is small enough to inline. Packing moves them into the archive.
         self._small: dict[str, bytes] = {}
         self._uploading = threading.Lock()
+
         rest = iter(files)
         for name, content in rest:
             self.size += len(name.encode(errors="replace")) + (len(content) if isinstance(content, bytes) else 0)
@@ -69,15 +73,16 @@ class Bundle:
                 self._pack(itertools.chain([(name, content)], rest))
                 return
             self._small[name] = content
+
         if not self._small:
             self._pack([])
 
     def for_submission(self) -> dict[str, str]:
-        """Its files in Base64, if they are small enough to go with a submission."""
+        """Returns the files in Base64 for inlining in a submission, or an empty dict if the bundle is packed."""
         return {name: base64.b64encode(content).decode() for name, content in self._small.items()}
 
     def upload(self, connection: Connection, patience: float, *, again: bool = False) -> str:
-        """Returns its digest. Any thread may call it."""
+        """Uploads the bundle unless that has been done, and returns its digest. `again` forces an upload. This method is thread-safe."""
         with self._uploading:
             if self._small:
                 self._pack([])
@@ -104,7 +109,7 @@ class Bundle:
 
 
 class _Upload:
-    """The blocks of a bundle, for each try. Only a try that gets further than those before it extends the deadline."""
+    """The request body of an upload, which each attempt iterates anew. An attempt that gets further than any before extends the timeout."""
 
     def __init__(self, blocks: Iterable[bytes], retry: Retry) -> None:
         self._blocks = blocks
@@ -128,7 +133,7 @@ def _add_content(tar: tarfile.TarFile, name: str, content: Content) -> None:
 
 
 def _add_path(tar: tarfile.TarFile, name: str, path: Path) -> None:
-    """Packs a file again if it changes while it is read."""
+    """Adds a file to the archive. If the file changes while it is read, discards the copy and reads it again."""
     out, start = cast("IO[bytes]", tar.fileobj), tar.offset
     for _ in range(PACKING_TRIES):
         before = _version(path)
@@ -139,6 +144,7 @@ def _add_path(tar: tarfile.TarFile, name: str, path: Path) -> None:
                 raise
         if path.is_dir() or _version(path) == before:
             return
+
         out.truncate(out.seek(start))
         tar.offset = start
     raise HodeiError(f"send: {path} changed while it was packed")
@@ -150,12 +156,13 @@ def _version(path: Path) -> tuple[int, int]:
 
 
 def _add_entry(tar: tarfile.TarFile, name: str, path: Path) -> None:
-    # Hard links become copies.
+    # Forgetting the inodes makes tarfile store hard links as copies.
     tar.inodes.clear()  # type: ignore[attr-defined]
     entry = tar.gettarinfo(path, name)
     if not entry or entry.isdev():
         log.warning("hodei: %s is not sent: it is a socket, a FIFO or a device", path)
         return
+
     entry.mtime = int(entry.mtime)
     if entry.isreg():
         with path.open("rb") as file:
@@ -171,7 +178,7 @@ def warn_of_unexpanded(patterns: Iterable[object]) -> None:
 
 
 class _Body(io.RawIOBase):
-    """The body of a response as a file. The reader of a whole tar stops at its end marker, and never gets to the end."""
+    """A response body as a file for tarfile. tarfile stops at the archive's end marker, so reaching the end means truncation."""
 
     def __init__(self, response: Response) -> None:
         self._blocks = response.blocks()
@@ -186,13 +193,14 @@ class _Body(io.RawIOBase):
 
 
 def download(connection: Connection, path: str, params: Json, to: Path) -> list[Path]:
-    """Unpacks a tar of files. If files are lost or missing, it unpacks the others and then raises."""
+    """Downloads files into `to`, and returns their paths. If some are lost or missing, downloads the others and then raises an error."""
     missing: ApiError | None = None
     try:
         page = _check_kinds(connection, path, params, to)
     except ApiError as error:
         if error.code != "unknown_bundle":
             raise
+        # Some files are lost. List the remaining ones.
         page, missing = _check_kinds(connection, path, {**params, "partial": True}, to), error
     if page.get("incomplete") and not missing:
         missing = NotFound(f"the files in {to} are incomplete: {page['incomplete']} jobs or tasks did not succeed", code="incomplete")
@@ -209,7 +217,7 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
 
 
 def _check_kinds(connection: Connection, path: str, params: Json, to: Path) -> Json:
-    """Refuses to replace a file, a link or a directory by another kind of these. Returns the last page of the list."""
+    """Lists the files to download, and raises an error if one would destroy something in `to`. Returns the last page of the list."""
     cursor: Json | None = {}
     files: list[Json] = []
     while cursor is not None:
@@ -222,15 +230,20 @@ def _check_kinds(connection: Connection, path: str, params: Json, to: Path) -> J
                     raise FileExistsError(f"{to / name} is a {there}, and a {kind} of that name would replace it; nothing was written")
         files += page["items"]
         cursor = {"cursor": page["next_cursor"]} if page["next_cursor"] else None
-    # An id begins with the time of its submission.
+
+    # The path contains the id of the job or pipeline, whose first 12 hex digits are the submission time in milliseconds.
     _check_edits(files, to, int(path.split("_")[-1].replace("-", "")[:12], 16) / 1000)
     return page
 
 
 def _check_edits(files: list[Json], to: Path, submitted: float) -> None:
-    """A link may have brought a file that was sent to the job, and has been edited here since."""
+    """Raises an error if the download would overwrite a local edit.
+
+    An output that is a link brings its target along. That target may be an input of the job, which the user has edited since.
+    """
     links = {Path(os.path.normpath(Path(file["path"]).parent / file["target"])): Path(file["path"]) for file in files if file["target"]}
     brought = {target for target, link in links.items() if target.parts[:1] != link.parts[:1]}
+
     for file in files:
         path = Path(file["path"])
         if file["kind"] == "file" and brought.intersection([path, *path.parents[:-1]]) and (to / path).exists():
@@ -242,7 +255,7 @@ def _check_edits(files: list[Json], to: Path, submitted: float) -> None:
 
 
 def _download(connection: Connection, path: str, params: Json, to: Path) -> list[Path]:
-    """If the connection breaks, it starts again on another node."""
+    """Downloads an archive, and unpacks it into `to`. If the connection breaks, restarts on another node."""
     retry, most = Retry(connection), 0
     while True:
         with retry:
@@ -259,10 +272,11 @@ def _download(connection: Connection, path: str, params: Json, to: Path) -> list
 
 
 def _unpack(tar: tarfile.TarFile, entry: tarfile.TarInfo, to: Path) -> Path:
-    """Never writes through a link below `to`."""
+    """Writes one entry of an archive below `to`, without following links, and returns its path."""
     relative = Path(entry.name)
     if relative.anchor or ".." in relative.parts:
         raise HodeiError(f"{entry.name!r} would be written outside of {to}")
+
     to.mkdir(parents=True, exist_ok=True)
     directory = to
     for name in relative.parts if entry.isdir() else relative.parts[:-1]:
@@ -272,6 +286,8 @@ def _unpack(tar: tarfile.TarFile, entry: tarfile.TarInfo, to: Path) -> Path:
         directory.mkdir(exist_ok=True)
     if entry.isdir():
         return directory
+
+    # Write under a temporary name, so that an interrupted download leaves no partial file.
     partial = directory / f".hodei-{os.urandom(8).hex()}"
     try:
         if entry.issym():
@@ -287,23 +303,27 @@ def _unpack(tar: tarfile.TarFile, entry: tarfile.TarInfo, to: Path) -> Path:
 
 
 def download_file(connection: Connection, job: str, path: str, into: IO[bytes], *, inputs: bool = False) -> None:
-    """Writes one file of a job. If the connection breaks, it resumes on another node."""
+    """Downloads one file of a job into `into`. If the connection breaks, resumes on another node."""
     retry, params = Retry(connection, connection.outage), {"path": path, "inputs": inputs}
     etag = ""
     while True:
         with retry:
-            # The answer to a range states the size of the file, whatever a proxy does.
+            # Always request a range, because the response then states the file's size even if a proxy drops `Content-Length`.
             headers = {"Range": f"bytes={into.tell()}-", **({"If-Range": etag} if etag else {})}
             try:
                 response = retry.send("GET", f"/jobs/{job}/files/download", params=params, headers=headers, quiet=True)
             except ApiError as error:
+                # The range starts at the end of the file, so nothing is left to download.
                 if error.field == "Range":
                     return
                 raise
+
+            # The response has the whole file, so discard what earlier attempts wrote.
             if response.status != HTTPStatus.PARTIAL_CONTENT:
                 into.seek(0)
                 into.truncate()
             etag = response.headers.get("etag", "")
+
             for block in response.blocks():
                 into.write(block)
                 retry.note_progress()

@@ -1,4 +1,4 @@
-"""HTTP/1.1 over connections that are kept open. A general client would take most of the time of a short call."""
+"""A minimal HTTP/1.1 client with keep-alive. A general-purpose client would take most of the time of a short call."""
 
 import http.client
 import json
@@ -13,12 +13,12 @@ from urllib.parse import quote, urlencode, urlsplit
 from ._target import Proxy, is_url
 
 CONNECT_TIMEOUT = 3.0
-# For a proxy to resolve a name and connect.
+# Seconds that a proxy gets to resolve the destination and connect to it.
 TUNNEL_TIMEOUT = 10.0
 PROXY_REFUSALS = (401, 403, 405, 407)
-# A firewall or a proxy may have forgotten an older connection.
+# A connection that has been idle longer is not reused, because a firewall or a proxy may have dropped it.
 MAX_IDLE_TIME = 5.0
-# For each server.
+# The most idle connections that are kept to each server.
 MAX_IDLE_CONNECTIONS = 16
 BLOCK_SIZE = 1 << 16
 # Every node's certificate has this name.
@@ -26,11 +26,11 @@ NODE_NAME = "node.hodei.internal"
 
 
 class TransportError(Exception):
-    """A connection has failed. Errors of local files are none of these."""
+    """A network connection has failed. Unlike `OSError`, this never stands for an error of a local file."""
 
 
 class ConnectError(TransportError):
-    """Nothing was sent."""
+    """The connection could not be established, so the request was not sent."""
 
 
 class ProxyRefused(ConnectError):
@@ -46,22 +46,24 @@ def _raising(kind: type[TransportError]) -> Iterator[None]:
 
 
 class Response:
-    """A response whose body is not read yet. Its connection serves again if it is closed after its last byte."""
+    """A response with its body unread. `close` returns the connection to the pool if the body was read to its end."""
 
     def __init__(self, pool: "Pool", server: str, url: str, connection: socket.socket) -> None:
         self._pool, self._server, self._connection = pool, server, connection
         self._message = http.client.HTTPResponse(connection)
         self._is_read = False
+
         try:
             with _raising(TransportError):
                 self._message.begin()
         except BaseException:
             self._message.close()
             raise
+
         self.url, self.status, self.reason, self.headers = url, self._message.status, self._message.reason, self._message.headers
 
     def blocks(self) -> Iterator[bytes]:
-        """The body, as it arrives."""
+        """Yields the body in blocks as they arrive."""
         with _raising(TransportError):
             while block := self._message.read1(BLOCK_SIZE):
                 yield block
@@ -81,7 +83,7 @@ class Response:
 
 
 class Pool:
-    """The idle connections of one process, for any thread. A server is a URL, or the address of a node."""
+    """A thread-safe pool of the idle connections of one process. A server is given as a URL or as a node's address."""
 
     def __init__(self, tls: ssl.SSLContext, proxy: Proxy | None) -> None:
         tls.set_alpn_protocols(["http/1.1"])
@@ -93,7 +95,7 @@ class Pool:
     def request(
         self, server: str, method: str, path: str, headers: Mapping[str, str], content: bytes | Iterable[bytes], timeout: float
     ) -> Response:
-        """Content in blocks needs the header `Content-Length`. `timeout` is for each read and write."""
+        """Sends a request. If `content` is an iterable, `headers` must have `Content-Length`. `timeout` applies to each read and write."""
         base = urlsplit(server if is_url(server) else f"https://{server}")
         target = quote(base.path + path, safe="/?&=%+:@,")
         whole, blocks = (content, ()) if isinstance(content, bytes) else (b"", content)
@@ -101,10 +103,12 @@ class Pool:
         for name, value in fields.items():
             if not value.isprintable():
                 raise ValueError(f"{name}: expected text without control characters")
+
         url = f"{base.scheme}://{fields['Host']}{target}"
-        # A proxy forwards plain requests, and tunnels the others.
+        # Plain HTTP goes to the proxy with an absolute URL. HTTPS goes through a tunnel, which `_connect` opens.
         forwarder = self._proxy if base.scheme == "http" else None
         head = _head(method, url, fields | forwarder.headers) if forwarder else _head(method, target, fields)
+
         connection = self._reuse(server) or self._connect(server)
         try:
             connection.settimeout(timeout)
@@ -139,12 +143,14 @@ class Pool:
         return None
 
     def _connect(self, server: str) -> socket.socket:
+        """Opens a connection to a server, through the proxy if there is one."""
         base = urlsplit(server if is_url(server) else f"https://{server}")
         with _raising(ConnectError):
             port = base.port or (http.client.HTTP_PORT if base.scheme == "http" else http.client.HTTPS_PORT)
             address = (self._proxy.host, self._proxy.port) if self._proxy else (base.hostname, port)
             with _naming(self._proxy):
                 connection = socket.create_connection(address, CONNECT_TIMEOUT)
+
             try:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
                 if base.scheme == "http":
@@ -160,6 +166,7 @@ class Pool:
 
 @contextmanager
 def _naming(proxy: Proxy | None) -> Iterator[None]:
+    """Adds the proxy's address to the connection errors of the block."""
     try:
         yield
     except (OSError, http.client.HTTPException) as error:
@@ -169,7 +176,7 @@ def _naming(proxy: Proxy | None) -> Iterator[None]:
 
 
 def _open_tunnel(connection: socket.socket, proxy: Proxy, destination: str) -> None:
-    # The client speaks first in TLS, so no byte after the answer can get into the buffer.
+    # The response's buffer cannot swallow bytes of the tunnel, because a TLS server sends nothing before the client does.
     with _naming(proxy), http.client.HTTPResponse(connection, method="CONNECT") as answer:
         connection.settimeout(TUNNEL_TIMEOUT)
         connection.sendall(_head("CONNECT", destination, {"Host": destination, **proxy.headers}))
@@ -189,7 +196,7 @@ def with_query(path: str, params: Mapping[str, Any]) -> str:
 
 
 def _send(connection: socket.socket, data: bytes) -> bool:
-    """False if the server reads no more. Its response may say why."""
+    """Sends data, and returns False if the server has stopped reading. The server's response may then explain why."""
     with _raising(TransportError), suppress(ConnectionError, ssl.SSLError):
         connection.sendall(data)
         return True
@@ -197,7 +204,7 @@ def _send(connection: socket.socket, data: bytes) -> bool:
 
 
 def _is_open(connection: socket.socket) -> bool:
-    """An idle connection has nothing to read, unless the server has closed it."""
+    """Returns whether an idle connection is still open. If a read would not block, the server has closed the connection."""
     try:
         connection.settimeout(0)
         connection.recv(1)

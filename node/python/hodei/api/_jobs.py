@@ -1,4 +1,4 @@
-"""Jobs and pipelines: submit, wait, read the output, download, cancel."""
+"""Handles for jobs and pipelines, which wait for them, read their output, download their files and cancel them."""
 
 import base64
 import codecs
@@ -28,20 +28,20 @@ Resume = Literal["newest", "previous", "none"]
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
 # Nodes below this feature level may ignore the newer options of a retry.
 RETRY_OPTIONS_LEVEL = 7
-# More than the 1 MiB that a node accepts, because UTF-16 doubles the size.
+# A node accepts 1 MiB of UTF-8. The file may be larger, because it may be in UTF-16.
 MAX_PIPELINE_FILE_BYTES = 4 << 20
-# The longest wait that the API allows.
+# The longest long poll that the API allows, in seconds.
 MAX_WAIT = 5.0
-# The most ranges of tasks whose files a wait may ask for.
+# The API's limit on the task ranges for which one long poll may request files.
 MAX_RANGES = 10_000
-# How often a submission is repeated because the cluster has removed one of its uploads.
+# How many times a submission is retried because the cluster has deleted one of its uploads.
 MAX_REUPLOADS = 10
 MIN_POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 1.0
 MAX_EXPLANATION_INTERVAL = 600.0
-# How long Ctrl-C and the exit wait for a cancellation.
+# Seconds to spend on cancelling work after Ctrl-C or at exit.
 CANCEL_TIMEOUT = 5.0
-# A job that waits for one of these needs somebody to act.
+# The reasons for waiting that do not go away unless a user acts, with the text of their warning.
 BLOCKERS = {
     "no_worker": "there is no worker",
     "none_suits": "no worker meets its constraints",
@@ -59,7 +59,7 @@ BLOCKERS = {
 
 
 class _Work(ABC):
-    """What jobs and pipelines have in common."""
+    """The base class of `Job` and `Pipeline`."""
 
     _noun: ClassVar[str]
 
@@ -79,18 +79,18 @@ class _Work(ABC):
 
     @property
     def info(self) -> Json:
-        """What the HTTP API says about it now."""
+        """The current description of the job or pipeline, as the HTTP API returns it."""
         if not self._has_ended:
             self._info = self._connection.get(self._path)
         return self._info
 
     @property
     def status(self) -> str:
-        """As in the HTTP API. The last one is `COMPLETED`, `FAILED`, `CANCELLED` or `TIMEOUT`."""
+        """The status as the HTTP API names it. The final statuses are `COMPLETED`, `FAILED`, `CANCELLED` and `TIMEOUT`."""
         return str(self.info["status"])
 
     def wait(self: Self, timeout: float | None = None) -> Self:
-        """Waits for its end, however it ends. Raises `TimeoutError` after `timeout` seconds, and leaves it running."""
+        """Waits until the work ends, successfully or not. Raises `TimeoutError` after `timeout` seconds, without cancelling the work."""
         deadline = Deadline(timeout, self)
         with self._interruptible():
             while not self._has_ended:
@@ -98,13 +98,13 @@ class _Work(ABC):
         return self
 
     def check(self: Self) -> Self:
-        """Waits for its end, and raises `JobFailed` unless it succeeded."""
+        """Waits until the work ends, and raises `JobFailed` unless it succeeded."""
         if self.wait().status != "COMPLETED":
             raise self._failure()
         return self
 
     def cancel(self) -> None:
-        """Asks for its end. Does nothing if it has ended."""
+        """Requests cancellation. Does nothing if the work has already ended."""
         with suppress(Conflict):
             Retry(self._connection, writes=True).json("POST", f"{self._path}/cancel")
 
@@ -113,15 +113,15 @@ class _Work(ABC):
             raise InvalidRequest(f"{name}: needs a finalized upgrade to release 0.7.0", code="invalid_argument", field=name)
 
     def files(self, pattern: str | None = None) -> list[str]:
-        """Waits for its end, and lists its outputs."""
+        """Waits until the work ends, and lists its output files."""
         return self._list_files(self._select_files(pattern))
 
     def download(self, to: StrPath = ".", pattern: str | None = None) -> list[Path]:
-        """Waits for its end, writes its outputs into a directory, and returns their paths. Raises `NotFound` if any are missing."""
+        """Waits until the work ends, downloads its outputs into `to`, and returns their paths. Raises `NotFound` if any are missing."""
         return self._download_files(self._select_files(pattern), to)
 
     def _select_files(self, pattern: str | None, *, attempt: int | None = None, checkpoint: bool = False) -> Json:
-        """The query for these files. For the final outputs, it first waits for the end."""
+        """Returns the query parameters that select files. If the final outputs are meant, first waits until the work ends."""
         query = {"pattern": pattern, "attempt": _options.positive("attempt", attempt), "checkpoint": checkpoint}
         if attempt is None and not checkpoint:
             self.wait()
@@ -153,7 +153,7 @@ class _Work(ABC):
 
     @abstractmethod
     def _advance(self, deadline: "Deadline") -> None:
-        """Waits a while for a change."""
+        """Waits briefly for a change of status, and updates `_info`."""
 
     @abstractmethod
     def _failure(self) -> JobFailed: ...
@@ -168,13 +168,14 @@ class Job(_Work):
         super().__init__(connection, info, cancel_on_interrupt=cancel_on_interrupt)
         self._known_since = time.monotonic()
         self._next_explanation = self._known_since + MAX_WAIT
+        # The output file that long polls request, the tasks whose copy is still awaited, and the copies that have arrived.
         self._expected_path = ""
         self._expected: set[int] = set()
         self._arrived: dict[int, bytes] = {}
 
     @property
     def exit_code(self) -> int | None:
-        """None while it runs, or if no process exited."""
+        """The exit code of the job's process. None while the job runs, or if no process exited."""
         code: int | None = (self.info["reason"] or {}).get("exit_code")
         return code
 
@@ -184,17 +185,17 @@ class Job(_Work):
         return list(self.info.get("checkpoints") or [])
 
     def files(self, pattern: str | None = None, *, attempt: int | None = None, checkpoint: bool = False) -> list[str]:
-        """Waits for its end, and lists its outputs. Those of an `attempt`, or the newest `checkpoint`, are listed at once."""
+        """Waits until the job ends, and lists its output files. With `attempt` or `checkpoint`, lists those files without waiting."""
         return self._list_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint))
 
     def download(
         self, to: StrPath = ".", pattern: str | None = None, *, attempt: int | None = None, checkpoint: bool = False
     ) -> list[Path]:
-        """Writes what `files` lists into a directory, and returns the paths. Raises `NotFound` if any are missing."""
+        """Downloads the files that `files` lists into `to`, and returns their paths. Raises `NotFound` if any are missing."""
         return self._download_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint), to)
 
     def retry(self: Self, *, timeout: float | timedelta | str | None = None, resume: Resume = "newest") -> Self:
-        """Runs again what did not succeed, as a new job. `timeout` is the new job's, and `resume` chooses its checkpoint."""
+        """Reruns the job, or an array's unsuccessful tasks, as a new job. `timeout` and the checkpoint `resume` apply to the new job."""
         changes = _resume_option(resume)
         if timeout is not None:
             self._check_retry_option("timeout")
@@ -204,7 +205,7 @@ class Job(_Work):
 
     @property
     def time_left(self) -> timedelta | None:
-        """How long it may still run. None unless it runs and has a timeout."""
+        """The time until the job's timeout. None unless the job is running and has a timeout."""
         left_ms = (self._connection.get(self._path, summary=True).get("summary") or {}).get("time_left_ms")
         return None if left_ms is None else timedelta(milliseconds=left_ms)
 
@@ -219,7 +220,7 @@ class Job(_Work):
         max_parallel: int | None = None,
         task: int | None = None,
     ) -> Self:
-        """Changes it as `job update` does, all or nothing. `timeout="none"` removes the timeout, and `task` selects a running task."""
+        """Changes the job atomically, like `job update`. `timeout="none"` removes the timeout, and `task` selects a running task."""
         given = {"priority": priority, "cpu_cores": cpu, "memory_mb": memory, "gpu": gpu, "max_parallel": max_parallel}
         changes: Json = {name: value for name, value in given.items() if value is not None}
         if timeout is not None:
@@ -230,13 +231,14 @@ class Job(_Work):
         return self
 
     def logs(self, follow: bool = False) -> Iterator[str]:
-        """The lines of stdout and stderr of all attempts. With `follow`, until the job ends. An array's come task by task."""
+        """Yields the stdout and stderr lines of all attempts, task by task for an array. With `follow`, continues until the job ends."""
         with self._interruptible():
             if self._info["array"]:
                 tasks = (self.wait() if follow else self)._connection.pages(f"{self._path}/tasks")
                 jobs: Iterable[str] = (task["job_id"] for task in tasks if task["job_id"])
             else:
                 jobs = [self.id]
+
             for job in jobs:
                 retry = Retry(self._connection, self._connection.outage if follow else None)
                 events = _logs.events(retry, job, follow, on_idle=self._explain_if_stuck)
@@ -246,16 +248,17 @@ class Job(_Work):
         wait_for_any(self._connection, [self], deadline)
 
     def _expect(self, path: str, tasks: Iterable[int]) -> None:
-        """Lets waits bring this output of these tasks along, if it is small."""
+        """Makes long polls request the output file `path` of these tasks. The node inlines the file if it is small."""
         self._expected_path = path
         self._expected.update(tasks)
 
     def _take(self, task: int) -> bytes | None:
-        """The expected output of a task that has ended, once. None: it has to be downloaded."""
+        """Removes and returns the file that a long poll has delivered for a task. Returns None if the file must be downloaded."""
         self._expected.discard(task)
         return self._arrived.pop(task, None)
 
     def _expected_file(self, most_ranges: int) -> Json:
+        """Returns the part of a long poll's request that asks for the expected files."""
         ranges: list[list[int]] = []
         for task in sorted(self._expected):
             if ranges and ranges[-1][1] == task - 1:
@@ -279,10 +282,11 @@ class Job(_Work):
         self._info = advance["job"]
 
     def _explain_if_stuck(self) -> None:
-        """Warns if the job waits for something that will not come by itself. Asks less and less often."""
+        """Warns if the job cannot start unless a user acts. The interval between checks grows with the time waited."""
         now = time.monotonic()
         if now < self._next_explanation or self._has_ended:
             return
+
         self._next_explanation = now + min(now - self._known_since, MAX_EXPLANATION_INTERVAL)
         with suppress(HodeiError):
             why = Retry(self._connection, 0).json("GET", f"{self._path}/explain")
@@ -291,7 +295,7 @@ class Job(_Work):
                 self._connection.warn(why["blocker"], f"{self} waits: {blocker}; {advice}")
 
     def _blocker(self, why: Json) -> str | None:
-        """What to tell the caller of an explanation, if anything."""
+        """Returns the warning for a response of `/explain`, or None if the job only has to wait its turn."""
         limit = (why.get("limit") or {}).get("reason") or ""
         blocker = limit if "unless the limit is raised" in limit else BLOCKERS.get(why["blocker"])
         return str(why["note"] or blocker) if blocker else None
@@ -314,7 +318,7 @@ class Pipeline(_Work):
         self._pack = pack
 
     def jobs(self) -> dict[str, Job]:
-        """Its jobs, by name."""
+        """Returns the pipeline's jobs by name."""
         listed = self._connection.pages(f"{self._path}/jobs")
         return {job["name"] or job["id"]: Job(self._connection, self._connection.get(f"/jobs/{job['id']}")) for job in listed}
 
@@ -328,7 +332,7 @@ class Pipeline(_Work):
         file: StrPath | None = None,
         send: Sendable | Sequence[Sendable] | None = None,
     ) -> "Pipeline":
-        """Runs again what did not succeed, or `all` jobs, as a new pipeline. The options are those of `pipeline retry`."""
+        """Reruns the unsuccessful jobs, or `all` jobs, as a new pipeline. The options are those of `pipeline retry`."""
         for name, value in (("from_jobs", from_jobs), ("file", file), ("send", send)):
             if value:
                 self._check_retry_option(name)
@@ -341,7 +345,7 @@ class Pipeline(_Work):
     def plan_retry(
         self, *, all: bool = False, force: bool = False, from_jobs: str | Sequence[str] | None = None, file: StrPath | None = None
     ) -> Json:
-        """What `retry` would do: its `jobs`, `kept_jobs`, `kept_tasks` and `warnings`. Starts nothing."""
+        """Returns what `retry` would do, without starting anything: `jobs`, `kept_jobs`, `kept_tasks` and `warnings`."""
         self._check_retry_option("plan_retry")
         path = self._retry_path(all=all, force=force, resume="newest")
         return Retry(self._connection).json("POST", path, json=_repair(from_jobs, file) | {"dry_run": True})
@@ -368,13 +372,14 @@ class Pipeline(_Work):
 
 
 class Deadline:
-    """The end of a wait, if the caller has set one."""
+    """The time at which a wait raises `TimeoutError`. With a timeout of None, the deadline never passes."""
 
     def __init__(self, timeout: float | None, awaited: object = None) -> None:
         self._end = math.inf if timeout is None else time.monotonic() + timeout
         self._awaited = awaited
 
     def limit(self, seconds: float) -> float:
+        """Returns `seconds`, or the time until the deadline if that is shorter."""
         return max(0.0, min(seconds, self._end - time.monotonic()))
 
     def check(self) -> None:
@@ -382,7 +387,7 @@ class Deadline:
             raise TimeoutError(f"{self._awaited} has not ended in time")
 
     def request(self, connection: Connection, method: str, path: str, body: Json | None = None, takes: float = 0.0) -> Json:
-        """A read that outlasts an outage of the cluster."""
+        """Sends a read request, and retries it through an outage of the cluster until the deadline."""
         try:
             return Retry(connection, self.limit(connection.outage)).json(method, path, json=body, takes=takes)
         except Unavailable:
@@ -391,8 +396,9 @@ class Deadline:
 
 
 def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline, at_most: float = MAX_WAIT) -> None:
-    """Updates the jobs as soon as one of them has advanced, or returns after `at_most` seconds."""
+    """Long-polls the jobs, and updates them as soon as one has changed. Returns after `at_most` seconds if none has."""
     min(jobs, key=lambda job: job._next_explanation)._explain_if_stuck()
+
     wait = deadline.limit(at_most)
     files = [job._expected_file(MAX_RANGES // len(jobs)) if connection.carries_files else {} for job in jobs]
     request = {"jobs": [job._awaited() | file for job, file in zip(jobs, files, strict=True)], "timeout_ms": math.ceil(wait * 1000)}
@@ -401,6 +407,7 @@ def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline
     except InvalidRequest as error:
         if not (any(files) and str(error.field).endswith(".file")):
             raise
+        # A node of release 0.4.0 has rejected the request for files, so poll without it.
         connection.carries_files = False
         return wait_for_any(connection, jobs, deadline, at_most)
     if not advances:
@@ -412,7 +419,7 @@ def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline
 
 
 def release(connection: Connection, job: Job) -> None:
-    """Removes a job with its logs and files, as soon as it has ended. If that fails, retention removes it."""
+    """Deletes a job with its logs and files once it has ended. Errors are ignored, because retention deletes the job later."""
     with suppress(HodeiError, TimeoutError):
         Job(connection, job._info).wait(MAX_WAIT)
         retry = Retry(connection, CANCEL_TIMEOUT, writes=True)
@@ -429,7 +436,7 @@ def _resume_option(resume: Resume) -> Json:
 
 
 def _repair(from_jobs: str | Sequence[str] | None, file: StrPath | None) -> Json:
-    """The body of a pipeline's retry."""
+    """Returns the request body for the retry of a pipeline."""
     body: Json = {}
     if from_jobs:
         body["from"] = _options.as_list(from_jobs)
@@ -448,6 +455,7 @@ def read_pipeline_file(file: StrPath) -> str:
 
 
 def warned(info: Json) -> Json:
+    """Logs the warnings in the response to a submission, and returns the response."""
     for warning in info.get("warnings", []):
         log.warning("hodei: %s", warning)
     return info
@@ -456,7 +464,7 @@ def warned(info: Json) -> Json:
 def submit(
     connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str = "", patience: float = 0.0
 ) -> Json:
-    """Creates a job or a pipeline. Unless `keep`, Ctrl-C cancels it."""
+    """Submits a job or a pipeline with its files, and returns its description. Unless `keep` is set, Ctrl-C cancels the new work."""
     patience = patience or connection.timeout
     request: Json = {"headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
     retry, reuploads = Retry(connection, patience, writes=True), 0
@@ -474,7 +482,8 @@ def submit(
                     continue
                 if isinstance(error, NotAllowed):
                     raise
-                # An upload is removed with the last job that has used it.
+
+                # The cluster deletes an upload with the last job that used it. The error then names the upload's digest.
                 removed = [bundle for bundle in uploads if bundle.digest in str(error)]
                 if files and error.field == "files":
                     connection.carries_files = False
@@ -484,7 +493,7 @@ def submit(
                     bundle.upload(connection, patience, again=True)
     except KeyboardInterrupt:
         if retry.may_be_done and not keep:
-            # Repeating the request tells the id.
+            # The work may exist already. Repeating the idempotent request returns the id to cancel.
             with suppress(HodeiError):
                 info = Retry(connection, CANCEL_TIMEOUT, writes=True).json("POST", path, **request)
                 try_to_cancel(connection, "job" if path.startswith("/jobs") else "pipeline", info["id"])
@@ -492,7 +501,7 @@ def submit(
 
 
 def _drop_refused_team(fields: Json, error: ApiError) -> bool:
-    """Removes the inherited team that the error is about, if any."""
+    """If the error rejects an inherited team, removes that team from `fields`. Returns whether it removed one."""
     for name in ("team", "charged_team"):
         team = fields.get(name)
         is_about_it = error.field in (name, f"spec.{name}") or f"not a member of team {team}" in str(error)
@@ -503,16 +512,18 @@ def _drop_refused_team(fields: Json, error: ApiError) -> bool:
 
 
 def find(connection: Connection, noun: str, name: str) -> Json:
-    """The job or the pipeline with this id, or the one that the cluster takes this name for."""
+    """Returns the description of the job or pipeline with this id or name. `noun` is "job" or "pipeline"."""
     if _options.is_id(name):
         return connection.get(f"/{noun}s/{name}")
+
     try:
         found = connection.get(f"/{noun}s", **{noun: name})["items"]
     except InvalidRequest:
-        # A node of release 0.4.0 refuses the parameter.
+        # Release 0.4.0 cannot resolve names, so list the candidates, with the caller's own first.
         found = list(connection.pages("/jobs", name=name) if noun == "job" else connection.pages("/pipelines"))
         found.sort(key=lambda info: info.get("submitted_by", info.get("created_by")) != connection.caller)
-    # The cluster also takes a text for the end of an id.
+
+    # The cluster also matches the end of an id, but only an exact name counts here.
     for info in found:
         if info["name"] == name and not info.get("redacted"):
             return dict(info)
@@ -520,9 +531,11 @@ def find(connection: Connection, noun: str, name: str) -> Json:
 
 
 def search(connection: Connection, name: str | None, since: datetime | timedelta | str | None, *, hide_repeats: bool) -> Iterator[Job]:
+    """Lists jobs as `Cluster.jobs` describes."""
     query = {"name_pattern": name} if name else {}
     if hide_repeats:
         query["hide_repeats"] = "true"
+
     if isinstance(since, str):
         since = _parse_since(since)
     if since is not None:
@@ -543,6 +556,7 @@ def _parse_since(text: str) -> datetime | timedelta:
 
 
 def try_to_cancel(connection: Connection, noun: str, id: str, patience: float = CANCEL_TIMEOUT) -> None:
+    """Cancels a job or a pipeline. If that fails, logs the command with which the user can do it."""
     try:
         Retry(connection, patience, writes=True).json("POST", f"/{noun}s/{quote(id)}/cancel")
     except (Conflict, NotFound):
@@ -552,7 +566,7 @@ def try_to_cancel(connection: Connection, noun: str, id: str, patience: float = 
 
 
 def reason_text(reason: Json | None) -> str:
-    """Why a job ended, in the node's words."""
+    """Returns the node's explanation of why a job ended."""
     if not reason:
         return "unknown reason"
     if text := reason.get("text"):

@@ -1,4 +1,4 @@
-"""The output of a job, as server-sent events."""
+"""Reads the output of a job from the API's server-sent events, and joins it into lines."""
 
 import json
 from collections.abc import Callable, Iterable, Iterator
@@ -10,7 +10,7 @@ from .._errors import Unavailable
 from ._connection import Retry, cut_short, log
 from ._http import Response
 
-# A longer line is shown before its end.
+# An unfinished line is shown once it exceeds this length.
 MAX_HELD_CHARACTERS = 64 << 10
 
 
@@ -23,27 +23,30 @@ class Part(NamedTuple):
 
 
 class Event(NamedTuple):
-    # A later request can continue after it.
+    # A later request can resume after this event by passing its id as `Last-Event-ID`.
     id: str
     parts: list[Part]
 
 
 def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callable[[], None] = lambda: None) -> Iterator[Event]:
-    """Those after the id `last`. `on_idle` is called now and then until there is output."""
+    """Yields a job's log events after the event id `last`. Calls `on_idle` at each keep-alive until the first output arrives."""
     params = {"follow": follow, "batch": True, "timestamps": False}
     while True:
         with retry:
             response = retry.send("GET", f"/jobs/{quote(job)}/logs/stream", params=params, headers={"Last-Event-ID": last} if last else {})
             if response.status == HTTPStatus.NO_CONTENT:
                 return
+
             for event in _fields(response):
                 name, last = event.get("event", ""), event.get("id", last)
                 if name == "done":
                     if missing := json.loads(event["data"]).get("missing_nodes"):
                         raise Unavailable(f"the rest of the output is on nodes that do not answer: {', '.join(missing)}")
                     return
+
                 if "id" in event or not event:
                     retry.note_progress()
+
                 if name == "gap":
                     log.warning("hodei: %s lines of output were lost", json.loads(event["data"])["lost"] or "some")
                     yield Event(last, [])
@@ -51,11 +54,13 @@ def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callab
                     yield Event(last, [Part(it["stream"], it["line"], it.get("partial", False)) for it in json.loads(event["data"])])
                 elif not event and not last:
                     on_idle()
+
+            # The stream has ended without a `done` event.
             raise cut_short()
 
 
 def _fields(response: Response) -> Iterator[dict[str, str]]:
-    """Of each event. A keep-alive has none."""
+    """Yields the fields of each server-sent event. A keep-alive yields an empty dict."""
     rest = b""
     for block in response.blocks():
         *whole, rest = (rest + block).split(b"\n\n")
@@ -65,7 +70,7 @@ def _fields(response: Response) -> Iterator[dict[str, str]]:
 
 
 def warn_of_restarts(output: Iterable[Event], job: str) -> Iterator[Event]:
-    """Passes the events on, with a warning before the output of each further attempt."""
+    """Yields the events unchanged, and logs a warning whenever the output of a new attempt begins."""
     current = ""
     for event in output:
         attempt = event.id.partition(".")[0]
@@ -76,15 +81,15 @@ def warn_of_restarts(output: Iterable[Event], job: str) -> Iterator[Event]:
 
 
 class LineBuffer:
-    """Joins the parts of a job's lines. A line ends with its attempt at the latest."""
+    """Joins the parts of a job's output into lines. The start of a new attempt ends all unfinished lines."""
 
     def __init__(self) -> None:
         self._attempt = ""
-        # For each stream with an open line, the parts that are not taken yet.
+        # The buffered parts of each stream's unfinished line.
         self._held: dict[str, list[str]] = {}
 
     def add(self, event: Event) -> list[Part]:
-        """Returns the lines that the event ends."""
+        """Buffers an event, and returns the lines that it completes."""
         attempt = event.id.partition(".")[0]
         ended = [] if attempt == self._attempt else self.finish()
         self._attempt = attempt
@@ -96,7 +101,7 @@ class LineBuffer:
         return ended
 
     def take_urgent(self) -> list[Part]:
-        """The open lines that a viewer cannot wait for: long ones, and those that redraw themselves, such as a progress bar."""
+        """Takes the unfinished lines that should be shown now: very long ones, and those that redraw themselves, like a progress bar."""
         urgent = []
         for stream, held in self._held.items():
             text = "".join(held)
@@ -106,7 +111,7 @@ class LineBuffer:
         return urgent
 
     def finish(self) -> list[Part]:
-        """Ends the open lines."""
+        """Returns the unfinished lines as complete ones, and empties the buffer."""
         return [self._end_line(stream) for stream in list(self._held)]
 
     def _end_line(self, stream: str) -> Part:

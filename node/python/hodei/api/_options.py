@@ -1,4 +1,4 @@
-"""The keyword arguments that describe a job, and the job file that they amount to."""
+"""The keyword arguments that describe a job, and their translation into a job file."""
 
 import copy
 import os
@@ -53,9 +53,11 @@ class CallOptions(JobOptions, total=False):
 
 
 def check(options: Mapping[str, Any], known: type) -> None:
+    """Raises `TypeError` for an option that the TypedDict `known` lacks, and for common mistakes in an option's type."""
     names: frozenset[str] = known.__optional_keys__  # type: ignore[attr-defined]
     if unknown := options.keys() - names:
         raise TypeError(f"unknown option {min(unknown)!r}; there are {', '.join(sorted(names))}")
+
     if not isinstance(options.get("memory") or "", str):
         raise TypeError("memory: expected a size with a unit, such as '4GiB'")
     if not isinstance(options.get("secrets") or {}, Mapping):
@@ -74,7 +76,7 @@ def positive(name: str, value: int | None) -> int | None:
 
 
 def notify_on(notify: Notify) -> str | None:
-    """The value of `notify` in a request."""
+    """Translates the option `notify` into its value in a request."""
     if notify is None or isinstance(notify, bool):
         return "always" if notify else None
     if notify not in ("always", "failure"):
@@ -91,21 +93,24 @@ def as_list(value: Any) -> list[Any]:
 
 
 class Inherited(str):
-    """A team of the job in which this program runs. It is dropped if the cluster refuses it: the job may submit as another user."""
+    """A team inherited from the job that runs this program.
+
+    If the cluster rejects such a team, the submission is retried without it, because the job may submit as another user.
+    """
 
 
 def charged_team() -> str:
-    """The team to charge for new work that gets no team."""
+    """Returns the team to charge for new work that has no team of its own."""
     return Inherited(os.environ.get("HODEI_CHARGED_TEAM", ""))
 
 
 def team_of(given: str | None) -> str:
-    """The team of new work. An empty text is none, whatever `HODEI_TEAM` says."""
+    """Returns the team for new work. An empty string means no team, and overrides `HODEI_TEAM`."""
     return os.environ.get("HODEI_TEAM", Inherited(os.environ.get("HODEI_JOB_TEAM", ""))) if given is None else given
 
 
 def duration(value: float | timedelta | str | None) -> str | None:
-    """A duration as job files write it. A number means seconds."""
+    """Formats a duration for a job file. A number means seconds."""
     if value is None or isinstance(value, str):
         return value
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
@@ -113,14 +118,14 @@ def duration(value: float | timedelta | str | None) -> str | None:
 
 
 def parse_seconds(text: str) -> float | None:
-    """The seconds of a duration such as `1h 30m`, or None if the text is no duration."""
+    """Converts a duration such as `1h 30m` to seconds. Returns None if the string is not a duration."""
     if not re.fullmatch(r"(\d+(\.\d+)?(ms|[smhd]) ?)+", text):
         return None
     return sum(float(number) * SECONDS[unit] for number, unit in re.findall(r"([\d.]+)([a-z]+)", text))
 
 
 def job_file(options: JobOptions, base: Json | None = None) -> Json:
-    """`base` with these options."""
+    """Returns the job file for these options. For a retry, the options are applied on top of the earlier job file `base`."""
     pool = options.get("pool")
     secrets = options.get("secrets") or {}
     fields = {
@@ -134,11 +139,15 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
         spec["team"] = team
     if not base and (charged := charged_team()):
         spec.setdefault("charged_team", charged)
-    # The package shows ids with a prefix, and job files have none.
+
+    # This package shows job ids with the prefix `job_`, but job files take them without it.
     spec["depends_on"] = [job.removeprefix("job_") if is_id(job) else job for job in as_list(spec.get("depends_on"))]
     extend(spec, "limits", as_list(options.get("limits")))
+
+    # A secret in the options replaces an earlier one for the same variable.
     spec["secrets"] = [other for other in spec.get("secrets", []) if other.get("env") not in secrets]
     extend(spec, "secrets", [{"name": name, "env": variable} for variable, name in secrets.items()])
+
     if pool:
         spec.pop("pool", None)
         others = [other for other in spec.get("constraints", []) if other["attribute"] != "label.hodei.pool"]
@@ -147,7 +156,7 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
 
 
 def without(spec: Json, options: list[str]) -> Json:
-    """A job file without what these options have set, except for its name and labels."""
+    """Returns a job file without the fields that these options set. The name and the labels always stay."""
     fields = {RESOURCES.get(name, name) for name in options} - {"name", "labels"}
     resources = {field: value for field, value in spec["resources"].items() if field not in fields}
     return {**{field: value for field, value in spec.items() if field not in fields}, "resources": resources}
@@ -159,11 +168,12 @@ def extend(spec: Json, field: str, more: list[Any]) -> None:
 
 
 def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Json:
-    """Tables are merged, other values replaced. None changes nothing."""
+    """Returns `base` with `changes` applied. Mappings are merged recursively, other values are replaced, and None is ignored."""
     result = dict(base)
     for key, value in changes.items():
         if isinstance(value, Mapping):
             result[key] = merged(result.get(key) or {}, value)
         elif value is not None:
+            # `item` converts a NumPy scalar, which JSON cannot encode.
             result[key] = value.item() if hasattr(value, "item") else copy.deepcopy(value)
     return result

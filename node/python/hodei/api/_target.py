@@ -26,17 +26,19 @@ DEFAULT_PORT = 50051
 class Proxy:
     host: str
     port: int
-    # Its credentials, if any.
+    # The `Proxy-Authorization` header, if the proxy's URL has credentials.
     headers: dict[str, str] = field(repr=False)
 
 
 @dataclass(frozen=True)
 class Target:
-    # URLs, or addresses of nodes.
+    """Where a cluster is, and how to authenticate to it."""
+
+    # Each server is a URL of the HTTP API or the address of a node.
     servers: list[str]
     tls: ssl.SSLContext
     key: str | None = field(repr=False)
-    # Whether it trusts the cluster's CA, and so can use nodes that it learns of.
+    # Whether the client trusts the cluster's CA, and so can fail over to the nodes that it discovers.
     reaches_nodes: bool
     proxy: Proxy | None
 
@@ -48,28 +50,33 @@ def is_url(server: str) -> bool:
 def resolve(
     url: str | Sequence[str] | None, key: str | None, ca: StrPath | None, identity: StrPath | None, proxy: str | None = None
 ) -> Target:
+    """Completes the arguments of `connect` from the environment, and then from the command line's configuration."""
     given = os.environ.get("HODEI_SERVER", "") if url is None else url
     servers = [server for server in (given.split(",") if isinstance(given, str) else given) if server.strip()]
+
     if key is not None:
         key = key.strip()
         if not (key and key.isascii() and key.isprintable()):
             raise ConfigError("key: expected an API key, as `hodei-node key create` prints it")
     identity = identity or (None if key else os.environ.get("HODEI_IDENTITY"))
+
     if not servers or not (key or identity):
         default = _read_toml("client.toml")
         if not servers:
             servers = default.get("servers", [])
-            # The command line keeps the other nodes of the default cluster there.
+            # The command line caches the discovered nodes of the default cluster in servers.toml.
             known = {} if identity else _read_toml("servers.toml")
             if known.get("of") == [_normalized(server) for server in servers]:
                 servers = [*servers, *known.get("servers", [])]
             if key and not ca and "identity" in default:
                 ca = Path(default["identity"], "ca.pem")
         identity = identity or (None if key else default.get("identity"))
+
     if not servers:
         raise ConfigError("no cluster: pass its address, set HODEI_SERVER, or run `hodei-node enroll`; `hodei.local()` starts one")
     if not (key or identity):
         raise ConfigError("no credentials: pass `key` or `identity`, set HODEI_IDENTITY, or run `hodei-node enroll`")
+
     servers = list(dict.fromkeys(map(_normalized, servers)))
     if not (ca or identity or all(map(is_url, servers))):
         raise ConfigError("ca: expected the cluster's ca.pem, to verify its nodes")
@@ -77,10 +84,11 @@ def resolve(
 
 
 def _proxy(url: str) -> Proxy:
-    """No error repeats the URL, which may have a password."""
+    """Parses the URL of a proxy. Errors do not quote the URL, because it may contain a password."""
     error = ConfigError("proxy: expected http://HOST:PORT or http://USER:PASSWORD@HOST:PORT")
     if not isinstance(url, str):
         raise error
+
     try:
         parts = urlsplit(url if is_url(url) else f"http://{url}")
         port = parts.port or 80
@@ -88,6 +96,7 @@ def _proxy(url: str) -> Proxy:
         raise error from None
     if parts.scheme != "http" or not parts.hostname:
         raise error
+
     credentials = base64.b64encode(unquote(f"{parts.username}:{parts.password or ''}").encode()).decode()
     return Proxy(parts.hostname, port, {"Proxy-Authorization": f"Basic {credentials}"} if parts.username else {})
 
@@ -98,6 +107,7 @@ def _normalized(server: str) -> str:
         if not server.lower().startswith(("http://", "https://")):
             raise ConfigError(f"url: expected HOST:PORT or https://HOST:PORT, not {server!r}")
         return server.partition("#")[0].rstrip("/").removesuffix("/api/v1")
+
     host, colon, port = server.rpartition(":")
     if not colon or server.endswith("]"):
         return f"{server}:{DEFAULT_PORT}"
@@ -122,6 +132,7 @@ def _tls(ca: StrPath | None, identity: StrPath | None) -> ssl.SSLContext:
     trusted = Path(ca).expanduser() if ca else directory and directory / "ca.pem"
     if not trusted:
         return ssl.create_default_context()
+
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # The cluster's CA may be an intermediate, whose root is not trusted.
     tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -129,6 +140,7 @@ def _tls(ca: StrPath | None, identity: StrPath | None) -> ssl.SSLContext:
         tls.load_verify_locations(trusted)
     except OSError as error:
         raise ConfigError(f"cannot read {trusted}: {error}") from None
+
     if directory:
         try:
             tls.load_cert_chain(directory / "cert.pem", directory / "key.pem")

@@ -1,1 +1,1 @@
-"""Calls of functions as arrays: `map` with its results, the executor, and the joblib back end."""
+"""Runs function calls as job arrays: `map` with its results, the executor, and the joblib back end."""

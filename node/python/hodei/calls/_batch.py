@@ -1,4 +1,8 @@
-"""Calls as an array. Each task gets one chunk of the items, and returns a file with their outcomes (`_runner`)."""
+"""Tracks an array of calls, and reads its outcomes.
+
+Each task gets one chunk of the items, and writes their outcomes to a result file, whose format `_runner` defines. `Batch` knows which tasks
+have ended. `Chunk` reads the result file of one task.
+"""
 
 import functools
 import io
@@ -23,11 +27,11 @@ from ..send import _environment, _pickling
 from ..send._sent import Sent
 from ..worker import _runner, _venvs
 
-# A bundle holds 200,000 files.
+# Each task has a file in the array's bundle, and a bundle holds at most 200,000 files.
 MAX_TASKS = 190_000
-# Of a job file and its array.
+# The fields of a job file and of its `array` that this package sets, and that `spec=` must not contain.
 OWN_FIELDS = {"command", "run", "bundles", "outputs", "idempotency_key", "warm", "ids", "count", "entries"}
-# Calls also run without these fields, which a node of release 0.4.0 refuses.
+# Optional fields that are dropped if the cluster rejects them, as release 0.4.0 does.
 HINTS = ("warm", "setup_timeout")
 NO_PYTHON = "the worker has no {} in its PATH: install it, or pass python= or image="
 NO_PYTHON_EXIT_CODE = 127
@@ -38,10 +42,11 @@ done
 echo "no Python in $PATH" >&2
 [ -z "$HODEI_DECLINE" ] || echo "{3}" > "$HODEI_DECLINE"
 exit {2}"""
-# A frame of a traceback that is in a notebook's cell, and has no source line.
+# Matches a traceback frame in a notebook cell that lacks its source line.
 CELL_FRAME = re.compile(r'(?m)^  File "(.*/ipykernel_\d+/\d+\.py|<ipython-input-.*>)", line (\d+), in .*\n(?!    )')
-# The records that also stand for all items after them, and the errors of all that are a text.
+# These records apply to their own item and to all later items of the task.
 FINAL_RECORDS = (_runner.CANNOT_LOAD, _runner.INITIALIZER_FAILED)
+# The exception class for each kind of record that contains an error message.
 ERRORS = {
     _runner.CRASHED: TaskFailed,
     _runner.CANNOT_LOAD: WorkerError,
@@ -49,7 +54,7 @@ ERRORS = {
     _runner.INITIALIZER_FAILED: InitializerFailed,
 }
 
-# If no task has started after so many seconds, the caller is told why, even if the cluster is only busy.
+# If no task has started after this many seconds, a warning says why, even if the cluster is only busy.
 START_WARNING_DELAY = 15.0
 NESTED_ADVICE = "this job keeps its own slot while it waits, so run fewer such jobs than there are slots, for example with max_parallel="
 
@@ -63,10 +68,11 @@ class Outcome(NamedTuple):
 
 
 def call_spec(options: CallOptions, base: Json | None = None) -> Json:
-    """The job file of the tasks, but for their number and their files."""
+    """Returns the job file for an array of calls, without the number of tasks and the bundles."""
     given = options.get("spec") or {}
     if taken := (given.keys() & OWN_FIELDS) | (given.get("array", {}).keys() & OWN_FIELDS):
         raise ValueError(f"spec: calls of functions set {min(taken)!r} themselves")
+
     spec = _options.job_file(options, base)
     arguments = [_runner.RUNNER, _runner.python_version()]
     if python := options.get("python"):
@@ -78,7 +84,7 @@ def call_spec(options: CallOptions, base: Json | None = None) -> Json:
 
 
 def submit(connection: Connection, spec: Json, tasks: int, bundles: Sequence[Bundle], **options: Any) -> Json:
-    """Starts an array. Removes from `spec` the hints that the cluster does not know."""
+    """Submits an array. If the cluster does not know one of the `HINTS`, deletes it from `spec` and submits again."""
     while True:
         body = {"spec": {**spec, "array": {**spec.get("array", {}), "ids": f"0-{tasks - 1}"}}}
         try:
@@ -91,29 +97,34 @@ def submit(connection: Connection, spec: Json, tasks: int, bundles: Sequence[Bun
 
 
 def is_pins(input: object) -> bool:
-    """Whether an input of a job is the output of a resolver (`_pins`)."""
+    """Returns whether a job's input is the file of pinned versions from a resolver job (see `_pins`)."""
     return isinstance(input, dict) and input.get("to") == _venvs.PINS_INPUT
 
 
 def is_initializer_error(error: BaseException | None) -> TypeGuard[WorkerError]:
-    """Whether the initializer has failed or crashed. An error with a cause was raised by a call, for example by a map of its own."""
+    """Returns whether the error means that the initializer failed or crashed.
+
+    An error with a `__cause__` does not count: the user's function raised it, for example from a nested map.
+    """
     if not isinstance(error, WorkerError) or error.__cause__:
         return False
     return isinstance(error, InitializerFailed) or str(error).startswith(_runner.INITIALIZER_CRASHED)
 
 
 class Batch(Job):
-    """An array of calls, and which of its tasks have ended."""
+    """An array of calls, with the state of each of its tasks."""
 
     def __init__(self, connection: Connection, info: Json, *, cancel_on_interrupt: bool = False, sent: Sent | None = None) -> None:
         super().__init__(connection, info, cancel_on_interrupt=cancel_on_interrupt)
         self._sent = sent
         self.states = bytearray(info["array"]["tasks"])
-        # Whether `states` is final. Tasks that are open then never started.
+        # Whether `states` is final. A task that is still `OPEN` then has never started.
         self.is_over = False
         self.is_removed = False
         self.warns_of_late_start = True
         self._ended_tasks = 0
+
+        # The job that pins the versions of the requirements, if the array depends on one.
         resolvers = ("job_" + it["job"].removeprefix("job_") for it in info["spec"].get("inputs") or [] if is_pins(it))
         self._resolver = next((Job(connection, {"id": id, "name": "requirements", "status": "PENDING"}) for id in resolvers), None)
 
@@ -144,12 +155,13 @@ class Batch(Job):
         self.warns_of_late_start = False
         if counts["running"] or counts["succeeded"] or counts["failed"]:
             return None
+
         text = f"no call has started ({why.get('blocker_text') or why['blocker']})"
         return f"{text}; {NESTED_ADVICE}" if "HODEI_JOB_ID" in os.environ else text
 
     @functools.cached_property
     def _resolver_error(self) -> TaskFailed | WorkerError | None:
-        """Why the resolver has failed, if it has."""
+        """The error of the resolver job, or None if that job has not failed."""
         with suppress(NotFound):
             if self._resolver and self._resolver.status in ("FAILED", "TIMEOUT"):
                 resolver = Batch(self._connection, self._resolver.info)
@@ -162,14 +174,14 @@ class Batch(Job):
         return self.is_over or self.states[task] != OPEN
 
     def has_failed(self, task: int) -> bool:
-        """Whether a task has ended for a fault of its own. One that was cancelled or removed has not."""
+        """Returns whether a task has failed or timed out, as opposed to being cancelled or deleted."""
         with suppress(NotFound):
             if self.states[task] == UNSUCCESSFUL:
                 return self._connection.get(f"/jobs/{quote(self.task_id(task))}")["status"] in ("FAILED", "TIMEOUT")
         return False
 
     def decline_error(self, task: int) -> WorkerError | None:
-        """The error of a task that all workers have declined."""
+        """Returns the error of a task that all workers have declined, or None for any other task."""
         return _all_declines(self._connection.get(f"/jobs/{quote(self.task_id(task))}"))
 
     def read_input(self, path: str) -> bytes:
@@ -178,7 +190,7 @@ class Batch(Job):
         return content.getvalue()
 
     def advice(self, missing: list[str]) -> str | None:
-        """How to send one of the files that a call has not found."""
+        """Returns advice on how to send one of the files that a call did not find."""
         return next(filter(None, map((self._sent or Sent([])).advice, missing)), None) if missing else None
 
     def task_id(self, task: int) -> str:
@@ -192,19 +204,21 @@ class Batch(Job):
             self.states[:] = bytes(len(self.states))
             self.is_over = self.is_removed = True
             return
+
         counts, all_tasks = advance["job"]["array"], [[0, len(self.states) - 1]]
-        # The archive does not say which tasks have failed.
+        # An archived array has no ranges of tasks. Unless all succeeded, treat each task as unsuccessful.
         ranges = advance["tasks"] or {"succeeded" if counts["succeeded"] == counts["tasks"] else "unsuccessful": all_tasks}
         for name, state in (("succeeded", SUCCEEDED), ("unsuccessful", UNSUCCESSFUL)):
             for first, last in ranges.get(name, []):
                 self.states[first : last + 1] = bytes([state]) * (last + 1 - first)
+
         self._ended_tasks = counts["succeeded"] + counts["failed"] + counts["cancelled"]
         self._info = advance["job"]
         self.is_over = self._has_ended
 
     @functools.cached_property
     def _stop_cause(self) -> WorkerError | None:
-        """The failure that has cancelled the other tasks: all workers have declined a task, or the initializer fails (`_breaker`)."""
+        """The failure that cancelled the other tasks, if any: all workers declined a task, or `_breaker` stopped the array."""
         with suppress(NotFound):
             failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
             for task in (task for task in failed if _declined(task["reason"])):
@@ -214,13 +228,14 @@ class Batch(Job):
         return None
 
     def explain_task(self, task: int) -> TaskFailed | WorkerError:
-        """Why an item of a task that has ended has no outcome."""
+        """Returns the error for the items of an ended task that have no outcome in its result file."""
         if self.is_removed:
             return TaskFailed(f"{self} does not exist any more")
         if self.states[task] != SUCCEEDED and (error := self._resolver_error):
             return error
         if self.states[task] == OPEN:
             return self._stop_cause or TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
+
         try:
             info = self._connection.get(f"/jobs/{quote(self.task_id(task))}")
         except NotFound:
@@ -238,7 +253,7 @@ class Batch(Job):
 
 
 def _all_declines(task: Json) -> WorkerError | None:
-    """Workers may decline for different reasons, and the last one need not be the one that matters."""
+    """Returns one error with the reasons of all workers that declined a task. The last reason need not be the important one."""
     if not _declined(task["reason"]):
         return None
     errors = (_declined(it.get("reason")) for it in [*task["attempts"], task])
@@ -248,7 +263,10 @@ def _all_declines(task: Json) -> WorkerError | None:
 
 
 def _declined(reason: Json | None) -> WorkerError | None:
-    """The runner's own words, if no worker was fit. A cluster that is not finalized does not name the cause."""
+    """Returns the runner's message as an error if the worker declined the task.
+
+    Before its upgrade is finalized, a cluster does not report `cause`, so the start of the message is checked too.
+    """
     if not reason or reason["kind"] != "could_not_start":
         return None
     message = (reason.get("message") or "").strip()
@@ -256,11 +274,12 @@ def _declined(reason: Json | None) -> WorkerError | None:
 
 
 class Chunk:
-    """The outcomes of a task that has ended. They are downloaded at once, and unpickled one by one."""
+    """The outcomes of an ended task. The constructor downloads the result file, and `outcome` unpickles one item at a time."""
 
     def __init__(self, connection: Connection, batch: Batch, task: int) -> None:
         self._batch, self._task = batch, task
         self._lock = threading.Lock()
+
         brought = batch._take(task)
         self._file: IO[bytes] = _files.spool(self) if brought is None else io.BytesIO(brought)
         if brought is None and batch.states[task] != OPEN:
@@ -269,9 +288,11 @@ class Chunk:
             except (NotFound, Conflict):
                 self._file.truncate(0)
         self.size = self._file.seek(0, io.SEEK_END)
+
+        # The kind, offset and size of each item's record.
         self._records: list[tuple[int, int, int]] = []
         self._is_finished = False
-        # How long the calls of an executor have taken, if one process has made them all.
+        # The seconds that an executor's calls took. None unless a single process ran them all.
         self.seconds: float | None = None
         for kind, start, size in list(_runner.records(self._file)):
             if kind == _runner.FINISHED:
@@ -288,26 +309,31 @@ class Chunk:
 
     @property
     def initializer_error(self) -> WorkerError | None:
-        """The error of all its items, if the initializer has failed before the first call."""
+        """The error that all items of the task share if the initializer failed before the first call."""
         if any(kind not in FINAL_RECORDS for kind, _, _ in self._records):
             return None
         error = self.outcome(0).error if self._records else self._batch.decline_error(self._task)
         return error if is_initializer_error(error) else None
 
     def failed(self, count: int) -> Iterator[int]:
-        """Which of its `count` items have no value."""
+        """Yields the positions of the items that returned no value. `count` is the number of the task's items."""
         return (at for at in range(count) if at >= len(self._records) or self._records[at][0] != _runner.RETURNED)
 
     def count_answered(self, count: int) -> int:
-        """Of the `count` calls of an executor's task, so many have their outcome. The others are victims of a neighbour."""
+        """Returns how many of the `count` calls in an executor's task have a final outcome.
+
+        The remaining calls were cut off by a slow or crashing call of the same task, and must run again.
+        """
         recorded = len(self._records)
         if count == 1 or recorded >= count or (recorded and self._records[-1][0] == _runner.INITIALIZER_FAILED):
             return count
         return recorded if self._is_finished or self._batch.has_failed(self._task) else count
 
     def outcome(self, at: int) -> Outcome:
+        """Returns the value or the error of the item at position `at`."""
         if at >= len(self._records) and not (self._records and self._records[-1][0] in FINAL_RECORDS):
             return Outcome(error=type(self._missing)(*self._missing.args))
+
         kind, start, size = self._records[min(at, len(self._records) - 1)]
         with self._lock:
             self._file.seek(start)
@@ -319,6 +345,7 @@ class Chunk:
                     error.__cause__ = cause
                     return Outcome(error=error)
             content = self._file.read(size)
+
         if kind == _runner.RAISED:
             summary, text, exception = _pickling.load(content)
             traceback, *missing = text.split(_runner.MISSING_FILE)
@@ -335,7 +362,7 @@ class Chunk:
 
 
 def _with_cell_sources(traceback: str) -> str:
-    """Only this process has the source of a notebook's cells. IPython names each by its hash."""
+    """Adds the source lines of notebook cells to a worker's traceback. Only the client has those sources."""
 
     def with_source(frame: re.Match[str]) -> str:
         source = linecache.getline(frame[1], int(frame[2])).strip()
@@ -345,12 +372,14 @@ def _with_cell_sources(traceback: str) -> str:
 
 
 def _raised(summary: str, traceback: str, exception: bytes | None, advice: str | None) -> BaseException:
+    """Rebuilds the exception that a call raised, with the worker's traceback as its cause."""
     error: object = None
     with suppress(Exception):
         error = _pickling.load(exception or b"")
-    # SystemExit would end this process, and StopIteration a loop over results.
+    # Some exceptions must be wrapped: SystemExit would exit this process, and StopIteration would end a loop over the results.
     if not isinstance(error, Exception) or isinstance(error, StopIteration):
         error = RemoteError(summary)
+
     if advice:
         _add_advice(error, advice)
         traceback += advice
@@ -359,7 +388,7 @@ def _raised(summary: str, traceback: str, exception: bytes | None, advice: str |
 
 
 def _add_advice(error: Exception, advice: str) -> None:
-    """The error keeps its type, so that the caller's handlers work."""
+    """Appends advice to an error in place. The error keeps its type, so that the caller's `except` clauses still match."""
     if isinstance(error, OSError) and error.strerror:
         error.strerror += f" ({advice})"
     elif isinstance(error, OSError) and len(error.args) == 1:

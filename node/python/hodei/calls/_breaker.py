@@ -22,11 +22,11 @@ from ._batch import OPEN, SUCCEEDED, UNSUCCESSFUL, Batch, Chunk
 
 
 def watch(batch: Batch) -> None:
-    """Starts the thread. Another user's array is left alone."""
+    """Starts a thread that watches the array, unless the array has ended, has a single task, or belongs to another user."""
     if batch.is_over or len(batch.states) == 1 or batch._info["submitted_by"] != batch._connection.caller:
         return
 
-    # No thread starts while the interpreter exits.
+    # Python refuses to start a thread while the interpreter exits.
     with suppress(RuntimeError):
         threading.Thread(target=_Breaker(batch).run, name="hodei-breaker", daemon=True).start()
 
@@ -34,7 +34,7 @@ def watch(batch: Batch) -> None:
 class _Breaker:
     def __init__(self, batch: Batch) -> None:
         self._connection = batch._connection
-        # A copy, because the caller's threads update the original, and explain why it waits.
+        # The breaker polls its own copy of the batch. The caller's threads update the original, and log its warnings.
         self._batch = Batch(batch._connection, batch._info)
         self._batch._next_explanation = math.inf
         # The tasks that have failed in the initializer.
@@ -43,7 +43,7 @@ class _Breaker:
         self._awaited: set[int] | None = None
 
     def run(self) -> None:
-        # The caller's own requests report an outage.
+        # Errors can be ignored here, because the caller's own requests report an outage.
         with suppress(HodeiError):
             while self._has_only_failed(_jobs.MAX_WAIT):
                 if self._failed and self._has_failed_everywhere():
@@ -74,7 +74,7 @@ class _Breaker:
         return all(task["worker_id"] in failed_workers for task in running) and not any(map(self._shows_progress, running))
 
     def _shows_progress(self, task: Json) -> bool:
-        """Progress arrives with a delay, so its absence alone proves nothing."""
+        """Returns whether a task has reported that it is initialized. Reports arrive late, so False proves nothing."""
         return bool(self._connection.get(f"/jobs/{task['job_id']}/explain").get("progress"))
 
     def _tasks(self, status: str) -> list[Json]:

@@ -1,15 +1,15 @@
 """A `concurrent.futures.Executor` on a cluster.
 
-`submit` pickles a call and queues it. It is admitted as a task when there is a place for one, and the admitted tasks become arrays. A few
-threads take whatever step is due:
+`submit` pickles a call and queues it. When the concurrency limit allows, the call is admitted as a task. Admitted tasks are submitted
+together as an array. A few background threads each run whichever step is due:
 
     queued ──► admitted ── submit ──► waiting ── poll ──► ended ── read ──► the future is done ──► release the array
                                          └── the future is cancelled ──► cancel its task, or the array
 
-Without `interrupt`, a call is running from its admission on, and `_pace` says how many tasks are admitted.
+Without `interrupt`, a future counts as running once its call is admitted, and `_pace` limits the number of admitted tasks.
 
-With `batch`, a call joins an admitted task of its kind that is not full (`_packing`), and needs no place. A task may end before all its
-calls have an outcome, because one was slow or has ended the task. The others are queued again.
+With `batch`, a call joins an admitted task of the same function if that task is not full (`_packing`). If a slow or crashing call ends
+a task early, the calls without an outcome are queued again.
 """
 
 import atexit
@@ -54,14 +54,14 @@ T = TypeVar("T")
 
 MAX_THREADS = 8
 MAX_POLLS = 4
-# While all polls are busy, a new array waits so long for one.
+# The length of a long poll in seconds. If `MAX_POLLS` are running, a new array waits up to this long for its first poll.
 POLL_TIMEOUT = 1.0
-# A thread waits so long for the next step.
+# A thread exits after this many seconds without a step to run.
 IDLE_TIMEOUT = 2.0
-# Each task reads the index of its array's bundle.
+# The most tasks in one array. Arrays stay small, because each task reads the index of the whole array's bundle.
 MAX_TASKS = 100
 MAX_POLLED_ARRAYS = 1000
-# An array with so many bytes of arguments and results for each call is removed once it is read. Others stay, for their logs.
+# An array whose arguments and results average this size per call is deleted once it is read. Smaller arrays stay for their logs.
 RELEASE_BYTES = 64 << 10
 
 # The executors that have work.
@@ -69,34 +69,39 @@ _busy: set["Executor"] = set()
 
 
 class _Needs(NamedTuple):
-    """What the calls of an array have in common."""
+    """What a call needs on the worker. Only calls with equal needs can share an array."""
 
     packs: tuple[Bundle, ...]
-    # A worker that lacks one declines the whole array.
+    # The packages that the pickles refer to. A worker that lacks one of them declines the whole array.
     packages: set[str]
-    # A process holds one of each.
+    # A warm process is tied to one version of the initializer and one set of inputs.
     version: Version | None
     inputs: Inputs
 
 
 class _Call(NamedTuple):
-    # The pickle of the function, if that is not in `pickled`.
+    """A pickled call."""
+
+    # The function's own pickle. None if `pickled` contains the function as well as the arguments.
     function: bytes | None
     pickled: bytes
     needs: _Needs
-    # It may share a task with calls of the same kind. None: it runs alone.
+    # Calls of the same kind may share a task. A call whose kind is None runs alone.
     kind: Hashable
 
 
 class _Task:
+    """The calls that run together as one task of an array, and their futures."""
+
     def __init__(self, first: _Call, capacity: int) -> None:
         self.needs = first.needs
         self.kind = first.kind
         self.futures: list[Future[Any]] = []
-        # Once it is submitted, only those that may be queued again.
+        # Submission clears this list for a single call, which is never queued again. That frees its pickle.
         self.calls: list[_Call] = []
-        # How many of its futures it still has to complete.
+        # The number of futures that still wait for this task.
         self.open = 0
+        # The array and the task's number in it, once the task is submitted.
         self.place: tuple[_Array, int] | None = None
         self._capacity = capacity
         self._bytes = 0
@@ -108,6 +113,7 @@ class _Task:
         self.open += 1
 
     def takes(self, call: _Call) -> bool:
+        """Returns whether the call fits into this task."""
         return len(self.calls) < self._capacity and self._bytes + self._size_of(call) <= _packing.MAX_BYTES and call.needs == self.needs
 
     def _size_of(self, call: _Call) -> int:
@@ -126,6 +132,8 @@ class _Task:
 
 
 class _Array(Batch):
+    """A submitted array of an executor."""
+
     def __init__(self, connection: Connection, info: Json, tasks: list[_Task], sent: Sent, streams_output: bool) -> None:
         super().__init__(connection, info, sent=sent)
         self._expect(_runner.RESULT, range(len(tasks)))
@@ -143,7 +151,7 @@ class _Array(Batch):
 
 
 class Executor(concurrent.futures.Executor):
-    """Runs calls as tasks. With `interrupt`, a future is pending until it is done, so it can be cancelled at any time."""
+    """Runs calls as tasks on a cluster. With `interrupt`, a future stays pending until it is done, so it can be cancelled at any time."""
 
     def __init__(
         self,
@@ -158,21 +166,25 @@ class Executor(concurrent.futures.Executor):
         _options.check(options, CallOptions)
         if isinstance(max_workers, int) and max_workers < 1:
             raise ValueError("max_workers must be greater than 0")
+
         self._connection = connection
         self._limit = _options.positive("max_workers", max_workers)
         self._interrupts = interrupt
         self._streams_output = bool(options.get("stream_output"))
         self._runtime = Runtime(options, initializer=initializer)
+
         # Without `max_fails`, a call that no worker can load would cancel the others of its array.
         defaults = {"name": "executor", "labels": {"python": "executor"}, "array": {"max_fails": MAX_TASKS}}
         self._spec = self._runtime.job_file(_options.merged(defaults, _batch.call_spec(options)))
-        # A timeout and a policy for retries apply to a task, and users mean a call.
+
+        # Calls with a timeout or a retry policy are not batched: the cluster applies both to a task, but users mean each call.
         self._batches = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
         self._durations = _packing.Durations()
         self._slow_pickles = SlowPickles(self._runtime) if batch else None
-        # Equal pickles become one object, which a task sends and loads once.
+        # Interning makes equal pickles of a function one object, so that a task sends and loads the function once.
         self._intern: Callable[[bytes], bytes] = functools.lru_cache(_packing.MAX_FUNCTIONS)(lambda content: content)
-        # Later changes count from here.
+
+        # Take the first snapshot of the environment before packing the files. Later changes are detected against this snapshot.
         self._runtime.environment.current()
         self._sent = self._runtime.environment.bundles()
         self._packs = Packs()
@@ -185,20 +197,22 @@ class Executor(concurrent.futures.Executor):
         # After `shutdown(cancel_futures=True)`, no task is admitted.
         self._is_cancelled = False
         self._broken: InitializerFailed | None = None
-        # The futures that nobody has claimed, with their task once they have one.
+
+        # All unsettled futures, each with its task once it is admitted.
         self._open: dict[Future[Any], _Task | None] = {}
         self._queued: OrderedDict[Future[Any], _Call] = OrderedDict()
-        # How many tasks have an open future.
+        # The number of tasks that have an unsettled future.
         self._running = 0
         self._admitted: OrderedDict[_Task, None] = OrderedDict()
-        # The newest admitted task of each kind.
+        # For each kind of call, the newest admitted task, which further calls may join.
         self._filling: dict[Hashable, _Task] = {}
         self._unpolled: deque[_Array] = deque()
         self._ended: deque[tuple[_Array, int, _Task]] = deque()
         self._cancelled: dict[_Array, list[int]] = {}
         self._read: deque[_Array] = deque()
-        # The newest array that could be released. An upload goes with its last job, and the next call may need it.
+        # The newest array that is ready for deletion. It is kept because deleting it would delete uploads that the next call may need.
         self._kept: _Array | None = None
+
         self._threads: set[threading.Thread] = set()
         self._idle_threads = 0
         self._polls = 0
@@ -209,12 +223,13 @@ class Executor(concurrent.futures.Executor):
 
     @functools.cached_property
     def _max_workers(self) -> int:
-        """Dask submits so many calls at once."""
+        """The number of calls that can run at once. Dask reads this attribute to decide how many calls to submit."""
         return self._limit or _sizing.count_slots(self._connection, self._spec)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         if os.getpid() != self._pid:
             raise RuntimeError("an executor cannot be used after a fork: create another")
+
         future: Future[T] = Future()
         started = time.perf_counter()
         try:
@@ -231,6 +246,7 @@ class Executor(concurrent.futures.Executor):
                 raise InitializerFailed(*self._broken.args)
             if self._is_shut_down or self._connection.is_closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
+
             if call:
                 self._open[future], self._queued[future] = None, call
                 self._advance()
@@ -241,7 +257,10 @@ class Executor(concurrent.futures.Executor):
         return future
 
     def _shared_function(self, fn: object) -> _packing.Function | None:
-        """Pickles a function for the calls of a batch. Other callables have arguments in them, of which each call gets its own copy."""
+        """Pickles a plain function separately, so that the calls of a batch can share it.
+
+        Returns None for other callables: they carry state, such as bound arguments, of which each call needs its own copy.
+        """
         if not (self._batches and isinstance(fn, FunctionType)):
             return None
 
@@ -251,7 +270,7 @@ class Executor(concurrent.futures.Executor):
         return _packing.Function(content, pickled.data, pickled.packages, _packing.kind_of(fn), version, held)
 
     def _pickled(self, fn: object, args: tuple[object, ...], kwargs: dict[str, object]) -> _Call:
-        """`fn` is a callable, or the function that `map` has pickled."""
+        """Pickles a call. `fn` is a callable, or a `_packing.Function` that `map` has already pickled."""
         function = fn if isinstance(fn, _packing.Function) else self._shared_function(fn)
         version, held = (function.version, function.held) if function else self._runtime.current()
         call = (args, kwargs) if function else (fn, args, kwargs)
@@ -271,7 +290,7 @@ class Executor(concurrent.futures.Executor):
     def map(
         self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1, **more: Any
     ) -> Iterator[T]:
-        """As that of `ProcessPoolExecutor`: a task makes `chunksize` calls."""
+        """Like `ProcessPoolExecutor.map`. Each task runs `chunksize` calls."""
         size = _options.positive("chunksize", chunksize)
         if size == 1:
             return super().map(self._read_once(fn), *iterables, timeout=timeout, **more)
@@ -282,22 +301,25 @@ class Executor(concurrent.futures.Executor):
         return itertools.chain.from_iterable(super().map(call_all, chunks, timeout=timeout, **more))
 
     def _read_once(self, fn: Callable[..., object]) -> Any:
-        """What `map` passes to `submit` for a function. If that cannot be pickled, `submit` gives each future the error."""
+        """Pickles a function once for all calls of `map`, if possible. Otherwise returns `fn`, and `submit` reports any pickling error."""
         with suppress(pickle.PicklingError):
             if function := self._shared_function(fn):
                 return function.frozen()
         return fn
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """With `cancel_futures` and `interrupt`, calls that run are cancelled, too."""
+        """Stops accepting calls. If the executor has `interrupt`, `cancel_futures` also cancels the running calls."""
         if os.getpid() != self._pid:
             return
+
         with self._changed:
             self._is_shut_down = True
             self._is_cancelled |= bool(cancel_futures)
             self._step_due.notify_all()
+
         if cancel_futures:
             self._cancel_all()
+
         if wait:
             try:
                 self._wait_until_idle(None)
@@ -326,11 +348,11 @@ class Executor(concurrent.futures.Executor):
         """Cancels the queued calls, and with `interrupt` also the others."""
         with self._changed:
             futures = list(self._open if self._interrupts else self._queued)
-            # A call that a batch has handed back is running. Only a pending future can be cancelled, and there is no public way back.
+            # A requeued call has a running future, which cannot be cancelled. `Future` has no public way to make it pending again.
             for future in filter(Future.running, futures):
                 future._state = PENDING
 
-        # The newest first, so that no queued call takes the place of a cancelled one.
+        # Cancel the newest first. Otherwise each cancellation would admit a queued call that is about to be cancelled too.
         for future in reversed(futures):
             if threading.current_thread() in self._threads:
                 self._guard_callbacks(future.cancel)
@@ -357,12 +379,13 @@ class Executor(concurrent.futures.Executor):
             self._settle(future, None)
 
     def _settle(self, future: Future[Any], outcome: Outcome | None) -> None:
-        """Completes a future, once. If its task has not ended, that is cancelled."""
+        """Completes a future unless it is already settled. Cancels its task if no other future waits for that task."""
         with self._changed:
             if future not in self._open:
                 return
             if self._close(future):
                 self._advance()
+
         if (future.running() or future.set_running_or_notify_cancel()) and outcome:
             if outcome.error is None:
                 future.set_result(outcome.value)
@@ -370,16 +393,17 @@ class Executor(concurrent.futures.Executor):
                 future.set_exception(outcome.error)
 
     def _close(self, future: Future[Any]) -> bool:
-        """Forgets a future. Returns false if that changes nothing else, because its task has other open ones."""
+        """Forgets a future. Returns False if other futures still wait for its task, so that no new step is due."""
         self._queued.pop(future, None)
         task = self._open.pop(future)
         return self._leave(task) if task else True
 
     def _leave(self, task: _Task) -> bool:
-        """One future less waits for a task. Returns whether it was the last."""
+        """Notes that a future no longer waits for the task, and drops the task if that future was the last. Returns whether it was."""
         task.open -= 1
         if task.open:
             return False
+
         self._running -= 1
         self._seal(task)
         if task.place:
@@ -387,17 +411,19 @@ class Executor(concurrent.futures.Executor):
         return True
 
     def _seal(self, task: _Task) -> None:
-        """A task is no longer admitted, and takes no further calls."""
+        """Removes a task from the admitted ones, so that no further call joins it."""
         self._admitted.pop(task, None)
         if self._filling.get(task.kind) is task:
             del self._filling[task.kind]
 
     def _drop_task(self, array: _Array, task: int) -> None:
+        """Schedules the cancellation of a submitted task, unless it has already ended."""
         if array.waiting.pop(task, None):
             self._cancelled.setdefault(array, []).append(task)
             self._note_read(array)
 
     def _note_read(self, array: _Array) -> None:
+        """Counts one task of the array as read. After the last, a large array becomes `_kept`, and the previous one is deleted."""
         array.unread -= 1
         if not array.unread and (array.packs or array.excess_bytes >= 0):
             self._read.extend([self._kept] if self._kept else [])
@@ -405,7 +431,7 @@ class Executor(concurrent.futures.Executor):
             self._connection.defer(array.release)
 
     def _advance(self) -> None:
-        """Follows every change: admits calls, and finds a thread for the next step."""
+        """Admits calls, and wakes or starts a thread if a step is due. Every change of state calls this while holding the lock."""
         self._admit()
         if self._due_step():
             if self._idle_threads:
@@ -415,6 +441,7 @@ class Executor(concurrent.futures.Executor):
         self._changed.notify_all()
 
     def _admit(self) -> None:
+        """Moves queued calls into tasks, in order, as far as the concurrency limit allows."""
         places = self._pace.free_places(self._running) if self._pace else (self._limit or sys.maxsize) - self._running
         while self._queued and not self._is_cancelled:
             future, call = next(iter(self._queued.items()))
@@ -423,11 +450,13 @@ class Executor(concurrent.futures.Executor):
                 task = None
             if not task and places <= 0:
                 return
+
             del self._queued[future]
-            # A call that is queued again is running.
+            # Without `interrupt`, mark the future as running, and skip it if it was cancelled. A requeued call's future is already running.
             if not (self._interrupts or future.running() or future.set_running_or_notify_cancel()):
                 del self._open[future]
                 continue
+
             if not task:
                 task = self._admit_task(call)
                 places -= 1
@@ -444,7 +473,7 @@ class Executor(concurrent.futures.Executor):
 
     def _start_thread(self) -> None:
         thread = threading.Thread(target=self._work, name="hodei-executor", daemon=True)
-        # No thread starts while the interpreter exits. Any one that runs can take all steps.
+        # Python refuses to start a thread while the interpreter exits. An existing thread then runs all the steps.
         with suppress(RuntimeError):
             thread.start()
             self._threads.add(thread)
@@ -453,7 +482,11 @@ class Executor(concurrent.futures.Executor):
             self._connection.defer(self._abandon)
 
     def _due_step(self) -> Callable[[], Callable[[], None]] | None:
-        """A function that takes the next step's work off the queues, and returns the step."""
+        """Chooses the most urgent step, or returns None if none is due.
+
+        The result is a function to call under the lock. It takes the step's work off the queues, and returns the step itself, which runs
+        without the lock.
+        """
         if self._cancelled:
             return self._take_cancel
         if self._admitted and not self._is_submitting:
@@ -473,11 +506,12 @@ class Executor(concurrent.futures.Executor):
             pass
 
     def _run_step(self) -> bool:
-        """Returns false if this thread is no longer needed."""
+        """Waits for a step and runs it. Returns False if none became due, so that this thread should exit."""
         with self._changed:
             self._idle_threads += 1
             self._step_due.wait_for(lambda: self._is_shut_down or self._due_step(), IDLE_TIMEOUT)
             self._idle_threads -= 1
+
             if not (take := self._due_step()):
                 self._threads.remove(threading.current_thread())
                 if not self._threads:
@@ -485,8 +519,10 @@ class Executor(concurrent.futures.Executor):
                     self._connection.forget(self._abandon)
                 self._changed.notify_all()
                 return False
+
             step = take()
             self._advance()
+
         try:
             step()
         except BaseException:
@@ -505,7 +541,7 @@ class Executor(concurrent.futures.Executor):
         return count
 
     def _take_submit(self) -> Callable[[], None]:
-        """The first admitted task, and those near it that fit into its array."""
+        """Returns the step that submits the oldest admitted task, together with the following tasks that have the same needs."""
         needs = next(iter(self._admitted)).needs
         tasks = [task for task in itertools.islice(self._admitted, MAX_TASKS) if task.needs == needs]
         for task in tasks:
@@ -514,6 +550,7 @@ class Executor(concurrent.futures.Executor):
         return functools.partial(self._submit, tasks, needs)
 
     def _submit(self, tasks: list[_Task], needs: _Needs) -> None:
+        """Submits tasks as one array. If that fails, their futures get the error."""
         try:
             _pins.resolve(self._connection, self._runtime, self._spec, self._sent, lambda: bool(self._open))
             chunks = Bundle((f"{_runner.CHUNKS}/{number}", task.take_chunk()) for number, task in enumerate(tasks))
@@ -528,7 +565,8 @@ class Executor(concurrent.futures.Executor):
             return
         with self._changed:
             self._is_submitting = False
-            # It is no news that calls wait behind the executor's earlier ones.
+
+            # Do not warn of a late start if the array merely waits behind this executor's earlier tasks.
             array.warns_of_late_start = self._running - len(self._admitted) <= len(tasks)
             for number, task in enumerate(tasks):
                 if task.open:
@@ -542,6 +580,7 @@ class Executor(concurrent.futures.Executor):
         return functools.partial(self._poll, [self._unpolled.popleft() for _ in range(min(len(self._unpolled), MAX_POLLED_ARRAYS))])
 
     def _poll(self, arrays: list[_Array]) -> None:
+        """Long-polls the arrays, and queues their ended tasks for reading."""
         try:
             _jobs.wait_for_any(self._connection, arrays, Deadline(None), POLL_TIMEOUT)
             for array in arrays:
@@ -559,6 +598,7 @@ class Executor(concurrent.futures.Executor):
                     self._unpolled.append(array)
 
     def _read_task(self, array: _Array, number: int, task: _Task) -> None:
+        """Downloads the outcomes of an ended task, and completes its futures."""
         chunk = None
         outcomes: list[Outcome] = []
         try:
@@ -569,6 +609,7 @@ class Executor(concurrent.futures.Executor):
                 outcomes = [chunk.outcome(at) for at in range(chunk.count_answered(len(task.futures)))]
         except Exception as error:
             outcomes = [Outcome(error=_unknown(error)) for _ in task.futures]
+
         with self._changed:
             array.excess_bytes += chunk.size if chunk else 0
             self._note_read(array)
@@ -577,6 +618,7 @@ class Executor(concurrent.futures.Executor):
             if chunk and chunk.seconds is not None and task.kind and outcomes:
                 self._durations.note(task.kind, len(outcomes), chunk.seconds)
             self._queue_again(task, len(outcomes))
+
         for future, outcome in zip(task.futures, outcomes, strict=False):
             if _batch.is_initializer_error(outcome.error):
                 self._break(array, outcome.error)
@@ -585,7 +627,10 @@ class Executor(concurrent.futures.Executor):
             self._cancel_all()
 
     def _queue_again(self, task: _Task, answered: int) -> None:
-        """The calls without an outcome go first. If no call has one, any may be at fault, so each gets a task of its own."""
+        """Puts a task's calls without an outcome back at the front of the queue.
+
+        If no call has an outcome, any of them may have caused the failure, so each then runs in its own task.
+        """
         for future, call in reversed(list(zip(task.futures[answered:], task.calls[answered:], strict=False))):
             if future in self._open:
                 self._open[future] = None
@@ -595,12 +640,13 @@ class Executor(concurrent.futures.Executor):
                     self._advance()
 
     def _break(self, array: _Array, error: WorkerError) -> None:
-        """Fails the calls that the cluster does not have yet. The others stop by the same rule as those of a map."""
+        """Handles a failed initializer: fails the unsubmitted calls, and lets `_breaker` decide about the submitted array."""
         with self._changed:
             if not array.has_breaker:
                 array.has_breaker = True
                 _breaker.watch(array)
-            # A crash may come from a passing lack of memory, so later calls try again.
+
+            # A crash may be due to a temporary lack of memory, so only an exception breaks the executor for later calls.
             if not isinstance(error, InitializerFailed):
                 return
             self._broken = error
@@ -609,7 +655,7 @@ class Executor(concurrent.futures.Executor):
 
     def _take_cancel(self) -> Callable[[], None]:
         array, tasks = next(iter(self._cancelled.items()))
-        # If nobody waits for another task, one request cancels them all.
+        # If no other task of the array is awaited, cancel the whole array with one request.
         id = array.task_id(tasks.pop()) if array.waiting else array.id
         if not (array.waiting and tasks):
             del self._cancelled[array]
@@ -620,7 +666,10 @@ class Executor(concurrent.futures.Executor):
             self._guard_callbacks(self._settle, future, Outcome(error=error))
 
     def _guard_callbacks(self, complete: Callable[..., object], *arguments: object) -> None:
-        """Futures catch only an `Exception` of their callbacks. Anything else must not keep other futures from their outcome."""
+        """Calls `complete`, and logs a `BaseException` from a future's callback, so that the other futures still get their outcomes.
+
+        `Future` itself catches only `Exception`. In the user's thread, everything except `SystemExit` is raised again.
+        """
         try:
             complete(*arguments)
         except BaseException as error:
@@ -637,10 +686,10 @@ def _unknown(error: Exception) -> OutcomeUnknown:
     return OutcomeUnknown(f"the call may have run, but its outcome cannot be read: {error}", not_done=False)
 
 
-# Runs before the connections are closed, which cancels what is left.
+# This handler must run before the one in `_connection`, which cancels all remaining work. atexit runs the later one first.
 @atexit.register
 def _finish_all() -> None:
-    """As with any executor, the process exits when the futures are done; after Ctrl-C, at once."""
+    """Waits for all futures at exit, as the standard executors do, unless the process exits because of Ctrl-C."""
     if not is_interrupt(getattr(sys, "last_value", None)):
         for executor in list(_busy):
             executor.shutdown()

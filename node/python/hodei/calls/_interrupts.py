@@ -7,9 +7,11 @@ import traceback
 
 def is_interrupt(error: BaseException | None) -> bool:
     """Whether an exception is Ctrl-C, was caused by it, or is a group that contains it."""
-    # asyncio turns Ctrl-C into the cancellation of its main task. As a cause, a cancellation may be a mere timeout.
+    # asyncio turns Ctrl-C into a cancellation of its main task. Only the outermost error counts, because timeouts also cancel.
     if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
         return True
+
+    # Search the causes, contexts and group members. The list grows during the loop.
     errors = [error] if isinstance(error, BaseException) else []
     for each in errors:
         if _is_own_form(each):
@@ -20,7 +22,7 @@ def is_interrupt(error: BaseException | None) -> bool:
 
 
 def _is_own_form(error: BaseException) -> bool:
-    """A program's own handler of the signal may raise anything."""
+    """Returns whether the error is a `KeyboardInterrupt`, or was raised by the program's own SIGINT handler."""
     if isinstance(error, KeyboardInterrupt):
         return True
     handler = getattr(signal.getsignal(signal.SIGINT), "__code__", None)

@@ -21,13 +21,13 @@ WARM_BATCH_SECONDS = 0.2, 2.0
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    # A cold batch starts Python and imports its modules, so batches grow until they take so many seconds.
+    # Seconds that joblib aims at for a batch. They are high because a cold batch must start Python and import its modules.
     MIN_IDEAL_BATCH_DURATION = 10.0
     MAX_IDEAL_BATCH_DURATION = 60.0
     default_n_jobs = -1
     supports_retrieve_callback = True
     supports_timeout = True
-    # That of the newest loop with `warm=True`. Each `parallel_config` creates a back end.
+    # The initializer of the newest loop with `warm=True`. The class holds it, because each `parallel_config` creates a new back end.
     _initializer: ClassVar[Initializer | None] = None
 
     def __init__(self, connection: Connection, nesting_level: int | None = None, **options: Any) -> None:
@@ -42,21 +42,25 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        # With one job, joblib would run the calls in this process.
+
+        # Never return 1, because joblib would then run the calls in this process.
         return max(_sizing.count_slots(self._connection, _options.job_file(self._options)) + 1 + (n_jobs or -1), 2)
 
     def configure(self, n_jobs: int | None = 1, parallel: object = None, **more: Any) -> int:
         self.parallel = parallel
-        # `Parallel` takes these for any back end.
+
+        # `Parallel` passes its own `initializer` and `initargs` arguments to the back end.
         given = {name: more[name] for name in ("initializer", "initargs") if name in more}
         options = cast("CallOptions", {**self._options, **given})
+
         is_explicitly_warm = options.get("warm") is True
         self._keeps_processes = _runtime.is_warm(options)
         if options.get("warm") is None:
             options["warm"] = True
         _options.check(options, CallOptions)
 
-        # Tasks with secrets get a new process, and those in some pools a new worker.
+        # Use short batches only if tasks reuse processes. A task with secrets gets a new process, and some pools give each task a new
+        # worker.
         is_cheap = _runtime.is_warm(options) and not options.get("secrets")
         if is_cheap and _sizing.tasks_per_worker(self._connection, _options.job_file(options)) != 1:
             self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = WARM_BATCH_SECONDS
@@ -73,6 +77,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     @classmethod
     def _lasting_initializer(cls, options: CallOptions) -> Initializer | None:
+        """Returns the previous loop's initializer if the options name the same one, so that its warm processes are reused."""
         new, old = Initializer.of(options), cls._initializer
         if new and old and new.is_same(old):
             old.read_arguments_again()
@@ -87,7 +92,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             future.add_done_callback(callback)
         return future
 
-    # Its name before joblib 1.5.
+    # joblib before 1.5 calls `submit` by this name.
     apply_async = submit
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
@@ -99,6 +104,6 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def terminate(self) -> None:
         self.reset_batch_stats()
-        # Another `Parallel` may still use the executor.
+        # The executor is not shut down, because another `Parallel` may still use it.
         if self._executor:
             self._executor._release_kept()

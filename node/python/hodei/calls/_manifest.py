@@ -1,4 +1,4 @@
-"""What an array of a map says about itself, so that any process can read and retry it. All releases read and write this file."""
+"""The manifest that each array of a map carries, so that any process can read and retry the map. All releases share its format."""
 
 import json
 from collections.abc import Sequence
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from ..send._environment import Description
 from ..worker._runner import CHUNKS
 
-# No task unpacks it.
+# The manifest lies among the chunks, of which a task unpacks only its own. So no task pays for it.
 PATH = f"{CHUNKS}/manifest.json"
 
 
@@ -15,11 +15,11 @@ PATH = f"{CHUNKS}/manifest.json"
 class Items:
     """Which items of its map an array has."""
 
-    # Of the whole map.
+    # The number of items in the whole map.
     count: int
-    # Whether each is a tuple of arguments.
+    # Whether each item is a tuple of arguments.
     spread: bool
-    # None: all of them.
+    # The indexes of the array's items within the map. None means all items.
     indexes: Sequence[int] | None = None
     # The id of the array that this one retries.
     previous: str | None = None
@@ -31,10 +31,10 @@ class Manifest:
     chunksize: int
     python: str
     environment: Description
-    # As the option was given.
+    # The option `warm` as the user passed it, before defaults apply.
     warm: bool | None
     has_initializer: bool
-    # How many bundles follow those of `send`.
+    # The number of bundles that this package has added after the bundles of `send`.
     own_bundles: int = 2
 
     def encode(self) -> bytes:
@@ -52,6 +52,6 @@ class Manifest:
             environment=Description.from_json(fields),
             warm=fields.get("warm"),
             has_initializer=fields.get("initializer", False),
-            # Release 0.4.0 has put the runner and the items into one.
+            # Release 0.4.0, whose manifests lack `warm`, put the runner and the items into one bundle.
             own_bundles=fields.get("own_bundles", 2 if "warm" in fields else 1),
         )

@@ -1,6 +1,6 @@
 """`stream_output`: copies what the tasks of an array print to this process's `sys.stdout` and `sys.stderr`.
 
-The thread that waits for results does it, so a notebook shows the output in the cell that waits. Running tasks are polled: following
+The thread that waits for results does the copying, so a notebook shows the output in the waiting cell. Tasks are polled: following
 them would take a connection and a thread for each.
 """
 
@@ -19,22 +19,22 @@ from ..api._logs import LineBuffer, Part
 from ._batch import OPEN, Batch
 
 POLL_INTERVAL = 0.5
-# One poll reads running tasks for so many seconds, those that have waited longest first.
+# Seconds that one poll may spend on reading running tasks. It starts with the tasks that were read least recently.
 POLL_BUDGET = 1.0
-# How long a result waits for the rest of its output if no node serves that.
+# Seconds to retry reading an ended task's remaining output before its result is returned without it.
 FINISH_TIMEOUT = 10.0
 
 _show_lock = threading.RLock()
-# For each stream, the source of the unfinished line that it shows.
+# For stdout and stderr, the buffer of the task whose unfinished line was written last.
 _unfinished: dict[str, LineBuffer] = {}
 
 
 def show(source: LineBuffer, parts: list[Part]) -> None:
-    """Starts a new line if the stream shows an unfinished one of another source."""
+    """Writes one task's output to stdout and stderr. If another task has left a line unfinished, starts a new line first."""
     if not parts:
         return
 
-    # The caller's progress bar is drawn again below the text.
+    # tqdm clears its progress bars for the write, and redraws them below the text.
     tqdm = sys.modules.get("tqdm")
     with _show_lock, tqdm.tqdm.external_write_mode() if tqdm else nullcontext():
         for part in parts:
@@ -50,6 +50,8 @@ def show(source: LineBuffer, parts: list[Part]) -> None:
 
 
 class Output:
+    """Shows the output of an array's tasks, and remembers how much of each has been shown."""
+
     def __init__(self, batch: Batch) -> None:
         self._batch = batch
         self._connection = batch._connection
@@ -61,9 +63,10 @@ class Output:
         self._poll_at = time.monotonic() + POLL_INTERVAL
 
     def poll(self) -> None:
-        """Shows what running tasks have printed, unless it has just done so."""
+        """Shows the new output of the running tasks, at most once per `POLL_INTERVAL`."""
         if time.monotonic() < self._poll_at or self._batch.is_over:
             return
+
         with self._lock, self._tolerantly():
             deadline = time.monotonic() + POLL_BUDGET
             running = self._running()
@@ -73,7 +76,7 @@ class Output:
         self._poll_at = time.monotonic() + POLL_INTERVAL
 
     def finish(self, task: int) -> None:
-        """Shows the rest of a task that has ended, once."""
+        """Shows the remaining output of an ended task, unless that has been done."""
         if task in self._finished:
             return
         with self._lock, self._tolerantly():
@@ -90,7 +93,7 @@ class Output:
             self.finish(task)
 
     def _running(self) -> dict[int, str]:
-        """The job of each running task."""
+        """Returns the job id of each running task, by task number."""
         tasks = self._connection.items(f"{self._batch._path}/tasks", 0, status="RUNNING", limit=1000)
         return {task["number"]: task["job_id"] for task in tasks if task["job_id"]}
 
@@ -104,7 +107,7 @@ class Output:
 
     @contextmanager
     def _tolerantly(self) -> Iterator[None]:
-        """No call fails because its output cannot be read or shown."""
+        """Turns errors into warnings, so that no call fails because its output cannot be read or shown."""
         try:
             yield
         except (NotFound, Conflict):

@@ -1,15 +1,16 @@
-"""How many tasks an executor hands to the cluster, if it cannot take them back.
+"""Limits how many tasks an executor without `interrupt` submits ahead.
 
-A call in such a task counts as running, so the executor holds back all that the workers do not need soon.
+The futures of a submitted task count as running, and can no longer be cancelled. So the executor holds back all calls that the workers will
+not need soon.
 """
 
 import math
 import time
 from collections import deque
 
-# The workers get tasks for so many seconds ahead.
+# The executor submits enough tasks to keep the workers busy for this many seconds.
 HORIZON = 1.0
-# Workers come and go.
+# Seconds between counts of the cluster's slots, which change as workers join and leave.
 RECOUNT_INTERVAL = 5.0
 
 
@@ -17,14 +18,17 @@ class Pace:
     def __init__(self) -> None:
         self.slots = 1
         self.counted_at = -math.inf
-        # When each task within the horizon ended.
+        # The end times of the tasks that ended within the last `HORIZON` seconds.
         self._ends: deque[float] = deque()
 
     def wants_count(self) -> bool:
         return time.monotonic() > self.counted_at + RECOUNT_INTERVAL
 
     def free_places(self, running: int) -> int:
-        """None until half of the places are free, so that one request brings many tasks."""
+        """Returns how many more tasks may be admitted.
+
+        This is zero until half of the window is free, so that tasks are submitted in bulk.
+        """
         window = 2 * self.slots + self._count_recent()
         return window - running if running <= window // 2 else 0
 

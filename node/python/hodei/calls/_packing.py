@@ -9,16 +9,17 @@ from typing import NamedTuple
 from ..send._initializer import Version
 from ..send._pickling import Held
 
+# A task gets as many calls as are expected to take this many seconds.
 TASK_SECONDS = 0.02
 MAX_CALLS = 1000
 MAX_BYTES = 256 << 10
-# So many tasks count, so that the imports of a first call are soon forgotten.
+# The estimate uses only this many recent tasks, so that a slow first call with its imports is soon forgotten.
 SAMPLES = 4
 MAX_FUNCTIONS = 100
 
 
 def kind_of(function: object) -> Hashable:
-    """Calls of one kind are expected to take equally long. All closures of a definition are one kind."""
+    """Returns the key that groups calls of similar duration. All closures of one function definition have the same key."""
     if isinstance(function, FunctionType):
         return function.__code__, function.__qualname__
     if isinstance(function, functools.partial):
@@ -29,8 +30,10 @@ def kind_of(function: object) -> Hashable:
 
 
 class Durations:
+    """Estimates from recent tasks how many calls of each kind fit into a task."""
+
     def __init__(self) -> None:
-        # For each kind, the calls and the seconds of its last tasks.
+        # For each kind of call, the number of calls and the duration in seconds of its most recent tasks.
         self._samples: OrderedDict[Hashable, deque[tuple[int, float]]] = OrderedDict()
 
     def note(self, kind: Hashable, calls: int, seconds: float) -> None:
@@ -54,10 +57,10 @@ class Function(NamedTuple):
     data: dict[str, memoryview]
     packages: set[str]
     kind: Hashable
-    # The version of the initializer that it was pickled for, and what that version's processes hold.
+    # The initializer version that the function was pickled for, and the objects that processes of that version already hold.
     version: Version | None
     held: Held | None
 
     def frozen(self) -> "Function":
-        """A copy whose data no longer changes with the function's variables."""
+        """Returns a copy that owns its data, so that later changes to the function's variables do not affect it."""
         return self._replace(data={name: memoryview(bytes(view)) for name, view in self.data.items()})

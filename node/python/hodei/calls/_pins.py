@@ -1,8 +1,10 @@
-"""Gives all tasks of a map or an executor the same versions, if the requirements leave a choice.
+"""Gives all tasks of a map or an executor the same package versions, if the requirements leave a choice.
 
-One job, the resolver, installs the requirements first, and its output has the versions that it got. Only a worker can choose them: it
-has the platform and the indexes. The other tasks take these pins as constraints. `map` must not wait for a worker, so its array has the
-resolver's output as an input. An executor waits in its own thread, and it and all retries put the pins into the description.
+One job, the resolver, installs the requirements first, and outputs the versions that it got. It must run on a worker, because the versions
+depend on the worker's platform and indexes. The other tasks use these pins as constraints.
+
+`map` must return without waiting for a worker, so its array takes the resolver's output as a job input. Executors and retries read the pins
+on the client, and send them in `Packages.pins`.
 """
 
 import io
@@ -21,9 +23,9 @@ from . import _batch
 from ._batch import SUCCEEDED, Batch, Chunk
 from ._runtime import Runtime
 
-# How soon an executor notices that its calls were cancelled.
+# Seconds between checks whether the calls that wait for the resolver have been cancelled.
 POLL_TIMEOUT = 0.5
-# Of the calls' job file.
+# The resolver uses the job file of the calls without these fields.
 OMITTED_FIELDS = ("array", "timeout", "warm")
 
 
@@ -48,20 +50,27 @@ def _read(connection: Connection, resolver: str) -> dict[str, str]:
 
 @contextmanager
 def for_array(connection: Connection, runtime: Runtime, spec: Json, sent: Sequence[Bundle]) -> Iterator[Json]:
-    """Gives the job file for an array of a map, which the block submits."""
+    """Yields the job file for an array of a map, with a resolver's output as an input if one is needed.
+
+    The `with` block submits the array. If the block fails, the resolver is cancelled.
+    """
     spec = {**spec, "inputs": [it for it in spec.get("inputs") or [] if not _batch.is_pins(it)]}
+
+    # A retry reuses the pins of the earlier round's resolver.
     if (packages := _unpinned(runtime)) and packages.resolver:
         try:
             runtime.environment.packages = packages._replace(pins=_read(connection, packages.resolver))
         except (NotFound, Conflict) as error:
             if error.code == "unknown_job":
                 log.warning("hodei: the job that chose the versions of the requirements was removed, so the retry may get others")
+
     if not (packages := _unpinned(runtime)):
         yield spec
         return
+
     resolver = _start(connection, runtime, packages, spec, sent, 0.0)
     try:
-        # The id also keeps the warm processes of other maps from these tasks.
+        # The resolver's id becomes part of the warm key, so these tasks never reuse a process that has another map's versions.
         runtime.environment.packages = packages._replace(resolver=resolver.id)
         pins = {"job": resolver.id.removeprefix("job_"), "path": _venvs.PINS, "to": _venvs.PINS_INPUT}
         yield {**spec, "inputs": [*spec["inputs"], pins]}
@@ -71,11 +80,12 @@ def for_array(connection: Connection, runtime: Runtime, spec: Json, sent: Sequen
 
 
 def resolve(connection: Connection, runtime: Runtime, spec: Json, sent: Sequence[Bundle], is_wanted: Callable[[], bool]) -> None:
-    """Waits until the runtime has its pins. Raises what a call would fail with."""
+    """Runs a resolver if one is needed, and stores its pins in `runtime`. Raises the resolver's error if it fails."""
     if not (packages := _unpinned(runtime)):
         return
+
     resolver = _start(connection, runtime, packages, spec, sent, connection.outage)
-    # The executor does not wait for this thread when it closes.
+    # Closing the connection must cancel the resolver, because the executor does not wait for this thread then.
     connection.defer(resolver._abandon)
     try:
         while not resolver.is_over:
@@ -85,6 +95,7 @@ def resolve(connection: Connection, runtime: Runtime, spec: Json, sent: Sequence
     finally:
         resolver._abandon()
         connection.forget(resolver._abandon)
+
     if resolver.states[0] != SUCCEEDED:
         raise Chunk(connection, resolver, 0).outcome(0).error or resolver.explain_task(0)
     runtime.environment.packages = packages._replace(pins=_read(connection, resolver.id))

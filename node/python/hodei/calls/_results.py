@@ -1,8 +1,8 @@
 """`map` and its results.
 
-A map is a chain of arrays. The first has all items, and each retry those that had failed. An array's inputs have a manifest that says
-which items it has and which array came before, so any process can pick the chain up. A `Results` asks
-the cluster when it is read, and keeps only the chunks that it is about to return. Only `_breaker` runs in the background.
+A map is a chain of arrays, called rounds. The first round has all items, and each retry has the items that failed before. The manifest of a
+round names its items and the previous round, so any process can rebuild the chain. `Results` queries the cluster only when it is read, and
+holds only the chunks that it is about to return.
 """
 
 import importlib.util
@@ -42,14 +42,14 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# The labels of an array: the same for all arrays of a map, and how many came before it.
+# Each array of a map has two labels: the map's random id, and the number of the array's round, starting at 0.
 MAP_LABEL = "python.map"
 ROUND_LABEL = "python.round"
-# So many chunks are downloaded ahead of the reader.
+# The number of chunks that are downloaded ahead of the one being read.
 READ_AHEAD = 4
-# After so many chunks of items, all are downloaded at once.
+# After this many downloads of single input chunks, all input chunks are downloaded in one request.
 MAX_SINGLE_INPUTS = 100
-# Each answer of a wait lists all tasks, so a large array is asked less often.
+# Seconds per task between polls. Each response lists all tasks, so a large array is polled less often.
 POLL_DELAY_PER_TASK = 1e-6
 
 
@@ -74,13 +74,13 @@ class Failure:
 
 
 class _Round:
-    """One array of a map."""
+    """One array of a map: the first run, or a retry."""
 
     def __init__(self, connection: Connection, batch: Batch, manifest: Manifest) -> None:
         self.connection, self.batch, self.manifest = connection, batch, manifest
         self.output = Output(batch)
         self.chunksize = manifest.chunksize
-        # Which items of the map it has.
+        # The indexes, within the whole map, of this round's items.
         self.indexes: Sequence[int] = manifest.items.indexes or range(manifest.items.count)
         self._offsets = {index: offset for offset, index in enumerate(manifest.items.indexes or ())}
         self._items: tuple[tuple[int, bool], list[Any]] = ((-1, False), [])
@@ -88,7 +88,7 @@ class _Round:
         self._all_inputs: TemporaryDirectory[str] | None = None
 
     def place(self, index: int) -> tuple[int, int] | None:
-        """The task that has an item, and the item's position in that task."""
+        """Returns the task of the item with this index and the item's position in that task, or None if this round lacks the item."""
         offset = self._offsets.get(index) if self._offsets else index
         return None if offset is None else divmod(offset, self.chunksize)
 
@@ -96,12 +96,14 @@ class _Round:
         return self.indexes[task * self.chunksize : (task + 1) * self.chunksize]
 
     def count_open(self) -> int:
-        """How many items have not ended."""
+        """Returns the number of items whose task has not ended."""
         states = self.batch.states
+        # The last chunk may be shorter than the others.
         absent = len(states) * self.chunksize - len(self.indexes) if states[-1] == OPEN else 0
         return 0 if self.batch.is_over else states.count(OPEN) * self.chunksize - absent
 
     def item(self, task: int, at: int, bind: bool) -> Any:
+        """Downloads and unpickles the argument of one call. The most recent chunk is cached."""
         items = self._items
         if items[0] != (task, bind):
             chunk = io.BytesIO(self._read_input(f"{_runner.CHUNKS}/{task}"))
@@ -113,6 +115,7 @@ class _Round:
         self._single_inputs += 1
         if self._single_inputs <= MAX_SINGLE_INPUTS:
             return self.batch.read_input(path)
+
         if not self._all_inputs:
             directory, params = TemporaryDirectory(), {"inputs": True, "pattern": _runner.CHUNKS}
             weakref.finalize(self, directory.cleanup)
@@ -122,7 +125,7 @@ class _Round:
 
 
 class _Reader:
-    """Downloads the chunks of a round, with a few ahead of the one that is read."""
+    """Downloads the result chunks of a round, and prefetches the next few in background threads."""
 
     def __init__(self, round: _Round, read_ahead: int) -> None:
         self._round, self._read_ahead = round, read_ahead
@@ -132,9 +135,11 @@ class _Reader:
     def chunk(self, task: int) -> Chunk:
         if (current := self._current) and current[0] == task:
             return current[1]
+
         batch, started = self._round.batch, self._chunks.pop(task, None)
         ahead = range(task + 1, min(task + 1 + self._read_ahead, len(batch.states)))
         self._chunks = {later: self._chunks.get(later) or self._start(later) for later in ahead if batch.states[later] != OPEN}
+
         chunk = started.result() if started else Chunk(self._round.connection, batch, task)
         self._current = (task, chunk)
         return chunk
@@ -161,15 +166,15 @@ class Results(Generic[T]):
         self._connection = connection
         self._trust = trust
         self._send: list[Sendable] = []
-        # An initializer and its function are of one version of the script, so a retry that replaces either pickles both.
+        # The function and the initializer must come from the same version of the script, so a retry that replaces one needs both.
         self._function: Callable[..., T] | None = None
         self._initializer: CallOptions = {}
-        # The newest first.
+        # The rounds of the map, newest first.
         self._rounds = rounds
         self._progress = progress
         self._streams_output = stream_output
         self._readers: dict[_Round, _Reader] = {}
-        # Items whose value this process could not get. Their task may have succeeded.
+        # By index, the errors of items whose value this process could not read, even if their task succeeded.
         self._unreadable: dict[int, BaseException] = {}
 
     def __repr__(self) -> str:
@@ -179,7 +184,7 @@ class Results(Generic[T]):
         return self._rounds[0].manifest.items.count
 
     def __iter__(self) -> Iterator[T]:
-        """Yields each result as soon as it is there. Raises the exception of the first item that failed."""
+        """Yields the results in order as they become available. Raises the exception of the first item that failed."""
         with closing(self._outcomes()) as outcomes:
             for outcome in outcomes:
                 yield _value(outcome)
@@ -205,7 +210,7 @@ class Results(Generic[T]):
     @overload
     def collect(self, *, return_exceptions: bool) -> list[T | BaseException]: ...
     def collect(self, *, return_exceptions: bool = False) -> list[Any]:
-        """All results. With `return_exceptions`, a failed item has its exception in the list."""
+        """Returns all results as a list. With `return_exceptions`, a failed item's exception takes the place of its result."""
         if not return_exceptions:
             return list(self)
         return [value if error is None else error for value, error in self._outcomes()]
@@ -215,7 +220,7 @@ class Results(Generic[T]):
         return self._rounds[0].batch.is_over or self.job.status in _jobs.ENDED
 
     def wait(self, timeout: float | None = None) -> "Results[T]":
-        """Waits until all calls have ended, however they end. Raises `TimeoutError` after `timeout` seconds, and lets them run."""
+        """Waits until all calls have ended, successfully or not. Raises `TimeoutError` after `timeout` seconds, without cancelling them."""
         with self._waiting() as wait:
             for round in self._rounds:
                 deadline = Deadline(timeout, round.batch)
@@ -235,6 +240,8 @@ class Results(Generic[T]):
         """Waits until all calls have ended, and returns the items without a result."""
         self.wait()
         errors = dict(self._unreadable)
+
+        # If the oldest known round has a predecessor, that array was deleted together with its results.
         if self._rounds[-1].manifest.items.previous:
             errors |= {index: _removed(index) for index in range(len(self)) if not self._find(index)}
         round = self._rounds[0]
@@ -246,18 +253,21 @@ class Results(Generic[T]):
     def retry(
         self, function: Callable[..., T] | None = None, *, chunksize: int | None = None, **options: "Unpack[CallOptions]"
     ) -> "Results[T]":
-        """Waits until all calls have ended, and starts the failed ones again. From then on, these results include theirs.
+        """Waits until all calls have ended, and reruns the failed ones. This object then includes their new results.
 
-        They run with the same function, files and options, but for those given here. With a new function, `send` is read again.
+        The calls keep their function, files and options, except those given here. With a new function, the files of `send` are read again.
         """
         _options.check(options, CallOptions)
         self._follow_retries()
         indexes = [failure.index for failure in self.failures() if self._find(failure.index)]
         if not indexes:
             return self
+
         last = self._rounds[0]
         if last.manifest.python != _runner.python_version():
             raise HodeiError(f"the map was started with {last.manifest.python}: retry it with that version")
+
+        # The function and the initializer are always replaced together.
         if last.manifest.has_initializer and "initializer" in options:
             if not (function := function or self._function):
                 raise ValueError("function: the map was started with an initializer, and a new one needs the function again")
@@ -276,11 +286,13 @@ class Results(Generic[T]):
                 raise ValueError("send: the map was started with files, and a new function needs them again")
             options["send"] = self._send
         base["bundles"] = [] if "send" in options else sent
+
         failed = replace(last.manifest.items, indexes=indexes, previous=last.batch.id)
         runtime = Runtime(options, (last.manifest, last.batch), new_function=bool(function))
         pickled = _pickled_function(function, failed.spread, runtime) if function else last.batch.read_input(_runner.FUNCTION)
         items = [self._item(index, bind=bool(function)) for index in indexes]
         keep = not last.batch._cancel_on_interrupt or bool(options.get("name"))
+
         try:
             spec, key = _batch.call_spec(options, base), f"retry of {last.batch.id}"
             round = _start(self._connection, pickled, items, failed, runtime, spec, chunksize, keep, key)
@@ -294,6 +306,7 @@ class Results(Generic[T]):
         return self
 
     def _remember(self, function: Callable[..., T] | None, options: CallOptions) -> None:
+        """Keeps the function and the options that a later retry may have to pickle or read again."""
         self._function = function or self._function
         self._streams_output = bool(options.get("stream_output", self._streams_output))
         if "initializer" in options:
@@ -304,7 +317,7 @@ class Results(Generic[T]):
             ]
 
     def _follow_retries(self) -> None:
-        """Takes over what another process or the command line has retried."""
+        """Reloads the rounds if another process or the command line has retried this map."""
         batch = self._rounds[0].batch
         if (newest := _newest(self._connection, batch._info, self._connection.caller))["id"] != batch.id:
             self._rounds, self._unreadable = _load_rounds(self._connection, newest, self._trust), {}
@@ -312,7 +325,7 @@ class Results(Generic[T]):
             self._rounds[0].batch._cancel_on_interrupt = batch._cancel_on_interrupt
 
     def _find(self, index: int) -> tuple[_Round, int, int] | None:
-        """The newest round that has an item, and the item's place there."""
+        """Returns the newest round that has an item, with the item's task and its position in that task."""
         for round in self._rounds:
             if place := round.place(index):
                 return round, *place
@@ -325,15 +338,18 @@ class Results(Generic[T]):
                 yield self._outcome(index, readers, wait, READ_AHEAD)
 
     def _outcome(self, index: int, readers: dict[_Round, _Reader], wait: Callable[[_Round, Deadline], None], read_ahead: int) -> Outcome:
+        """Waits for the task of one item, and returns the item's outcome."""
         if not (found := self._find(index)):
             return Outcome(error=_removed(index))
         round, task, at = found
+
         if not round.batch.has_ended(task):
             round.batch._expect(_runner.RESULT, range(task, min(task + 1 + read_ahead, len(round.batch.states))))
         while not round.batch.has_ended(task):
             wait(round, Deadline(None))
         if self._streams_output:
             round.output.finish(task)
+
         if round not in readers:
             readers[round] = _Reader(round, read_ahead)
         outcome = readers[round].chunk(task).outcome(at)
@@ -348,14 +364,16 @@ class Results(Generic[T]):
 
     @contextmanager
     def _waiting(self, show_bar: bool = True) -> Iterator[Callable[[_Round, Deadline], None]]:
-        """Gives a function that waits for more tasks. Shows the progress bar, and handles Ctrl-C."""
+        """Yields a function that waits for more tasks to end and updates the progress bar. Ctrl-C in the block cancels an unnamed map."""
         bars: list[Any] = []
 
         def wait(round: _Round, deadline: Deadline) -> None:
             if show_bar and not bars and _wants_bar(self._progress):
                 bars.append(_bar(desc=round.batch.name, total=len(self), initial=self._count_ended(), unit="call", smoothing=0))
+
             time.sleep(deadline.limit(len(round.batch.states) * POLL_DELAY_PER_TASK))
             _jobs.wait_for_any(self._connection, [round.batch], deadline, POLL_INTERVAL if self._streams_output else _jobs.MAX_WAIT)
+
             if self._streams_output:
                 round.output.finish_ended()
                 round.output.poll()
@@ -416,12 +434,15 @@ def start(
     progress: bool | None,
     options: CallOptions,
 ) -> Results[T]:
+    """Starts a new map. `spread` says whether each item is a tuple of arguments."""
     runtime = Runtime(options)
     pickled = _pickled_function(function, spread, runtime)
+
     labels, array = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}, {"max_parallel": _options.positive("max_parallel", max_parallel)}
     spec = _options.merged(_batch.call_spec(options), {"labels": labels, "array": array})
     keep = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
+
     round = _start(connection, pickled, items, Items(len(items), spread), runtime, spec, chunksize, keep, "")
     results: Results[T] = Results(connection, [round], progress, bool(options.get("stream_output")))
     results._remember(function, options)
@@ -439,12 +460,15 @@ def _start(
     keep: bool,
     key: str,
 ) -> _Round:
+    """Splits the items into chunks, and submits them as one round of a map. `key` is the submission's idempotency key."""
     spec = runtime.job_file(spec)
     size = _options.positive("chunksize", chunksize) or _sizing.default_chunksize(connection, len(items), spec)
-    # A map without items has one task, so that its name can be found.
+    # An empty map still gets one task, so that `attach` can find it by name.
     tasks = math.ceil(len(items) / size) or 1
     if tasks > _batch.MAX_TASKS:
         raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _batch.MAX_TASKS)} for {len(items)} items")
+
+    # The distinct sets of packages that the chunks need.
     packages: set[frozenset[str]] = set()
 
     def pickled(task: int) -> _data.Pickled:
@@ -463,10 +487,11 @@ def _start(
     with _pins.for_array(connection, runtime, spec, sent) as spec:
         own, manifest = _call_bundles(function, tasks, pickled, runtime.manifest(which, size), is_warm="warm" in spec)
         if len(packages) > 1 and not spec.get("array", {}).get("max_fails"):
-            # Or else a chunk that no worker can load would cancel those that need other packages.
+            # Without `max_fails`, a chunk that no worker can load would cancel the chunks that need other packages.
             spec = _options.merged(spec, {"array": {"max_fails": _batch.MAX_TASKS}})
         shared = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)
         info = _batch.submit(connection, spec, tasks, [*sent, shared, *own], keep=keep, key=key)
+
     batch = Batch(connection, info, cancel_on_interrupt=not keep, sent=runtime.environment.sent)
     if not keep:
         connection.defer(batch._abandon)
@@ -478,8 +503,11 @@ def _start(
 def _call_bundles(
     function: bytes, tasks: int, pickled: Callable[[int], _data.Pickled], manifest: Manifest, *, is_warm: bool
 ) -> tuple[list[Bundle], Manifest]:
-    """The last bundles of an array, and the manifest that counts them: a pack if that saves work, and the chunks."""
-    # The function stays one file, which every release can read for a retry.
+    """Returns the bundles with the function and the chunks, and the manifest with its count of bundles updated.
+
+    In a warm map, large shared data gets a separate bundle, which the agent unpacks once per process instead of once per task.
+    """
+    # The function is never split into parts, so that older releases can read it for a retry.
     common = {_runner.FUNCTION: memoryview(function)}
     packs: list[Bundle] = []
 
@@ -499,6 +527,7 @@ def _call_bundles(
 
 
 def attach(connection: Connection, name: str, trust: bool, progress: bool | None, stream_output: bool) -> Results[Any]:
+    """Returns the results of an existing map, as `Cluster.attach` describes."""
     found = _find_map(connection, name, trust)
     rounds = _load_rounds(connection, _newest(connection, found, found["submitted_by"]), trust)
     if (python := rounds[0].manifest.python) != _runner.python_version():
@@ -509,12 +538,14 @@ def attach(connection: Connection, name: str, trust: bool, progress: bool | None
 
 
 def _find_map(connection: Connection, name: str, trust: bool) -> Json:
-    """An array of the map with this id, or of the caller's map with this name that was started last."""
+    """Returns one array of the map with this id, or of the caller's most recently started map with this name."""
     if _options.is_id(name) and (info := _kept(connection, name)):
         if info.get("redacted"):
             raise NotAllowed(f"{info['id']} is private to {_owner(info)}", code="not_allowed")
         if _is_map(info):
             return info
+
+    # Jobs are listed newest first. A map's age is that of its first round, so a retry counts only if no first round is left.
     own, foreign = None, None
     for info in filter(_is_map, connection.pages("/jobs", name=name)):
         if info["submitted_by"] != connection.caller:
@@ -524,17 +555,20 @@ def _find_map(connection: Connection, name: str, trust: bool) -> Json:
             break
         else:
             own = own or info
+
     if own:
         if foreign and foreign["created_at"] > own["created_at"]:
             log.warning("hodei: %r means your own map; %s has a newer one of that name", name, _owner(foreign))
         return own
+
     if foreign and trust:
-        # The cluster decides whose work a name may mean, and names the owner.
+        # Let the cluster resolve the name, as it does for jobs. Its response includes a note that names the owner.
         chosen = _jobs.find(connection, "job", name)
         if _is_map(chosen):
             return chosen
         log.warning("hodei: %r means the map of %s, because you have none of that name", name, _owner(foreign))
         return foreign
+
     hint = f"; {foreign['submitted_by']} has one, which trust=True would read" if foreign else ""
     raise NotFound(f"you have no map named {name!r}{hint}", code="unknown_job")
 
@@ -548,7 +582,7 @@ def _is_map(info: Json) -> bool:
 
 
 def _newest(connection: Connection, info: Json, owner: str) -> Json:
-    """The owner's newest array of the same map, or else this one."""
+    """Returns the newest array of the same map that belongs to `owner`, or `info` itself if there is no newer one."""
     for other in connection.pages("/jobs", label=f"{MAP_LABEL}={info['labels'][MAP_LABEL]}"):
         if other["id"] == info["id"] or (_is_map(other) and other["submitted_by"] == owner):
             return other
@@ -556,6 +590,7 @@ def _newest(connection: Connection, info: Json, owner: str) -> Json:
 
 
 def _load_rounds(connection: Connection, info: Json | None, trust: bool) -> list[_Round]:
+    """Loads the round of this array and all earlier rounds that still exist, newest first."""
     rounds = []
     while info:
         if not trust:
@@ -569,7 +604,7 @@ def _load_rounds(connection: Connection, info: Json | None, trust: bool) -> list
 
 
 def _check_owners(connection: Connection, info: Json) -> None:
-    """`job retry` takes over results of the array that it retries, whoever owns that."""
+    """Raises `Untrusted` unless the caller owns the array and every array from which `job retry` has taken over results."""
     while True:
         if info["submitted_by"] != connection.caller:
             raise Untrusted(f"results of {info['id']} belong to {info['submitted_by']}, and unpickling runs code: pass trust=True")
@@ -581,6 +616,7 @@ def _check_owners(connection: Connection, info: Json) -> None:
 
 
 def _kept(connection: Connection, job: str) -> Json | None:
+    """Returns the description of a job, or None if the job was deleted."""
     try:
         return connection.get(f"/jobs/{job}")
     except NotFound:

@@ -17,9 +17,9 @@ from ..worker._venvs import Packages
 from ._batch import Batch
 from ._manifest import Items, Manifest
 
-# Warm processes serve one client, so a script that starts again never meets the modules of its last run.
+# This id is part of every warm key, so a restarted script never gets a process with the modules of its previous run.
 CLIENT_ID = uuid.uuid4().hex
-# Seconds. The runner's own limit passes first, so that it can decline.
+# Seconds added to the job's setup timeout, so that the runner's own timeout expires first and it can decline the task.
 SETUP_MARGIN = 30
 
 
@@ -39,7 +39,11 @@ def is_warm(options: CallOptions, has_initializer: bool = False) -> bool:
 
 
 class Runtime:
-    """`earlier` is the manifest and the array that a retry follows. An `initializer` that has served before keeps its processes."""
+    """The setup that all tasks of a map or an executor share.
+
+    For a retry, `earlier` has the manifest and the array of the previous round. Passing the `initializer` of an earlier runtime reuses its
+    warm processes.
+    """
 
     def __init__(
         self,
@@ -51,32 +55,36 @@ class Runtime:
     ) -> None:
         self.environment = _environment(options, earlier[0].environment if earlier else None, new_function)
         self._initializer = initializer or Initializer.of(options)
-        # What the function of a map is pickled for. As in a new process pool, an initializer runs anew.
+
+        # The initializer version that a map's function is pickled for. A retry gets a new version key, so its initializer runs again.
         self.version, self.held = self.current()
         if earlier and earlier[0].has_initializer and "initializer" not in options:
             self.version = Version(uuid.uuid4().hex, earlier[1].read_input(_runner.INITIALIZER))
+
         if earlier and "warm" not in options:
             options = {**options, "warm": earlier[0].warm}
         self._is_warm = is_warm(options, bool(self.version))
         self._warm = options.get("warm")
         # Only tasks of the same scope share a warm process.
         self._warm_scope = CLIENT_ID
+
         self._setup_timeout = options.get("setup_timeout")
-        # What the newest bundle was made of, the bundle, and the digest of its environment.
+        # The cache of `bundle_for`: the inputs of the newest bundle, the bundle itself, and the digest of its environment.
         self._shared: tuple[object, Bundle, str] | None = None
 
     def current(self) -> tuple[Version | None, Held | None]:
-        """As `Initializer.current`."""
+        """Returns the result of `Initializer.current`, or `(None, None)` without an initializer."""
         return self._initializer.current() if self._initializer else (None, None)
 
     def use_new_processes(self) -> None:
-        """Later tasks get no process that has served an earlier one."""
+        """Makes later tasks start new warm processes instead of reusing the existing ones."""
         self._warm_scope = uuid.uuid4().hex
 
     def manifest(self, items: Items, chunksize: int) -> Manifest:
         return Manifest(items, chunksize, _runner.python_version(), self.environment.description, self._warm, bool(self.version))
 
     def job_file(self, spec: Json) -> Json:
+        """Returns `spec` with the setup timeout and the warm key that this runtime needs."""
         spec = {field: value for field, value in spec.items() if field != "warm"}
         if packages := self.environment.packages:
             spec["setup_timeout"] = f"{round(packages.timeout + SETUP_MARGIN)}s"
@@ -90,13 +98,17 @@ class Runtime:
         return Bundle([*_programs.runner(), *self.environment.files(self.environment.inputs.code, packages)])
 
     def bundle_for(self, spec: Json, version: Version | None, inputs: Inputs) -> Bundle:
-        """The same object until the environment or the version changes. Updates the key in `spec`: a process can leave neither."""
+        """Returns the bundle with the runner, the environment and the initializer. The bundle is cached until one of them changes.
+
+        Also sets the warm key in `spec`, because a warm process cannot switch to another environment or initializer.
+        """
         packages = self.environment.packages
         if not self._shared or self._shared[0] != (version, inputs, packages):
             files = self.environment.files(inputs.code, packages)
             digest = hashlib.sha256(marshal.dumps(files, _programs.MARSHAL_VERSION)).hexdigest()
             files += [(_runner.INITIALIZER, version.content)] if version else []
             self._shared = (version, inputs, packages), Bundle([*_programs.runner(), *files, *inputs.checks]), digest
+
         if "warm" in spec:
             identity = [self._warm_scope, version.key if version else "", self._shared[2]]
             spec["warm"] = "python-" + hashlib.sha256("-".join(identity).encode()).hexdigest()

@@ -5,16 +5,18 @@ import math
 from ..api._connection import Connection, Json
 from ._batch import MAX_TASKS
 
-# Enough tasks to balance the load, and few enough that starting Python or a worker does not count.
+# This many tasks per slot balance the load, while the time to start Python or a worker stays negligible.
 TASKS_PER_SLOT = 8
-# A task that loses its worker starts from its first item. So tasks are short if workers may not last, and if a task costs little.
+# A task that loses its worker restarts from its first item. So use more, shorter tasks if workers may go away or tasks are warm.
 SHORT_TASKS_PER_SLOT = 128
 
 
 def default_chunksize(connection: Connection, count: int, spec: Json) -> int:
-    # A timeout is for a task, and users mean a call.
+    """Returns the number of items per task for a map of `count` items."""
+    # With a timeout, each item gets its own task: the cluster applies the timeout to a task, but users mean each call.
     if count <= TASKS_PER_SLOT or spec.get("timeout"):
         return math.ceil(count / MAX_TASKS) or 1
+
     per_worker = tasks_per_worker(connection, spec)
     slots = min(count_slots(connection, spec, grown=per_worker is not None), spec.get("array", {}).get("max_parallel") or math.inf)
     per_slot = TASKS_PER_SLOT if not spec.get("warm") and _are_workers_lasting(connection) else SHORT_TASKS_PER_SLOT
@@ -24,7 +26,7 @@ def default_chunksize(connection: Connection, count: int, spec: Json) -> int:
 
 
 def tasks_per_worker(connection: Connection, spec: Json) -> int | None:
-    """After how many tasks a pool that may serve this job file replaces a worker. None if no such pool does."""
+    """Returns the lowest `jobs_per_worker` among the pools that may run this job file, or None if none has that limit."""
     limits = (pool["jobs_per_worker"] for pool in _pools(connection, spec))
     return min(filter(None, limits), default=None)
 
@@ -36,9 +38,13 @@ def _pools(connection: Connection, spec: Json) -> list[Json]:
 
 
 def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> int:
-    """How many tasks with this job file could run at once. Pools count if the job needs them, or with `grown`."""
+    """Returns how many tasks with this job file could run at once.
+
+    The maximum size of pools counts if `grown` is set, if the job has an image, or if no current worker can run it.
+    """
     capacity = connection.get("/queue")["capacity"] or {}
     slots, asked = capacity.get("slots", 0), spec.get("resources", {})
+
     gpus = asked.get("gpu")
     if isinstance(gpus, float) and 0 < gpus < 1:
         # A fraction cannot span two GPUs.
@@ -46,12 +52,13 @@ def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> i
     for has, needs in ((capacity.get("cpu_millis", 0) / 1000, asked.get("cpu_cores")), (capacity.get("gpu", 0), gpus)):
         if isinstance(needs, int | float) and needs > 0:
             slots = min(slots, int(has / needs))
+
     pools = sum(pool["max"] * max(pool["slots"], 1) for pool in _pools(connection, spec))
     return int(max(slots, pools if grown or spec.get("image") or not slots else 0, 1))
 
 
 def _are_workers_lasting(connection: Connection) -> bool:
-    """Whether there are workers, and none has a time limit. Nobody knows the limit of those that are still to come."""
+    """Returns whether the cluster has workers, and none has a time limit. Without workers, future limits are unknown."""
     workers = [worker.get("details") or {} for worker in connection.get("/workers", limit=1000)["items"]]
     alive = [worker for worker in workers if worker.get("state") in ("Ready", "Busy", "Draining")]
     return bool(alive) and not any(worker.get("ends_at") for worker in alive)

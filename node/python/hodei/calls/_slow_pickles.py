@@ -13,7 +13,7 @@ from ._packing import MAX_FUNCTIONS, kind_of
 from ._runtime import Runtime
 
 SLOW_SECONDS = 0.001
-# So many consecutive submits must be slow, and take so long together. A single one may have met a busy machine.
+# A warning needs this many consecutive slow submits, with this total duration. One slow submit may be due to a busy machine.
 MIN_SLOW_SUBMITS = 3
 MIN_TOTAL_SECONDS = 0.05
 MEASUREMENTS = 2
@@ -31,7 +31,7 @@ class SlowPickles:
         self._streaks: dict[Hashable, tuple[int, float]] = {}
 
     def note(self, function: object, seconds: float) -> None:
-        """Takes the time that a `submit` has spent on pickling the function and its arguments."""
+        """Records the seconds that one `submit` spent on pickling the function and its arguments."""
         if seconds < SLOW_SECONDS and not self._streaks:
             return
 
@@ -48,7 +48,7 @@ class SlowPickles:
             self._warn_if_slow_alone(function)
 
     def _warn_if_slow_alone(self, function: object) -> None:
-        """Large arguments are no reason to warn: each call needs its own."""
+        """Warns if the function is slow to pickle even without its arguments. The cost of arguments cannot be avoided."""
         for _ in range(MEASUREMENTS):
             started = time.perf_counter()
             try:

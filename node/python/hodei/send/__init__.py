@@ -1,1 +1,1 @@
-"""What calls take to their workers: pickles, files, a table of the client's modules, and requirements. `_environment` has an overview."""
+"""Collects what calls need on workers: pickles, files, a table of the client's modules, and requirements. Start at `_environment`."""

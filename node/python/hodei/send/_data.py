@@ -1,10 +1,10 @@
-"""Large data is stored once, by content.
+"""Stores large data once, addressed by its content.
 
-The pickler writes each large buffer, such as that of an array, with a call of its own. So `Pickled` can cut it out and name it by its
-hash, wherever it is in the arguments. `_loading` puts the pickle together again.
+The pickler writes each large buffer, such as a NumPy array's, with a separate `write` call. `Pickled` can therefore cut the buffer out and
+name it by its hash, wherever it occurs in the arguments. On the worker, `_loading` reassembles the pickle.
 
-What many tasks need goes into a pack: a bundle before the last one of their job. An agent unpacks those once for each warm process, and
-the last one for each task. A warm map has one pack, and many arrays of an executor name the same packs.
+Data that many tasks need goes into a pack, which is any bundle of a job except the last. An agent unpacks packs once per warm process, and
+the last bundle once per task. A warm map has one pack, and the arrays of an executor share their packs.
 """
 
 import hashlib
@@ -18,22 +18,25 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from ..api._files import Bundle
 from ..worker._loading import DATA, PARTS
 
-# More than a frame of a pickle, which has many small objects.
+# A write of this size counts as large data. The threshold is above pickle's frame size, because a frame holds many small objects.
 LARGE_BYTES = 256 << 10
-# A job has eight bundles: two for `send`, those for the runner and the calls, and these.
+# A job may have eight bundles. `send` takes two, and the runner and the calls take one each.
 MAX_PACKS = 4
-# Every task of a map unpacks all shared data. So data is shared only if one of so many tasks needs it.
+# Every task of a map unpacks all shared data, so data is shared only if at least one in this many tasks uses it.
 MAX_TASKS_PER_USE = 8
 
 
 class Pickled:
-    """The file that a pickler writes to. Its `data` is not copied, and changes with the objects that were pickled."""
+    """A file for a pickler to write to, which keeps large buffers apart in `data`.
+
+    Those buffers are not copied, so they change when the pickled objects change.
+    """
 
     def __init__(self) -> None:
         self.data: dict[str, memoryview] = {}
-        # Of all but the data.
+        # The size of the pickle without the large buffers.
         self.size = 0
-        # The packages whose classes and functions it names, but for the standard library.
+        # The packages outside the standard library whose classes and functions the pickle refers to.
         self.packages: set[str] = set()
         self._parts: list[bytes | str] = []
 
@@ -47,7 +50,7 @@ class Pickled:
             self.data[name] = view
 
     def content(self, without: Container[str] = ()) -> bytes:
-        """What to store, if the data with these names is stored elsewhere."""
+        """Returns the bytes to store. The buffers named in `without` are stored elsewhere, and appear only by name."""
         parts = [self.data[part] if isinstance(part, str) and part not in without else part for part in self._parts]
         return PARTS + marshal.dumps(parts) if any(isinstance(part, str) for part in parts) else b"".join(parts)  # type: ignore[arg-type]
 
@@ -59,9 +62,9 @@ def pack(files: Mapping[str, memoryview]) -> Bundle:
 def chunk_files(
     directory: str, tasks: int, pickled: Callable[[int], Pickled], common: dict[str, memoryview]
 ) -> Iterator[tuple[str, bytes]]:
-    """The chunk of each task. Adds the files with the data that they share to `common`.
+    """Yields the path and content of each task's chunk, and adds the data that the chunks share to `common`.
 
-    Chunks with data are pickled twice, so that only one is in memory.
+    A chunk with large data is pickled twice, first to count the uses of its data, so that only one chunk is in memory at a time.
     """
     uses: Counter[str] = Counter()
     with_data = []
@@ -81,7 +84,7 @@ def chunk_files(
 
 
 class Packs:
-    """The bundles with the data of an executor's calls. One lasts as long as a call needs it, or the newest call with data did."""
+    """The bundles with the large data of an executor's calls. A pack lives while a call needs it, or while it is the most recently used."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -89,11 +92,13 @@ class Packs:
         self._newest: tuple[Bundle, ...] = ()
 
     def of(self, data: dict[str, memoryview]) -> tuple[Bundle, ...]:
-        """Bundles that have all this data. What is in none yet becomes a new one."""
+        """Returns bundles that together contain all of `data`. Data that is in no pack yet goes into a new one."""
         if not data:
             return ()
+
         with self._lock:
             found = {name: known for name in data if (known := self._by_name.get(name))}
+            # If the data is spread over too many packs, repack all of it into one.
             if len(set(found.values())) + (len(found) < len(data)) > MAX_PACKS:
                 found = {}
             if new := [name for name in data if name not in found]:

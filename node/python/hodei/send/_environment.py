@@ -1,12 +1,12 @@
-"""What the calls of a map or an executor find on their workers: the client's code and files, and the packages of `requirements`.
+"""The environment that calls get on their workers: the client's code and files, and the packages of `requirements`.
 
             client                    record        worker
 files       `_sent`
 code        `_sources`, `_modules`    `Table`       `_imports`
 packages    `_requirements`           `Packages`    `_venvs`
 
-A module that the client has imported travels as it was imported, until the client reloads it. All other files are read when the map or
-the executor starts. Code, sent files and the versions of packages are compared, and nothing else.
+An imported module is sent as it was imported, until the client reloads it. All other files are read when the map or the executor
+starts. Workers compare modules and package versions with the client's. Only `strict=True` compares more.
 """
 
 import os
@@ -29,7 +29,7 @@ from ._programs import File
 from ._sent import Sent
 from ._sources import recorder
 
-# After a look at the files, an executor does not look again for so many times as long.
+# After checking the files for changes, an executor waits this many times as long as the check took before it checks again.
 PAUSE_FACTOR = 20
 MAX_NAMED = 10
 
@@ -38,12 +38,14 @@ _warned_lock = threading.Lock()
 
 
 class Code(NamedTuple):
+    """The client's code as workers should see it."""
+
     table: Table
     # By path, the files that let `importlib.metadata` find the user's installed projects.
     metadata: dict[str, str]
-    # As `Sent.is_partial`.
+    # Whether the worker's directory is not a copy of the client's working directory (see `Sent.is_partial`).
     is_partial: bool
-    # By place, the sources that replace sent files, because the client has imported them under an open executor.
+    # Sources that override the sent files, by place. The client imported or reloaded them after the executor had started.
     reloaded: dict[str, bytes]
 
 
@@ -51,12 +53,12 @@ class Inputs(NamedTuple):
     """What the tasks of an array share."""
 
     code: Code
-    # A warm process outlasts a change of these.
+    # The files for the checks of `strict=True`. They are not part of the warm key, so changing them keeps a warm process.
     checks: tuple[File, ...] = ()
 
 
 class Description(NamedTuple):
-    """What a retry needs to know."""
+    """The environment as a map's manifest stores it, so that a retry can recreate it."""
 
     code: Code
     packages: Packages | None
@@ -65,7 +67,7 @@ class Description(NamedTuple):
     expected: Json | None
 
     def to_json(self) -> Json:
-        """Release 0.4.0 reads `requirements`."""
+        """Returns the manifest's fields. `requirements` duplicates `packages`, because release 0.4.0 reads only the former."""
         code = {"metadata": self.code.metadata, "partial": self.code.is_partial, "strict": self.is_strict, "expected": self.expected}
         return {
             "requirements": [line for step in self.packages.steps for line in step] if self.packages else [],
@@ -75,7 +77,10 @@ class Description(NamedTuple):
 
     @staticmethod
     def from_json(fields: Json) -> "Description":
-        """Release 0.4.0 has written only `requirements`, and 0.5.0 has what strict calls expect in `client` and `checksums`."""
+        """Reads the manifest of any release.
+
+        Release 0.4.0 wrote only `requirements`. Release 0.5.0 stored the expectations of strict calls in `client` and `checksums`.
+        """
         code, packages = fields.get("code", {}), fields.get("packages")
         released = {**code["client"], "checksums": code.get("checksums", {}) if code.get("whole") else {}} if "client" in code else None
         return Description(
@@ -87,15 +92,17 @@ class Description(NamedTuple):
 
 
 class Environment:
-    """`earlier` describes the array that a retry follows."""
+    """Tracks the code, files and packages of one map or executor. For a retry, `earlier` describes the previous round."""
 
     def __init__(self, options: CallOptions, earlier: Description | None = None, *, new_function: bool = False) -> None:
+        # Whether the code is read from this process. A plain retry reuses the code of the previous round instead.
         self._is_own_code = not earlier or new_function or "send" in options
         self.sent = Sent(_options.as_list(options.get("send")))
         self._script = self.sent.places(script) if (script := _table.file_of("__main__")) else []
         self.packages = self._read_packages(options, earlier)
         self._may_differ = _options.as_list(options.get("may_differ", earlier.code.table.may_differ if earlier else None))
-        # By place, the sources of the imported modules.
+
+        # The sources of the imported modules, by their place in the working directory.
         self._sources: dict[str, Content] = {}
         self._expected: Json | None = None
         if earlier and not self._is_own_code:
@@ -105,20 +112,23 @@ class Environment:
             table = self._read_code()
             code = Code(table, self._survey.metadata(), self.sent.is_partial, {})
             self._sources = self._sent_sources(table.modules)
+
         self.inputs = Inputs(code)
         self._lock = threading.Lock()
         self._check_at = 0.0
 
     def _read_packages(self, options: CallOptions, earlier: Description | None) -> Packages | None:
+        """Reads the requirements, and marks them so that workers rebuild a cached environment that may be outdated."""
         if not (packages := _requirements.read(options, self.sent, earlier.packages if earlier else None)):
             return None
+
         packages = packages._replace(script=packages.script or self._script)
         chooses_again = earlier and "requirements" in options
         may_have_changed = (chooses_again or self._is_own_code) and _requirements.builds_unsent_directory(packages)
         if may_have_changed or (chooses_again and not packages.locked):
             return packages._replace(nonce=uuid.uuid4().hex)
         if earlier and self._is_own_code and not packages.locked:
-            # Only a worker knows whether a dependency is such a directory.
+            # A dependency may be built from a directory on the worker. Only the worker can tell, and it then uses the revision.
             return packages._replace(revision=uuid.uuid4().hex)
         return packages
 
@@ -127,18 +137,20 @@ class Environment:
         return Description(self.inputs.code, self.packages, False, self._expected)
 
     def bundles(self) -> list[Bundle]:
-        """Packs what `send` names."""
+        """Packs the files that `send` names."""
         return self.sent.bundles(self._sources)
 
     def current(self) -> Inputs:
-        """For a call that an executor gets now. It stays the same object if it can."""
+        """Returns the inputs for a call that is submitted now. The result is the same object as long as nothing has changed."""
         with self._lock:
             self._refresh()
             return self.inputs
 
     def _refresh(self) -> None:
+        """Updates the code after an import or a reload, and periodically checks the files for changes."""
         if self._generation != recorder.generation:
             self._update_code()
+
         if (start := time.monotonic()) < self._check_at:
             return
         is_outdated = self._fingerprint != self._survey.fingerprint()
@@ -154,10 +166,12 @@ class Environment:
         return table
 
     def _update_code(self) -> None:
+        """Surveys the code again, and adds the new and reloaded modules to `inputs`."""
         code, table = self.inputs.code, self._read_code()
         sources = self._sent_sources(table.modules)
         added = {place: source for place, source in sources.items() if place not in self._sources and place not in self.sent.files}
         self._sources |= sources
+
         new = {name: it for name, it in table.modules.items() if self._is_new(it, code.table.modules.get(name))}
         if new or added:
             reloaded = code.reloaded | {place: source.data for place, source in (added | self._sent_sources(new)).items()}
@@ -167,6 +181,7 @@ class Environment:
             self.inputs = self.inputs._replace(code=code._replace(table=table, reloaded=reloaded))
 
     def _is_new(self, module: Module, known: Module | None) -> bool:
+        """Returns whether a surveyed module replaces `known`. A sent file that the client has not imported keeps its first version."""
         if not known:
             return True
         is_kept = module.state == State.ON_DISK and any(place in self.sent.files for place in module.places)
@@ -181,7 +196,10 @@ class Environment:
         return not os.path.islink(path) if path else self.sent.would_send(place)
 
     def files(self, code: Code, packages: Packages | None) -> list[File]:
-        """The shared inputs that a warm process cannot leave. `_imports` takes a file that is newer than the table for a call's work."""
+        """Returns the input files that determine a warm process.
+
+        The module table must come after the sources, because `_imports` assumes that a call has written any file newer than the table.
+        """
         found = [*code.reloaded.items(), _programs.record(_table.TABLE, code.table.to_json())]
         found += [(f"{_runner.HOME}/{name}", content.encode()) for name, content in code.metadata.items()]
         if packages:
@@ -194,7 +212,7 @@ def listed(names: list[str]) -> str:
 
 
 def warn_of(differences: bytes) -> None:
-    """Logs each of a worker's `Imports.differences` once. Results of release 0.5.0 also have other kinds."""
+    """Logs each difference that a worker has reported, once per process. Ignores the other kinds that release 0.5.0 reported."""
     lines = differences.decode().splitlines()
     for kind, message in _table.MESSAGES.items() if lines else ():
         if new := not_yet_warned(line for line in lines if line.startswith(kind.value)):
@@ -202,6 +220,7 @@ def warn_of(differences: bytes) -> None:
 
 
 def not_yet_warned(subjects: Iterable[str]) -> list[str]:
+    """Returns the subjects that this process has not warned of yet, and marks them as warned."""
     with _warned_lock:
         new = sorted(set(subjects) - _warned)
         _warned.update(new)

@@ -1,4 +1,4 @@
-"""What a Git repository tracks, and where its exclude files are. Git need not be installed."""
+"""Reads which files a Git repository tracks, and where its exclude files are. This works without Git being installed."""
 
 import os
 import re
@@ -9,33 +9,36 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-# Times, device, inode, mode, owner and size.
+# The size of the stat data that starts an index entry: times, device, inode, mode, owner and size.
 STAT_SIZE = 40
 HAS_MORE_FLAGS = 0x4000
 
 
 class Repository(NamedTuple):
     files: set[Path]
-    # The directories that contain these.
+    # The directories that contain tracked files.
     directories: set[Path]
-    # A rule in the last wins.
+    # The exclude files in increasing order of precedence.
     exclude_files: list[Path]
 
 
 def repository(top: Path) -> Repository | None:
-    """The repository whose top is this directory, if it is one."""
+    """Reads the repository whose top level is this directory. Returns None if there is none."""
     own = top / ".git"
     if not own.exists():
         return None
-    # A submodule and a linked worktree name their directory, and that of a worktree names the shared one.
+
+    # In a submodule or a linked worktree, `.git` is a file that names the Git directory. `commondir` names the main repository's.
     if own.is_file():
         own = top / _text(own).removeprefix("gitdir:").strip()
     shared = own / _text(own / "commondir").strip()
+
     hash_size = 32 if _setting(shared / "config", "objectformat") == "sha256" else 20
     try:
         files = {top / os.fsdecode(name) for name in _index(own / "index", hash_size)}
     except (IndexError, ValueError, struct.error):
         raise ValueError(f"send: {own / 'index'} is not an index of Git that this package can read") from None
+
     directories = {directory for parent in {file.parent for file in files} for directory in (parent, *parent.parents)}
     return Repository(files, directories, [top / _users_exclude_file(top, shared / "config"), shared / "info" / "exclude"])
 
@@ -45,18 +48,20 @@ def _text(file: Path) -> str:
 
 
 def _setting(file: Path, key: str) -> str | None:
-    """The last value of a key in a file of Git's configuration, in whichever section."""
+    """Returns the last value of a key in a Git configuration file, regardless of its section."""
     values: list[str] = re.findall(rf"^\s*{key}\s*=(.*)", _text(file), re.IGNORECASE | re.MULTILINE)
     return values[-1].strip().strip('"') if values else None
 
 
 def _users_exclude_file(top: Path, local: Path) -> Path:
-    """`core.excludesFile`. Only Git follows all includes of its configuration."""
+    """Returns the path in `core.excludesFile`. Asks Git first, because only Git follows the includes in its configuration."""
     environment = {name: value for name, value in os.environ.items() if name != "GIT_DIR"}
     with suppress(OSError, subprocess.SubprocessError):
         command = ["git", "config", "--path", "core.excludesFile"]
         asked = subprocess.run(command, cwd=top, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=True, timeout=30)
         return Path(os.fsdecode(asked.stdout.strip()))
+
+    # Git is missing or has no such setting, so read the usual configuration files.
     home = Path(os.path.expanduser("~"))
     directory = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config") / "git"
     settings = (_setting(file, "excludesfile") for file in (local, home / ".gitconfig", directory / "config", Path("/etc/gitconfig")))
@@ -64,27 +69,32 @@ def _users_exclude_file(top: Path, local: Path) -> Path:
 
 
 def _index(file: Path, hash_size: int) -> list[bytes]:
-    """The paths in an index, which Git's `gitformat-index` describes."""
+    """Returns the paths in an index file. The manual page `gitformat-index` describes the format."""
     if not file.is_file():
         return []
+
     data = file.read_bytes()[:-hash_size]
     magic, version, count = struct.unpack_from(">4sII", data)
     if magic != b"DIRC" or version not in (2, 3, 4):
         raise ValueError
+
     paths, path, at = [], b"", 12
     for _ in range(count):
         start, at = at, at + STAT_SIZE + hash_size
         at += 4 if struct.unpack_from(">H", data, at)[0] & HAS_MORE_FLAGS else 2
-        # Version 4 has only what differs from the path before, and no padding.
+
+        # Version 4 stores how many bytes to drop from the previous path and what to append. Earlier versions store the padded path.
         dropped, at = _varint(data, at) if version == 4 else (len(path), at)
         end = data.index(0, at)
         path = path[: len(path) - dropped] + data[at:end]
         at = end + (1 if version == 4 else 8 - (end - start) % 8)
         paths.append(path)
+
+    # Extensions follow the entries.
     while at < len(data):
         name, size = struct.unpack_from(">4sI", data, at)
         content, at = data[at + 8 : at + 8 + size], at + 8 + size
-        # A split index has most entries in a shared one, and says which of these are deleted.
+        # A split index keeps most entries in a shared index, and has a bitmap of the ones that are deleted.
         if name == b"link" and file.name == "index":
             shared = _index(file.with_name(f"sharedindex.{content[:hash_size].hex()}"), hash_size)
             deleted = set(_set_bits(content[hash_size:]))
@@ -101,7 +111,10 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _set_bits(bitmap: bytes) -> Iterator[int]:
-    """Of an EWAH bitmap: each marker has a run of equal words, and the number of plain ones that follow it."""
+    """Yields the positions of the set bits in an EWAH bitmap.
+
+    Each marker word describes a run of all-zero or all-one words, and counts the literal words that follow it.
+    """
     words, at = iter(struct.unpack_from(f">{int.from_bytes(bitmap[4:8], 'big')}Q", bitmap, min(8, len(bitmap)))), 0
     for marker in words:
         run = 64 * (marker >> 1 & 0xFFFFFFFF)

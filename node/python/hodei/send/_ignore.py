@@ -1,4 +1,4 @@
-"""Which files `send` takes from a directory. As for `--send`, it agrees with Git, and `.hodeiignore` wins both ways."""
+"""Selects the files that `send` takes from a directory. Like `--send`, it follows Git's rules, and `.hodeiignore` overrides them."""
 
 import os
 import re
@@ -10,7 +10,7 @@ from . import _git
 
 OWN_FILE = ".hodeiignore"
 GIT_TOKEN = re.compile(r"(?:^|(?<=/))\*\*(?:/|$)|\*|\?|\[[!^]?.[^\]]*\]|\\?.", re.DOTALL)
-# Also has alternatives in braces.
+# The patterns of `.hodeiignore` also support alternatives in braces.
 TOKEN = re.compile(r"\{[^{}]*\}|" + GIT_TOKEN.pattern, re.DOTALL)
 CLASSES = {"alnum": "a-zA-Z0-9", "alpha": "a-zA-Z", "digit": "0-9", "lower": "a-z", "upper": "A-Z", "xdigit": "0-9a-fA-F", "space": " \t"}
 
@@ -23,24 +23,26 @@ class Rule(NamedTuple):
 
 
 class Rules(NamedTuple):
-    """What holds in a directory. In each list, a later rule wins."""
+    """The ignore rules in effect in one directory. `own` has those of `.hodeiignore`. In each list, a later rule wins."""
 
     own: list[Rule]
     git: list[Rule]
     repository: _git.Repository | None = None
-    # Git ignores the directory, and it is entered only for what is tracked in it.
+    # Whether Git ignores this directory. It is then entered only for the tracked files in it.
     is_ignored: bool = False
 
     def enter(self, directory: Path, *, is_ignored: bool = False) -> "Rules":
+        """Returns the rules for a subdirectory. A nested repository replaces the Git rules of the outer one."""
         git, repository = self.git, self.repository
         if inner := _git.repository(directory):
             git, repository, is_ignored = [rule for file in inner.exclude_files for rule in _read(file, directory)], inner, False
+
         file = directory / ".gitignore"
         git = git if file.is_symlink() else [*git, *_read(file, directory)]
         return Rules([*self.own, *_read(directory / OWN_FILE, directory)], git, repository, is_ignored)
 
     def excludes(self, path: Path, is_directory: bool) -> bool | None:
-        """What `.hodeiignore` says, if anything."""
+        """Returns whether `.hodeiignore` excludes the path, or None if none of its rules matches."""
         return _ignores(self.own, path, is_directory)
 
     def git_ignores(self, path: Path, is_directory: bool) -> bool:
@@ -51,7 +53,10 @@ class Rules(NamedTuple):
 
 
 def contents(directory: Path, entered: dict[str, Rules]) -> Iterator[Path]:
-    """What is below a resolved directory and not ignored. Its parents' rules count up to the top of the repository. Fills `entered`."""
+    """Yields the paths below a resolved directory that are not ignored, and records each visited directory's rules in `entered`.
+
+    The rules of parent directories apply too, up to the top level of the repository.
+    """
     way = [directory, *directory.parents]
     levels = next((level for level, path in enumerate(way) if (path / ".git").exists()), 0)
     rules = Rules([], [])
@@ -82,6 +87,7 @@ def _ignores(rules: list[Rule], path: Path, is_directory: bool) -> bool | None:
 
 
 def _read(path: Path, directory: Path) -> Iterator[Rule]:
+    """Yields the rules of an ignore file. Their patterns are relative to `directory`."""
     lines = path.read_text("utf-8-sig", "replace").split("\n") if os.path.isfile(path) else []
     is_own = path.name == OWN_FILE
     for number, line in enumerate(lines, 1):
@@ -95,7 +101,7 @@ def _read(path: Path, directory: Path) -> Iterator[Rule]:
         try:
             regex = re.compile((anywhere + "".join(map(_translated, tokens))).encode(), re.DOTALL)
         except re.error as error:
-            # Git skips such a line. In our own file, that would send what was meant to stay here.
+            # Git skips an invalid pattern. Skipping one in `.hodeiignore` could send files that the user meant to exclude.
             if is_own:
                 raise ValueError(f"{path}, line {number}: {error.msg}") from None
             continue
@@ -103,6 +109,7 @@ def _read(path: Path, directory: Path) -> Iterator[Rule]:
 
 
 def _translated(token: str) -> str:
+    """Translates one token of a glob pattern into a regular expression."""
     if token.startswith("[") and len(token) > 2:
         is_negated = token[1] in "!^"
         members = "".join(char if char == "-" else re.escape(char) for char in token[1 + is_negated : -1])

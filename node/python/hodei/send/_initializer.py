@@ -1,9 +1,11 @@
-"""A process with an initializer holds one version of the script, as a spawned process does.
+"""Pickles the initializer, and detects when the user's script has changed.
 
-The initializer travels as two pickles with one memo. The first has the code: its function, and the functions and classes in its
-arguments, with all that they refer to. The second has the arguments. The code is pickled again before each call. If the bytes are the
-same, so are the numbers in the memo, and the call names those objects by them. If not, there is a new version, which gets new
-processes. `_loading.Script` is the worker's side.
+Like a spawned process, a worker process with an initializer holds one version of the script. The initializer is sent as two pickles that
+share a memo. The first has the code: the function, the functions and classes in its arguments, and all that they refer to. The second has
+the arguments.
+
+The code is pickled again before each call. If the bytes are unchanged, so are the numbers in the memo, and the call refers to those objects
+by number. Otherwise there is a new version, which gets new processes. `_loading.Script` is the worker's side.
 """
 
 import dis
@@ -24,13 +26,15 @@ WHAT = "the initializer or its arguments"
 
 
 class Version(NamedTuple):
-    # A part of the warm key.
+    """One version of the pickled initializer."""
+
+    # A random id that becomes part of the warm key.
     key: str
     content: bytes
 
 
 class _Pickler(_pickling.Pickler):
-    """Gives equal bytes for the same objects, and notes the functions and classes that travel by value."""
+    """A pickler that gives equal bytes for unchanged objects, and records the functions and classes that it pickles by value."""
 
     def __init__(self, file: Pickled, held: Held, codes: dict[int, tuple[CodeType, object]]) -> None:
         super().__init__(file, held)
@@ -40,11 +44,11 @@ class _Pickler(_pickling.Pickler):
     def reducer_override(self, value: Any) -> object:
         reduced: Any = super().reducer_override(value)
         if isinstance(value, CodeType):
-            # What marshal writes depends on reference counts.
+            # The output of marshal depends on reference counts, so reuse the first result for each code object.
             return self._codes.setdefault(id(value), (value, reduced))[1]
         if isinstance(value, type | FunctionType) and reduced is not NotImplemented and len(reduced) > 2:
             self.definitions.append(value)
-            # Pickling an instance adds this to its class.
+            # Pickling an instance caches `__slotnames__` in its class, which would look like a change of the class.
             reduced[2][0].pop("__slotnames__", None)
         return reduced
 
@@ -55,6 +59,8 @@ class _Discarded(Pickled):
 
 
 class Initializer:
+    """An initializer function with its arguments, and its current version."""
+
     def __init__(self, function: Callable[..., object], arguments: tuple[object, ...]) -> None:
         self._function, self._arguments = function, arguments
         self._lock = threading.Lock()
@@ -79,17 +85,17 @@ class Initializer:
         return self._function == other._function and list(map(id, self._arguments)) == list(map(id, other._arguments))
 
     def read_arguments_again(self) -> None:
-        """If they are as they were, the version stays."""
+        """Makes the next `current` pickle the arguments again. The version changes only if they have changed."""
         with self._lock:
             self._fingerprint = b""
 
     def current(self) -> tuple[Version, Held]:
-        """The version for a call that is pickled now, and what its processes hold."""
+        """Returns the version for a call that is pickled now, and the objects that processes of that version hold."""
         with self._lock, _pickling.explained(WHAT):
             try:
                 return self._current()
             except Exception:
-                # The initializer may have run here, too, and left a connection in a variable.
+                # The user may have run the initializer locally, leaving an unpicklable value such as a connection in a global.
                 self._variables = set(_unpicklable_results(self._function))
                 return self._current()
 
@@ -98,13 +104,17 @@ class Initializer:
             pickled, pickler = self._dump_code()
             if pickled.content(pickled.data) == self._fingerprint:
                 return self._version, Held(pickler.memo.copy(), self._variables)
+
+        # The code has changed, or this is the first call. A trial run finds the functions and classes in the arguments.
         self._fingerprint = b""
         search = _Pickler(_Discarded(), Held({}, self._variables), self._codes)
         search.dump(self._arguments)
         self._definitions = search.definitions
+
         pickled, pickler = self._dump_code()
         fingerprint, held = pickled.content(pickled.data), Held(pickler.memo.copy(), self._variables)
         pickler.dump(self._arguments)
+
         if (content := pickled.content()) != self._version.content:
             self._version = Version(uuid.uuid4().hex, content)
         self._fingerprint = fingerprint
@@ -117,7 +127,7 @@ class Initializer:
 
 
 def _unpicklable_results(initializer: object) -> Iterator[tuple[int, str]]:
-    """The global variables that an initializer or its helpers assign, and whose values here cannot be pickled."""
+    """Yields the globals that an initializer or its helper functions assign, and whose values on the client cannot be pickled."""
     functions = [initializer] if isinstance(initializer, FunctionType) else []
     for function in functions:
         variables = function.__globals__

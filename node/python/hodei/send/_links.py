@@ -1,4 +1,4 @@
-"""Finds the sent links that lead nowhere in a job's directory. A link travels as a link, without the content of its target."""
+"""Finds the sent symbolic links that would dangle in a job's directory. A link is sent as a link, without its target."""
 
 import os
 from collections import deque
@@ -7,7 +7,7 @@ from pathlib import Path, PurePosixPath
 
 from ..api._connection import log
 
-# As in Linux.
+# Linux gives up on a path after following this many links.
 MAX_FOLLOWED_LINKS = 40
 ADVICE = "to send the content, copy the directory with `cp -rL`, and send the copy"
 
@@ -18,7 +18,7 @@ def warn_of_dangling(files: Mapping[str, Path]) -> None:
 
 
 def dangling(files: Mapping[str, Path]) -> list[str]:
-    """The places of the links whose targets are not among `files`, which has the sent files by place."""
+    """Returns the places of the links whose targets are not sent. `files` maps each place to the client's file."""
     targets = {place: os.readlink(path) for place, path in files.items() if path.is_symlink()}
     if not targets:
         return []

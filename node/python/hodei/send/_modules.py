@@ -26,11 +26,11 @@ from ..worker._table import COMPILED, Module, State, Table
 from ._sent import Reason, Sent
 from ._sources import current, equivalent_digests, file_digest, is_installed, recorder, source_digest
 
-# So many directory entries are searched for modules that the client has not imported. A directory without `__init__.py` is mostly data.
+# Limits on the directory entries searched for modules that are not imported yet. A directory without `__init__.py` is often data.
 MAX_PACKAGE_ENTRIES = 20_000
 MAX_NAMESPACE_ENTRIES = 2_000
 MAX_DIRECTORY_ENTRIES = 1_000
-# Scripts travel by value, and builds generate `_version.py`.
+# The modules that workers do not compare: scripts are pickled by value, the runner brings its own, and builds generate `_version`.
 UNCHECKED = re.compile(r"__main__|__mp_main__|(hodei|cloudpickle)(\..*)?|.*\._version")
 EXTENSIONS = tuple(machinery.EXTENSION_SUFFIXES)
 LOADERS = ((machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES), (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES))
@@ -40,7 +40,7 @@ class _Installed(NamedTuple):
     """The packages in a directory of `sys.path`."""
 
     versions: dict[str, str]
-    # The top-level names of packages that lie among the user's modules, as after `pip install --target`.
+    # The top-level names of third-party packages in the user's own directories, as `pip install --target` leaves them.
     foreign: set[str]
     # The metadata directories of packages that were installed from a local directory, with their top-level names.
     local: dict[str, set[str]]
@@ -60,7 +60,7 @@ def _read_installed(directory: str) -> _Installed:
 def _is_local(metadata: str) -> bool:
     with suppress(OSError, ValueError, KeyError):
         source = json.loads(Path(metadata, "direct_url.json").read_bytes())
-        # Conda's packages name the directory in which they were built.
+        # Conda packages also name their build directory, but that directory does not exist on this machine.
         return "dir_info" in source and os.path.isdir(url2pathname(urlsplit(source["url"]).path))
     return False
 
@@ -93,7 +93,7 @@ def _candidates(directory: str) -> list[str]:
 
 
 class Survey:
-    """The client's code at one moment."""
+    """A snapshot of the user's modules. `table` fills it."""
 
     def __init__(self, sent: Sent) -> None:
         self._sent = sent
@@ -104,17 +104,17 @@ class Survey:
         self._modules: dict[str, Module] = {}
         # The places of the modules that are not compared.
         self._unchecked: dict[str, list[str]] = {}
-        # The sources that the imported modules run.
+        # By module name, the source code that each imported module is running.
         self.sources: dict[str, Content] = {}
         # The files of the modules that the client would import, and the directories that were searched for them.
         self._files: list[str] = []
         self._searched = [entry for entry in self._path if not is_installed(entry)]
-        # The directories that are still to be searched: a package's name, its directory, and the state of its modules.
+        # The directories still to search, each with its package's name and the state to give its modules.
         self._packages: deque[tuple[str, str, State]] = deque()
         self._namespaces: deque[tuple[str, str, State]] = deque()
 
     def fingerprint(self) -> list[object]:
-        """Changes when the files would give another table."""
+        """Returns a value that changes when a change on disk would lead to a different table."""
         return [*map(file_digest, self._files), *(current(_candidates, directory) for directory in self._searched)]
 
     @functools.cached_property
@@ -123,16 +123,19 @@ class Survey:
         return set(map(os.path.realpath, {*self._searched, *map(os.path.dirname, files)}))
 
     def _add_imported(self) -> None:
+        """Adds the user's modules in `sys.modules`, and queues the directories of their packages for the search."""
         for name, module in list(sys.modules.items()):
             with suppress(AttributeError, KeyError):
-                # An ordinary access would load a lazy module.
+                # A normal attribute access would trigger the import of a lazy module.
                 namespace = object.__getattribute__(module, "__dict__")
                 file, spec = _table.file_of(name), namespace["__spec__"]
                 if (file and not self._is_own(name, file)) or spec.name != name:
                     continue
+
                 if UNCHECKED.fullmatch(name):
                     self._unchecked[name] = self._sent.places(file) if file else []
                     continue
+
                 directories = [place for place in namespace.get("__path__", ()) if self._is_own(name, place)]
                 if file.endswith(".py"):
                     self._add_source(name, file)
@@ -153,16 +156,20 @@ class Survey:
             self._modules[name] = Module(["unknown"], places, State.EDITED)
 
     def table(self, may_differ: list[str]) -> Table:
+        """Runs the survey, and returns its result."""
         own = list(self._searched)
         self._add_imported()
         self._add_top_level(own)
         self._search(self._packages, MAX_PACKAGE_ENTRIES)
         self._search(self._namespaces, MAX_NAMESPACE_ENTRIES)
         self._search(self._packages, MAX_NAMESPACE_ENTRIES)
+
+        # Keep a namespace package only if it contains a module.
         parents = {name[:at] for name, entry in self._modules.items() if entry.digests for at, mark in enumerate(name) if mark == "."}
         modules = {name: entry for name, entry in sorted(self._modules.items()) if entry.digests or name in parents}
         places = self._unchecked | {name: entry.places for name, entry in modules.items()}
         remedies = {name: remedy for name in sorted(places) for place in places[name] if (remedy := self._sent.remedy(place))}
+
         return Table(
             path=list(dict.fromkeys([*(place for entry in own for place in self._sent.places(entry)), "."])),
             inherited=list(dict.fromkeys(place for entry in self._inherited(own) for place in self._sent.places(entry))),
@@ -175,11 +182,12 @@ class Survey:
         )
 
     def _inherited(self, own: list[str]) -> list[str]:
-        """The directories of PYTHONPATH and of editable installs."""
+        """Returns the directories in `own` that a new Python process would also search: those of PYTHONPATH and of editable installs."""
         named = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         for file in (file for entry in self._path if is_installed(entry) for file in Path(entry).glob("*.pth")):
             with suppress(OSError):
                 named += [os.path.join(file.parent, line) for line in os.fsdecode(file.read_bytes()).splitlines()]
+
         found = {os.path.abspath(entry) for entry in named if entry}
         return [entry for entry in own if entry in found or any(os.path.isdir(os.path.join(entry, name)) for name in self._local)]
 
@@ -188,6 +196,7 @@ class Survey:
         return top in self._local or not (is_installed(path) or top in self._foreign)
 
     def _add_top_level(self, own: list[str]) -> None:
+        """Adds the top-level modules that the client could import, and the installed ones that a sent file would shadow."""
         names = {directory: _module_names(_entries(directory, MAX_PACKAGE_ENTRIES)) for directory in own}
         arriving = {name for directory in own if self._sent.places(directory) for name in names[directory]}
         for name, root in self._sent.roots:
@@ -205,11 +214,14 @@ class Survey:
                 self._add(spec, State.SHADOWED)
 
     def _add(self, spec: ModuleSpec, state: State) -> None:
+        """Adds a module that the client has not imported, and queues its directories if it is a package."""
         if UNCHECKED.fullmatch(spec.name):
             self._unchecked[spec.name] = self._sent.places(spec.origin) if spec.origin else []
             return
+
         directories = list(spec.submodule_search_locations or [])
         if not spec.origin:
+            # A namespace package has no file, and may have several directories.
             entry = self._modules.setdefault(spec.name, Module([], [], state))
             places = (place for path in directories for place in self._sent.places(path))
             entry.places.extend(place for place in places if not entry.digests and place not in entry.places)
@@ -225,22 +237,24 @@ class Survey:
             self._modules[spec.name] = Module([COMPILED], [], state)
 
     def _search(self, queue: deque[tuple[str, str, State]], budget: int) -> None:
+        """Adds the modules in the queued directories, until `budget` directory entries have been examined."""
         while queue and budget > 0:
             package, directory, state = queue.popleft()
             entries = _entries(directory, MAX_DIRECTORY_ENTRIES)
             budget -= len(entries) + 1
             if len(entries) == MAX_DIRECTORY_ENTRIES:
                 continue
+
             self._searched.append(directory)
             finder = machinery.FileFinder(directory, *LOADERS)
             for name in (f"{package}.{name}" for name in _module_names(entries)):
-                # A namespace package may have more directories.
+                # A name that is already known is added again only if it is a namespace package, which may have further directories.
                 digests, _, known = self._modules.get(name, Module([], [], state))
                 if not digests and known == state and (spec := finder.find_spec(name)):
                     self._add(spec, state)
 
     def metadata(self) -> dict[str, str]:
-        """Files that let `importlib.metadata` find the local packages whose modules are sent."""
+        """Returns the files that let `importlib.metadata` find the locally installed packages whose modules are sent."""
         files = {}
         sent = {name.partition(".")[0] for name, entry in self._modules.items() if entry.places}
         for metadata in (metadata for found in self._installed for metadata, names in found.local.items() if names & sent):

@@ -1,4 +1,4 @@
-"""cloudpickle, without its surprises for a client that keeps running. No copy passes for its original."""
+"""Adapts cloudpickle to a long-running client, for which a silent copy of a class, a generator or a mapped file would be wrong."""
 
 import functools
 import io
@@ -18,28 +18,28 @@ import cloudpickle
 from ..worker import _loading
 from ._data import LARGE_BYTES, Pickled
 
-# `from random import random` is a method of one of these. With a copy of its state, all tasks would draw the same numbers.
+# The global random generators, which are pickled by name. If their state were copied, all tasks would draw the same numbers.
 GLOBAL_GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
 ON_EVERY_WORKER = sys.stdlib_module_names | {"__main__", "cloudpickle"}
-# A collection of so many of these can have a pickle of its own: it refers to nothing else.
+# A collection of at least this many `ATOMS` can be pickled separately, because it refers to no other object.
 MIN_COLLECTION = 1000
 ATOMS = {str, bytes, int, float, bool, type(None)}
 ALWAYS_SHARED = (*_loading.DEFINITIONS, CodeType, BuiltinFunctionType, functools._lru_cache_wrapper, str, bytes)
-# Looking at an object is slow, so the search for collections ends after so many.
+# The search for large collections slows pickling down, so it gives up after this many objects.
 MAX_SEARCHED = 20_000
 
 
 class Held(NamedTuple):
-    """What a process with an initializer has, so that calls need not bring it."""
+    """The objects that a worker process already has from its initializer, so that calls need not send them again."""
 
-    # The memo of the initializer's pickler: by the id of an object, its number and the object.
+    # The memo of the initializer's pickler. It maps the id of an object to its memo number and the object itself.
     objects: dict[int, tuple[int, object]]
-    # The variables that only the worker can give a value: the id of their namespace, and their name.
+    # The globals that only the worker can set, each as the id of its namespace and its name.
     variables: set[tuple[int, str]]
 
 
 class _Shared:
-    """In place of a function's variable: the object with this number, which the worker holds."""
+    """A placeholder for the value of a function's variable. The worker substitutes the held object with this memo number."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -54,22 +54,26 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> object:
         if isinstance(value, (type, FunctionType)) and (package := str(value.__module__).partition(".")[0]) not in ON_EVERY_WORKER:
             self._packages.add(package)
+
         if isinstance(value, CodeType):
-            # Tracebacks need the name of the file, which cloudpickle replaces.
+            # Marshal keeps the code's file name, which tracebacks need and cloudpickle would replace.
             return marshal.loads, (marshal.dumps(value),)
         if isinstance(value, functools._lru_cache_wrapper) and value.__module__ == "__main__":
-            # It would be pickled by its name, which the worker does not have.
+            # A cached function is normally pickled by name, but the worker cannot import the user's script.
             settings = value.cache_parameters()
             return functools.lru_cache(settings["maxsize"], settings["typed"]), (value.__wrapped__,)
         if issubclass(type(value), Future):
             raise TypeError("a future cannot be pickled: pass its result()")
+
         kind = type(value).__name__
         place = GLOBAL_GENERATORS.get(kind)
         if place and value is getattr(sys.modules.get(place[0]), place[1], None):
             return pkgutil.resolve_name, (":".join(place),)
+
         if kind in ("ndarray", "memmap") and (numpy := sys.modules.get("numpy")) and _is_mapped(value, numpy):
-            # A write would seem to succeed, and never reach the file.
+            # Send a memory-mapped array as a read-only copy. A write would otherwise seem to succeed without reaching the file.
             return numpy.ndarray.view, (numpy.array(value), type(value)), False, None, None, numpy.ndarray.setflags
+
         if isinstance(value, type) and value.__module__ == "__main__":
             _track_by_name(value)
         reduced = super().reducer_override(value)
@@ -77,7 +81,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _for_sharing(value: Any, reduced: Any, held: Held) -> object:
-    """Closures keep their cells, which cloudpickle would copy for each function. Functions leave out the worker's variables."""
+    """Adjusts how functions and cells are pickled for a process with an initializer.
+
+    Closures keep sharing their cells, which cloudpickle would copy for each function. Functions omit the globals in `held.variables`.
+    """
 
     def shared(content: object) -> object:
         return _Shared(held.objects[id(content)][0]) if id(content) in held.objects else content
@@ -87,6 +94,7 @@ def _for_sharing(value: Any, reduced: Any, held: Held) -> object:
             return cloudpickle.cloudpickle._make_empty_cell, (), (None, {"cell_contents": shared(value.cell_contents)})
         except ValueError:
             return cloudpickle.cloudpickle._make_empty_cell, ()
+
     if isinstance(value, FunctionType) and reduced is not NotImplemented:
         make, arguments, (attributes, slots), *rest = reduced
         variables = {name: shared(it) for name, it in slots["__globals__"].items() if (id(value.__globals__), name) not in held.variables}
@@ -95,9 +103,12 @@ def _for_sharing(value: Any, reduced: Any, held: Held) -> object:
 
 
 class _ReferringPickler(Pickler):
-    """Names the objects that the worker holds by their numbers. Data that is no function's variable also travels as a copy."""
+    """Refers to the objects that the worker holds by their memo numbers.
 
-    # The object whose copy is pickled next.
+    A held mutable object that is passed directly, not through a function's variable, is sent as its number together with a copy.
+    """
+
+    # The object whose copy is pickled next. It must not be replaced by its number a second time.
     _copied: object = None
 
     def persistent_id(self, value: Any) -> object:
@@ -105,6 +116,7 @@ class _ReferringPickler(Pickler):
             return value.number
         if not (found := self._held and self._held.objects.get(id(value))):
             return None
+
         if isinstance(value, ALWAYS_SHARED) or type(value) is object:
             return found[0]
         if isinstance(value, _loading.IMMUTABLE) or value is self._copied:
@@ -115,22 +127,24 @@ class _ReferringPickler(Pickler):
 
 
 class _CollectingPickler(_ReferringPickler):
-    """Gives each large collection of atoms a pickle of its own, whose bytes do not depend on what is around it."""
+    """Pickles each large collection of atoms separately, so that its bytes are the same in every call and can be stored once."""
 
     def __init__(self, file: Pickled, held: Held | None) -> None:
         super().__init__(file, held)
         self._searched = 0
-        # The collections stay, so that no other gets their id.
+        # By id, each collection's persistent id and the collection itself. The reference keeps Python from reusing the id.
         self._collections: dict[int, tuple[tuple[int, bytes], object]] = {}
 
     def persistent_id(self, value: Any) -> object:
         self._searched += 1
         if self._searched > MAX_SEARCHED:
             raise OverflowError
+
         if self._held and (number := super().persistent_id(value)) is not None:
             return number
         if type(value) not in (list, tuple, set, frozenset, dict) or len(value) < MIN_COLLECTION:
             return None
+
         if id(value) not in self._collections:
             if not (ATOMS.issuperset(map(type, value)) and (type(value) is not dict or ATOMS.issuperset(map(type, value.values())))):
                 return None
@@ -139,7 +153,7 @@ class _CollectingPickler(_ReferringPickler):
 
 
 def _is_mapped(array: Any, numpy: Any) -> bool:
-    """Whether it is a view of a memmap whose changes belong in a file."""
+    """Returns whether the array is a view of a memory-mapped file. A copy-on-write mapping does not count."""
     while isinstance(array, numpy.ndarray):
         if isinstance(array, numpy.memmap) and array.mode:
             return bool(array.mode != "c")
@@ -148,7 +162,7 @@ def _is_mapped(array: Any, numpy: Any) -> bool:
 
 
 def _named(qualified_name: str) -> type | None:
-    """The class with this name in the script or notebook."""
+    """Returns the class with this name in the user's script or notebook, if there is one."""
     found: object = sys.modules.get("__main__")
     for name in qualified_name.split("."):
         found = getattr(found, name, None)
@@ -156,7 +170,7 @@ def _named(qualified_name: str) -> type | None:
 
 
 def _track_by_name(cls: type) -> None:
-    """Adds the name of a class to the id that cloudpickle sends with it. The worker returns that id with each result."""
+    """Adds a class's name to the id that cloudpickle sends with it, so that `_BindingUnpickler` can recognize the class in results."""
     tracker = cloudpickle.cloudpickle
     with tracker._DYNAMIC_CLASS_TRACKER_LOCK:
         if ":" not in tracker._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(cls, "") and _named(cls.__qualname__) is cls:
@@ -165,7 +179,7 @@ def _track_by_name(cls: type) -> None:
 
 
 class _BindingUnpickler(_loading.Unpickler):
-    """Takes a class of `__main__` from this process if that has one of the same name, as pickle does."""
+    """Resolves a class of `__main__` to this process's class of the same name, if there is one, as plain pickle does."""
 
     def adapt(self, name: str, found: Any) -> Any:
         own = self.own_classes
@@ -181,6 +195,7 @@ class _BindingUnpickler(_loading.Unpickler):
 
 @contextmanager
 def explained(what: str) -> Iterator[None]:
+    """Turns any error in the block into a `PicklingError` that names `what`."""
     try:
         yield
     except Exception as error:
@@ -188,7 +203,7 @@ def explained(what: str) -> Iterator[None]:
 
 
 def dump(value: object, what: str, held: Held | None = None, *, find_collections: bool = False) -> Pickled:
-    """With `find_collections`, large lists of strings or numbers count as data, too."""
+    """Pickles a value, which errors call `what`. With `find_collections`, large collections of atoms are also cut out as data."""
     pickled = Pickled()
     with explained(what):
         (_ReferringPickler if held else Pickler)(pickled, held).dump(value)
@@ -200,7 +215,7 @@ def dump(value: object, what: str, held: Held | None = None, *, find_collections
 
 
 def blame(parts: Iterable[tuple[str, object]], held: Held | None = None) -> None:
-    """After a failure of `dump`, raises the error of the first part that cannot be pickled. Each part comes with its name."""
+    """Narrows down a failure of `dump`: raises the error of the first of the named parts that cannot be pickled."""
     for name, value in parts:
         try:
             dump(value, f"{name} ({type(value).__name__})", held)
@@ -209,6 +224,6 @@ def blame(parts: Iterable[tuple[str, object]], held: Held | None = None) -> None
 
 
 def load(source: IO[bytes] | bytes, *, bind: bool = True) -> Any:
-    """Without `bind`, classes keep the identity that they have in other pickles of their map."""
+    """Unpickles a value. With `bind`, the script's classes resolve to this process's own, and otherwise stay the copies that were sent."""
     file = io.BytesIO(source) if isinstance(source, bytes) else source
     return (_BindingUnpickler if bind else _loading.Unpickler)(file, _loading.copied_classes()).load()

@@ -1,4 +1,4 @@
-"""The runner and its modules, as files for a task. The modules are byte code, which the same version of Python loads faster."""
+"""Provides the runner and its modules as input files for a task. The modules are sent as byte code, which loads faster than source."""
 
 import functools
 import importlib.util
@@ -12,7 +12,7 @@ from ..worker._runner import HOME, RUNNER
 
 File = tuple[str, bytes]
 
-# The later versions depend on reference counts, and equal files must have equal bytes.
+# Later marshal versions depend on reference counts, but equal content must give equal bytes.
 MARSHAL_VERSION = 2
 HEADER = importlib.util.MAGIC_NUMBER + bytes(12)
 WORKER_MODULES = ("__init__", "_baseline", "_import_frames", "_imports", "_loading", "_process_files", "_table", "_warm")
@@ -20,7 +20,7 @@ WORKER_MODULES = ("__init__", "_baseline", "_import_frames", "_imports", "_loadi
 
 @functools.cache
 def runner() -> list[File]:
-    """What every task needs."""
+    """Returns the files that every task needs: the runner, its modules and cloudpickle."""
     files = [(RUNNER, _source("worker/_runner")), (f"{HOME}/_hodei/__init__.pyc", HEADER + marshal.dumps(compile("", "hodei", "exec")))]
     for module, name in ((cloudpickle, "__init__"), (cloudpickle.cloudpickle, "cloudpickle")):
         files.append((f"{HOME}/cloudpickle/{name}.pyc", HEADER + marshal.dumps(module.__loader__.get_code(module.__name__))))
@@ -29,7 +29,7 @@ def runner() -> list[File]:
 
 @functools.cache
 def compiled(name: str) -> File:
-    """A module of this package, for the package `_hodei` on the worker."""
+    """Compiles a module of this package. On the worker, the module belongs to the package `_hodei`."""
     code = compile(_source(name), f"hodei/{name}.py", "exec", optimize=2)
     return f"{HOME}/_hodei/{name}.pyc", HEADER + marshal.dumps(code)
 

@@ -1,4 +1,4 @@
-"""Reads `requirements` on the client, so that a worker needs none of the files."""
+"""Reads the option `requirements` on the client, so that workers need none of the requirements files."""
 
 import codecs
 import os
@@ -34,17 +34,18 @@ ABSOLUTE_PATH = re.compile(r"([^@/]*@\s*)?(?P<path>(file:)?/.*?)(\[[^]]*\])?(\s*
 ARCHIVES = (".whl", ".zip", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 FILE_URL = re.compile(r"([\w.-]+\s*(?P<extras>\[[^]]*\])?\s*@\s*)?file://(?P<path>/[^\s#]*)(#sha\d+=\w+)?(?P<rest>\s+(;|--hash).*)?")
 EDITABLE = re.compile(r"(-e|--editable)[\s=]*(?P<source>.*)")
-# Without such a file, a name such as `flufl.lock` is that of a package.
+# Unsupported lock files. `OTHER_FORMATS` are rejected only if the file exists, because `flufl.lock` is also a package's name.
 OTHER_LOCK_FILES = ("poetry.lock", "Pipfile", "Pipfile.lock", "pdm.lock", "pixi.lock", "pylock.toml", "conda-lock.yml", "environment.yml")
 OTHER_FORMATS = (".lock", ".toml", ".yml", ".yaml", ".json")
-# A worker needs them only for calls that submit work.
+# Hodei's own packages. A worker needs them only for calls that submit further work.
 CLIENT_PACKAGES = ("hodei", "hodei-bin")
 
 
 def read(options: CallOptions, sent: Sent, earlier: Packages | None) -> Packages | None:
-    """A retry changes in `earlier` what its options name. None if there are no requirements."""
+    """Returns the packages to install, or None if there are no requirements. For a retry, the options override `earlier`."""
     earlier = earlier or Packages([])
     found = _read(_options.as_list(options["requirements"]), sent) if "requirements" in options else earlier
+
     installer = options.get("installer", earlier.installer)
     if installer not in (None, "pip", "uv"):
         raise ValueError(f"installer: expected 'pip' or 'uv', not {installer!r}")
@@ -57,6 +58,7 @@ def of_lines(lines: list[str]) -> Packages:
 
 
 def builds_unsent_directory(packages: Packages) -> bool:
+    """Returns whether a requirement names a directory by its absolute path, so that workers build it from their own files."""
     paths = (ABSOLUTE_PATH.fullmatch(line) for step in packages.steps for line in step)
     return any(found and not found["path"].endswith(ARCHIVES) and found.string not in (packages.if_present or {}) for found in paths)
 
@@ -72,19 +74,24 @@ def setup_seconds(given: object) -> float:
 
 
 def _read(given: list[object], sent: Sent) -> Packages:
+    """Reads the entries of `requirements`: either one project file, or any number of requirements and requirements files."""
     if wrong := [item for item in given if not isinstance(item, str | os.PathLike)]:
         raise TypeError(f"requirements: expected strings or a path, not {type(wrong[0]).__name__}")
     items = [str(item) for item in given]
+
     if project := next(filter(None, map(PROJECT_FILE.fullmatch, items)), None):
         if len(items) > 1:
             raise ValueError(f"requirements: {project['path']} cannot be combined with other requirements")
         path, extras = Path(project["path"]).expanduser(), re.findall(r"[\w.-]+", project["extras"] or "")
         return _lock(path, extras, sent) if path.name == "uv.lock" else of_lines(_for_workers(_dependencies(path, extras), sent))
+
+    # Each line is paired with whether it is a constraint.
     found: list[tuple[bool, str]] = []
     for item in items:
         _check_format(item)
         is_file = item.endswith((".txt", ".in")) and not item.lstrip().startswith("-") and "://" not in item
         found += _file(Path(item).expanduser(), False, (), sent) if is_file else _expand(item, None, False, (), sent)
+
     lines = _for_workers([line for is_constraint, line in found if not is_constraint], sent)
     constraints = [line for is_constraint, line in found if is_constraint]
     if_present = {line: file for line in lines if (file := _client_path(line))}
@@ -100,7 +107,7 @@ def _check_format(item: str) -> None:
 
 
 def _for_workers(lines: list[str], sent: Sent) -> list[str]:
-    """What holds for all formats: sent files are taken from the working directory, and an editable client is left out."""
+    """Rewrites requirements for workers: sent files get relative paths, and an editable install of this package is dropped."""
     lines = [line for line in (_with_sent_file(line, sent) for line in lines) if not _is_editable_client(line)]
     if any(map(EDITABLE.fullmatch, lines)):
         raise ValueError("requirements: an editable install would refer to the directory of one task; leave out -e")
@@ -108,7 +115,7 @@ def _for_workers(lines: list[str], sent: Sent) -> list[str]:
 
 
 def _with_sent_file(line: str, sent: Sent) -> str:
-    """`pip freeze` names a package that came from a file by its path on the client."""
+    """Replaces a `file://` URL, as `pip freeze` writes it, with a relative path if the file is sent."""
     if found := FILE_URL.fullmatch(line):
         for place in sent.places(unquote(found["path"])):
             if place in sent.files and place.endswith(ARCHIVES):
@@ -125,7 +132,10 @@ def _is_editable_client(line: str) -> bool:
 
 
 def _client_path(line: str) -> str | None:
-    """The absolute path by which a line names this package. `pip freeze` writes one, which only workers can tell from a shared file."""
+    """Returns the path if the line installs Hodei's own package from an absolute path.
+
+    `pip freeze` writes such lines. Only a worker can tell whether it has that path too.
+    """
     if not (local := ABSOLUTE_PATH.fullmatch(line)):
         return None
     path = local["path"]
@@ -145,7 +155,7 @@ def _content(path: Path) -> str:
 
 
 def _lines(text: str) -> list[str]:
-    """Without comments and continuations."""
+    """Returns the logical lines of a requirements file, with comments removed and continuations joined."""
     joined = re.sub(r"\\\r?\n", "", re.sub(r"(?m)^\s*#.*", "", text))
     return [line for line in (re.sub(r"\s#.*", "", line).strip() for line in joined.splitlines()) if line]
 
@@ -157,12 +167,16 @@ def _file(path: Path, is_constraint: bool, including: tuple[Path, ...], sent: Se
 
 
 def _expand(text: str, directory: Path | None, is_constraint: bool, including: tuple[Path, ...], sent: Sent) -> Iterator[tuple[bool, str]]:
-    """Each line, and whether it is a constraint. Files that the client lacks are left to the worker."""
+    """Yields each line with whether it is a constraint, following `-r` and `-c`.
+
+    An include that the client lacks is left to the worker if it is an absolute path or a URL, or contains a variable.
+    """
     for line in _lines(text):
         if not (include := INCLUDE.fullmatch(line)):
-            # Options apply to the whole installation.
+            # An option applies to the whole installation, so it is never a constraint.
             yield is_constraint and not line.startswith("-"), line
             continue
+
         name = include["path"]
         candidates = [directory / name, sent.origin(name)] if directory else [sent.origin(name), Path(name)]
         if path := next((path for path in candidates if path and path.is_file()), None):
@@ -186,10 +200,13 @@ def _name(requirement: str) -> str:
 
 
 def _dependencies(path: Path, extras: list[str]) -> list[str]:
+    """Returns the dependencies that a pyproject.toml lists, including those of the extras."""
     content = _toml(path)
     project, uv = content.get("project"), content.get("tool", {}).get("uv", {})
     if not project or "dependencies" in project.get("dynamic", []):
         raise ValueError(f"requirements: {path} does not list its dependencies in [project]; export them to a requirements file")
+
+    # An extra may name the project itself with further extras, so `wanted` grows during the loop.
     optional = {_name(name): lines for name, lines in project.get("optional-dependencies", {}).items()}
     lines, wanted = list(project.get("dependencies", [])), [_name(extra) for extra in extras]
     for extra in wanted:
@@ -200,7 +217,8 @@ def _dependencies(path: Path, extras: list[str]) -> list[str]:
                 lines.append(line)
             elif itself := NAME.match(line):
                 wanted += [other for other in map(_name, re.findall(r"[\w.-]+", itself["extras"] or "")) if other not in wanted]
-    # A project depends on this package for its client.
+
+    # A project lists Hodei for its client, and workers do not need it.
     lines = [line for line in lines if _name(line) not in CLIENT_PACKAGES]
     has_indexes = uv.keys() & {"index", "index-url", "extra-index-url", "find-links"}
     if has_indexes or set(map(_name, uv.get("sources", {}))) & set(map(_name, lines)):
@@ -209,33 +227,40 @@ def _dependencies(path: Path, extras: list[str]) -> list[str]:
 
 
 def _lock(path: Path, extras: list[str], sent: Sent) -> Packages:
-    """Installers apply an index and the checking of hashes to a whole file, so each source has steps of its own."""
+    """Turns a uv.lock into installation steps, one for each source.
+
+    The split is needed because installers apply an index and hash checking to a whole requirements file.
+    """
     packages = _toml(path).get("package", [])
     steps: dict[tuple[str, bool], list[str]] = {}
     for line in _lines(_export(path, extras, "--locked")):
         word, hashes = line.split()[0], re.findall(r"--hash=(\S+)", line)
         same = [it for it in packages if word == f"{it['name']}=={it.get('version')}" and "registry" in it["source"]]
-        # Each platform may get this version from another index.
+        # Platforms may get the same version from different indexes. The hash tells which entry this line belongs to.
         same = [package for package in same if hashes and hashes[0] in str(package)] or same
         source = _index(same[0]["source"]["registry"], path.parent, sent) if same else ""
+
         if word.startswith(("./", "../", "/", "file:")):
             line = _local(line, path.parent, packages, sent)
-        # Editable packages are the user's modules, and arrive by `send`.
+        # Skip editable packages: they are the user's own modules, which `send` delivers.
         if line and not line.startswith("-"):
             steps.setdefault((source, "--hash" in line), source.splitlines()).append(line)
     return Packages(list(steps.values()), locked=True, has_sources=True)
 
 
 def _export(path: Path, extras: list[str], mode: str) -> str:
+    """Returns the output of `uv export` for a lock file. `mode` is `--locked` or `--frozen`."""
     uv = shutil.which("uv", path=os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)])) or os.getenv("UV")
     if not uv:
         raise ConfigError(f"requirements: {path} needs uv in the client's PATH")
+
     command = [uv, "export", mode, "--offline", "--no-default-groups", "--no-emit-project", "--color=never"]
     command += [f"--extra={extra}" for extra in extras]
     try:
         done = subprocess.run(command, cwd=path.parent, stdin=subprocess.DEVNULL, capture_output=True, timeout=EXPORT_TIMEOUT, check=False)
     except subprocess.TimeoutExpired:
         raise ConfigError(f"requirements: uv did not export {path} within {EXPORT_TIMEOUT:g} s") from None
+
     if done.returncode and b"needs to be updated" in done.stderr:
         raise ValueError(f"requirements: {path} does not match its pyproject.toml: run `uv lock`")
     if done.returncode and mode == "--locked":
@@ -247,7 +272,7 @@ def _export(path: Path, extras: list[str], mode: str) -> str:
 
 
 def _on_worker(path: str, directory: Path, sent: Sent) -> str:
-    """A path that is not sent must be on a shared file system."""
+    """Returns the path that a worker uses for a client's file. A file that is not sent must be on a shared file system."""
     full = os.path.abspath(directory / path)
     return next((f"./{place}" for place in sent.places(full)), full)
 
@@ -259,7 +284,7 @@ def _index(registry: str, directory: Path, sent: Sent) -> str:
 
 
 def _local(line: str, directory: Path, packages: list[Json], sent: Sent) -> str:
-    """The line for a wheel or a directory."""
+    """Rewrites a line that names a local wheel or directory. Returns "" for Hodei's own package unless it is sent."""
     given, rest = re.split(r"(?= ;|\s+--hash|$)", line, maxsplit=1)
     full = os.path.abspath(directory / given.removeprefix("file://"))
     for package in (package for package in packages if package["name"] in CLIENT_PACKAGES):

@@ -1,4 +1,4 @@
-"""Which files `send` means, and their names in the working directory."""
+"""Resolves the option `send` into files, each with its name in the job's working directory."""
 
 import os
 from collections.abc import Iterator
@@ -11,12 +11,12 @@ from . import _ignore, _links
 
 
 def bundles(sources: list[Sendable]) -> list[Bundle]:
-    """The bundle for the `send` of a job, if it names anything."""
+    """Returns the bundle for a job's `send` in a list, which is empty if there is nothing to send."""
     return [Bundle(dict(chosen(sources, False, {})).items())] if sources else []
 
 
 def chosen(sources: list[Sendable], keep_packages: bool, entered: dict[str, _ignore.Rules]) -> list[tuple[str, Path]]:
-    """The files and directories to send, each with its name. With `keep_packages`, a directory with `__init__.py` stays importable."""
+    """Returns the files and directories to send, each with its name. With `keep_packages`, a package directory keeps its own name."""
     files, first = [file for source in sources for file in _files_of(source, keep_packages, entered)], dict[str, Path]()
     for name, path in files:
         if (other := first.setdefault(name, path)) != path and not (other.is_dir() and path.is_dir()):
@@ -27,7 +27,10 @@ def chosen(sources: list[Sendable], keep_packages: bool, entered: dict[str, _ign
 
 
 def roots(source: Sendable, keep_packages: bool) -> list[tuple[str, Path]]:
-    """The files and directories that a source means, each with its name in the working directory, which may be empty."""
+    """Returns the files and directories that one `send` entry refers to, each with its name in the working directory.
+
+    An empty name means that the directory's contents go directly into the working directory.
+    """
     if isinstance(source, ModuleType):
         top = __import__(source.__name__)
         file, directories = getattr(top, "__file__", None), [Path(place) for place in getattr(top, "__path__", []) if os.path.isdir(place)]
@@ -40,6 +43,7 @@ def roots(source: Sendable, keep_packages: bool) -> list[tuple[str, Path]]:
     else:
         given = Path(source).expanduser()
         is_package = keep_packages and given.resolve() != Path.cwd() and (given / "__init__.py").is_file()
+
     if not given.exists():
         raise FileNotFoundError(f"send: {given} does not exist")
     return [(Path(os.path.abspath(given)).name if is_package or not given.is_dir() else "", given)]

@@ -1,4 +1,7 @@
-"""What `send` gives to calls: the client's files, their places in the working directory, and why others are missing."""
+"""Maps the client's files to their places on workers, and explains why a file is missing there.
+
+A *place* is a path relative to the working directory of a task. A *root* is a file or directory that `send` names.
+"""
 
 import os
 import posixpath
@@ -19,7 +22,7 @@ NOTEBOOK = re.compile(r"\.ipynb$|(^|/)\.ipynb_checkpoints(/|$)")
 
 
 class Reason(Enum):
-    """Why something in a sent directory is not on workers. The value is the advice for its `name` and its parent's `rules`."""
+    """Why an entry of a sent directory is missing on workers. The value is the template of the advice for the user."""
 
     EXCLUDED = ".hodeiignore excludes {name}: to send it, remove that rule, and start a new map or executor"
     IGNORED = "Git ignores {name}: to send it, add the line `!/{name}` to {rules}, and start a new map or executor"
@@ -27,17 +30,19 @@ class Reason(Enum):
 
 
 class Sent:
+    """The files that the option `send` selects."""
+
     def __init__(self, sources: list[Sendable]) -> None:
         roots = [root for source in sources for root in _selection.roots(source, keep_packages=True)]
         self.roots = list(dict.fromkeys((name, spell(path)) for name, path in roots for spell in (os.path.abspath, os.path.realpath)))
-        # By the resolved path of each sent directory.
+        # The ignore rules of each sent directory, by its resolved path.
         self.rules: dict[str, _ignore.Rules] = {}
-        # By place.
+        # The client's path of each sent file, by place.
         self.files = dict(_selection.chosen(sources, True, self.rules))
         self._add_imported({source.__name__.partition(".")[0] for source in sources if isinstance(source, ModuleType)})
 
     def _add_imported(self, packages: set[str]) -> None:
-        """The imported modules of a package are part of it even if Git ignores their files, as it does those that a build generates."""
+        """Adds the imported modules of sent packages even if Git ignores them, as it often does files that a build generates."""
         for file in [file_of(name) for name in list(sys.modules) if name.partition(".")[0] in packages]:
             for place in self.places(file) if file.endswith(".py") else ():
                 found = self._outermost_unsent(place)
@@ -45,7 +50,7 @@ class Sent:
                     self.files[place] = path
 
     def _is_excluded_below(self, top: Path, file: Path) -> bool:
-        """Whether `.hodeiignore` excludes a file in `top`, which was not entered."""
+        """Returns whether `.hodeiignore` excludes a file below `top`, a directory that the selection did not enter."""
         rules = self.rules[str(top.parent)]
         for directory in (it for it in reversed(file.parents) if it.is_relative_to(top)):
             if rules.excludes(directory, True):
@@ -55,24 +60,28 @@ class Sent:
 
     @property
     def is_partial(self) -> bool:
-        """Whether a relative path may mean another file on a worker, because its working directory is no copy of this one."""
+        """Whether the worker's directory is not a copy of the client's working directory, so that relative paths may differ."""
         with suppress(OSError):
             return "." not in self.places(os.getcwd())
         return True
 
     def bundles(self, replaced: Mapping[str, Content]) -> list[Bundle]:
-        """A warm process ends if the first bundle changes. So notebooks, which save themselves, and their directories are in a second."""
+        """Packs the files, using the content in `replaced` for those places.
+
+        A change in the first bundle ends warm processes. Notebooks autosave, so they and their directories go into a second bundle.
+        """
         files: dict[str, Content | Path] = {**self.files, **replaced}
         notebooks = set(filter(NOTEBOOK.search, files))
         notebooks.update([posixpath.dirname(place) for place in notebooks])
         first = [(place, it) for place, it in files.items() if place not in notebooks]
         second = [(place, it) for place, it in files.items() if place in notebooks]
+
         if not self.roots:
             return []
         return [Bundle(first), Bundle(second)] if second else [Bundle(first)]
 
     def places(self, path: str) -> list[str]:
-        """Rules for ignoring files may leave any of them empty."""
+        """Returns the places that correspond to a path on the client. Ignore rules may keep the file from actually being sent."""
         for spell in (os.path.abspath, os.path.realpath) if self.roots else ():
             full = spell(path)
             within = [(name, full[len(root) + 1 :]) for name, root in self.roots if (full + os.sep).startswith(root + os.sep)]
@@ -84,11 +93,11 @@ class Sent:
         return [Path(root, os.path.relpath(place, name or ".")) for name, root in self.roots if Path(place).is_relative_to(name)]
 
     def origin(self, place: str) -> Path | None:
-        """The file that arrives at a place."""
+        """Returns the client's file that corresponds to a place, if it exists."""
         return next((path for path in self._origins(place) if path.is_file()), None)
 
     def would_send(self, place: str) -> bool:
-        """Whether a file at this place would be sent if it existed: its directory is sent, and no rule names it."""
+        """Returns whether a file at this place would be sent if it existed: its directory is sent, and no rule ignores it."""
         for path in self._origins(place):
             if rules := self.rules.get(str(path.parent)):
                 is_excluded = rules.excludes(path, False)
@@ -100,11 +109,13 @@ class Sent:
         return found[1] if found else None
 
     def _outermost_unsent(self, place: str) -> tuple[Path, Reason] | None:
-        """The entry of a sent directory that is or contains a place, if the client has it and workers do not."""
+        """Returns the outermost file or directory on the way to `place` that the client has and workers lack, and the reason."""
         for path in () if place in self.files or place.startswith("../") else self._origins(place):
+            # `top` is the entry of the deepest sent directory on this path.
             top = next((it for it in (path, *path.parents) if str(it.parent) in self.rules or str(it) in self.rules), None)
             if not top or str(top) in self.rules or not os.path.lexists(top) or self.files.keys() & self.places(str(top)):
                 continue
+
             rules = self.rules[str(top.parent)]
             is_directory = top.is_dir() and not top.is_symlink()
             is_excluded = rules.excludes(top, is_directory)
@@ -114,12 +125,12 @@ class Sent:
         return None
 
     def remedy(self, place: str) -> str | None:
-        """How to send what the client has at a place of a sent directory, if workers lack it."""
+        """Returns advice on how to send a place that lies in a sent directory but is missing on workers."""
         found = self._outermost_unsent(place)
         return found[1].value.format(name=found[0].name, rules=found[0].with_name(_ignore.OWN_FILE)) if found else None
 
     def _sent_link(self, place: str) -> str | None:
-        """The sent link through which the client reaches a place."""
+        """Returns the sent symbolic link through which the client reaches a place, if there is one."""
         for link in (Path(place), *Path(place).parents):
             path = self.files.get(link.as_posix())
             if path and path.is_symlink() and os.path.exists(path / Path(place).relative_to(link)):
@@ -127,15 +138,17 @@ class Sent:
         return None
 
     def advice(self, missing: str) -> str | None:
-        """How to send a file that a call has not found, if the client has it."""
+        """Returns advice on how to send a file that a call did not find, or None if the client lacks it too."""
         if os.path.isabs(missing):
             return (
                 f"workers do not have your file {missing}: pass it in send=, and use a relative path" if os.path.isfile(missing) else None
             )
+
         if remedy := self.remedy(missing):
             return remedy
         if link := self._sent_link(missing):
             return f"{link} is a link that leads nowhere on workers: {_links.ADVICE}; or use a path that workers have"
+
         if missing in self.files or not os.path.exists(missing):
             return None
         if (places := self.places(missing)) and missing not in places:

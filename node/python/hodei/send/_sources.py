@@ -1,8 +1,10 @@
-"""Which source code this process runs, although the files may have changed since it imported them.
+"""Determines the source code that this process is running, even if the files have changed since they were imported.
 
-A finder that finds nothing remembers the source of each of the user's modules as it is imported or reloaded, and that source travels.
-A module may have been imported before this package, or patched by IPython's autoreload. Then a source counts if it compiles to the
-functions that are in memory, and its other statements fit.
+`Recorder` is an import finder that never finds anything. It only records the source of each of the user's modules at import or reload, and
+that source is sent to workers.
+
+A module may have been imported before this package, or patched by IPython's autoreload. For such a module, a candidate source is accepted
+if it compiles to the functions in memory and its other statements are consistent with the module.
 """
 
 import ast
@@ -28,7 +30,7 @@ from ..worker._table import digest, file_of
 T = TypeVar("T")
 
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
-# The attributes in which decorators and descriptors keep a function.
+# The attributes in which decorators and descriptors store the function that they wrap.
 WRAPPED = ("__wrapped__", "__func__", "func", "fget", "fset")
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
@@ -39,20 +41,20 @@ def is_installed(path: str) -> bool:
 
 
 def _process_start() -> float:
-    """Without /proc, files are assumed not to have changed before now."""
+    """Returns the time at which this process started, or the current time if there is no /proc."""
     try:
         ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
-        # Rounded up: a file that was written just before the start must not count as edited.
+        # Round up, because a file that was written just before the start must not count as edited.
         return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + (ticks + 1) / os.sysconf("SC_CLK_TCK")
     except (OSError, AttributeError):
         return time.time()
 
 
 class Recorder:
-    """The file and the source of the user's modules at their import."""
+    """Records the file and the source of each of the user's modules when it is imported."""
 
     def __init__(self) -> None:
-        # The user's modules whose import has begun. It may have failed.
+        # The user's modules that this process has tried to import, successfully or not.
         self.tried: set[str] = set()
         self._imports = 0
         self._sources: dict[str, tuple[str, Content]] = {}
@@ -64,39 +66,46 @@ class Recorder:
 
     @property
     def generation(self) -> tuple[int, int]:
-        """Changes when the user's code in this process may have changed."""
+        """A value that changes whenever the user's code in this process may have changed."""
         return self._imports, hash(tuple(_autoreloaded().values()))
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> None:
+        """Records the source of a module that is about to be imported. Always returns None, so that the real finders run."""
         self._sources.pop(name, None)
         self._specs.pop(name, None)
         self._imports += target is not None
-        # No import may fail because of this.
+        # An error while recording must not make the user's import fail.
         with suppress(Exception):
             spec = None if path and all(map(is_installed, path)) else PathFinder.find_spec(name, path)
             if spec and spec.origin and spec.origin.endswith(".py") and not is_installed(spec.origin):
                 self._sources[name] = (spec.origin, _read(spec.origin))
                 self._imports += 1
+                # Only a real import counts as an attempt, not a lookup with `importlib.util.find_spec`.
                 if sys._getframe(2).f_code.co_name == "_find_and_load_unlocked":
                     self.tried.add(name)
 
     def _imported(self, name: str, file: str) -> Content | None:
+        """Returns the source from which a module was imported, if it is known."""
         spec = object.__getattribute__(sys.modules.get(name), "__dict__").get("__spec__")
         if self._specs.get(name, spec) is not spec:
-            # It was loaded again without this finder.
+            # The module was reloaded without passing through this finder, so the recorded source is outdated.
             self._sources.pop(name, None)
         self._specs[name] = spec
+
+        # A file that has not changed since the process started must be the one that was imported.
         with suppress(OSError):
             if name not in self._sources and os.stat(file).st_ctime < self._process_start:
                 self._sources[name] = (file, _read(file))
+
         origin, source = self._sources.get(name, ("", None))
         return source if origin == file else None
 
     def running(self, name: str, file: str) -> Content | None:
-        """The source that an imported module amounts to. None if it is unknown."""
+        """Returns the source that matches an imported module as it is in memory, or None if no known source does."""
         imported = self._imported(name, file)
         if imported and file_digest(file) == source_digest(imported.data):
             return imported
+
         namespace = vars(sys.modules[name])
         old = imported.data if imported else None
         patched = _autoreloaded().get(name)
@@ -104,7 +113,8 @@ class Recorder:
         is_intact = old is not None and _amounts_to(namespace, old, old)
         if is_intact and not is_patched:
             return imported
-        # Each with the source whose other statements it must have.
+
+        # Each candidate is paired with the source whose top-level statements it must share, if any.
         candidates: list[tuple[Content, bytes | None]] = []
         if patched and is_patched:
             source = Content(patched.encode(), mtime=int(time.time()))
@@ -115,7 +125,8 @@ class Recorder:
             if _amounts_to(namespace, source.data, earlier):
                 self._sources[name] = (file, source)
                 return source
-        # An import hook may have rewritten the functions, so only a patch makes the imported source void.
+
+        # A mismatch alone proves nothing, because an import hook may have rewritten the functions. Only a patch voids the source.
         return imported if is_intact or not is_patched else None
 
     def source(self, module: str) -> bytes:
@@ -132,7 +143,10 @@ def _read(file: str) -> Content:
 
 
 def equivalent_digests(name: str, file: str, running: Content) -> list[str]:
-    """The digest of a module's file, if an edit has changed nothing that runs. Workers may read it from a shared file system."""
+    """Returns the digest of a module's file if it was edited without any effect on the code, such as in a comment.
+
+    Workers must accept that version too, because they may read the file from a shared file system.
+    """
     with suppress(OSError):
         if file_digest(file) != source_digest(running.data):
             edited = Path(file).read_bytes()
@@ -144,10 +158,10 @@ source_digest = functools.lru_cache(4096)(digest)
 
 
 def current(read: Callable[[str], T], path: str) -> T | None:
-    """Reads a file or a directory, unless it is as it was the last time. None if it cannot be read."""
+    """Returns `read(path)`, cached until the file or directory changes. Returns None if the path cannot be read."""
     try:
         found = os.stat(path)
-        # Two writes within a tick of the file system's clock have the same time.
+        # A recently changed file is not cached, because two writes within one tick of the file system's clock get the same timestamp.
         is_settled = found.st_ctime < time.time() - 2
         return _remembered(read, path, found.st_size, found.st_mtime_ns, found.st_ctime_ns) if is_settled else read(path)
     except OSError:
@@ -167,7 +181,7 @@ file_digest = functools.partial(current, _read_digest)
 
 
 def _autoreloaded() -> dict[str, str]:
-    """The source to which IPython 9 has patched each module. It does so without an import, so the recorded source is outdated."""
+    """Returns the source to which IPython 9's autoreload has patched each module. Patching bypasses the import system."""
     with suppress(AttributeError, KeyError):
         reloader = sys.modules["IPython"].get_ipython().magics_manager.registry["AutoreloadMagics"]._reloader
         return dict(reloader.deduper_reloader.source_by_modname)
@@ -175,7 +189,10 @@ def _autoreloaded() -> dict[str, str]:
 
 
 def _amounts_to(namespace: dict[str, Any], source: bytes, imported: bytes | None) -> bool:
-    """Whether importing `source` would define what a module has in memory."""
+    """Returns whether importing `source` would define what the module's namespace contains.
+
+    `imported` is the source that the module was imported from, if it is known.
+    """
     try:
         return _compare(namespace, source, imported)
     except (SyntaxError, ValueError):
@@ -186,13 +203,17 @@ def _compare(namespace: dict[str, Any], source: bytes, imported: bytes | None) -
     file, tree = namespace["__file__"], ast.parse(source)
     running = [code for code in _functions(namespace) if code.co_filename == file]
     compiled = list(nested_code(compile(source, file, "exec", dont_inherit=True)))
-    # Autoreload compiles each function alone, which gives other instructions for a call such as `math.floor(x)`.
+    # Also compile each definition separately, as autoreload does. That gives other instructions for calls such as `math.floor(x)`.
     for node in (node for node in ast.walk(tree) if isinstance(node, DEFINITIONS)):
         with suppress(SyntaxError):
             compiled += nested_code(compile(ast.unparse(node), file, "exec", dont_inherit=True))
+
+    # Each function in memory must match a function of the source.
     for code in running:
         if _instructions(code) not in [_instructions(other) for other in compiled if other.co_name == code.co_name]:
             return False
+
+    # The other statements cannot be read from memory. Compare them with the imported source, or else compare the constants.
     if imported is None:
         return _has_literals(namespace, tree)
     tree.body = [node for node in tree.body if not isinstance(node, DEFINITIONS) or node.decorator_list or node.name.encode() in imported]
@@ -201,18 +222,20 @@ def _compare(namespace: dict[str, Any], source: bytes, imported: bytes | None) -
 
 
 def _functions(namespace: dict[str, Any]) -> Iterator[CodeType]:
+    """Yields the code of the functions in a module, including methods and decorated functions."""
     values, seen = list(namespace.values()), set()
     while values:
         if id(value := values.pop()) in seen:
             continue
         seen.add(id(value))
+
         if type(value) is FunctionType:
             yield value.__code__
         if issubclass(type(value), type):
             values += vars(value).values() if value.__module__ == namespace["__name__"] else []
             continue
         for attribute in WRAPPED:
-            # Proxies answer an ordinary access with ever new objects.
+            # Bypass `__getattr__`, because a proxy object would return new objects without end.
             with suppress(Exception):
                 values.append(object.__getattribute__(value, attribute))
 
@@ -225,13 +248,13 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
 
 
 def _instructions(code: CodeType) -> list[object]:
-    """What a function does, without its line numbers and its docstring."""
+    """Returns a function's instructions in a form that does not depend on its line numbers or its docstring."""
     steps = [(step.opname, step.argval) for step in dis.get_instructions(code)]
     return [(name, type(value), _instructions(value) if isinstance(value, CodeType) else value) for name, value in steps]
 
 
 def _outline(tree: ast.Module, functions: set[str]) -> str:
-    """A module without docstrings, and without the bodies of these functions."""
+    """Returns a dump of a module's syntax tree without docstrings, and without the bodies of the named functions."""
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name in functions:
             node.body = []
@@ -241,7 +264,7 @@ def _outline(tree: ast.Module, functions: set[str]) -> str:
 
 
 def _has_literals(namespace: dict[str, Any], tree: ast.Module) -> bool:
-    """Whether a module in memory has the literal constants and default arguments of a source."""
+    """Returns whether the module in memory has the same literal constants and default arguments as the source."""
     stores = Counter(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
     pairs: list[tuple[ast.expr | None, object]] = []
     for node in tree.body:
@@ -251,9 +274,10 @@ def _has_literals(namespace: dict[str, Any], tree: ast.Module) -> bool:
                 pairs.append((node.value, namespace[target.id]))
         elif isinstance(node, ast.FunctionDef) and not node.decorator_list and type(namespace.get(node.name)) is FunctionType:
             pairs += zip(node.args.defaults, namespace[node.name].__defaults__ or (), strict=False)
+
     for expression, value in pairs:
         with suppress(ValueError, TypeError):
-            # An empty container is there to be filled.
+            # An empty list or dict is not compared, because the program probably fills it later.
             if expression and (literal := ast.literal_eval(expression)) not in ([], {}) and literal != value:
                 return False
     return True

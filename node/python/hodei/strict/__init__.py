@@ -1,5 +1,5 @@
-"""The checks of `strict=True`. Only that option loads this package, on the client and on workers. It gets no further checks.
+"""The checks of `strict=True`. Only that option loads this package, on the client and on workers. No further checks are planned.
 
-client                                     what it tells     worker
+client                                     record            worker
 `_environment`, `_files`, `_variables`     `_expected`       `_checks`, `_access`, `_state`
 """

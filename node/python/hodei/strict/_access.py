@@ -1,7 +1,8 @@
-"""On the worker: notices that a call has looked for a path or an environment variable that only the client has.
+"""On the worker: detects that a call has looked for a path or an environment variable that only the client has.
 
-An audit hook sees what is opened, listed and globbed, and `os.stat` and its like are wrapped. Of native code and other programs, only
-the arguments are seen. Reading an outdated file fails at once. All else is a `Doubt`, and is judged after the call.
+An audit hook sees the paths that are opened, listed and globbed, and wrappers see the calls of `os.stat` and similar functions. For native
+code and subprocesses, only the arguments are visible. Reading an outdated file fails immediately. Every other finding is recorded as a
+`Doubt`, and evaluated after the call.
 """
 
 import os
@@ -16,16 +17,16 @@ from typing import Any
 
 from ._expected import Expected
 
-# Functions and modules of the standard library whose look at a path decides nothing, or is judged by another event.
+# Accesses through these standard functions and modules are ignored: they do not affect a result, or another event covers them.
 INDIFFERENT = {"_fill_cache", "addsitedir", "makedirs", "realpath", "resolve", "rmtree", "glob", "rglob"}
 INDIFFERENT |= {"linecache", "importlib.metadata", "logging.handlers"}
 ENVIRON_READERS = {"os", "_collections_abc", "collections.abc", "getenv", "get", "__getitem__", "__contains__", "posixpath", "expandvars"}
-# They list all of `sys.path`.
+# These packages scan every directory in `sys.path`, so their accesses are ignored.
 PACKAGE_SCANNERS = {"importlib_metadata", "pkg_resources"}
 
 
 class Doubt(Enum):
-    """The value is the message."""
+    """A kind of suspicious access. The value is the template of its message."""
 
     OUTSIDE = "a call has not found %s, which is outside of what send= names: run in a directory above both, and send that"
     EXCLUDED = "a call has looked for %s, which .hodeiignore excludes"
@@ -49,19 +50,23 @@ def _is_below(path: str, directory: str) -> bool:
 
 
 class Origin:
-    """Who uses a path: the nearest code outside of the standard library, and the functions and modules of that in between."""
+    """The code behind an access: the nearest caller outside the standard library. `via` has the functions and modules in between."""
 
     def __init__(self, frame: FrameType) -> None:
         self.via: set[str] = set()
         while (module := str(frame.f_globals.get("__name__"))).partition(".")[0] in sys.stdlib_module_names and frame.f_back:
             self.via.update((module, frame.f_code.co_name))
             frame = frame.f_back
+
         self.is_package = "site-packages" in frame.f_code.co_filename or "dist-packages" in frame.f_code.co_filename
         self.is_indifferent = module.startswith("_hodei.") or bool(self.via & INDIFFERENT or PACKAGE_SCANNERS & {*module.split(".")})
 
 
 class Stat:
-    """Stands for `os.stat` or its like, which raise no audit event. Like them, it does not become a method in a class."""
+    """Wraps `os.stat` or a similar function that raises no audit event.
+
+    It is an object because, like a built-in function, it must not become a method when it is stored in a class.
+    """
 
     def __init__(self, name: str, guard: "Guard") -> None:
         self.__module__, self.__name__, self.__wrapped__, self._guard = "os", name, getattr(os, name), guard
@@ -82,7 +87,7 @@ class Stat:
 
 
 class Environ(dict[bytes, bytes]):
-    """Stands for the content of `os.environ`."""
+    """Replaces the dict behind `os.environ`, to report lookups of unset variables."""
 
     on_missing: Callable[[FrameType, bytes], None]
 
@@ -95,7 +100,10 @@ class Environ(dict[bytes, bytes]):
 
 
 class Guard:
-    """Watches this process from now on. `directory` has the job's inputs, and `refuse` gets an outdated path and the reason."""
+    """Watches the accesses of this process from its creation on.
+
+    `directory` contains the job's inputs. `refuse` is called with the path and the message when a call reads an outdated file.
+    """
 
     def __init__(self, directory: str, refuse: Callable[[str, str], None]) -> None:
         self._root = directory
@@ -126,7 +134,7 @@ class Guard:
         sys.addaudithook(audit)
         for name in ("stat", "lstat", "access"):
             setattr(os, name, Stat(name, self))
-        # Python 3.10 has bound the function at the import.
+        # In Python 3.10, pathlib keeps its own reference to `os.stat`.
         if accessor := getattr(sys.modules.get("pathlib"), "_NormalAccessor", None):
             accessor.stat = os.stat
 
@@ -140,17 +148,18 @@ class Guard:
         self._doubts: set[tuple[Doubt, str]] = set()
 
     def doubts(self) -> list[tuple[Doubt, str]]:
-        # What the call has created is its output.
+        # An excluded path that exists by now was created by the call, so it is an output and not a missing input.
         found = [(doubt, name) for doubt, name in list(self._doubts) if not (doubt == Doubt.EXCLUDED and _exists(f"{self._root}/{name}"))]
         return sorted([*found, *self._broken], key=lambda it: (it[0].name, it[1]))
 
     def on_look(self, frame: FrameType, name: object, is_glob: bool = False) -> None:
-        """The path may be excluded by `.hodeiignore`, or lie beside what was sent."""
+        """Records a doubt if the accessed path is one that `.hodeiignore` excludes, or is missing just outside the sent directory."""
         path = _absolute(name)
         for excluded in self._excluded:
             is_listed = fnmatchcase(excluded, path) if is_glob else os.path.dirname(excluded) == path != self._root
             if (is_listed or _is_below(path, excluded)) and not _exists(excluded) and (is_glob or not Origin(frame).is_indifferent):
                 self._doubts.add((Doubt.EXCLUDED, excluded[len(self._root) + 1 :]))
+
         if path.startswith(self._above) and not _is_below(path, self._root) and not _exists(path):
             origin = Origin(frame)
             if not (origin.is_package or origin.is_indifferent) or _is_pattern(path) or (is_glob and not origin.is_package):
@@ -180,9 +189,10 @@ class Guard:
         self.on_look(frame, os.path.join(_absolute(root), pattern), True)
 
     def _on_program(self, frame: FrameType, arguments: Any, cwd: object) -> None:
+        """Treats the arguments of a subprocess that look like paths as accesses."""
         texts = [os.fsdecode(it) for it in arguments if isinstance(it, str | bytes | os.PathLike)]
         words = {*texts, *" ".join(texts).translate(dict.fromkeys(b"=<>|;&()'\"", " ")).split()}
-        # Any other word may be a subcommand, as in `make build`.
+        # Only a word with a slash or a dot counts as a path. Other words may be subcommands, as in `make build`.
         for word in (word for word in words if "/" in word or "." in word):
             path = _absolute(os.path.join(_absolute(cwd or "."), word))
             self._on_read(path)
@@ -191,7 +201,7 @@ class Guard:
 
 
 def _absolute(name: object) -> str:
-    """An empty string for what is no path."""
+    """Returns the absolute path for an audit event's argument, or "" if the argument is not a path."""
     try:
         return os.path.abspath(os.fsdecode(name)) if isinstance(name, str | bytes | os.PathLike) and name else ""
     except (OSError, TypeError, ValueError):

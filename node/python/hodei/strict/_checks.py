@@ -1,4 +1,4 @@
-"""On the worker: refuses a call that has met a difference from the client, unless `may_differ` names it."""
+"""On the worker: refuses a call that has encountered a difference from the client, unless `may_differ` names the difference."""
 
 import marshal
 import os
@@ -20,17 +20,19 @@ OTHER_VALUES = "workers import modules anew, and have other values than you for 
 
 
 class Difference(NamedTuple):
-    # The text for all differences of its kind.
+    # The message template, which all differences of one kind share.
     message: str
-    # As `may_differ` names it, and as the message does.
+    # `name` is what `may_differ` must contain to permit the difference. `shown` is what the message says.
     name: str
     shown: str
 
 
 class StrictImports(Imports):
+    """Extends the import checks with checks of module variables, file accesses and environment variables."""
+
     def __init__(self, directory: str) -> None:
         self._comparison = Comparison()
-        # They last as long as the process.
+        # The variables whose values differ from the client's. They stay listed for the life of the process.
         self._other_values: list[str] = []
         self._content = b""
         self._refusal: str | None = None
@@ -38,8 +40,10 @@ class StrictImports(Imports):
         self._guard = Guard(directory, self._refuse_read)
 
     def begin_task(self) -> None:
+        """Loads the client's expectations for this task, and marks the modules whose checksums have changed for comparison."""
         with open(os.path.join(self._directory, _expected.PATH), "rb") as file:
             content = file.read()
+
         if content != self._content:
             self._content = content
             expected, comparison = Expected.from_json(marshal.loads(content)), self._comparison
@@ -47,6 +51,7 @@ class StrictImports(Imports):
             comparison.checksums = expected.checksums
             comparison.own = expected.own
             self._guard.expect(expected)
+
         self._guard.begin_task()
 
     def _refuse_read(self, path: str, text: str) -> None:
@@ -61,6 +66,7 @@ class StrictImports(Imports):
         refusal, self._refusal = self._refusal, None
         if refusal or not is_call or not (found := self._unexpected()):
             return refusal
+
         messages = dict.fromkeys(it.message for it in found)
         lines = [message % ", ".join(it.shown for it in found if it.message == message) for message in messages]
         return "\n".join([*lines, f"strict=True refuses this. If it is harmless, add {[it.name for it in found]} to may_differ="])

@@ -1,4 +1,4 @@
-"""On the client: refuses strict calls while the files differ, and tells workers what else to expect."""
+"""On the client: refuses strict calls while the client's files differ from the sent ones, and tells workers what else to check."""
 
 import os
 import time
@@ -18,7 +18,7 @@ from ._expected import Expected
 from ._files import Files
 from ._variables import QUICK_CHECK, Variables
 
-# Seconds. No watcher sees what another machine writes to a shared file system.
+# Seconds between full checks of the files. inotify misses what other machines write to a shared file system.
 CHECK_INTERVAL = 1.0
 WORKER_MODULES = ("__init__", "_access", "_checks", "_expected", "_state")
 
@@ -34,17 +34,20 @@ class StrictEnvironment(Environment):
         # The modules that the client has imported.
         self._imported: list[str] = []
         super().__init__(options, earlier, new_function=new_function)
+
         if self.inputs.code.is_partial:
             raise WorkerError(PARTIAL)
         self._files = Files(self.sent)
         if self._files.lacking:
             raise WorkerError(IGNORED % listed(sorted(self._files.lacking)))
+
         self._rebuilt = {place: REBUILT.format(place) for place in self._files.rebuilt()}
-        # The variables that have changed under an executor. Following them would give each call other inputs.
+        # The variables that changed while the executor was open. They are no longer tracked, or each call would get new inputs.
         self._volatile: set[tuple[str, str]] = set()
-        # How many changes the watcher had seen.
+        # The watcher's count of changes at the last check.
         self._changes = 0
         self._record = Expected({}, None, [], sorted(self._files.excluded), self._files.links(), self._rebuilt)
+
         if self._expected:
             self._expect(Expected.from_json(self._expected))
         else:
@@ -70,12 +73,14 @@ class StrictEnvironment(Environment):
         return table
 
     def _refresh(self) -> None:
+        """Updates the expectations for the next call. Raises `WorkerError` if a file has changed that workers would need."""
         self._follow_files()
         if changed := self._variables.changed():
             self._volatile |= changed
             self._read_variables()
         if list(os.environ) != self._environ:
             self._read_environ()
+
         differing = self._files.outdated | self._files.lacking
         if refused := sorted(place for place in differing if not self._travels(place)):
             raise WorkerError(CHANGED % listed(refused))
@@ -83,10 +88,11 @@ class StrictEnvironment(Environment):
         self._expect(self._record._replace(outdated=self._rebuilt | outdated))
 
     def _travels(self, place: str) -> bool:
-        """Whether calls get the code of a file as the client runs it, whatever happens to the file."""
+        """Returns whether workers get this file's code from the client's memory, so that changes to the file do not matter."""
         return place in self._sources or place in self._script or place.endswith(".ipynb")
 
     def _follow_files(self) -> None:
+        """Examines the paths that the watcher reports as changed, or all paths if a full check is due."""
         watcher, start = _watch.watcher(os.getpid()), time.monotonic()
         self._changes, paths = watcher.changes(self._changes)
         paths = None if start >= self._check_at else paths
@@ -95,8 +101,11 @@ class StrictEnvironment(Environment):
             self._update_code()
             self._read_variables()
             watcher.watch(self._survey.directories)
+
         if paths != set():
             self._files.compare(paths)
+
+        # Schedule the next full check. If inotify cannot watch all directories, only the cost of a check limits its frequency.
         if paths is None:
             interval = CHECK_INTERVAL * watcher.watch(self._files.directories | self._survey.directories)
             now = time.monotonic()

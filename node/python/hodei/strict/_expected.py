@@ -1,22 +1,22 @@
-"""What the client of strict calls tells workers about itself. Its JSON is also in the manifests of maps, and so is a stored format."""
+"""The client's state as strict calls expect it on workers. Manifests of maps contain its JSON, so it is a stored format."""
 
 from typing import Any, NamedTuple
 
-# As in the runner.
+# This must equal `_runner.EXPECTED`.
 PATH = ".hodei-call/expected"
 
 
 class Expected(NamedTuple):
-    # By module and name, for `_state`.
+    # The checksums of the module variables, by module and name. `_state` compares them.
     checksums: dict[str, dict[str, int]]
-    # The user's top-level modules. None: the checksums are those of release 0.5.0, which has looked into all objects.
+    # The user's top-level modules. None marks checksums of release 0.5.0, which also covered the objects of installed packages.
     own: list[str] | None
     # The checksums of the names of the environment variables.
     variables: list[int]
-    # The places that `.hodeiignore` excludes, and those of the sent links that lead somewhere.
+    # The places that `.hodeiignore` excludes, and the places of the sent links whose targets exist on the client.
     excluded: list[str]
     links: list[str]
-    # By place, why a call must not read a file.
+    # The files that calls must not read, by place, each with the error message.
     outdated: dict[str, str]
 
     @staticmethod

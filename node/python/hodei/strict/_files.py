@@ -1,4 +1,4 @@
-"""On the client: in which files of the sent directories a worker differs."""
+"""On the client: finds the files in the sent directories that workers lack or have in an older version."""
 
 import functools
 import os
@@ -11,17 +11,17 @@ from ..send._ignore import OWN_FILE, Rules
 from ..send._sent import Sent
 from ..send._sources import file_digest
 
-# The places of what caches and editors leave. A directory ends with a slash.
+# Matches the places of files that caches and editors leave behind. The place of a directory ends with a slash.
 LITTER = re.compile(
     r"(^|/)(__pycache__/|\.(git|\w*cache|idea|vscode|ipynb_checkpoints|hypothesis|[tn]ox|DS_Store|coverage)(/|$)|\.?#)|(\.pyc|\.sw[opx]|~)$"
 )
-# What builds leave counts only if it is sent.
+# Matches build artifacts. They may be left unsent, but are checked for changes if they are sent.
 BUILT = re.compile(r"^htmlcov/|(^|/)(node_modules/|\.eggs/|_version\.py$)|\.egg-info/|\.o$")
-# The files by which virtual environments are known.
+# A directory that contains one of these is a virtual environment.
 MARKERS = ("pyvenv.cfg", "conda-meta")
-# Of excluded places, and of links.
+# The most excluded places, and the most links, that are reported to workers.
 MAX_LISTED = 200
-# Larger files are compared by size and time.
+# A file up to this size is compared by content, a larger one by size and modification time.
 MAX_READ_BYTES = 128 << 10
 
 
@@ -29,21 +29,22 @@ class Files:
     def __init__(self, sent: Sent) -> None:
         self._sent = sent
         self.directories = {*sent.rules, *(str(path.parent) for path in sent.files.values())}
-        # The places that `.hodeiignore` names, and the outermost other ones that workers lack: Git ignores them, or they are new.
+        # The places that `.hodeiignore` excludes on purpose.
         self.excluded: list[str] = []
+        # The other outermost places that workers lack, because Git ignores them or they are new.
         self.lacking: set[str] = set()
         # The places of the sent files that were edited or removed.
         self.outdated: set[str] = set()
-        # The paths that need no further look.
+        # The paths that are known to be sent or harmless, and are not examined again.
         self._settled: set[str] = set()
         self._look_for_unsent(None)
 
     def links(self) -> list[str]:
-        """The sent links that lead somewhere."""
+        """Returns the places of the sent links whose targets exist on the client."""
         return sorted(place for place, path in self._sent.files.items() if os.path.islink(path) and os.path.exists(path))[:MAX_LISTED]
 
     def rebuilt(self) -> list[str]:
-        """The sent places of compiled code that this process has loaded, and that have another file by now. Only Linux tells."""
+        """Returns the places of the sent shared libraries that were replaced after this process loaded them. This works only on Linux."""
         with suppress(OSError):
             paths = re.findall(rb"(?m)^\S+ ..x. [^/\n]*(/.*) \(deleted\)$", Path("/proc/self/maps").read_bytes())
             return [place for path in paths for place in self._sent.places(os.fsdecode(path)) if place in self._sent.files]
@@ -54,9 +55,9 @@ class Files:
         return {str(path): _version(str(path)) for place, path in self._sent.files.items() if not LITTER.search(place)}
 
     def compare(self, paths: set[str] | None) -> None:
-        """Looks at these paths, or at all. The first call must precede the packing."""
+        """Updates `outdated` and `lacking` for these paths, or for all if None. The first call must come before the files are packed."""
         for path in self._versions if paths is None else paths & self._versions.keys():
-            # A temporary directory need not outlive its packing.
+            # A root that has vanished entirely is no change: it may have been a temporary directory, deleted after packing.
             roots = (root for _, root in self._sent.roots if (path + os.sep).startswith(root + os.sep))
             if _version(path) != self._versions[path] and any(map(os.path.exists, roots)):
                 self.outdated.update(self._sent.places(path))
@@ -68,6 +69,7 @@ class Files:
         if paths is None:
             self.lacking = set()
             paths = {path for directory in self._sent.rules for path in _entries(directory)}
+
         for path in sorted(paths - self._settled):
             if not (rules := self._sent.rules.get(os.path.dirname(path))):
                 continue
@@ -80,6 +82,7 @@ class Files:
                 self._settled.add(path)
 
     def _needs_decision(self, path: str, places: list[str], rules: Rules) -> bool:
+        """Returns whether the user must decide about an unsent entry, by either sending or excluding it."""
         is_directory = os.path.isdir(path)
         place = places[0] + "/" * is_directory
         is_marked = any(os.path.exists(os.path.join(it, marker)) for it in (path, os.path.dirname(path)) for marker in MARKERS)

@@ -1,7 +1,7 @@
-"""The variables of the user's modules, which a worker imports anew.
+"""Compares the variables of the user's modules between the client and a worker, which imports those modules afresh.
 
-They are compared with the client's by digest. No value is copied to the worker: it may be secret, or stand for work that only the
-client has done. An object of an installed package counts only by its type, but NumPy's arrays and numbers are data.
+Only checksums are sent, never values: a value may be secret, or may stand for work that only the client has done. An object of an installed
+package is compared only by its type, except for NumPy's arrays and numbers.
 """
 
 import copyreg
@@ -28,7 +28,7 @@ def _is_own(function: "Any") -> bool:
 
 
 def _is_replaced(function: "Any") -> bool:
-    """Whether its module has other code under its name, as after a reload."""
+    """Returns whether the function's module now has different code under the function's name, as after a reload."""
     current = attributes(sys.modules.get(function.__module__)).get(function.__qualname__)
     old, new = (attributes(it).get("__wrapped__", it) for it in (function, current))
     return type(old) is type(new) is FunctionType and INSTRUCTIONS(old) != INSTRUCTIONS(new)
@@ -43,7 +43,7 @@ def _summary(value: "Any") -> object:
 
 
 class Opaque:
-    """Equals each object with the same type and summary."""
+    """A stand-in for a value that is too large or complex to copy. It equals any object with the same type and summary."""
 
     def __init__(self, value: object) -> None:
         self._kind, self._summary = type(value), _summary(value)
@@ -56,7 +56,7 @@ class Opaque:
 
 
 def copied(value: "Any", size: int = MAX_SIZE) -> "Any":
-    """Copies small plain containers. All else in them becomes `Opaque`."""
+    """Returns a deep copy of small built-in containers and scalars, in which every other value is replaced by an `Opaque`."""
     if (kind := type(value)) in (list, tuple) and len(value) < size:
         return kind([copied(it, size // (len(value) + 1)) for it in value])
     if kind is dict and len(value) < size and all(type(key) in SCALARS for key in list(value)):
@@ -65,7 +65,7 @@ def copied(value: "Any", size: int = MAX_SIZE) -> "Any":
 
 
 class Digest(pickle.Pickler):
-    """Of a pickle that is the same in every process: without addresses, the order of sets, and what cannot be pickled."""
+    """Computes a CRC of a value that is the same in every process. It ignores addresses, the order of sets, and unpicklable parts."""
 
     def __init__(self, value: object, directory: str, own: "list[str] | None") -> None:
         super().__init__(self, 5, buffer_callback=lambda buffer: self.write(buffer.raw()))
@@ -78,15 +78,18 @@ class Digest(pickle.Pickler):
         self.crc = zlib.crc32(data, self.crc)
 
     def persistent_id(self, value: "Any") -> object:
+        """Returns a substitute for a value whose pickle would differ between processes, or None to pickle the value normally."""
         if (kind := type(value)) is str or issubclass(kind, os.PathLike):
             return os.fsencode(value).replace(os.fsencode(self._directory), b"")
         if kind in SCALARS or kind is tuple:
             return None
         if issubclass(kind, (type, ModuleType)):
             return kind.__name__ if issubclass(kind, ModuleType) else value.__qualname__
+
         if id(value) in self._seen:
             return 0
         self._seen[id(value)] = value
+
         if kind is FunctionType or (callable(value) and "__wrapped__" in attributes(value)):
             return list(_function_state(value))
         if self._is_of_package(kind):
@@ -112,7 +115,7 @@ class Digest(pickle.Pickler):
 
 
 def _function_state(value: "Any") -> "Iterator[object]":
-    """What a function keeps. Of another's decorator, only what it wraps or has registered: the rest is its caches."""
+    """Yields the state of a function. For a third-party decorator, that is only what it wraps or has registered, not its caches."""
     yield _summary(value)
     if type(value) is FunctionType and _is_own(value):
         yield from (value.__defaults__, value.__kwdefaults__, vars(value))
@@ -122,7 +125,10 @@ def _function_state(value: "Any") -> "Iterator[object]":
 
 
 def checksum(value: object, directory: str, own: "list[str] | None") -> int:
-    """It is short, because the value may be secret. Paths count from `directory`. `own` is as in `Expected`."""
+    """Returns a checksum of only 16 bits, so that it cannot reveal a secret value.
+
+    `directory` is removed from strings and paths. `own` lists the user's top-level modules, as in `Expected`.
+    """
     try:
         return Digest(value, directory, own).crc & 0xFFFF
     except Exception:
@@ -130,7 +136,7 @@ def checksum(value: object, directory: str, own: "list[str] | None") -> int:
 
 
 def attributes(value: object) -> "Any":
-    """An ordinary access would load a lazy module."""
+    """Returns an object's attribute dict without triggering the import of a lazy module."""
     try:
         return vars(value) if issubclass(type(value), type) else object.__getattribute__(value, "__dict__")
     except AttributeError:
@@ -138,7 +144,10 @@ def attributes(value: object) -> "Any":
 
 
 def lookup(name: str, module: str) -> object:
-    """Of `variable`, `variable.attribute`, `variable.__subclasses__`, or `variable()` for what a function has cached."""
+    """Returns the value of a name in a module.
+
+    The name is `variable`, `variable.attribute`, `variable.__subclasses__`, or `variable()` for the cached result of a function.
+    """
     variable, _, attribute = name.removesuffix("()").partition(".")
     value = attributes(sys.modules.get(module)).get(variable, ...)
     if name.endswith("()"):
@@ -149,17 +158,20 @@ def lookup(name: str, module: str) -> object:
 
 
 class Comparison:
-    """On the worker."""
+    """On the worker: compares the variables of the imported modules with the client's checksums."""
 
     def __init__(self) -> None:
         self._directory = os.getcwd()
         self.own: list[str] | None = None
-        # The client's checksums by module and name, the modules that are still to be compared, and what needs no further comparison.
+        # The client's checksums, by module and name.
         self.checksums: dict[str, dict[str, int]] = {}
+        # The modules that are still to be compared.
         self.unchecked: set[str] = set()
+        # The module, name and checksum of each variable that needs no further comparison.
         self._checked: set[tuple[str, str, int]] = set()
 
     def note_import(self, module: str) -> None:
+        """Accepts the variables of a freshly imported module that equal the client's. `differences` compares the others later."""
         known = [(module, name, it) for name, it in self.checksums.get(module, {}).items() if not name.endswith("()")]
         self._checked.update(filter(self._is_equal, known))
         self.unchecked.add(module)
@@ -169,11 +181,13 @@ class Comparison:
         return value is UNCACHED or checksum(value, self._directory, self.own) == variable[2]
 
     def differences(self) -> "list[str]":
-        """The variables that were as on the client neither after the import nor after the task that followed."""
+        """Returns the variables that matched the client's neither right after the import nor after the following task."""
         modules, self.unchecked = self.unchecked, set()
         known = [(module, *it) for module in modules & sys.modules.keys() for it in self.checksums.get(module, {}).items()]
-        # A later task may fill a cache.
+
+        # Keep a module for the next comparison if it has a cached function whose cache is still empty.
         self.unchecked = {module for module, name, _ in known if name.endswith("()") and lookup(name, module) is UNCACHED}
+
         differing = [it for it in known if it not in self._checked and not self._is_equal(it)]
         self._checked.update(it for it in known if lookup(it[1], it[0]) is not UNCACHED)
         return [f"{module}.{name}" for module, name, _ in differing]

@@ -1,4 +1,4 @@
-"""On the client: the checksums of the variables in the user's modules, and which of them change under an executor."""
+"""On the client: computes checksums of the variables in the user's modules, and detects changes while an executor is open."""
 
 import inspect
 import os
@@ -12,23 +12,24 @@ from ..send._environment import PAUSE_FACTOR
 from ..send._sources import recorder
 from ._state import UNCACHED, Opaque, attributes, checksum, copied, lookup
 
-# A look at files or at a value that takes more seconds than this is followed by a pause, of `PAUSE_FACTOR` times the excess.
+# A check that takes longer than this many seconds is not repeated for `PAUSE_FACTOR` times the excess.
 QUICK_CHECK = 0.01
 
 
 class Variables:
-    """The checksums that `_state` compares. What is `volatile` is not looked at, and differs from any value."""
+    """The checksums that workers compare in `_state`. A `volatile` variable is not read, and gets a checksum that matches no value."""
 
     def __init__(self, modules: list[str], volatile: set[tuple[str, str]], own: list[str]) -> None:
         self._namespaces = {module: attributes(sys.modules.get(module)) for module in modules}
         self._values: dict[tuple[str, str], object] = {}
         self.checksums: dict[str, dict[str, int]] = {}
-        # When each value is to be read again.
+        # The time at which each variable's checksum is due to be computed again.
         self._due: dict[tuple[str, str], float] = {}
         self._directory = ""
         self._own = own
         with suppress(OSError):
             self._directory = os.getcwd()
+
         for name, module in [(name, it) for it in modules for name in self._names(it)]:
             value, is_volatile = lookup(name, module), (name, module) in volatile
             self.checksums.setdefault(module, {})[name] = -1 if is_volatile else self._checksum(name, module)
@@ -36,7 +37,7 @@ class Variables:
                 self._values[name, module] = value if type(value) is FunctionType else copied(value)
 
     def changed(self) -> set[tuple[str, str]]:
-        """Each call asks, so it takes a short way to a module's own variables."""
+        """Returns the name and the module of each variable that has changed."""
         found = (
             (key, old, self._namespaces[key[1]].get(key[0]) if key[0].isidentifier() else lookup(*key)) for key, old in self._values.items()
         )
@@ -50,6 +51,7 @@ class Variables:
         return found
 
     def _names(self, module: str) -> Iterator[str]:
+        """Yields the names to compare in a module, in the forms that `lookup` accepts."""
         for variable, value in list(self._namespaces[module].items()):
             is_class = issubclass(kind := type(value), type)
             if str(variable).startswith("__") or not str(variable).isidentifier() or issubclass(kind, ModuleType | BuiltinFunctionType):
@@ -73,5 +75,5 @@ def _is_same(value: object, old: object) -> bool:
     try:
         return type(old) in (type(value), Opaque) and old == value
     except Exception:
-        # It contains an array.
+        # Comparing a value that contains a NumPy array can raise an exception.
         return False

@@ -1,4 +1,4 @@
-"""Tells, by Linux's inotify, which entries of some directories have changed. Looking at each would slow down every call."""
+"""Reports changed directory entries through Linux's inotify. Checking every file instead would slow down each call."""
 
 import functools
 import itertools
@@ -13,9 +13,9 @@ from contextlib import suppress
 # IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE, IN_DELETE_SELF and IN_MOVE_SELF.
 EVENTS = 0xFC2
 MAX_EVENTS = 4096
-# The watch, the event, a cookie, and the size of the name that follows.
+# The header of an inotify event: the watch descriptor, the event mask, a cookie, and the length of the name that follows.
 HEADER = struct.Struct("iIII")
-# The user's other programs need watches, too.
+# The limit leaves inotify watches for the user's other programs.
 MAX_DIRECTORIES = 2000
 
 
@@ -32,7 +32,7 @@ class Watcher:
                 self._descriptor = self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def watch(self, directories: Collection[str]) -> bool:
-        """Returns whether `changes` has those of all these resolved directories from now on."""
+        """Starts watching these resolved directories, and returns whether all of them could be watched."""
         if self._descriptor < 0 or len(directories) > MAX_DIRECTORIES:
             return False
         with self._lock:
@@ -41,7 +41,10 @@ class Watcher:
         return -1 not in added
 
     def changes(self, since: int) -> tuple[int, set[str] | None]:
-        """The number of changes that this machine has made, and the paths of those after an earlier number. None stands for any path."""
+        """Returns the total number of changes so far, and the paths that changed after the total was `since`.
+
+        The paths are None if any path may have changed, for example because events were lost.
+        """
         with self._lock:
             with suppress(BlockingIOError):
                 while self._descriptor >= 0:
@@ -58,5 +61,8 @@ class Watcher:
 
 @functools.cache
 def watcher(_pid: int) -> Watcher:
-    """One for each process: closing one takes milliseconds, and a forked process would take its parent's events."""
+    """Returns the watcher of the process `_pid`.
+
+    Executors share it, because closing a watcher takes milliseconds. A forked child needs its own, or it would consume its parent's events.
+    """
     return Watcher()

@@ -1,4 +1,4 @@
-"""On the worker: notices that a file has changed, and undoes what was appended to a log."""
+"""On the worker: detects that a file has changed, and undoes appends to a log file."""
 
 import fcntl
 import os
@@ -6,16 +6,16 @@ import stat
 import time
 from contextlib import suppress
 
-# A larger file is not read, so nothing that is appended to it can be undone.
+# Appends can be undone only for files up to this size, because the baseline must keep their content.
 MAX_LOG_BYTES = 64 << 10
-# SQLite writes to this index also when it only reads.
+# The suffix of SQLite's shared-memory index. Its changes are ignored, because SQLite writes to it even when it only reads.
 SQLITE_INDEX = "-shm"
 # Seconds. On some file systems, two writes within this time have the same timestamp.
 TIMESTAMP_RESOLUTION = 2
 
 
 class Baseline:
-    """The state of a file, link or directory, without the entries of a directory. Raises `OSError` if the path does not exist."""
+    """A snapshot of a file, link or directory, without a directory's entries. Raises `OSError` if the path does not exist."""
 
     def __init__(self, path: str, descriptors: "Descriptors") -> None:
         self._path = path
@@ -24,7 +24,7 @@ class Baseline:
         self._content: bytes | None = None
 
         if stat.S_ISREG(info.st_mode):
-            # With an earlier timestamp, a write shows even within the same clock tick.
+            # Backdate a fresh file, so that a later write changes the timestamp even within the same clock tick.
             if abs(time.time() - info.st_mtime) < TIMESTAMP_RESOLUTION:
                 os.utime(path, ns=(info.st_atime_ns, info.st_mtime_ns - 1))
             if info.st_size <= MAX_LOG_BYTES and not descriptors.may_read(info):
@@ -43,7 +43,7 @@ class Baseline:
         return self._is_same_file(info) and (info.st_size, info.st_mtime_ns) == (self._info.st_size, self._info.st_mtime_ns)
 
     def undo_appends(self) -> bool:
-        """Returns whether the file is as at first again."""
+        """Truncates the file to its original content if it was only appended to. Returns whether the file is restored."""
         descriptors = Descriptors()
         try:
             info = os.lstat(self._path)
@@ -68,7 +68,7 @@ class Descriptors:
     """The files that this process has open."""
 
     def __init__(self) -> None:
-        # By device and inode. None: the system does not list descriptors.
+        # The open descriptors by device and inode, or None if the system cannot list them.
         self._numbers: dict[tuple[int, int], list[int]] | None = None
         with suppress(OSError):
             numbers = os.listdir("/dev/fd")
@@ -79,11 +79,14 @@ class Descriptors:
                     self._numbers.setdefault((info.st_dev, info.st_ino), []).append(number)
 
     def may_read(self, file: os.stat_result) -> bool:
-        """A reader such as a database caches the content, and loses its locks if this process closes any descriptor of the file."""
+        """Returns whether this process may have the file open for reading.
+
+        Such a file must be left alone: a reader like a database caches its content, and loses its locks if any descriptor of it is closed.
+        """
         return self._numbers is None or any(fcntl.fcntl(it, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY for it in self._of(file))
 
     def rewind(self, file: os.stat_result, size: int) -> None:
-        """A write beyond the end of a truncated file would leave a hole."""
+        """Moves the file's descriptors back to `size` at most. A write beyond the end of a truncated file would leave a hole."""
         for number in self._of(file):
             os.lseek(number, min(os.lseek(number, 0, os.SEEK_CUR), size), os.SEEK_SET)
 
@@ -92,7 +95,7 @@ class Descriptors:
 
 
 def version(path: str) -> object:
-    """A value that changes with an input, but not with the entries of a directory."""
+    """Returns a value that changes when the file changes. For a directory, it ignores changes to the entries."""
     try:
         info = os.lstat(path)
     except OSError:

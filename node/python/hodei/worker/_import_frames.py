@@ -16,7 +16,10 @@ LOADER_METHODS = ("create_module", "exec_module")
 
 
 def outermost_import() -> "FrameType | None":
-    """The loader's frame. `importlib.reload` and a direct call of a loader are no imports, because each call may repeat them."""
+    """Returns the loader's frame of this thread's outermost import, if any.
+
+    `importlib.reload` and direct calls of a loader do not count, because every call of the user's function may repeat them.
+    """
     found = None
     for frame in _stack():
         caller = frame.f_back
@@ -26,7 +29,7 @@ def outermost_import() -> "FrameType | None":
 
 
 def call_on_return(frame: FrameType, callback: "Callable[[], None]") -> None:
-    """Traces a frame of this thread until it returns or raises. The callback never runs if a debugger or the like traces the thread."""
+    """Calls `callback` when a frame of this thread returns or raises. Does nothing if another tracer, such as a debugger, is active."""
 
     def trace_no_new_frame(*_: object) -> None:
         return None

@@ -1,7 +1,7 @@
-"""On the worker: imports the user's modules from where the client did, and notices other code.
+"""On the worker: imports the user's modules from the same places as the client, and detects code that differs.
 
-`Imports` is the first finder of the process, and compares each module of the client's `Table` before it runs. Installed packages are
-compared by version, after the call.
+`Imports` is the process's first import finder. It compares each module in the client's `Table` before the module runs. Installed packages
+are compared by version after the calls.
 """
 
 import marshal
@@ -24,7 +24,7 @@ MISSING = "the worker has no module named {!r}, which the client has: {}"
 
 
 class Refusal:
-    """The loader of a module that is not the client's."""
+    """The loader for a module that differs from the client's. It raises an error instead of running the module."""
 
     def __init__(self, imports: "Imports", text: str, is_local: bool) -> None:
         self._imports, self._failure = imports, (text, is_local)
@@ -37,46 +37,53 @@ class Refusal:
 
 
 class Imports:
-    """Extends `sys.path`, and checks all imports from now on. `directory` has the job's inputs."""
+    """Extends `sys.path`, and checks all imports from its creation on. `directory` contains the job's inputs."""
 
     def __init__(self, directory: str) -> None:
         self._refused: tuple[str, bool] | None = None
-        # The client's modules that were asked for and not found.
+        # The client's modules whose import has failed on this worker.
         self.missing: set[str] = set()
+
         with open(os.path.join(directory, TABLE), "rb") as file:
             self._table = table = Table.from_json(marshal.loads(file.read()))
         self._directory = directory
-        # By the file system's clock: the runner has created its result file there.
+        # The start time by the file system's clock. The runner has just created its result file in this directory.
         self._started = os.stat(os.path.join(directory, os.path.dirname(TABLE))).st_ctime_ns
         self._modules = table.modules
         if table.may_differ:
-            # Not during another import, and only if needed: it takes longer than a short call.
+            # fnmatch is slow to import, so load it only if needed. Loading it later could happen in the middle of another import.
             self._matches = __import__("fnmatch").fnmatchcase
+
         self._worker_path = list(sys.path)
         sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table.path]
         if inherited := [os.path.normpath(os.path.join(directory, entry)) for entry in table.inherited]:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*inherited, os.environ.get("PYTHONPATH")]))
         self._first_path = set(sys.path)
+
+        # The modules that were imported since the last comparison of package versions.
         self._new: list[str] = []
         self._installed: dict[str, dict[str, tuple[str, str]]] = {}
-        # How to show each difference. They last as long as the process.
+        # The text to show for each difference. Differences stay listed for the life of the process.
         self._differences: dict[tuple[Kind, str], str] = {}
         sys.meta_path.insert(0, self)
 
     def begin_task(self) -> None:
-        """Only strict calls have something to do here."""
+        """A hook for `StrictImports`, which runs before each task."""
 
     def refusal(self, is_call: bool) -> str | None:
-        """Why the outcome of what has run since the last time does not count. Only strict calls are refused."""
+        """A hook for `StrictImports`, which returns why the outcome of the code that has just run must be discarded."""
         return None
 
     def refuse_call(self, text: str, is_local: bool) -> NoReturn:
         self._refused = text, is_local
-        # An ImportError or an OSError would select the caller's fallback.
+        # The user's code might catch an ImportError or an OSError, and silently use a fallback.
         raise RuntimeError(text)
 
     def failure(self, cannot_load: bool) -> tuple[str, bool] | None:
-        """Why no outcome counts, even if the call has caught the error, and whether another worker may do better."""
+        """Returns the import failure that invalidates the outcome, even if the call has caught the error.
+
+        The result is the message and whether another worker might succeed, or None if there is no such failure.
+        """
         if self.missing and not self._refused and cannot_load:
             return self.explain_missing(), True
         self._differences.update(((Kind.MODULE, name), name) for name in self.missing)
@@ -87,18 +94,20 @@ class Imports:
         return MISSING.format(name, self._table.remedies.get(name, SEND_MODULE))
 
     def remedy(self, error: BaseException | None) -> str | None:
-        """How to send the module whose import has failed, if it is in a sent directory."""
+        """Returns advice on how to send the module whose import has failed, if that module lies in a sent directory."""
         if not isinstance(error, ImportError):
             return None
-        # The error of `from package import module` has the name of the package.
+        # For `from package import module`, `error.name` is only the package, so take the module's name from the message.
         words = str(error).split("'")
         name = f"{error.name}.{words[1]}" if words[0] == "cannot import name " and words[1:] else error.name
         return self._table.remedies.get(name or "")
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Finds and checks a module of the client's table. Other modules are left to the regular finders."""
         self._new.append(name)
         if name not in self._modules:
             return None
+
         _, sent, state = self._modules[name]
         if state == State.ON_DISK and not sent and path is None and self._is_wanted_by_worker(name):
             self._forget(name)
@@ -116,7 +125,10 @@ class Imports:
         return module in self._table.excluded or self._is_declared(module)
 
     def _has_failed_on_client(self, name: str) -> bool:
-        """For a module that the client has not imported. It has tried to, if it has run the module that asks for it."""
+        """Returns whether the client has tried and failed to import a module.
+
+        If the client has run the importing module and still lacks this one, the import must have failed there too.
+        """
         frame: FrameType | None = sys._getframe()
         while frame and frame.f_code.co_name != "<module>":
             frame = frame.f_back
@@ -124,53 +136,63 @@ class Imports:
         return name in self._table.failed or bool(importer and importer.state in (State.IMPORTED, State.EDITED))
 
     def _is_wanted_by_worker(self, name: str) -> bool:
-        """Whether the import statement is in a module that is not the user's, and so means no file of the client."""
+        """Returns whether the import statement is in a third-party module, and so cannot mean a file of the client."""
         frame = sys._getframe(2)
         while frame.f_back and frame.f_code.co_filename.startswith("<frozen importlib"):
             frame = frame.f_back
+
         importer = frame.f_globals.get("__name__", "")
         is_named = any(word.partition(".")[0] == name for word in frame.f_code.co_names)
         return is_named and importer not in self._modules and bool(file_of(importer))
 
     def is_generated(self, file: str) -> bool:
-        """Whether a call has written the file. Inputs keep the client's mtime, and a warm process gets the table anew after them."""
+        """Returns whether a call has written the file.
+
+        This compares ctimes, because inputs keep the client's mtime. A warm process gets the table anew after each task's other inputs.
+        """
         if not (os.path.abspath(file).startswith(self._directory + os.sep) and os.path.exists(file)):
             return False
         return os.stat(file).st_ctime_ns >= max(self._started, os.stat(os.path.join(self._directory, TABLE)).st_ctime_ns + 1)
 
     def _find(self, name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
+        """Returns the spec for a module of the table. If the source differs from the client's, the spec's loader is a `Refusal`."""
         digests, sent, state = self._modules[name]
         places = [place for place in (os.path.join(self._directory, place) for place in sent) if os.path.exists(place)]
         later = [finder for finder in sys.meta_path[sys.meta_path.index(self) + 1 :] if hasattr(finder, "find_spec")]
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
+
         if not digests:
             return self._namespace(name, spec, places, state)
         if path is None and spec and (other := self._preferred(spec, digests, state)):
             self._forget(name)
             return other
+
+        # A sent copy takes precedence over whatever the regular finders have found.
         if places and not (spec and spec.origin in places):
             from importlib.util import spec_from_file_location
 
             spec = spec_from_file_location(name, places[0])
+
         if spec and not _is_among(spec, digests) and not self.is_generated(spec.origin or ""):
             text = f"the worker has a module {name!r} ({spec.origin}) that differs from the client's: {ADVICE.get(state, SEND_ADVICE)}"
             spec.loader = Refusal(self, text, state != State.EDITED and not places)  # type: ignore[assignment]
         return spec
 
     def _preferred(self, found: ModuleSpec, digests: list[str], state: State) -> ModuleSpec | None:
-        """What stands for a top-level module, although the table has another file."""
+        """Returns the spec to use for a top-level module instead of the file in the table, or None if the table's file applies."""
         if state == State.SHADOWED:
             package = PathFinder.find_spec(found.name, self._worker_path)
             return package if package and package.origin and (package.origin == found.origin or not _is_among(found, digests)) else None
         if state == State.ON_DISK:
-            # The call has extended `sys.path`, as it would have on the client.
+            # A directory that the call has added to `sys.path` wins, as it would on the client.
             chosen = PathFinder.find_spec(found.name, [entry for entry in sys.path if entry not in self._first_path])
             return found if chosen and chosen.origin and chosen.origin == found.origin else None
         return None
 
     def _namespace(self, name: str, found: ModuleSpec | None, places: list[str], state: State) -> ModuleSpec | None:
+        """Returns the spec for a module that is a namespace package on the client."""
         if found and found.origin and state != State.IMPORTED:
-            # Any directory is a namespace package, and hides no real one.
+            # Any directory counts as a namespace package, so one that the client has not imported must not hide a real package.
             self._forget(name)
         elif (not found or found.origin) and any(entry.places for other, entry in self._modules.items() if other.startswith(name + ".")):
             others = list(found.submodule_search_locations or []) if found else []
@@ -182,12 +204,13 @@ class Imports:
         self._modules = {name: entry for name, entry in self._modules.items() if not (name + ".").startswith(package + ".")}
 
     def differences(self) -> bytes:
-        """What the client warns of, as `Kind` describes it."""
+        """Returns the differences for the client to warn of, in the format that `Kind` describes."""
         self._compare_packages()
         found = ((kind, shown) for (kind, name), shown in self._differences.items() if not self._is_declared(name))
         return "".join(f"{kind.value}{' '.join(shown.splitlines())}\n" for kind, shown in found).encode(errors="replace")
 
     def _compare_packages(self) -> None:
+        """Compares the versions of the packages that were imported since the last comparison."""
         new, self._new = self._new, []
         by_directory: dict[str, list[str]] = {}
         for name in new:
@@ -202,10 +225,12 @@ class Imports:
         return any(name == it or self._matches(name, it) for it in self._table.may_differ)
 
     def _compare_versions(self, directory: str, paths: list[str]) -> None:
+        """Records each package in `directory` that provides one of the module `paths` and has another version than on the client."""
         if directory not in self._installed:
             self._installed[directory] = distributions(directory)
         installed, names = self._installed[directory], {canonical(path): path for path in paths}
-        # Most packages are named as their module, which saves reading lists of files.
+
+        # Most packages have the name of their module. Only for the other modules must the lists of installed files be searched.
         starts = [f"\n{path}{end}" for name, path in names.items() if name not in installed for end in "/."]
         for name, (version, metadata) in installed.items():
             if self._table.versions.get(name, version) != version and (Kind.VERSION, name) not in self._differences:
@@ -215,7 +240,7 @@ class Imports:
 
 
 def _is_among(spec: ModuleSpec, digests: list[str]) -> bool:
-    """Compiled modules cannot be compared, and pass."""
+    """Returns whether the module's source has one of the digests. Compiled modules cannot be compared, and always pass."""
     if COMPILED in digests or not (spec.origin or "").endswith(".py") or not hasattr(spec.loader, "get_data"):
         return True
     return digest(spec.loader.get_data(spec.origin)) in digests  # type: ignore[union-attr]

@@ -1,7 +1,7 @@
-"""Unpickling, on workers and in the client.
+"""Unpickles calls and results, on workers and in the client.
 
-A pickle is stored whole, or as `PARTS` and a marshalled list. That has pieces of the pickle, and the names of the files in `DATA`
-that belong between them (`_data`).
+A pickle is stored either whole, or as the marker `PARTS` followed by a marshalled list. The list has pieces of the pickle and, between
+them, the names of the files in `DATA` that hold its large buffers. `send._data` writes this format.
 """
 
 import io
@@ -18,15 +18,17 @@ if TYPE_CHECKING:
     from typing import IO, Any
 
 DATA = ".hodei-call/data"
-# No pickle begins with it.
+# The first byte of a pickle that is stored in parts. No whole pickle starts with this byte.
 PARTS = b"#"
-# No call can tell a copy of these from the original, and equal ones may be one object by chance.
+# Values of these types are never shared by identity: a copy is indistinguishable, and equal values may be one object by chance.
 IMMUTABLE = (str, bytes, int, float, complex, type(None), tuple, frozenset)
-# A process has one of each, also if calls bring them.
+# A process keeps one instance of each such definition, even if later calls send it again.
 DEFINITIONS = (type, FunctionType, ModuleType, CellType)
 
 
 class _Parts(io.RawIOBase):
+    """Reads the parts of a stored pickle as one stream."""
+
     def __init__(self, parts: "list[bytes | str]", open_file: "Callable[[str], IO[bytes]]") -> None:
         self._files = (io.BytesIO(part) if isinstance(part, bytes) else open_file(f"{DATA}/{part}") for part in parts)
         self._file: Any = next(self._files)
@@ -44,7 +46,7 @@ class _Parts(io.RawIOBase):
 
 
 def whole(file: "IO[bytes]", open_file: "Callable[[str], IO[bytes]]") -> "IO[bytes]":
-    """The pickle that is stored in a file."""
+    """Returns a stream of the complete pickle in `file`. `open_file` opens the data files that the pickle refers to."""
     if file.read(1) == PARTS:
         return io.BufferedReader(_Parts(marshal.loads(file.read()), open_file))
     file.seek(0)
@@ -58,13 +60,13 @@ def copied_classes() -> "set[type]":
 
 
 def forget_classes() -> None:
-    """Later pickles get new classes, as in a new process."""
+    """Makes later pickles create new classes instead of reusing earlier ones, as in a fresh process."""
     if module := sys.modules.get("cloudpickle.cloudpickle"):
         module._DYNAMIC_CLASS_TRACKER_BY_ID.clear()
 
 
 class Unpickler(pickle.Unpickler):
-    """Leaves the `own_classes` alone. cloudpickle would replace their attributes by the copies that arrive."""
+    """An unpickler that does not modify `own_classes`. cloudpickle would overwrite their attributes with the copies in the pickle."""
 
     def __init__(self, file: "IO[bytes]", own_classes: "set[type]") -> None:
         super().__init__(file)
@@ -72,7 +74,7 @@ class Unpickler(pickle.Unpickler):
         self._collections: dict[int, Any] = {}
 
     def persistent_load(self, id: "tuple[int, bytes]") -> "Any":
-        """A large collection, which has a number and a pickle of its own."""
+        """Loads a large collection that was pickled separately. `id` is its number and its pickle."""
         if id[0] not in self._collections:
             self._collections[id[0]] = pickle.loads(id[1])
         return self._collections[id[0]]
@@ -83,18 +85,21 @@ class Unpickler(pickle.Unpickler):
         except (ModuleNotFoundError, AttributeError):
             if not module.startswith("hodei."):
                 raise
-            # Another release has this public name in another module.
+            # The pickle comes from a release that defined this public name in another module.
             return super().find_class("hodei", name)
         return self.adapt(name, found) if module.startswith("cloudpickle") else found
 
     def adapt(self, name: str, found: "Any") -> "Any":
-        """What to call in place of a function of cloudpickle. It must not refer to `self`: a cycle would keep all that was loaded."""
+        """Returns the function to call in place of cloudpickle's function `found`.
+
+        The result must not refer to `self`, because that cycle would keep all loaded objects alive.
+        """
         own = self.own_classes
         return (lambda cls, state: cls if cls in own else found(cls, state)) if name == "_class_setstate" else found
 
 
 class _Checksum(pickle.Pickler):
-    """Of the state of an object, for a comparison within this process. It is None if the object cannot be pickled."""
+    """Computes a checksum of an object's state, for comparison within this process. `value` is None if pickling fails."""
 
     def __init__(self, value: object) -> None:
         import zlib
@@ -102,11 +107,13 @@ class _Checksum(pickle.Pickler):
         super().__init__(self, pickle.HIGHEST_PROTOCOL)
         self._crc32 = zlib.crc32
         self.value: int | None = 0
+
         try:
             self.dump(value)
         except Exception:
             self.value = None
-        # The pickler is its own file, and that cycle would keep what it has seen.
+
+        # The pickler is its own file, and that reference cycle would keep the objects in its memo alive.
         self.clear_memo()
 
     def write(self, part: "Any") -> None:
@@ -117,46 +124,50 @@ class _Checksum(pickle.Pickler):
 
 
 class Script:
-    """The one version of the client's script that a process with an initializer holds (`_initializer`).
+    """The version of the client's script that a process with an initializer holds (see `send._initializer`).
 
-    cloudpickle gives the functions of each pickle their own globals, so a call would not see the model that the initializer has
-    loaded. Here those of one module share them. No later pickle changes the variables and classes that came with the initializer,
-    or the variables that it has assigned. Each task brings the others.
+    cloudpickle gives the functions of each pickle their own globals, so a call would not see a model that the initializer has loaded. Here,
+    all functions of a module share their globals. Variables and classes that came with the initializer, or that it assigned, are *lasting*:
+    later pickles do not change them. Each task brings its own values for the other variables.
 
-    An argument that is one of the initializer's objects on the client arrives as a copy, with its number. If the initializer has
-    assigned or filled the variable that had this object, the call gets that variable's value instead.
+    If an argument is one of the initializer's objects on the client, it arrives as a copy together with its memo number. If the initializer
+    has reassigned or modified the variable that held this object, the call gets that variable's value instead of the copy.
     """
 
     def __init__(self) -> None:
         # The memo of the initializer's pickle.
         self.objects: dict[int, Any] = {}
         self._modules: dict[str, dict[str, Any]] = {}
-        # How to read each variable, with its value and its checksum before the initializer.
+        # For each variable: a function that reads it, and its value and checksum before the initializer ran.
         self._variables: list[tuple[Callable[[], object], object, int | None]] = []
-        # By the id of such a value, how to read what stands for it.
+        # For each value that the initializer has replaced or modified, by its id, a function that reads the variable's current value.
         self._results: dict[int, Callable[[], object]] = {}
-        # Classes, and pairs of a module's name and a variable's: the initializer's, and those that this task has brought.
+        # The classes and (module, variable) pairs that belong to the initializer.
         self._lasting: set[object] = set()
+        # The classes and (module, variable) pairs that the current task has already set.
         self._arrived: set[object] = set()
-        # The attributes that a class has before it gets those of a pickle.
+        # The attribute names of each class as cloudpickle created it, before any pickle filled it.
         self._skeletons: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
 
     def load_initializer(self, file: "IO[bytes]") -> "tuple[Any, Any]":
-        """The function and its arguments."""
+        """Unpickles the initializer, and returns its function and its arguments."""
         unpickler: Any = SharingUnpickler(file, self)
         function = unpickler.load()[0]
         self.objects = unpickler.memo.copy()
         arguments = unpickler.load()
+
+        # Snapshot the mutable variables, so that `end_initializer` can tell which ones the initializer has changed.
         values = ((read, read()) for read in self._readers(function))
         self._variables = [(read, it, _Checksum(it).value) for read, it in values if not isinstance(it, IMMUTABLE + DEFINITIONS)]
         return function, arguments
 
     def _readers(self, initializer: object) -> "Iterator[Callable[[], object]]":
-        """For the variables that the initializer can reach: of modules, classes and closures, and what it is bound to."""
+        """Yields a getter for each variable that the initializer can reach: globals, class attributes, cells and bound arguments."""
         classes = [vars(it) for it in self.objects.values() if isinstance(it, type) and it in self._arrived]
         for namespace in (*self._modules.values(), *classes):
             yield from (partial(namespace.get, name) for name in namespace if not name.startswith("__"))
         yield from (partial(cell_content, it) for it in self.objects.values() if isinstance(it, CellType))
+
         bound = [initializer]
         for it in bound:
             if isinstance(it, partial):
@@ -184,18 +195,21 @@ class Script:
         return make(code, self._modules.setdefault(variables["__name__"], variables) if "__name__" in variables else variables, *more)
 
     def set_function(self, set_state: "Any", function: "Any", state: "tuple[Any, dict[str, Any]]") -> None:
+        """Sets a function's state, without overwriting the globals that are lasting or that this task has already set."""
         if (module := function.__globals__.get("__name__")) in self._modules:
             brought = state[1]["__globals__"]
             used = sys.modules["cloudpickle.cloudpickle"]._extract_code_globals(function.__code__)
+            # A global that the pickle lacks no longer exists on the client, so remove an earlier task's value.
             for name in used:
                 if name not in brought and self._is_open((module, name)):
                     function.__globals__.pop(name, None)
+
             state[1]["__globals__"] = {name: value for name, value in brought.items() if self._is_open((module, name))}
             self._arrived.update((module, name) for name in brought)
         set_state(function, state)
 
     def set_class(self, set_state: "Any", cls: type, state: "tuple[dict[str, Any], Any]") -> None:
-        """A class keeps its identity, because a lasting variable may have an instance of it."""
+        """Updates a class in place, once per task. The class must keep its identity, because a lasting variable may hold an instance."""
         if self._is_open(cls):
             self._arrived.add(cls)
             for name in vars(cls).keys() - self._skeletons.setdefault(cls, set(vars(cls))) - state[0].keys():

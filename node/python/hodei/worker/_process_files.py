@@ -1,14 +1,14 @@
-"""On the worker: the entries of the working directory that last as long as the warm process, because their creator does not run again.
+"""On the worker: keeps the files that imports and the initializer create, because a warm process does not run that code again.
 
-There are two kinds:
+These entries of the working directory are of two kinds:
 
 - A *fixed* entry is one that an import or the loading of the function has created. Each task finds it as it was then. After a task,
   what calls have put into a fixed directory or appended to a fixed file is removed. Any other change ends the process.
 - A *shared* entry is one that the initializer has created. It stays with all that calls write to it. Inside a sent directory, the
   initializer's entries are fixed.
 
-An audit hook sees which entries an import creates, so an import costs no scan, and the files of other threads and processes never pass
-for its own. The hook misses what native code, threads and programs create for an import. Before the first call, a scan finds those
+An audit hook sees which entries an import creates, so an import needs no scan, and files of other threads and processes are never taken
+for the import's. The hook misses what native code, threads and programs create for an import. Before the first call, a scan finds those
 entries. Later they could be a call's, so the process ends if any appear in a new directory of the import, or while it runs a program.
 
 The agent resets the working directory between tasks, and can keep only entries at its top. So those in sent directories wait in `STASH`.
@@ -41,21 +41,21 @@ UNFINISHED = "an import that creates files still runs or is being traced, so the
 
 
 class CannotReset(Exception):
-    """The next task needs another process. The text is for the user."""
+    """The working directory cannot be reset, so the next task needs a new process. The message is shown to the user."""
 
 
 class _Load:
     """An import with all that it imports, or the loading of a function."""
 
     def __init__(self) -> None:
-        # What it has tried to create.
+        # The paths that the load has tried to create.
         self.paths: set[str] = set()
-        # The entries that existed when it first started a program.
+        # The entries that existed when the load first started a subprocess.
         self.before_program: set[str] | None = None
 
 
 class ProcessFiles:
-    """Watches this process from now on. `directory` has only the job's inputs."""
+    """Tracks the files that this process creates from now on. `directory` must contain only the job's inputs at this point."""
 
     def __init__(self, directory: str) -> None:
         self._directory = os.path.realpath(directory)
@@ -66,10 +66,10 @@ class ProcessFiles:
         # Each entry in the stash is named by its index in this list.
         self._stashed: list[str] = []
 
-        # The running load of each thread, if it has created something or may do so.
+        # By thread id, the load in progress. An import is added only once it creates a file or starts a subprocess.
         self._loads: dict[int, _Load] = {}
         self._has_called = False
-        # What the main thread has created outside of any load before the first call, for example by unpickling an argument.
+        # The paths that the main thread created before the first call but outside any load, for example by unpickling an argument.
         self._not_loaded: set[str] = set()
         self._unknown_origin: set[str] = set()
         self._input_versions: dict[str, object] = {}
@@ -77,7 +77,7 @@ class ProcessFiles:
 
     @contextmanager
     def loading_function(self) -> "Iterator[None]":
-        """What this thread creates in the block counts as the work of an import."""
+        """Treats the files that this thread creates in the block like those of an import."""
         self._loads.setdefault(threading.get_ident(), _Load())
         try:
             yield
@@ -85,7 +85,7 @@ class ProcessFiles:
             self._end_load()
 
     def end_loading(self) -> None:
-        """Before the first call, keeps what native code and other programs have created for the imports."""
+        """Before the first call, scans for the entries that native code or subprocesses created during imports, and keeps them."""
         if self._has_called:
             return
 
@@ -100,10 +100,10 @@ class ProcessFiles:
         self._input_versions = {path: version(path) for path in self._inputs}
 
     def end_initializer(self) -> "list[str]":
-        """Keeps what the initializer has created or written to. Returns the inputs that it has changed."""
+        """Keeps the entries that the initializer has created or written to. Returns the inputs that it has changed."""
         self._end_load()
         written = {path for path, baseline in self._fixed.items() if self._has_new_companion(path) or not baseline.is_unchanged()}
-        # A database and its companions change their kind together.
+        # A fixed entry that the initializer has written to counts as new below. A SQLite database takes its companion files along.
         databases = {path.removesuffix(WRITE_AHEAD_LOG) for path in written}
         for path in _with_companions(databases):
             self._fixed.pop(path, None)
@@ -117,7 +117,7 @@ class ProcessFiles:
         return [self._shown(path) for path, before in versions.items() if version(path) != before]
 
     def end_task(self) -> "set[str]":
-        """Removes the traces of calls from the fixed entries, fills the stash, and returns the names that the agent must keep."""
+        """Undoes the calls' changes to the fixed entries, fills the stash, and returns the names that the agent must keep."""
         if self._loads:
             raise CannotReset(UNFINISHED)
         if self._unknown_origin:
@@ -134,7 +134,7 @@ class ProcessFiles:
         return self._fill_stash({path for path in kept if os.path.dirname(path) not in self._fixed})
 
     def begin_task(self) -> None:
-        """Empties the stash. An entry stays there if an input has taken its place."""
+        """Moves the stashed entries back. An entry stays in the stash if an input now has its path."""
         for index, path in enumerate(self._stashed):
             if not os.path.lexists(path):
                 with suppress(OSError):
@@ -145,7 +145,10 @@ class ProcessFiles:
                 os.rmdir(self._stash)
 
     def _has_new_companion(self, path: str) -> bool:
-        """A call's rows may be in the log of a fixed database, and an open connection reads that even after its removal."""
+        """Returns whether a fixed SQLite database has gained a write-ahead log.
+
+        That log may hold a call's rows, and an open connection would still read it after its deletion.
+        """
         return path + WRITE_AHEAD_LOG not in self._fixed and os.path.lexists(path + WRITE_AHEAD_LOG)
 
     def _fill_stash(self, paths: "set[str]") -> "set[str]":
@@ -162,11 +165,11 @@ class ProcessFiles:
     def _add_audit_hook(self) -> None:
         events = {*FILE_EVENTS, *PROGRAM_EVENTS}
 
-        # Python calls this for each event of the process, and would look up an attribute on a method each time.
+        # The hook is a plain function for speed: Python calls it for every audit event, and a bound method costs an extra lookup.
         def audit(event: str, arguments: "tuple[Any, ...]") -> None:
             if event not in events:
                 return
-            # The operation itself reports a bad argument.
+            # Ignore invalid arguments here. The audited operation raises its own error for them.
             with suppress(OSError, TypeError, ValueError):
                 if event in PROGRAM_EVENTS:
                     self._on_program()
@@ -180,7 +183,7 @@ class ProcessFiles:
             load.before_program = _scan(self._directory, self._shared)
 
     def _on_file_event(self, event: str, arguments: "tuple[Any, ...]") -> None:
-        """The event comes before its operation, which may fail."""
+        """Attributes a path that is about to be created to the current load. The event precedes the operation, which may still fail."""
         if self._has_called and threading.get_ident() not in self._loads and not outermost_import():
             return
 
@@ -192,7 +195,7 @@ class ProcessFiles:
             return
 
         if not (load := self._current_load()):
-            # Another thread may work for an import.
+            # Only the main thread's files are ruled out. Another thread may be working on behalf of an import.
             if threading.current_thread() is threading.main_thread():
                 self._not_loaded.add(path)
         elif event in ("os.rename", "os.link"):
@@ -202,7 +205,7 @@ class ProcessFiles:
             load.paths.update(filter(self._has_nothing_of_a_call, paths))
 
     def _note_move(self, load: _Load, source: str, target: str) -> None:
-        """The file of a call does not become the import's by getting another name."""
+        """Records a rename or a hard link during a load. Moving a call's file does not make it the import's."""
         if not self._has_nothing_of_a_call(target):
             return
 
@@ -211,10 +214,11 @@ class ProcessFiles:
                 load.paths.add(target + path.removeprefix(source))
 
     def _has_nothing_of_a_call(self, path: str) -> bool:
+        """Returns whether the path holds no data of a call: it does not exist, or it is an unchanged fixed entry."""
         return not os.path.lexists(path) or (path in self._fixed and self._fixed[path].is_unchanged())
 
     def _current_load(self) -> "_Load | None":
-        """Begins a load if this thread is importing."""
+        """Returns this thread's load, and starts one if the thread is importing."""
         thread = threading.get_ident()
         if thread not in self._loads and (frame := outermost_import()):
             self._loads[thread] = _Load()
@@ -231,7 +235,7 @@ class ProcessFiles:
         del self._loads[threading.get_ident()]
 
     def _appeared_during(self, load: _Load) -> "set[str]":
-        """The new entries that the load may have created in a way that the hook does not see."""
+        """Returns the new entries that the load may have created without the audit hook seeing it."""
         if load.before_program is not None:
             return _scan(self._directory, self._shared) - load.before_program
 
@@ -239,12 +243,12 @@ class ProcessFiles:
         return {entry for path in created if os.path.dirname(path) not in created for entry in _scan(path)}
 
     def _fix(self, paths: "set[str]") -> None:
-        """Records the present state of those paths that exist. An entry in a call's directory goes with that directory."""
+        """Makes the existing paths fixed entries, in their current state. An entry inside a call's directory is not kept."""
         if not paths:
             return
 
         descriptors = Descriptors()
-        # A directory comes before its entries.
+        # Sorting puts each directory before its entries, which `_has_lasting_parent` relies on.
         for path in sorted(paths):
             self._fixed.pop(path, None)
             if self._has_lasting_parent(path):
@@ -269,7 +273,7 @@ class ProcessFiles:
 
 
 def _scan(directory: str, skipped: "Container[str]" = ()) -> "set[str]":
-    """The paths of all entries below a directory, but for the skipped ones and what is in those. It follows no link."""
+    """Returns the paths of all entries below a directory, except the skipped ones and their contents. Does not follow links."""
     found: set[str] = set()
     pending = [] if os.path.islink(directory) else [directory]
     while pending:
@@ -281,12 +285,12 @@ def _scan(directory: str, skipped: "Container[str]" = ()) -> "set[str]":
 
 
 def _is_ignored(name: str) -> bool:
-    """The runner's files, the agent's and byte code are never kept."""
+    """Returns whether an entry belongs to the runner or the agent, or is cached byte code. Such entries are never kept."""
     return name.startswith(".hodei-") or name == "__pycache__"
 
 
 def _location(path: str) -> str:
-    """Resolves all links in a path but its last part."""
+    """Resolves all symbolic links in a path except its last component."""
     parent, name = os.path.split(path.rstrip(os.sep))
     return os.path.normpath(os.path.join(os.path.realpath(parent), name))
 

@@ -1,11 +1,11 @@
-"""The program that a task runs on its worker: it calls the function for each item of its chunk.
+"""The program that a task runs on its worker. It calls the function for each item of the task's chunk.
 
-It travels with the function, and needs only the standard library. Its syntax is that of Python 3.6, so that an old Python can say
-that it is the wrong one.
+This file is sent with the function, and needs only the standard library. It must parse in Python 3.6, so that an old Python can report that
+it is the wrong version.
 
-The result file has a record for each item, in order. A record's header says RUNNING until the record is whole. The calls run in a
-child process. If that dies, the parent ends the open record as CRASHED, and starts another child for the remaining items. The parent
-runs no code of the user, so it is safe to fork. A warm child goes on with further tasks (`_warm`).
+The result file has one record per item, in order. A record's header says RUNNING until the record is complete. The calls run in a child
+process. If the child dies, the parent marks the open record as CRASHED, and starts another child for the remaining items. The parent runs
+no user code, so it is safe to fork. A warm child continues with further tasks (`_warm`).
 """
 
 import io
@@ -26,54 +26,54 @@ if TYPE_CHECKING:
     from ._warm import Agent
 
 HOME = ".hodei-call"
-# No module of the user can have this name.
+# The hyphen ensures that no module of the user has the same name as this program.
 RUNNER = HOME + "/hodei-runner.py"
-# Without it, each item is a call of an executor: the pickle of its function if that is separate, and the pickle of the rest.
+# The pickled function of a map. An executor has no such file: each of its items is a pair of pickles (see `load_call`).
 FUNCTION = HOME + "/function"
 INITIALIZER = HOME + "/initializer"
-# It exists while the initializer loads and runs, so that the parent knows what has crashed.
+# This marker exists while the initializer loads and runs, so that the parent can attribute a crash to the initializer.
 INITIALIZING = HOME + "/initializing"
-# It exists if the calls are strict.
+# This file exists if the calls are strict.
 EXPECTED = HOME + "/expected"
-# It exists if the call has requirements.
+# This file exists if the calls have requirements.
 ENVIRONMENT = ".hodei-environment"
 RESULT = HOME + "/result"
-# Of this directory, the agent unpacks only the file with the task's number.
+# The directory of the chunks. The agent unpacks only the file that is named after the task's number.
 CHUNKS = ".hodei-tasks"
 
-# The kind of a record, and the size of what follows.
+# A record's header: its kind, which is one of the constants below, and the size of its content.
 HEADER = struct.Struct("<BQ")
 RUNNING = 0
-# A pickle.
+# The call returned. The content is the pickled value.
 RETURNED = 1
-# A pickle of a summary, a traceback, and the pickled exception if there is one.
+# The call raised an exception. The content is a pickled tuple of a summary, the traceback, and the pickled exception or None.
 RAISED = 2
-# A text.
+# The call's process died. The content is an error message.
 CRASHED = 3
-# A text, for this item and all after it.
+# The call could not be loaded. The content is an error message, which also applies to all later items.
 CANNOT_LOAD = 4
-# No more items will run. It has `Imports.differences`.
+# The last record, after which no item runs. The content is the output of `Imports.differences`.
 FINISHED = 5
-# A text, for all items.
+# The initializer failed. The content is an error message, which applies to all items.
 INITIALIZER_FAILED = 6
-# A text. A strict call has used something that is not as on the client. The child may exit after it, as after a crash.
+# A strict call used something that differs from the client. The content is an error message. The child may exit afterwards.
 REFUSED = 7
-# `SECONDS`: how long the calls of an executor have taken.
+# The time that an executor's calls took, packed as `SECONDS`.
 SPENT = 8
 SECONDS = struct.Struct("<d")
 
-# After so many seconds, the task of an executor starts no further call. The client gives the rest to other tasks.
+# After this many seconds, an executor's task starts no further call. The client gives the remaining calls to other tasks.
 BATCH_TIMEOUT = 0.25
 
-# Seconds for exit handlers, and for the threads that a function has left.
+# Seconds that the child waits at exit for exit handlers and for threads that a call has left running.
 EXIT_TIMEOUT = 10
-# The signal that stops a task may reach the child so much earlier.
+# When a task is stopped, SIGTERM may reach the child up to this many seconds before it reaches the parent.
 STOP_SIGNAL_DELAY = 0.5
 
 THREAD_VARIABLES = ["OMP", "OPENBLAS", "MKL", "BLIS", "NUMEXPR", "NUMBA", "RAYON"]
 OTHER_THREAD_VARIABLES = ["VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS", "LOKY_MAX_CPU_COUNT"]
 MODULE_ADVICE = "pass send= for a module of your own, or requirements= or image= for a package"
-# It starts the lines after the text of an error that name a missing file. The client knows why that was not sent.
+# An error message is followed by this prefix and a path for each missing file. The client uses the paths to give advice.
 MISSING_FILE = "\nhodei: file not found: "
 MAX_CAUSES = 10
 # The client recognizes these parts of messages.
@@ -82,13 +82,13 @@ INITIALIZER_CRASHED = "the process that runs the initializer"
 
 
 class SetupError(Exception):
-    """This worker cannot run the function. The text is for the user."""
+    """This worker cannot run the function. The message is shown to the user."""
 
     kind = CANNOT_LOAD
 
 
 class Unfit(SetupError):
-    """Another worker may be able to."""
+    """This worker cannot run the function, but another worker may be able to."""
 
 
 class InitializerFailed(SetupError):
@@ -100,18 +100,18 @@ class InitializerUnfit(InitializerFailed, Unfit):
 
 
 def python_version() -> str:
-    """What client and worker must have in common."""
+    """Returns the Python implementation and minor version, which must be the same on the client and the worker."""
     name = "Python" if sys.implementation.name == "cpython" else sys.implementation.name
     return f"{name} {sys.version_info[0]}.{sys.version_info[1]}"
 
 
 def sent_module(name: str) -> "Any":
-    """A module of the package that has come with the task."""
+    """Imports one of this package's modules from the copy that was sent with the task."""
     return __import__("_hodei." + name, fromlist=["_"])
 
 
 def records(file: "IO[bytes]") -> "Iterator[tuple[int, int, int]]":
-    """The kind, the offset of the content and the size of each record."""
+    """Yields the kind, the content's offset and the content's size of each record in a result file."""
     start, end = 0, file.seek(0, os.SEEK_END)
     while start + HEADER.size <= end:
         file.seek(start)
@@ -124,6 +124,8 @@ def records(file: "IO[bytes]") -> "Iterator[tuple[int, int, int]]":
 
 
 class ResultFile:
+    """Writes the records of a result file. `start` is the offset of the open record's content."""
+
     def __init__(self, file: "IO[bytes]") -> None:
         self.file = file
         self.start = 0
@@ -134,17 +136,18 @@ class ResultFile:
         self.file.flush()
 
     def kinds(self) -> "list[int]":
-        """The kind of each record. The last one becomes the one to `end`."""
+        """Returns the kind of each record, and makes the last record the one that `end` completes."""
         found = list(records(self.file))
         self.start = found[-1][1] if found else 0
         return [kind for kind, _, _ in found]
 
     def fail(self, error: SetupError) -> None:
-        """Gives this error to the items that have no outcome yet. If no call has run, an unfit worker declines the task."""
+        """Records this error for all items without an outcome. If the worker is unfit and no call has run, also declines the task."""
         kinds = self.kinds()
         if kinds[-1:] != [RUNNING]:
             self.begin()
         self.end_with_text(error.kind, str(error))
+
         if isinstance(error, Unfit) and set(kinds) <= {RUNNING} and "HODEI_DECLINE" in os.environ:
             with open(os.environ["HODEI_DECLINE"], "wb") as file:
                 file.write(str(error).encode(errors="replace"))
@@ -156,14 +159,17 @@ class ResultFile:
         self.start = self.file.tell()
 
     def end(self, kind: int, write: "Callable[[IO[bytes]], object]") -> None:
-        """Replaces what the open record has."""
-        # Truncating takes a quarter of the time of an empty call.
+        """Completes the open record. `write` writes its content, which replaces any earlier partial content."""
+        # Truncate only if necessary, because it costs a quarter of the time of an empty call.
         if self.file.seek(0, os.SEEK_END) != self.start:
             self.file.seek(self.start)
             self.file.truncate()
+
         write(self.file)
         size = self.file.tell() - self.start
         self.file.flush()
+
+        # The header is updated last, so that a crash leaves the record as RUNNING.
         self.file.seek(self.start - HEADER.size)
         self.file.write(HEADER.pack(kind, size))
         self.file.flush()
@@ -183,7 +189,7 @@ class ResultFile:
             self.end_with_error(cause, f"the worker cannot {verb} the result, a {type(value).__name__}: ")
 
     def end_with_value(self, value: object) -> None:
-        # Importing cloudpickle takes longer than a short call.
+        # Try plain pickle first, because importing cloudpickle takes longer than a short call.
         try:
             self.end(RETURNED, lambda file: pickle.dump(value, file, pickle.HIGHEST_PROTOCOL))
         except Exception:
@@ -192,7 +198,7 @@ class ResultFile:
             self.end(RETURNED, lambda file: cloudpickle.dump(value, file))
 
     def end_with_error(self, error: BaseException, context: str = "") -> None:
-        """With a context, only the error's text is kept."""
+        """Completes the open record with an exception. If `context` is given, it prefixes the summary, and the exception is not pickled."""
         import traceback
 
         text = traceback_text(error)
@@ -210,7 +216,7 @@ def traceback_text(error: BaseException) -> str:
 
 
 def missing_files(error: "BaseException | None") -> str:
-    """The `MISSING_FILE` lines for an error and its causes. Paths near the job's directory are relative to it."""
+    """Returns the `MISSING_FILE` lines for an error and its causes. Paths in or beside the job's directory are made relative to it."""
     names: list[str] = []
     for _ in range(MAX_CAUSES):
         if isinstance(error, FileNotFoundError) and isinstance(error.filename, (str, bytes, os.PathLike)):
@@ -220,6 +226,7 @@ def missing_files(error: "BaseException | None") -> str:
             words = (word.strip("'\"`,:;()[]").rstrip(".") for text in error.args if isinstance(text, str) for word in text.split())
             names += [word for word in words if "." in word or "/" in word]
         error = None if error is None else error.__cause__ or error.__context__
+
     directory = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
     lines = ""
     for name in filter(str.isprintable, filter(None, names)):
@@ -233,6 +240,7 @@ def missing_files(error: "BaseException | None") -> str:
 
 
 def pickled_error(error: BaseException) -> "bytes | None":
+    """Returns a pickle of the exception that is known to load, or None if there is no way to pickle it."""
     import cloudpickle
 
     def rebuild(kind: "type[BaseException]", args: "tuple[object, ...]", state: "dict[str, object]") -> BaseException:
@@ -249,7 +257,7 @@ def pickled_error(error: BaseException) -> "bytes | None":
         return True
 
     class Rebuilt:
-        """Skips `__init__`, whose parameters often differ from `args`, and attributes such as locks."""
+        """Pickles the error without calling its `__init__`, which may not accept `args`, and without unpicklable attributes."""
 
         def __reduce__(self) -> "tuple[Any, ...]":
             return rebuild, (type(error), error.args, {name: value for name, value in vars(error).items() if can_pickle(value)})
@@ -266,7 +274,7 @@ def pickled_error(error: BaseException) -> "bytes | None":
 
 
 def report_progress(text: str) -> None:
-    """The client does not stop an array for a failed initializer while one of its tasks shows progress (`_breaker`)."""
+    """Reports the task's progress to the cluster. `_breaker` does not stop an array while one of its tasks shows progress."""
     try:
         with open(os.environ["HODEI_PROGRESS"], "a") as file:
             print(text, file=file)
@@ -275,7 +283,7 @@ def report_progress(text: str) -> None:
 
 
 class Caller:
-    """What the child keeps from task to task."""
+    """Loads and runs the calls in the child process, and holds the state that lasts from task to task."""
 
     def __init__(self, agent: "Agent | None", setup_socket: "int | None") -> None:
         self.agent, self.setup_socket = agent, setup_socket
@@ -284,13 +292,13 @@ class Caller:
         self.imports: Imports = checks(os.getcwd())
         self.loading = sent_module("worker._loading")
         self.script: Script | None = None
-        # The directory that the initializer has entered.
+        # The working directory that the initializer has changed to, if any. Calls start there.
         self.directory = ""
-        # The pickle and the function of this task's last call.
+        # The pickle of the most recent call's function, and the function itself. The task's next call may reuse it.
         self.function: tuple[bytes, Any] | None = None
 
     def load(self, source: "str | bytes") -> "Any":
-        """Unpickles a file, or its content."""
+        """Unpickles a file, given by its path or its content. Raises `SetupError` if that fails."""
         try:
             with open(source, "rb") if isinstance(source, str) else io.BytesIO(source) as file:
                 whole = self.loading.whole(file, lambda path: open(path, "rb"))  # noqa: SIM115
@@ -331,6 +339,7 @@ class Caller:
             raise (Unfit if failure[1] else SetupError)(failure[0]) from None
 
     def call(self, function: "Any", args: "Any", kwargs: "Any") -> "tuple[object, BaseException | None]":
+        """Calls the function, and returns its value and its exception, of which at least one is None."""
         try:
             outcome: tuple[object, BaseException | None] = (function(*args, **kwargs), None)
         except BaseException as error:
@@ -350,6 +359,7 @@ class Caller:
         return outcome
 
     def initialize(self) -> None:
+        """Loads and runs the initializer. Raises `SetupError` if that fails."""
         self.script = script = self.loading.Script()
         directory = os.getcwd()
         if self.agent:
@@ -365,6 +375,7 @@ class Caller:
             raise InitializerUnfit(f"the worker has no module named {error.name!r}, {INITIALIZER_NEEDS}: {advice}")
         if error is not None:
             raise InitializerFailed(f"the initializer failed on the worker:\n{traceback_text(error).rstrip()}{missing_files(error)}")
+
         if os.getcwd() != directory:
             self.directory = os.getcwd()
             os.chdir(directory)
@@ -374,15 +385,18 @@ class Caller:
             self.agent.end_initializer()
 
     def end_setup(self) -> None:
+        """Tells the agent that the setup is complete, which ends the setup timeout."""
         if self.setup_socket is not None:
             os.write(self.setup_socket, b'{"ready": true}\n')
             self.setup_socket = None
 
     def call_all(self, result: ResultFile, done: int) -> None:
+        """Runs the calls of the task's chunk, except the first `done`. `function` is None for the tasks of an executor."""
         directory = os.getcwd()
         self.begin_pickles()
         function, spread = self.load_function(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
         items = self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]
+
         started = time.monotonic()
         for number, item in enumerate(items):
             result.begin()
@@ -394,24 +408,28 @@ class Caller:
             if not number:
                 started = time.monotonic()
             self.end_item(result, *self.call(*call), is_last=number == len(items) - 1)
-            # pickle looks for the modules of classes that came by value.
+            # Forget the imports that failed while the result was pickled: pickle tries to import the modules of classes sent by value.
             self.imports.missing.clear()
             if function is None and time.monotonic() - started > BATCH_TIMEOUT:
                 break
+
         self.function = None
         if function is None and not done:
             result.add(SPENT, SECONDS.pack(time.monotonic() - started))
 
     def begin_pickles(self) -> None:
-        """What is loaded from now on replaces the variables and classes of earlier pickles."""
+        """Lets the pickles that are loaded from now on replace the variables and classes of earlier ones."""
         if self.script:
             self.script.begin_task()
         else:
             self.loading.forget_classes()
 
     def load_call(self, directory: str, function: "bytes | None", rest: bytes) -> "Any":
-        """Consecutive calls share a function that is separate."""
-        # The last call may have left the directory that has the data.
+        """Unpickles one call of an executor, and returns its function, positional arguments and keyword arguments.
+
+        If `function` is None, `rest` has all three. Otherwise consecutive calls with the same `function` share one loaded copy of it.
+        """
+        # The previous call may have changed the directory, and the paths of data files are relative.
         os.chdir(directory)
         if not (self.function and self.function[0] is function):
             self.begin_pickles()
@@ -421,17 +439,22 @@ class Caller:
         return (self.function[1], *self.load(rest)) if self.function else self.load(rest)
 
     def end_item(self, result: ResultFile, value: object, error: "BaseException | None", is_last: bool) -> None:
+        """Records the outcome of a call, or the refusal of a strict call."""
         refusal = self.imports.refusal(is_call=True)
         if not refusal:
             result.end_with_outcome(value, error)
             return
+
         result.end_with_text(REFUSED, f"{refusal}\n{traceback_text(error).rstrip()}" if error and error.args != (refusal,) else refusal)
-        # A module or a cache may have kept a fallback.
+        # Continue in a new child, because a module or a cache may have kept a fallback value from the refused call.
         if not (is_last or isinstance(error, FileNotFoundError)):
             os._exit(1)
 
     def run_task(self, done: int) -> "int | None":
-        """Returns the task's exit code if the process is fit for another: each call has returned or raised."""
+        """Runs one task, and returns its exit code.
+
+        Returns None if a call crashed or was refused, so that the process must not stay warm.
+        """
         with open(RESULT, "r+b" if done else "w+b") as file:
             result = ResultFile(file)
             self.imports.begin_task()
@@ -445,8 +468,10 @@ class Caller:
             except SetupError as error:
                 result.fail(error)
                 os._exit(1)
+
             result.add(FINISHED, self.imports.differences())
             kinds = result.kinds()
+
         if not set(kinds) <= {RETURNED, RAISED, SPENT, FINISHED}:
             return None
         return 0 if has_succeeded(kinds) else 1
@@ -458,19 +483,22 @@ def has_succeeded(kinds: "list[int]") -> bool:
 
 def run_child(done: int, agent: "Agent | None", setup_socket: "int | None") -> "NoReturn":
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    # A pickle that refers to the user's script must not find the names of this one.
+    # Replace `__main__`, so that a pickle that refers to the user's script cannot find the runner's names instead.
     sys.modules["__main__"] = type(sys)("__main__")
+
     caller = Caller(agent, setup_socket)
     if agent:
         agent.serve(caller.run_task, done)
     else:
         caller.run_task(done)
+
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(EXIT_TIMEOUT)
     sys.exit()
 
 
 def death(status: int) -> str:
+    """Describes how a process ended, given its wait status."""
     if not os.WIFSIGNALED(status):
         return f"exited with code {os.WEXITSTATUS(status)}"
     number = os.WTERMSIG(status)
@@ -479,13 +507,15 @@ def death(status: int) -> str:
 
 
 def supervise(agent: "Agent | None") -> bool:
-    """Returns whether all calls of the last task have returned."""
+    """Runs the calls in a child process, and replaces the child whenever it dies. Returns whether the last task has succeeded."""
     setup_socket = int(os.environ.pop("HODEI_SETUP_FD")) if "HODEI_SETUP_FD" in os.environ else None
     if setup_socket is not None:
         os.set_inheritable(setup_socket, False)
-    # When the task is stopped, the child gets the signal, too, and has the grace period to handle it.
+
+    # The parent only records SIGTERM. The child gets the signal too, and has the grace period to handle it.
     stops: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: stops.append(number))
+
     kinds: list[int] = []
     while not stops:
         child, done = os.fork(), len(kinds)
@@ -494,11 +524,15 @@ def supervise(agent: "Agent | None") -> bool:
         status = os.waitpid(child, 0)[1]
         if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM and not stops:
             time.sleep(STOP_SIGNAL_DELAY)
+
+        # If a warm child has answered its last task, either the agent has dismissed the process or a new child awaits the next task.
         if agent and not agent.take_over():
             if agent.is_dismissed():
                 return True
             kinds = []
             continue
+
+        # The child has exited during a task. Stop if the task is over, and otherwise record the crash and continue with the next item.
         with open(RESULT, "r+b" if os.path.exists(RESULT) else "w+b") as file:
             result = ResultFile(file)
             kinds = result.kinds()
@@ -514,14 +548,16 @@ def supervise(agent: "Agent | None") -> bool:
 
 
 def prepare(wanted: str) -> None:
-    """May start this program again, in the environment for the requirements."""
+    """Checks the Python version, and sets up the environment. If there are requirements, re-executes the runner in their venv."""
     if python_version() != wanted:
         advice = f"install it, name it with python=, or pass image='python:{wanted.split()[1]}'"
         raise Unfit(f"the worker {os.uname()[1]} has {python_version()}, and the call needs {wanted}: {advice}")
+
     sys.path.insert(0, os.path.abspath(HOME))
     failure = os.path.exists(ENVIRONMENT) and sent_module("worker._venvs").enter()
     if failure:
         raise Unfit(failure)
+
     for name in [f"{library}_NUM_THREADS" for library in THREAD_VARIABLES] + OTHER_THREAD_VARIABLES:
         os.environ.setdefault(name, os.environ.get("HODEI_CPUS", "1"))
     del sys.argv[1:]

@@ -1,6 +1,6 @@
-"""The table in which a client tells workers what its code is, and the differences that they report.
+"""The table that describes the client's code to workers, and the kinds of differences that workers report.
 
-`send._modules` writes the table, and `_imports` reads it. Its JSON is also in the manifests of maps, and so is a stored format.
+`send._modules` writes the table, and `_imports` reads it. Manifests of maps contain its JSON, so it is a stored format.
 """
 
 import os
@@ -9,7 +9,7 @@ from enum import Enum, IntEnum
 from typing import Any, NamedTuple
 
 TABLE = ".hodei-call/modules"
-# In place of a digest: a worker may have another build of a compiled module.
+# The placeholder for an extension module's digest. Extension modules are not compared, because a worker may have another build.
 COMPILED = "compiled"
 
 
@@ -19,31 +19,32 @@ class State(IntEnum):
     IMPORTED = 0
     # The file has changed since the import, and the imported source is unknown.
     EDITED = 1
-    # It would import this file.
+    # The client has not imported the module, but would import it from this file.
     ON_DISK = 2
-    # It would import this file of a package, and a sent file has the package's name.
+    # The client would import an installed package, but a sent file has the same name.
     SHADOWED = 3
 
 
 class Module(NamedTuple):
-    # Of the right source. A namespace package has none.
+    # The digests of the acceptable sources. A namespace package has none.
     digests: list[str]
-    # Where `send` puts it in the working directory, unless it is ignored.
+    # The module's paths in the working directory. The file is missing there if an ignore rule excludes it.
     places: list[str]
     state: State
 
 
 class Table(NamedTuple):
-    # The start of `sys.path`, and the part of it that a new Python process would have, too.
+    # The directories to put at the start of `sys.path`.
     path: list[str]
+    # The part of `path` that subprocesses get too, through PYTHONPATH.
     inherited: list[str]
     modules: dict[str, Module]
     # The modules that the client could not import, and those that `.hodeiignore` excludes.
     failed: list[str]
     excluded: list[str]
-    # By module, how to send one that is in a sent directory and not on workers.
+    # By module, the advice for a module that lies in a sent directory but was not sent.
     remedies: dict[str, str]
-    # Of the installed packages.
+    # The versions of the client's installed packages.
     versions: dict[str, str]
     may_differ: list[str]
 
@@ -65,7 +66,7 @@ class Table(NamedTuple):
 
 
 class Kind(Enum):
-    """Of a difference. In a result file, each difference is a line that starts with this character."""
+    """The kind of a difference. In a result file, each difference is a line that starts with its kind's character."""
 
     MODULE = "-"
     VERSION = "@"
@@ -90,7 +91,7 @@ def canonical(distribution: str) -> str:
 
 
 def distributions(directory: str) -> dict[str, tuple[str, str]]:
-    """The version and the metadata directory of each package that is installed in a directory."""
+    """Returns the version and the metadata directory of each package that is installed in a directory."""
     try:
         names = [name for name in os.listdir(directory) if name.endswith((".dist-info", ".egg-info"))]
     except OSError:
@@ -100,7 +101,7 @@ def distributions(directory: str) -> dict[str, tuple[str, str]]:
 
 
 def installed_paths(metadata: str) -> str:
-    """What a package has installed. Each path follows a line break."""
+    """Returns the paths that a package has installed, as one string in which each path follows a newline."""
     for name, end in (("RECORD", "\n"), ("top_level.txt", "/\n")):
         try:
             with open(os.path.join(metadata, name), encoding="utf-8", errors="replace") as file:
@@ -111,8 +112,9 @@ def installed_paths(metadata: str) -> str:
 
 
 def file_of(module: str) -> str:
+    """Returns the `__file__` of an imported module, or "" if it has none."""
     try:
-        # An ordinary access would load a lazy module.
+        # A normal attribute access would trigger the import of a lazy module.
         file = object.__getattribute__(sys.modules.get(module), "__dict__").get("__file__")
     except AttributeError:
         return ""

@@ -1,13 +1,13 @@
 """On the worker: the virtual environment for a call's requirements, and the cache of these environments.
 
-An environment is a directory that is named by the hash of all that decides its content. Two locks lie beside it:
+An environment is a directory whose name, the key, is a hash of everything that determines its content. These files belong to it:
 
-    KEY.lock     shared by all that use or build it, until their process exits; removing it needs the lock alone
-    KEY.build    exclusive, for the one that builds it
-    KEY/ready    written last and removed first. It has the size and the versions, and its time is that of the last use
-    KEY/sources  the state of the packages that came from the worker's files, and their URLs. The key has only those that were named
+    KEY.lock     locked shared by each process that uses or builds the environment, and exclusively to remove it
+    KEY.build    locked exclusively by the process that builds the environment
+    KEY/ready    written last and removed first; has the size and the package versions, and its mtime is the last use
+    KEY/sources  a hash and the URLs of all packages built from the worker's files; the key covers only those named directly
 
-A task loads it twice, so most imports are late.
+A task imports this module twice, before and after it enters the environment. Most imports are deferred to keep that fast.
 """
 
 import marshal
@@ -19,22 +19,22 @@ from typing import Any, NamedTuple, NoReturn
 
 from ._table import distributions
 
-# It has the `Packages`.
+# The input file with the marshalled `Packages`.
 DESCRIPTION = ".hodei-environment"
-# The output of that task, and the directory in which it arrives as an input.
+# The resolver's output file with the pinned versions, and the directory in which other tasks receive it as an input.
 PINS = ".hodei-versions"
 PINS_INPUT = ".hodei-pins"
-# A pin is the version of a package, the commit for the hash of a Git URL, or this part of the key.
+# Pins map a package to its version, a colon and a Git URL's hash to its commit, and this name to a nonce for the cache key.
 NONCE = ":nonce"
 GIT_URL = r"git\+(?P<repository>\w+://[^/\s]*/[^@#;\[\s]+)(@(?P<ref>[^#;\s]+))?"
 ENTERED_VARIABLE = "HODEI_VENV_ENTERED"
-# In the cache directory.
+# An optional file in the cache directory that sets the size limit of the cache in GiB.
 LIMIT_FILE = "max-gib"
 DEFAULT_CACHE_GIB = 20
 KEY_LENGTH = 32
-# A decline's message holds 1,000 bytes.
+# The most characters of the installer's output to quote. The message of a declined task is limited to 1,000 bytes.
 MAX_MESSAGE = 700
-# They decide what a build from source produces, or what counts as installed.
+# These variables are part of the key, because they affect builds from source or what counts as installed.
 BUILD_VARIABLES = ("CC", "CXX", "FC", "CFLAGS", "CXXFLAGS", "CPPFLAGS", "LDFLAGS", "CMAKE_ARGS", "CUDA_HOME", "PYTHONPATH")
 SETTINGS = {
     "pip": ["/etc/pip.conf", "/etc/xdg/pip/pip.conf", "~/.pip/pip.conf", "~/.config/pip/pip.conf", "$XDG_CONFIG_HOME/pip/pip.conf"],
@@ -43,31 +43,34 @@ SETTINGS = {
 
 
 class Packages(NamedTuple):
-    """Describes an environment. Its JSON is also in the manifests of maps, and so is a stored format."""
+    """Describes a virtual environment. Manifests of maps contain its JSON, so it is a stored format."""
 
-    # Each is a requirements file for one run of the installer.
+    # Each step has the lines of a requirements file for one run of the installer.
     steps: list[list[str]]
     constraints: Sequence[str] = ()
-    # Whether the steps have all dependencies, each in one version, and whether each step also names its source.
+    # Whether the steps pin every dependency to one version.
     locked: bool = False
+    # Whether each step also names the index that its packages come from.
     has_sources: bool = False
     installer: str | None = None
-    # Seconds.
+    # The time limit for the installation, in seconds.
     timeout: float = 0.0
-    # The places of the client's script.
+    # The paths of the client's script in the working directory. Changes to the script do not change the key.
     script: Sequence[str] = ()
-    # A part of the key that no cached environment has, and one that counts only if a directory on the worker was built.
+    # A random part of the key, which forces a new build.
     nonce: str | None = None
+    # Like `nonce`, but used only if the cached environment has a package that was built from a directory on the worker.
     revision: str | None = None
-    # Whether this task chooses the pins, the id of the job that does, and what it has chosen.
+    # Whether this task is the resolver, which chooses the pins for the other tasks.
     resolve: bool = False
+    # The id of the resolver job, and the pins if the client has already read them.
     resolver: str | None = None
     pins: dict[str, str] | None = None
-    # The lines that count only if the worker has a path, and that path.
+    # The lines to install only if the worker has a certain path, each with that path.
     if_present: dict[str, str] | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """Release 0.5.0 takes a key that is present for a value."""
+        """Returns the fields for a manifest. Unset fields are omitted, because release 0.5.0 treats any present key as set."""
         return {name: value for name, value in self._asdict().items() if value is not None or name == "installer"}
 
     @staticmethod
@@ -76,13 +79,14 @@ class Packages(NamedTuple):
 
 
 class Unfit(Exception):
-    """This worker cannot provide the environment. The text is for the user."""
+    """This worker cannot provide the environment. The message is shown to the user."""
 
 
 def enter() -> str:
-    """Starts the runner again in the environment. Returns why this worker cannot provide it, or nothing if the process is in it."""
+    """Re-executes the runner inside the environment. Returns "" if the process is already inside, or an error message on failure."""
     if os.environ.pop(ENTERED_VARIABLE, None):
         return ""
+
     with open(DESCRIPTION, "rb") as file:
         wanted = Packages.from_json(marshal.loads(file.read()))
     try:
@@ -91,10 +95,13 @@ def enter() -> str:
         return str(error)
     except OSError as error:
         return f"the worker cannot install the requirements: {error}"
+
     if wanted.resolve:
         with open(PINS, "w") as pins:
             pins.writelines(f"{name} {version}\n" for name, version in chosen.items())
         os._exit(0)
+
+    # The new process inherits the lock, which protects the environment from eviction.
     os.set_inheritable(venv.lock, True)
     path = os.path.dirname(venv.python) + os.pathsep + os.environ.get("PATH", os.defpath)
     os.execve(venv.python, [venv.python, "-u", *sys.argv], {**os.environ, "VIRTUAL_ENV": venv.path, "PATH": path, ENTERED_VARIABLE: "1"})
@@ -105,6 +112,8 @@ def parse_pins(text: str) -> dict[str, str]:
 
 
 def _provide_in_time(wanted: Packages) -> "tuple[Venv, dict[str, str]]":
+    """Calls `_provide` under the setup timeout. If the disk is full, evicts all unused environments and tries once more."""
+
     def stop(number: int, _: object) -> NoReturn:
         if number == signal.SIGALRM:
             raise Unfit(f"the worker did not install the requirements within {wanted.timeout:g} s: pass more as setup_timeout=")
@@ -127,13 +136,16 @@ def _provide_in_time(wanted: Packages) -> "tuple[Venv, dict[str, str]]":
 
 
 def _provide(wanted: Packages) -> "tuple[Venv, dict[str, str]]":
-    """The environment, and the pins that give it to other tasks."""
+    """Returns the environment, and the pins with which other tasks get the same packages."""
     absent = [line for line, path in (wanted.if_present or {}).items() if not os.path.exists(os.path.expandvars(path))]
     wanted = wanted._replace(steps=[[line for line in step if line not in absent] for step in wanted.steps])
+
     pins = _commits(wanted) if wanted.resolve else dict(wanted.pins or {})
     if os.path.exists(f"{PINS_INPUT}/0/{PINS}"):
         with open(f"{PINS_INPUT}/0/{PINS}") as file:
             pins = parse_pins(file.read())
+
+    # If the cached environment may be outdated in a way that its key does not show, build a new one under a nonce.
     venv, was_cached = _find_or_build(_at_commits(wanted, pins), pins)
     resolves = wanted.resolve
     if was_cached and (venv.may_be_outdated() if resolves else wanted.revision and venv.has_outside_directory()):
@@ -144,7 +156,7 @@ def _provide(wanted: Packages) -> "tuple[Venv, dict[str, str]]":
 
 
 def _commits(wanted: Packages) -> dict[str, str]:
-    """The pins for Git branches and tags. If Git fails, the installer says why."""
+    """Resolves the Git branches and tags in the requirements to commits. A failure is ignored, because the installer will report it."""
     import re
     import subprocess
 
@@ -153,6 +165,7 @@ def _commits(wanted: Packages) -> dict[str, str]:
         ref = os.path.expandvars(url["ref"] or "HEAD")
         if re.fullmatch(r"[0-9a-f]{40}", ref):
             continue
+
         names = [f"refs/heads/{ref}", f"refs/tags/{ref}^{{}}", f"refs/tags/{ref}", ref]
         command = ["git", "ls-remote", os.path.expandvars(url["repository"]), *names]
         listed = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False).stdout
@@ -174,14 +187,15 @@ def _at_commits(wanted: Packages, pins: dict[str, str]) -> Packages:
 
 
 def _find_or_build(wanted: Packages, pins: dict[str, str], *sources: str) -> "tuple[Venv, bool]":
-    """The environment, and whether the cache had it."""
+    """Returns the environment, building it if necessary, and whether it was already in the cache."""
     import fcntl
 
     cache, uv = _cache_directory(), _find_uv(wanted)
     inputs = [_inputs(wanted, "uv" if uv else "pip"), wanted.nonce, pins.get(NONCE), *sources]
     versions = {name: version for name, version in pins.items() if not name.startswith(":")}
+
     venv = Venv(cache, _hash(inputs))
-    # The environment from which the pins came serves them, too.
+    # Pinned versions get their own key, unless the unpinned environment has exactly these versions, as on the resolver's worker.
     if versions and not (venv.is_ready() and venv.versions() == versions):
         os.close(venv.lock)
         venv = Venv(cache, _hash([inputs, sorted(versions.items())]))
@@ -204,7 +218,7 @@ def _find_or_build(wanted: Packages, pins: dict[str, str], *sources: str) -> "tu
 
 
 def _find_uv(wanted: Packages) -> str | None:
-    """uv ignores pip's settings, so it is the default only if each requirement names its source."""
+    """Returns the path of uv, or None to use pip. uv ignores pip's settings, so it is the default only if all sources are named."""
     if wanted.installer == "pip" or not (wanted.installer or wanted.has_sources):
         return None
     uv = next(filter(os.path.isfile, (os.path.join(directory, "uv") for directory in os.get_exec_path())), None)
@@ -238,30 +252,33 @@ def _read(path: str) -> bytes:
 
 
 def _inputs(wanted: Packages, installer: str) -> list[object]:
-    """All that decides what the installer puts into an environment, but for the content of indexes."""
+    """Returns everything that determines what the installer puts into an environment, except the content of package indexes."""
     prefix = installer.upper() + "_"
     variables = sorted((name, value) for name, value in os.environ.items() if name.startswith(prefix) or name in BUILD_VARIABLES)
     files = [*SETTINGS[installer], os.environ.get(prefix + "CONFIG_FILE", "")]
     settings = [os.fsdecode(_read(os.path.expanduser(os.path.expandvars(path)))) for path in files]
     lines = [[os.path.expandvars(line) for line in step] for step in [*wanted.steps, wanted.constraints]]
+
+    # Collect the lines that may name local files: requirements, the installer's variables and its settings.
     naming = [line for step in lines for line in step]
-    # The installer writes to its cache and its log.
+    # Skip the variables for the installer's cache and log, which change with every run.
     naming += [f"{name} {value}" for name, value in variables if name.startswith(prefix) and not name.endswith(("_DIR", "_LOG"))]
     naming += [line for text in settings for line in text.splitlines() if line.lstrip().startswith(("find", "constraint"))]
+
     platform = [os.path.realpath(sys.executable), sys.version, sys.platform, os.uname().machine, _read("/etc/os-release")]
     named: dict[str, bool] = {}
     local = list(_local_files(naming, named))
     if projects := tuple(os.path.abspath(path) + os.sep for path, is_project in named.items() if is_project and not os.path.isabs(path)):
-        # A build can read all files of the job. The script and notebooks change with every run, and are no sources.
+        # Building a sent project may read any file of the job. The script and notebooks are left out, because they change all the time.
         others = (file for file in _files_below(".", False, False) if not os.path.abspath(file).startswith(projects))
         local += [(file, _hash_file(file)) for file in others if not (file.endswith(".ipynb") or file[2:] in wanted.script)]
     return [lines, wanted.locked, installer, variables, settings, platform, os.getuid(), local]
 
 
 def _local_files(lines: list[str], seen: dict[str, bool]) -> Iterator[object]:
-    """The state of the packages, the directories of wheels and the further requirements files that these lines name.
+    """Yields the state of the local packages, wheel directories and nested requirements files that these lines name.
 
-    `seen` gets each path, and whether it is a directory to build.
+    Each path is recorded in `seen`, together with whether it is a directory to build.
     """
     import re
     import shlex
@@ -273,6 +290,7 @@ def _local_files(lines: list[str], seen: dict[str, bool]) -> Iterator[object]:
         except ValueError:
             words = line.split()
         is_search = bool(re.match(r"\s*(-f|(--|\w+_)?find.links)", line, re.IGNORECASE))
+
         for word in words:
             path = re.sub(r"^(--[\w-]+=|-[frc])|[\[;#].*", "", word)
             path = unquote(re.sub(r".*file:(//)?", "", path)) if "file:" in path else path
@@ -280,17 +298,18 @@ def _local_files(lines: list[str], seen: dict[str, bool]) -> Iterator[object]:
             is_directory = os.path.isdir(path) and (is_search or "/" in path or path.startswith(".")) and path.strip("/")
             if path in seen or not (is_directory or os.path.isfile(path)):
                 continue
+
             seen[path] = bool(is_directory) and not is_search
             for file in _files_below(path, is_search, True) if is_directory else [path]:
                 found = os.stat(file)
-                # The files of a job have new times, and shared ones may be too large to read for each task.
+                # A job's own files are hashed, because their mtimes change. Shared files may be too large to read for each task.
                 yield file, (found.st_size, found.st_mtime_ns) if os.path.isabs(file) else _hash_file(file)
             if path.endswith((".txt", ".in")):
                 yield from _local_files(os.fsdecode(_read(path)).splitlines(), seen)
 
 
 def _files_below(directory: str, only_packages: bool, is_built: bool) -> Iterator[str]:
-    """Without the files of the call, and without what a build leaves behind."""
+    """Yields the files below a directory, except Hodei's own files and build artifacts."""
     for top, directories, names in os.walk(directory):
         litter = ("__pycache__", ".git", ".venv", *(["build"] if is_built and top == directory else []))
         kept = (name for name in directories if not (name in litter or name.startswith(".hodei-") or name.endswith(".egg-info")))
@@ -302,7 +321,10 @@ def _files_below(directory: str, only_packages: bool, is_built: bool) -> Iterato
 
 
 class Venv:
-    """An environment that is in use until `lock` is closed. With `alone`, it raises `BlockingIOError` if another process uses it."""
+    """A cached environment, which is protected from eviction until the descriptor `lock` is closed.
+
+    With `alone`, the lock is exclusive, and the constructor raises `BlockingIOError` if another process uses the environment.
+    """
 
     def __init__(self, cache: str, key: str, *, alone: bool = False) -> None:
         import fcntl
@@ -310,11 +332,12 @@ class Venv:
         self.path = os.path.join(cache, key)
         self.python, self.ready = os.path.join(self.path, "bin", "python"), os.path.join(self.path, "ready")
         self.sources = os.path.join(self.path, "sources")
+
         while True:
             self.lock = os.open(self.path + ".lock", os.O_RDWR | os.O_CREAT, 0o600)
             try:
                 fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB if alone else fcntl.LOCK_SH)
-                # An eviction may have removed the file meanwhile.
+                # An eviction may have deleted the lock file in the meantime. In that case, retry with a new one.
                 if os.path.samestat(os.fstat(self.lock), os.stat(self.path + ".lock")):
                     return
             except FileNotFoundError:
@@ -331,11 +354,13 @@ class Venv:
         return parse_pins(_read(self.ready).decode().partition("\n")[2])
 
     def build(self, wanted: Packages, pins: dict[str, str], uv: str | None) -> None:
+        """Creates the environment, and installs the requirements. A failure removes the environment again."""
         print(f"installing the requirements into {self.path} with {'uv' if uv else 'pip'}", file=sys.stderr)
         self.remove()
         try:
             failure = "the worker cannot create a virtual environment (Debian needs python3-venv)"
             _run([sys.executable, "-m", "venv", *(["--without-pip"] if uv else []), self.path], failure)
+
             before = self._installed()
             constraints = [*wanted.constraints, *(f"{name}=={version}" for name, version in pins.items() if not version.startswith("@"))]
             for step in filter(None, wanted.steps):
@@ -357,13 +382,14 @@ class Venv:
 
     def _install(self, lines: list[str], constraints: list[str], flags: list[str], uv: str | None) -> None:
         if uv:
-            # Without `--reinstall`, uv takes its last wheel of a directory whose modules have changed.
+            # Without `--reinstall`, uv would reuse its cached wheel of a directory whose modules have changed.
             command = [uv, "pip", "install", "--python", self.python, "--reinstall", "--compile-bytecode", "--no-progress", "--color=never"]
         else:
-            # With `-m pip`, sent modules would hide those of the standard library.
+            # Run pip's script, because with `-m pip` the sent modules could shadow those of the standard library.
             pip = os.path.join(self.path, "bin", "pip")
             command = [self.python, pip, "install", "--no-input", "--disable-pip-version-check", "--progress-bar=off"]
-        # The paths in these files are relative to their directory.
+
+        # These files must be in the job's directory, because the paths in them are relative to it.
         for option, name, content in (("-r", ".hodei-requirements.txt", lines), ("-c", ".hodei-constraints.txt", constraints)):
             if content:
                 with open(name, "w", encoding="utf-8") as file:
@@ -372,7 +398,7 @@ class Venv:
         _run(command + flags, "the worker cannot install the requirements")
 
     def _packages(self) -> Iterator[tuple[str, str, dict[str, Any]]]:
-        """The name and the version of each package, and its source unless that is an index."""
+        """Yields the name, version and source of each installed package. The source is empty for a package from an index."""
         import glob
         import json
 
@@ -381,19 +407,19 @@ class Venv:
                 yield name, version, json.loads(_read(f"{metadata}/direct_url.json") or "{}")
 
     def _installed(self) -> dict[str, str]:
-        """The version of each package from an index, and `@` with the commit of each from a repository."""
+        """Returns the version of each package from an index, and `@COMMIT` for each package from a repository."""
         known = (package for package in self._packages() if not package[2] or "vcs_info" in package[2])
         return {name: f"@{source['vcs_info']['commit_id']}" if source else version for name, version, source in known}
 
     def _local_sources(self) -> list[str]:
-        """The URLs of the packages that came from files outside of the job's directory, also as the dependency of another."""
+        """Returns the URLs of the packages, including dependencies, that were installed from files outside the job's directory."""
         from urllib.parse import unquote
 
         urls = (source.get("url", "") for _, _, source in self._packages() if "vcs_info" not in source)
         return sorted(url for url in urls if url.startswith("file:") and os.getcwd() + os.sep not in unquote(url) + os.sep)
 
     def changed_sources(self) -> str:
-        """The state of these files, if it is not that of the build."""
+        """Returns the current hash of the local source files if they have changed since the build, or else ""."""
         built, *urls = _read(self.sources).decode().splitlines() or [""]
         return state if urls and (state := _hash(list(_local_files(urls, {})))) != built else ""
 
@@ -403,7 +429,7 @@ class Venv:
         return any("dir_info" in source and source["url"] in outside for _, _, source in self._packages())
 
     def may_be_outdated(self) -> bool:
-        """Whether the key lacks what decided a package. A URL such as `main.zip` names neither a commit nor a version."""
+        """Returns whether a package came from a source that can change without changing the key, such as a branch or `main.zip`."""
         for _, version, source in self._packages():
             if repository := source.get("vcs_info"):
                 if not repository["commit_id"].startswith(repository.get("requested_revision") or "HEAD"):
@@ -421,7 +447,7 @@ class Venv:
 
 
 def _run(command: list[str], failure: str) -> None:
-    """Its output goes to the task's log."""
+    """Runs a command, and copies its output to the task's log. If it fails, raises `Unfit` with `failure` and the end of the output."""
     import subprocess
     from collections import deque
 
@@ -434,7 +460,9 @@ def _run(command: list[str], failure: str) -> None:
         except BaseException:
             process.kill()
             raise
+
     if process.returncode:
+        # Quote from the first error line. pip starts that line with "error", and uv with a multiplication sign.
         first = next((at for at, line in enumerate(last) if line.lower().startswith(("error", "\N{MULTIPLICATION SIGN}"))), 0)
         text = " ".join(filter(None, list(last)[first:])) or f"{os.path.basename(command[0])} ended with status {process.returncode}"
         half = MAX_MESSAGE // 2
@@ -442,11 +470,12 @@ def _run(command: list[str], failure: str) -> None:
 
 
 def _cache_directory() -> str:
-    """A directory that outlives the job, and that no other user can write to."""
+    """Returns a directory for the cache that outlives the job, and that no other user can write to."""
     home = os.path.realpath(os.path.expanduser("~"))
-    # Without a home, a job gets the directory above its working directory.
+    # If the user has no home, the agent sets HOME to the parent of the working directory, which is deleted with the job.
     places = [] if home == os.path.dirname(os.getcwd()) else [os.path.join(home, ".cache", "hodei", "venvs")]
     places.append(os.path.join(os.environ.get("TMPDIR", "/tmp"), f"hodei-venvs-{os.getuid()}"))
+
     for place in places:
         try:
             os.makedirs(place, 0o700, exist_ok=True)
@@ -467,15 +496,17 @@ def _cache_limit(cache: str) -> float:
 
 
 def _evict(cache: str, limit: float) -> bool:
-    """Removes what interrupted builds have left, and the least recently used environments above the limit. Returns whether it did."""
+    """Removes interrupted builds, and the least recently used environments until the cache fits `limit`. Returns whether it removed any."""
     found, has_removed = [], False
-    # Release 0.4.0 has shorter keys, and does not lock the environments that it uses.
+    # The shorter keys of release 0.4.0 are skipped, because that release does not lock the environments that it uses.
     for key in (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock"):
         ready = os.path.join(cache, key, "ready")
         try:
             found.append((os.stat(ready).st_mtime_ns, int(_read(ready).partition(b"\n")[0]), key))
         except (OSError, ValueError):
+            # An unfinished build gets the time and size zero, so that it is removed first.
             found.append((0, 0, key))
+
     total = sum(size for _, size, _ in found)
     for _, size, key in sorted(found):
         if size and total <= limit:
@@ -484,7 +515,8 @@ def _evict(cache: str, limit: float) -> bool:
             venv = Venv(cache, key, alone=True)
         except BlockingIOError:
             continue
-        # A build may have ended since the listing.
+
+        # A build that was unfinished in the listing may have completed since.
         if size or not venv.is_ready():
             venv.remove()
             for path in filter(os.path.exists, (venv.path + ".build", venv.path + ".lock")):
