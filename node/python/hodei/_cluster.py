@@ -133,7 +133,8 @@ class Cluster:
             words = [os.fspath(word) for word in command]
             spec["command"] = {"shell": {"cmd": words[0] if words else "", "args": words[1:]}}
 
-        bundles, keep = _selection.bundles(_options.as_list(options.get("send"))), bool(spec.get("name"))
+        bundles = _selection.bundles(_options.as_list(options.get("send")))
+        keep = bool(spec.get("name"))
         info = _jobs.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=spec.pop("idempotency_key", ""))
         return Job(self._connection, info, cancel_on_interrupt=not keep)
 

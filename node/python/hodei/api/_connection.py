@@ -188,9 +188,11 @@ class Retry:
         quiet: bool = False,
     ) -> Response:
         """Makes one attempt, and returns a successful response with its body unread. Logs the response's notes unless `quiet`."""
-        headers, path = dict(headers or {}), with_query(f"/api/v1{path}", params or {})
+        headers = dict(headers or {})
+        path = with_query(f"/api/v1{path}", params or {})
         if json is not None:
-            content, headers["Content-Type"] = _encode(json).encode(), "application/json"
+            content = _encode(json).encode()
+            headers["Content-Type"] = "application/json"
         if self._request_id:
             headers["Hodei-Request-Id"] = self._request_id
         if key := self._connection.target.key:
@@ -202,9 +204,11 @@ class Retry:
                 raise ProxyRefused(f"the proxy answered {response.status} {response.reason}")
             self._not_before[self._server] = time.monotonic() + _retry_after(response.headers)
             raise _api_error(response)
+
         self._connection.learn(response.headers)
-        for note in () if quiet else response.headers.get_all("hodei-note", []):
-            self._connection.warn(note, note)
+        if not quiet:
+            for note in response.headers.get_all("hodei-note", []):
+                self._connection.warn(note, note)
         return response
 
     def __enter__(self) -> None:
@@ -247,7 +251,8 @@ class Retry:
 
     def _give_up_if_hopeless(self) -> None:
         """Raises an error if the deadline has passed, or if all servers fail because of a wrong configuration."""
-        errors, waited = self._errors, time.monotonic() - self._since
+        errors = self._errors
+        waited = time.monotonic() - self._since
         reasons = "; ".join(f"{server}: {str(error) or type(error).__name__}" for server, error in errors.items())
 
         is_complete = errors.keys() >= set(self._connection.servers)

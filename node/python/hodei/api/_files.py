@@ -87,7 +87,8 @@ class Bundle:
             if self._small:
                 self._pack([])
             if again or not self.digest:
-                takes, headers = self.size / MIN_STORE_RATE, {"Content-Length": str(self.size)}
+                takes = self.size / MIN_STORE_RATE
+                headers = {"Content-Length": str(self.size)}
                 retry = Retry(connection, patience + takes)
                 content = _Upload(self, retry)
                 self.digest = str(retry.json("POST", "/bundles", takes=takes, content=content, headers=headers)["digest"])
@@ -101,7 +102,8 @@ class Bundle:
                     _add_path(tar, name, content)
                 else:
                     _add_content(tar, name, Content(content) if isinstance(content, bytes) else content)
-        self.size, self._small = self._file.tell(), {}
+        self.size = self._file.tell()
+        self._small = {}
 
     def __iter__(self) -> Iterator[bytes]:
         self._file.seek(0)
@@ -134,7 +136,8 @@ def _add_content(tar: tarfile.TarFile, name: str, content: Content) -> None:
 
 def _add_path(tar: tarfile.TarFile, name: str, path: Path) -> None:
     """Adds a file to the archive. If the file changes while it is read, discards the copy and reads it again."""
-    out, start = cast("IO[bytes]", tar.fileobj), tar.offset
+    out = cast("IO[bytes]", tar.fileobj)
+    start = tar.offset
     for _ in range(PACKING_TRIES):
         before = _version(path)
         try:
@@ -188,7 +191,8 @@ class _Body(io.RawIOBase):
         self._rest = self._rest or memoryview(next(self._blocks, b""))
         if not self._rest:
             raise cut_short()
-        part, self._rest = self._rest[:size], self._rest[size:]
+        part = self._rest[:size]
+        self._rest = self._rest[size:]
         return bytes(part)
 
 
@@ -201,12 +205,16 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
         if error.code != "unknown_bundle":
             raise
         # Some files are lost. List the remaining ones.
-        page, missing = _check_kinds(connection, path, {**params, "partial": True}, to), error
+        page = _check_kinds(connection, path, {**params, "partial": True}, to)
+        missing = error
     if page.get("incomplete") and not missing:
         missing = NotFound(f"the files in {to} are incomplete: {page['incomplete']} jobs or tasks did not succeed", code="incomplete")
+
     files = _download(connection, f"{path}/download", {**params, "partial": True} if missing else params, to)
-    for link in (file for file in files if file.is_symlink() and not file.exists()):
-        log.warning("hodei: %s is a link whose target was not kept", link)
+
+    for file in files:
+        if file.is_symlink() and not file.exists():
+            log.warning("hodei: %s is a link whose target was not kept", file)
     if missing and page.get("attempt"):
         log.warning("hodei: these are the files of attempt %s", page["attempt"])
     if missing:
@@ -224,16 +232,22 @@ def _check_kinds(connection: Connection, path: str, params: Json, to: Path) -> J
         page = Retry(connection).json("GET", path, params={**params, **cursor, "limit": 1000})
         for file in page["items"]:
             relative = Path(file["path"])
-            for name, kind in [*((parent, "directory") for parent in relative.parents[-2::-1]), (relative, file["kind"])]:
-                there = "link" if (to / name).is_symlink() else "directory" if (to / name).is_dir() else "file"
-                if there != kind and os.path.lexists(to / name):
-                    raise FileExistsError(f"{to / name} is a {there}, and a {kind} of that name would replace it; nothing was written")
+            for parent in relative.parents[-2::-1]:
+                _check_kind(to / parent, "directory")
+            _check_kind(to / relative, file["kind"])
         files += page["items"]
         cursor = {"cursor": page["next_cursor"]} if page["next_cursor"] else None
 
     # The path contains the id of the job or pipeline, whose first 12 hex digits are the submission time in milliseconds.
     _check_edits(files, to, int(path.split("_")[-1].replace("-", "")[:12], 16) / 1000)
     return page
+
+
+def _check_kind(path: Path, kind: str) -> None:
+    """Raises an error if `path` exists and is not of this kind: "file", "link" or "directory"."""
+    existing = "link" if path.is_symlink() else "directory" if path.is_dir() else "file"
+    if existing != kind and os.path.lexists(path):
+        raise FileExistsError(f"{path} is a {existing}, and a {kind} of that name would replace it; nothing was written")
 
 
 def _check_edits(files: list[Json], to: Path, submitted: float) -> None:
@@ -247,7 +261,8 @@ def _check_edits(files: list[Json], to: Path, submitted: float) -> None:
     for file in files:
         path = Path(file["path"])
         if file["kind"] == "file" and brought.intersection([path, *path.parents[:-1]]) and (to / path).exists():
-            found, packed = (to / path).stat(), datetime.fromisoformat((file["modified_at"] or "1970-01-01T00:00:00")[:19] + "+00:00")
+            found = (to / path).stat()
+            packed = datetime.fromisoformat((file["modified_at"] or "1970-01-01T00:00:00")[:19] + "+00:00")
             later_by = found.st_mtime - packed.timestamp()
             is_same = found.st_size == file["size"] and 0 <= later_by < 1
             if not is_same and (later_by > 0 or found.st_mtime > submitted):
@@ -256,7 +271,8 @@ def _check_edits(files: list[Json], to: Path, submitted: float) -> None:
 
 def _download(connection: Connection, path: str, params: Json, to: Path) -> list[Path]:
     """Downloads an archive, and unpacks it into `to`. If the connection breaks, restarts on another node."""
-    retry, most = Retry(connection), 0
+    retry = Retry(connection)
+    most = 0
     while True:
         with retry:
             response = retry.send("GET", path, params=params)
@@ -264,7 +280,10 @@ def _download(connection: Connection, path: str, params: Json, to: Path) -> list
             with tarfile.open(fileobj=_Body(response), mode="r|", bufsize=1 << 16) as tar:
                 for entry in tar:
                     target = _unpack(tar, entry, to)
-                    files += [] if entry.isdir() else [target]
+                    if not entry.isdir():
+                        files.append(target)
+
+                    # Only an attempt that gets further than the earlier ones restarts the timeout.
                     if len(files) > most:
                         most = len(files)
                         retry.note_progress()
@@ -304,7 +323,8 @@ def _unpack(tar: tarfile.TarFile, entry: tarfile.TarInfo, to: Path) -> Path:
 
 def download_file(connection: Connection, job: str, path: str, into: IO[bytes], *, inputs: bool = False) -> None:
     """Downloads one file of a job into `into`. If the connection breaks, resumes on another node."""
-    retry, params = Retry(connection, connection.outage), {"path": path, "inputs": inputs}
+    retry = Retry(connection, connection.outage)
+    params = {"path": path, "inputs": inputs}
     etag = ""
     while True:
         with retry:

@@ -1,6 +1,7 @@
 """A minimal HTTP/1.1 client with keep-alive. A general-purpose client would take most of the time of a short call."""
 
 import http.client
+import itertools
 import json
 import socket
 import ssl
@@ -49,7 +50,9 @@ class Response:
     """A response with its body unread. `close` returns the connection to the pool if the body was read to its end."""
 
     def __init__(self, pool: "Pool", server: str, url: str, connection: socket.socket) -> None:
-        self._pool, self._server, self._connection = pool, server, connection
+        self._pool = pool
+        self._server = server
+        self._connection = connection
         self._message = http.client.HTTPResponse(connection)
         self._is_read = False
 
@@ -60,7 +63,10 @@ class Response:
             self._message.close()
             raise
 
-        self.url, self.status, self.reason, self.headers = url, self._message.status, self._message.reason, self._message.headers
+        self.url = url
+        self.status = self._message.status
+        self.reason = self._message.reason
+        self.headers = self._message.headers
 
     def blocks(self) -> Iterator[bytes]:
         """Yields the body in blocks as they arrive."""
@@ -112,8 +118,9 @@ class Pool:
         connection = self._reuse(server) or self._connect(server)
         try:
             connection.settimeout(timeout)
-            if _send(connection, head + whole):
-                all(_send(connection, block) for block in blocks)
+            for block in itertools.chain([head + whole], blocks):
+                if not _send(connection, block):
+                    break
             return Response(self, server, url, connection)
         except BaseException:
             connection.close()

@@ -403,13 +403,15 @@ def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline
     files = [job._expected_file(MAX_RANGES // len(jobs)) if connection.carries_files else {} for job in jobs]
     request = {"jobs": [job._awaited() | file for job, file in zip(jobs, files, strict=True)], "timeout_ms": math.ceil(wait * 1000)}
     try:
-        advances = {advance["id"]: advance for advance in deadline.request(connection, "POST", "/jobs/wait", request, wait)["items"]}
+        response = deadline.request(connection, "POST", "/jobs/wait", request, wait)
     except InvalidRequest as error:
         if not (any(files) and str(error.field).endswith(".file")):
             raise
         # A node of release 0.4.0 has rejected the request for files, so poll without it.
         connection.carries_files = False
         return wait_for_any(connection, jobs, deadline, at_most)
+
+    advances = {advance["id"]: advance for advance in response["items"]}
     if not advances:
         deadline.check()
     for job in jobs:
@@ -467,13 +469,18 @@ def submit(
     """Submits a job or a pipeline with its files, and returns its description. Unless `keep` is set, Ctrl-C cancels the new work."""
     patience = patience or connection.timeout
     request: Json = {"headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
-    retry, reuploads = Retry(connection, patience, writes=True), 0
+    retry = Retry(connection, patience, writes=True)
+    reuploads = 0
+
     try:
         while True:
-            files = bundles[-1].for_submission() if bundles and path == "/jobs" and connection.carries_files else {}
+            # The last bundle is inlined in the request if it is small. The others are uploaded first.
+            can_inline = bundles and path == "/jobs" and connection.carries_files
+            files = bundles[-1].for_submission() if can_inline else {}
             uploads = bundles[:-1] if files else bundles
             parts = {"bundles": [bundle.upload(connection, patience) for bundle in uploads], "files": files}
             request["json"] = body | {name: part for name, part in parts.items() if part}
+
             retry.note_progress()
             try:
                 return retry.json("POST", path, **request)
@@ -487,7 +494,9 @@ def submit(
                 removed = [bundle for bundle in uploads if bundle.digest in str(error)]
                 if files and error.field == "files":
                     connection.carries_files = False
-                elif not removed or (reuploads := reuploads + 1) > MAX_REUPLOADS:
+                elif removed and reuploads < MAX_REUPLOADS:
+                    reuploads += 1
+                else:
                     raise
                 for bundle in removed:
                     bundle.upload(connection, patience, again=True)

@@ -38,7 +38,8 @@ def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callab
                 return
 
             for event in _fields(response):
-                name, last = event.get("event", ""), event.get("id", last)
+                name = event.get("event", "")
+                last = event.get("id", last)
                 if name == "done":
                     if missing := json.loads(event["data"]).get("missing_nodes"):
                         raise Unavailable(f"the rest of the output is on nodes that do not answer: {', '.join(missing)}")

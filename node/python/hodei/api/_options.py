@@ -134,8 +134,10 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
         "timeout": duration(options.get("timeout")),
     }
     spec = merged(merged(base or {}, options.get("spec") or {}), fields)
-    # A retry keeps the team of its `base`, or none.
-    if team := spec.pop("team", None) if base else team_of(spec.pop("team", None)):
+
+    # Only new work takes a team from the environment. A retry keeps the team that it has, if any.
+    given_team = spec.pop("team", None)
+    if team := given_team if base else team_of(given_team):
         spec["team"] = team
     if not base and (charged := charged_team()):
         spec.setdefault("charged_team", charged)

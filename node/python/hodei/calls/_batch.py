@@ -205,7 +205,8 @@ class Batch(Job):
             self.is_over = self.is_removed = True
             return
 
-        counts, all_tasks = advance["job"]["array"], [[0, len(self.states) - 1]]
+        counts = advance["job"]["array"]
+        all_tasks = [[0, len(self.states) - 1]]
         # An archived array has no ranges of tasks. Unless all succeeded, treat each task as unsuccessful.
         ranges = advance["tasks"] or {"succeeded" if counts["succeeded"] == counts["tasks"] else "unsuccessful": all_tasks}
         for name, state in (("succeeded", SUCCEEDED), ("unsuccessful", UNSUCCESSFUL)):
@@ -221,8 +222,9 @@ class Batch(Job):
         """The failure that cancelled the other tasks, if any: all workers declined a task, or `_breaker` stopped the array."""
         with suppress(NotFound):
             failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
-            for task in (task for task in failed if _declined(task["reason"])):
-                return self.decline_error(task["number"])
+            for task in failed:
+                if _declined(task["reason"]):
+                    return self.decline_error(task["number"])
             if failed and SUCCEEDED not in self.states:
                 return Chunk(self._connection, self, failed[0]["number"]).initializer_error
         return None
@@ -241,8 +243,11 @@ class Batch(Job):
         except NotFound:
             info = {"reason": None}
         reason = info["reason"]
-        if cause := self._stop_cause if not reason or reason["kind"] == "cancelled" else _all_declines(info):
+
+        was_cancelled = not reason or reason["kind"] == "cancelled"
+        if cause := self._stop_cause if was_cancelled else _all_declines(info):
             return cause
+
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
             return WorkerError(NO_PYTHON.format(_runner.python_version()))
         if reason and reason["kind"] == "could_not_start" and "/bin/sh" in (reason.get("message") or ""):
@@ -277,7 +282,8 @@ class Chunk:
     """The outcomes of an ended task. The constructor downloads the result file, and `outcome` unpickles one item at a time."""
 
     def __init__(self, connection: Connection, batch: Batch, task: int) -> None:
-        self._batch, self._task = batch, task
+        self._batch = batch
+        self._task = task
         self._lock = threading.Lock()
 
         brought = batch._take(task)
@@ -351,7 +357,9 @@ class Chunk:
             traceback, *missing = text.split(_runner.MISSING_FILE)
             return Outcome(error=_raised(summary, _with_cell_sources(traceback), exception, self._batch.advice(missing)))
         text, *missing = content.decode().split(_runner.MISSING_FILE)
-        return Outcome(error=ERRORS[kind](f"{text}\n{advice}" if (advice := self._batch.advice(missing)) else text))
+        if advice := self._batch.advice(missing):
+            text = f"{text}\n{advice}"
+        return Outcome(error=ERRORS[kind](text))
 
     @functools.cached_property
     def _missing(self) -> Exception:

@@ -192,7 +192,8 @@ class Executor(concurrent.futures.Executor):
 
         self._pid = os.getpid()
         lock = threading.RLock()
-        self._changed, self._step_due = threading.Condition(lock), threading.Condition(lock)
+        self._changed = threading.Condition(lock)
+        self._step_due = threading.Condition(lock)
         self._is_shut_down = False
         # After `shutdown(cancel_futures=True)`, no task is admitted.
         self._is_cancelled = False
@@ -248,7 +249,8 @@ class Executor(concurrent.futures.Executor):
                 raise RuntimeError("cannot schedule new futures after shutdown")
 
             if call:
-                self._open[future], self._queued[future] = None, call
+                self._open[future] = None
+                self._queued[future] = call
                 self._advance()
                 if not self._threads:
                     self._close(future)
@@ -426,7 +428,8 @@ class Executor(concurrent.futures.Executor):
         """Counts one task of the array as read. After the last, a large array becomes `_kept`, and the previous one is deleted."""
         array.unread -= 1
         if not array.unread and (array.packs or array.excess_bytes >= 0):
-            self._read.extend([self._kept] if self._kept else [])
+            if self._kept:
+                self._read.append(self._kept)
             self._kept = array
             self._connection.defer(array.release)
 
@@ -563,6 +566,7 @@ class Executor(concurrent.futures.Executor):
                 self._is_submitting = False
             self._fail(_futures(tasks), error)
             return
+
         with self._changed:
             self._is_submitting = False
 
@@ -590,10 +594,13 @@ class Executor(concurrent.futures.Executor):
             with self._changed:
                 futures = _futures(task for array in arrays for task in array.waiting.values())
             self._fail(futures, _unknown(error))
+
         with self._changed:
             self._polls -= 1
             for array in arrays:
-                self._ended.extend([(array, task, array.waiting.pop(task)) for task in list(array.waiting) if array.has_ended(task)])
+                ended = [number for number in array.waiting if array.has_ended(number)]
+                for number in ended:
+                    self._ended.append((array, number, array.waiting.pop(number)))
                 if array.waiting:
                     self._unpolled.append(array)
 

@@ -78,7 +78,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     @classmethod
     def _lasting_initializer(cls, options: CallOptions) -> Initializer | None:
         """Returns the previous loop's initializer if the options name the same one, so that its warm processes are reused."""
-        new, old = Initializer.of(options), cls._initializer
+        new = Initializer.of(options)
+        old = cls._initializer
         if new and old and new.is_same(old):
             old.read_arguments_again()
             return old

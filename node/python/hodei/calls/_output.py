@@ -70,7 +70,9 @@ class Output:
         with self._lock, self._tolerantly():
             deadline = time.monotonic() + POLL_BUDGET
             running = self._running()
-            for task in [*sorted(running.keys() - self._positions.keys()), *(it for it in self._positions if it in running)]:
+            never_read = sorted(running.keys() - self._positions.keys())
+            read_before = [task for task in self._positions if task in running]
+            for task in never_read + read_before:
                 if task not in self._finished and time.monotonic() < deadline:
                     self._copy(task, running[task], has_ended=False)
         self._poll_at = time.monotonic() + POLL_INTERVAL

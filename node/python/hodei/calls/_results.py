@@ -77,7 +77,9 @@ class _Round:
     """One array of a map: the first run, or a retry."""
 
     def __init__(self, connection: Connection, batch: Batch, manifest: Manifest) -> None:
-        self.connection, self.batch, self.manifest = connection, batch, manifest
+        self.connection = connection
+        self.batch = batch
+        self.manifest = manifest
         self.output = Output(batch)
         self.chunksize = manifest.chunksize
         # The indexes, within the whole map, of this round's items.
@@ -117,7 +119,8 @@ class _Round:
             return self.batch.read_input(path)
 
         if not self._all_inputs:
-            directory, params = TemporaryDirectory(), {"inputs": True, "pattern": _runner.CHUNKS}
+            directory = TemporaryDirectory()
+            params = {"inputs": True, "pattern": _runner.CHUNKS}
             weakref.finalize(self, directory.cleanup)
             _files.download(self.connection, f"/jobs/{self.batch.id}/files", params, Path(directory.name))
             self._all_inputs = directory
@@ -128,7 +131,8 @@ class _Reader:
     """Downloads the result chunks of a round, and prefetches the next few in background threads."""
 
     def __init__(self, round: _Round, read_ahead: int) -> None:
-        self._round, self._read_ahead = round, read_ahead
+        self._round = round
+        self._read_ahead = read_ahead
         self._chunks: dict[int, Future[Chunk]] = {}
         self._current: tuple[int, Chunk] | None = None
 
@@ -136,7 +140,8 @@ class _Reader:
         if (current := self._current) and current[0] == task:
             return current[1]
 
-        batch, started = self._round.batch, self._chunks.pop(task, None)
+        batch = self._round.batch
+        started = self._chunks.pop(task, None)
         ahead = range(task + 1, min(task + 1 + self._read_ahead, len(batch.states)))
         self._chunks = {later: self._chunks.get(later) or self._start(later) for later in ahead if batch.states[later] != OPEN}
 
@@ -244,10 +249,17 @@ class Results(Generic[T]):
         # If the oldest known round has a predecessor, that array was deleted together with its results.
         if self._rounds[-1].manifest.items.previous:
             errors |= {index: _removed(index) for index in range(len(self)) if not self._find(index)}
+
         round = self._rounds[0]
-        for task in (task for task, state in enumerate(round.batch.states) if state != SUCCEEDED):
-            chunk, indexes = Chunk(self._connection, round.batch, task), round.indexes_of(task)
-            errors |= {indexes[at]: error for at in chunk.failed(len(indexes)) if (error := chunk.outcome(at).error) is not None}
+        for task, state in enumerate(round.batch.states):
+            if state == SUCCEEDED:
+                continue
+            chunk = Chunk(self._connection, round.batch, task)
+            indexes = round.indexes_of(task)
+            for at in chunk.failed(len(indexes)):
+                if (error := chunk.outcome(at).error) is not None:
+                    errors[indexes[at]] = error
+
         return [Failure(index, errors[index], self._item) for index in sorted(errors)]
 
     def retry(
@@ -275,11 +287,9 @@ class Results(Generic[T]):
             if not self._initializer:
                 raise ValueError("initializer: the map was started with one, and a new function needs it again")
             options = {**self._initializer, **options}
-        info = last.batch._info
-        base = {key: value for key, value in info["spec"].items() if key not in ("omitted", "array", "depends_on", "start_at")}
-        base["array"] = {key: info["spec"]["array"][key] for key in ("max_parallel", "max_fails")}
-        base["labels"] = {**base["labels"], ROUND_LABEL: str(int(base["labels"][ROUND_LABEL]) + 1)}
-        base = _options.without(base, [name for name, value in options.items() if value is None])
+
+        # The files of `send` are reused, unless the options or a new function replace them.
+        base = _next_round_spec(last.batch._info, options)
         sent = base["bundles"][: -last.manifest.own_bundles]
         if function and sent and "send" not in options:
             if not self._send:
@@ -294,7 +304,8 @@ class Results(Generic[T]):
         keep = not last.batch._cancel_on_interrupt or bool(options.get("name"))
 
         try:
-            spec, key = _batch.call_spec(options, base), f"retry of {last.batch.id}"
+            spec = _batch.call_spec(options, base)
+            key = f"retry of {last.batch.id}"
             round = _start(self._connection, pickled, items, failed, runtime, spec, chunksize, keep, key)
             self._rounds = [round, *self._rounds]
             self._unreadable = {}
@@ -320,8 +331,10 @@ class Results(Generic[T]):
         """Reloads the rounds if another process or the command line has retried this map."""
         batch = self._rounds[0].batch
         if (newest := _newest(self._connection, batch._info, self._connection.caller))["id"] != batch.id:
-            self._rounds, self._unreadable = _load_rounds(self._connection, newest, self._trust), {}
-            self._function, self._initializer = None, {}
+            self._rounds = _load_rounds(self._connection, newest, self._trust)
+            self._unreadable = {}
+            self._function = None
+            self._initializer = {}
             self._rounds[0].batch._cancel_on_interrupt = batch._cancel_on_interrupt
 
     def _find(self, index: int) -> tuple[_Round, int, int] | None:
@@ -398,6 +411,14 @@ class Results(Generic[T]):
         return len(self) - self._rounds[0].count_open()
 
 
+def _next_round_spec(info: Json, options: CallOptions) -> Json:
+    """Returns the job file of an array as the base for its retry. An option that is None removes the earlier setting."""
+    base = {key: value for key, value in info["spec"].items() if key not in ("omitted", "array", "depends_on", "start_at")}
+    base["array"] = {key: info["spec"]["array"][key] for key in ("max_parallel", "max_fails")}
+    base["labels"] = {**base["labels"], ROUND_LABEL: str(int(base["labels"][ROUND_LABEL]) + 1)}
+    return _options.without(base, [name for name, value in options.items() if value is None])
+
+
 def _value(outcome: Outcome) -> Any:
     if outcome.error is not None:
         raise outcome.error
@@ -438,7 +459,8 @@ def start(
     runtime = Runtime(options)
     pickled = _pickled_function(function, spread, runtime)
 
-    labels, array = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}, {"max_parallel": _options.positive("max_parallel", max_parallel)}
+    labels = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}
+    array = {"max_parallel": _options.positive("max_parallel", max_parallel)}
     spec = _options.merged(_batch.call_spec(options), {"labels": labels, "array": array})
     keep = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
@@ -546,7 +568,8 @@ def _find_map(connection: Connection, name: str, trust: bool) -> Json:
             return info
 
     # Jobs are listed newest first. A map's age is that of its first round, so a retry counts only if no first round is left.
-    own, foreign = None, None
+    own = None
+    foreign = None
     for info in filter(_is_map, connection.pages("/jobs", name=name)):
         if info["submitted_by"] != connection.caller:
             foreign = foreign or info

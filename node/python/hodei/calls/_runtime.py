@@ -106,8 +106,10 @@ class Runtime:
         if not self._shared or self._shared[0] != (version, inputs, packages):
             files = self.environment.files(inputs.code, packages)
             digest = hashlib.sha256(marshal.dumps(files, _programs.MARSHAL_VERSION)).hexdigest()
-            files += [(_runner.INITIALIZER, version.content)] if version else []
-            self._shared = (version, inputs, packages), Bundle([*_programs.runner(), *files, *inputs.checks]), digest
+            if version:
+                files.append((_runner.INITIALIZER, version.content))
+            bundle = Bundle([*_programs.runner(), *files, *inputs.checks])
+            self._shared = (version, inputs, packages), bundle, digest
 
         if "warm" in spec:
             identity = [self._warm_scope, version.key if version else "", self._shared[2]]

@@ -43,7 +43,8 @@ def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> i
     The maximum size of pools counts if `grown` is set, if the job has an image, or if no current worker can run it.
     """
     capacity = connection.get("/queue")["capacity"] or {}
-    slots, asked = capacity.get("slots", 0), spec.get("resources", {})
+    slots = capacity.get("slots", 0)
+    asked = spec.get("resources", {})
 
     gpus = asked.get("gpu")
     if isinstance(gpus, float) and 0 < gpus < 1:

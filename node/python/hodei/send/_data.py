@@ -46,7 +46,8 @@ class Pickled:
             self._parts.append(bytes(view))
             self.size += len(view)
         else:
-            self._parts.append(name := hashlib.sha256(view).hexdigest())
+            name = hashlib.sha256(view).hexdigest()
+            self._parts.append(name)
             self.data[name] = view
 
     def content(self, without: Container[str] = ()) -> bytes:

@@ -81,7 +81,8 @@ class Description(NamedTuple):
 
         Release 0.4.0 wrote only `requirements`. Release 0.5.0 stored the expectations of strict calls in `client` and `checksums`.
         """
-        code, packages = fields.get("code", {}), fields.get("packages")
+        code = fields.get("code", {})
+        packages = fields.get("packages")
         released = {**code["client"], "checksums": code.get("checksums", {}) if code.get("whole") else {}} if "client" in code else None
         return Description(
             code=Code(Table.from_json(code), code.get("metadata", {}), code.get("partial", True), {}),
@@ -167,7 +168,8 @@ class Environment:
 
     def _update_code(self) -> None:
         """Surveys the code again, and adds the new and reloaded modules to `inputs`."""
-        code, table = self.inputs.code, self._read_code()
+        code = self.inputs.code
+        table = self._read_code()
         sources = self._sent_sources(table.modules)
         added = {place: source for place, source in sources.items() if place not in self._sources and place not in self.sent.files}
         self._sources |= sources

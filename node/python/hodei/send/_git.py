@@ -78,7 +78,9 @@ def _index(file: Path, hash_size: int) -> list[bytes]:
     if magic != b"DIRC" or version not in (2, 3, 4):
         raise ValueError
 
-    paths, path, at = [], b"", 12
+    paths = []
+    path = b""
+    at = 12
     for _ in range(count):
         start, at = at, at + STAT_SIZE + hash_size
         at += 4 if struct.unpack_from(">H", data, at)[0] & HAS_MORE_FLAGS else 2
@@ -93,7 +95,8 @@ def _index(file: Path, hash_size: int) -> list[bytes]:
     # Extensions follow the entries.
     while at < len(data):
         name, size = struct.unpack_from(">4sI", data, at)
-        content, at = data[at + 8 : at + 8 + size], at + 8 + size
+        content = data[at + 8 : at + 8 + size]
+        at += 8 + size
         # A split index keeps most entries in a shared index, and has a bitmap of the ones that are deleted.
         if name == b"link" and file.name == "index":
             shared = _index(file.with_name(f"sharedindex.{content[:hash_size].hex()}"), hash_size)
@@ -115,7 +118,9 @@ def _set_bits(bitmap: bytes) -> Iterator[int]:
 
     Each marker word describes a run of all-zero or all-one words, and counts the literal words that follow it.
     """
-    words, at = iter(struct.unpack_from(f">{int.from_bytes(bitmap[4:8], 'big')}Q", bitmap, min(8, len(bitmap)))), 0
+    count = int.from_bytes(bitmap[4:8], "big")
+    words = iter(struct.unpack_from(f">{count}Q", bitmap, min(8, len(bitmap))))
+    at = 0
     for marker in words:
         run = 64 * (marker >> 1 & 0xFFFFFFFF)
         yield from range(at, at + run * (marker & 1))

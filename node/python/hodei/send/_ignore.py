@@ -33,9 +33,12 @@ class Rules(NamedTuple):
 
     def enter(self, directory: Path, *, is_ignored: bool = False) -> "Rules":
         """Returns the rules for a subdirectory. A nested repository replaces the Git rules of the outer one."""
-        git, repository = self.git, self.repository
+        git = self.git
+        repository = self.repository
         if inner := _git.repository(directory):
-            git, repository, is_ignored = [rule for file in inner.exclude_files for rule in _read(file, directory)], inner, False
+            git = [rule for file in inner.exclude_files for rule in _read(file, directory)]
+            repository = inner
+            is_ignored = False
 
         file = directory / ".gitignore"
         git = git if file.is_symlink() else [*git, *_read(file, directory)]
@@ -95,9 +98,13 @@ def _read(path: Path, directory: Path) -> Iterator[Rule]:
         pattern = rule.removeprefix("!").removesuffix("/")
         if not pattern or rule.startswith("#"):
             continue
+
         if not is_own:
             pattern = re.sub(r"\[:(\w+):\]", lambda found: CLASSES.get(found[1], found[0]), pattern)
-        anywhere, tokens = "" if "/" in pattern else "(?:.*/)?", (TOKEN if is_own else GIT_TOKEN).findall(pattern.removeprefix("/"))
+        tokens = (TOKEN if is_own else GIT_TOKEN).findall(pattern.removeprefix("/"))
+        # A pattern without a slash matches at any depth.
+        anywhere = "" if "/" in pattern else "(?:.*/)?"
+
         try:
             regex = re.compile((anywhere + "".join(map(_translated, tokens))).encode(), re.DOTALL)
         except re.error as error:
@@ -115,6 +122,7 @@ def _translated(token: str) -> str:
         members = "".join(char if char == "-" else re.escape(char) for char in token[1 + is_negated : -1])
         return f"[^/{members}]" if is_negated else f"[{members}]"
     if token.startswith("{") and len(token) > 1:
-        return f"(?:{'|'.join(''.join(map(_translated, TOKEN.findall(choice))) for choice in token[1:-1].split(','))})"
+        choices = ("".join(map(_translated, TOKEN.findall(choice))) for choice in token[1:-1].split(","))
+        return f"(?:{'|'.join(choices)})"
     wildcards = {"**/": "(?:.*/)?", "**": ".+", "*": "[^/]*", "?": "[^/]"}
     return wildcards.get(token) or re.escape(token[-1])

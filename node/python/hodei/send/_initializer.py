@@ -62,7 +62,8 @@ class Initializer:
     """An initializer function with its arguments, and its current version."""
 
     def __init__(self, function: Callable[..., object], arguments: tuple[object, ...]) -> None:
-        self._function, self._arguments = function, arguments
+        self._function = function
+        self._arguments = arguments
         self._lock = threading.Lock()
         self._codes: dict[int, tuple[CodeType, object]] = {}
         self._variables: set[tuple[int, str]] = set()
@@ -73,7 +74,8 @@ class Initializer:
 
     @staticmethod
     def of(options: CallOptions) -> "Initializer | None":
-        function, arguments = options.get("initializer"), options.get("initargs")
+        function = options.get("initializer")
+        arguments = options.get("initargs")
         arguments = () if arguments is None else tuple(arguments)
         if function is None and not arguments:
             return None
@@ -112,7 +114,8 @@ class Initializer:
         self._definitions = search.definitions
 
         pickled, pickler = self._dump_code()
-        fingerprint, held = pickled.content(pickled.data), Held(pickler.memo.copy(), self._variables)
+        fingerprint = pickled.content(pickled.data)
+        held = Held(pickler.memo.copy(), self._variables)
         pickler.dump(self._arguments)
 
         if (content := pickled.content()) != self._version.content:
@@ -121,7 +124,8 @@ class Initializer:
         return self._version, held
 
     def _dump_code(self) -> tuple[Pickled, _Pickler]:
-        pickler = _Pickler(pickled := Pickled(), Held({}, self._variables), self._codes)
+        pickled = Pickled()
+        pickler = _Pickler(pickled, Held({}, self._variables), self._codes)
         pickler.dump([self._function, *self._definitions])
         return pickled, pickler
 
@@ -131,7 +135,8 @@ def _unpicklable_results(initializer: object) -> Iterator[tuple[int, str]]:
     functions = [initializer] if isinstance(initializer, FunctionType) else []
     for function in functions:
         variables = function.__globals__
-        for step in (step for code in nested_code(function.__code__) for step in dis.get_instructions(code)):
+        steps = (step for code in nested_code(function.__code__) for step in dis.get_instructions(code))
+        for step in steps:
             value = variables.get(step.argval) if step.opname.endswith("_GLOBAL") else None
             if step.opname == "STORE_GLOBAL":
                 try:

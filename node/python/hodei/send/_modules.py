@@ -128,7 +128,8 @@ class Survey:
             with suppress(AttributeError, KeyError):
                 # A normal attribute access would trigger the import of a lazy module.
                 namespace = object.__getattribute__(module, "__dict__")
-                file, spec = _table.file_of(name), namespace["__spec__"]
+                file = _table.file_of(name)
+                spec = namespace["__spec__"]
                 if (file and not self._is_own(name, file)) or spec.name != name:
                     continue
 
@@ -184,7 +185,8 @@ class Survey:
     def _inherited(self, own: list[str]) -> list[str]:
         """Returns the directories in `own` that a new Python process would also search: those of PYTHONPATH and of editable installs."""
         named = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-        for file in (file for entry in self._path if is_installed(entry) for file in Path(entry).glob("*.pth")):
+        path_files = (file for entry in self._path if is_installed(entry) for file in Path(entry).glob("*.pth"))
+        for file in path_files:
             with suppress(OSError):
                 named += [os.path.join(file.parent, line) for line in os.fsdecode(file.read_bytes()).splitlines()]
 
@@ -201,13 +203,15 @@ class Survey:
         arriving = {name for directory in own if self._sent.places(directory) for name in names[directory]}
         for name, root in self._sent.roots:
             arriving.update(_module_names([name] if name else _entries(root, MAX_PACKAGE_ENTRIES)))
-        for name in sorted(arriving.union(self._local, *names.values()) - self._modules.keys() - set(sys.builtin_module_names)):
+
+        candidates = arriving.union(self._local, *names.values()) - self._modules.keys() - set(sys.builtin_module_names)
+        for name in sorted(candidates):
             spec = None
             with suppress(Exception):
-                # Editable installs have finders of their own.
-                spec = (
-                    importlib.util.find_spec(name) if name in self._local or name in sys.modules else machinery.PathFinder.find_spec(name)
-                )
+                # Editable installs have their own finders, which `PathFinder` does not consult.
+                needs_all_finders = name in self._local or name in sys.modules
+                spec = importlib.util.find_spec(name) if needs_all_finders else machinery.PathFinder.find_spec(name)
+
             if spec and spec.name == name and self._is_own(name, spec.origin or next(iter(spec.submodule_search_locations or []), "")):
                 self._add(spec, State.ON_DISK)
             elif spec and spec.origin and name in arriving:
@@ -257,7 +261,8 @@ class Survey:
         """Returns the files that let `importlib.metadata` find the locally installed packages whose modules are sent."""
         files = {}
         sent = {name.partition(".")[0] for name, entry in self._modules.items() if entry.places}
-        for metadata in (metadata for found in self._installed for metadata, names in found.local.items() if names & sent):
+        directories = (metadata for found in self._installed for metadata, names in found.local.items() if names & sent)
+        for metadata in directories:
             for path in (Path(metadata, name) for name in ("METADATA", "entry_points.txt")):
                 with suppress(OSError):
                     files[f"{path.parent.name}/{path.name}"] = path.read_text("utf-8", "replace")

@@ -209,7 +209,8 @@ def dump(value: object, what: str, held: Held | None = None, *, find_collections
         (_ReferringPickler if held else Pickler)(pickled, held).dump(value)
         if find_collections and pickled.size >= LARGE_BYTES:
             with suppress(OverflowError):
-                _CollectingPickler(again := Pickled(), held).dump(value)
+                again = Pickled()
+                _CollectingPickler(again, held).dump(value)
                 return again
     return pickled
 

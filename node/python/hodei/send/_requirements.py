@@ -82,7 +82,8 @@ def _read(given: list[object], sent: Sent) -> Packages:
     if project := next(filter(None, map(PROJECT_FILE.fullmatch, items)), None):
         if len(items) > 1:
             raise ValueError(f"requirements: {project['path']} cannot be combined with other requirements")
-        path, extras = Path(project["path"]).expanduser(), re.findall(r"[\w.-]+", project["extras"] or "")
+        path = Path(project["path"]).expanduser()
+        extras = re.findall(r"[\w.-]+", project["extras"] or "")
         return _lock(path, extras, sent) if path.name == "uv.lock" else of_lines(_for_workers(_dependencies(path, extras), sent))
 
     # Each line is paired with whether it is a constraint.
@@ -202,13 +203,15 @@ def _name(requirement: str) -> str:
 def _dependencies(path: Path, extras: list[str]) -> list[str]:
     """Returns the dependencies that a pyproject.toml lists, including those of the extras."""
     content = _toml(path)
-    project, uv = content.get("project"), content.get("tool", {}).get("uv", {})
+    project = content.get("project")
+    uv = content.get("tool", {}).get("uv", {})
     if not project or "dependencies" in project.get("dynamic", []):
         raise ValueError(f"requirements: {path} does not list its dependencies in [project]; export them to a requirements file")
 
     # An extra may name the project itself with further extras, so `wanted` grows during the loop.
     optional = {_name(name): lines for name, lines in project.get("optional-dependencies", {}).items()}
-    lines, wanted = list(project.get("dependencies", [])), [_name(extra) for extra in extras]
+    lines = list(project.get("dependencies", []))
+    wanted = [_name(extra) for extra in extras]
     for extra in wanted:
         if extra not in optional:
             raise ValueError(f"requirements: {path} has no extra {extra!r}")
@@ -234,7 +237,8 @@ def _lock(path: Path, extras: list[str], sent: Sent) -> Packages:
     packages = _toml(path).get("package", [])
     steps: dict[tuple[str, bool], list[str]] = {}
     for line in _lines(_export(path, extras, "--locked")):
-        word, hashes = line.split()[0], re.findall(r"--hash=(\S+)", line)
+        word = line.split()[0]
+        hashes = re.findall(r"--hash=(\S+)", line)
         same = [it for it in packages if word == f"{it['name']}=={it.get('version')}" and "registry" in it["source"]]
         # Platforms may get the same version from different indexes. The hash tells which entry this line belongs to.
         same = [package for package in same if hashes and hashes[0] in str(package)] or same

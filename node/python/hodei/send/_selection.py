@@ -17,7 +17,9 @@ def bundles(sources: list[Sendable]) -> list[Bundle]:
 
 def chosen(sources: list[Sendable], keep_packages: bool, entered: dict[str, _ignore.Rules]) -> list[tuple[str, Path]]:
     """Returns the files and directories to send, each with its name. With `keep_packages`, a package directory keeps its own name."""
-    files, first = [file for source in sources for file in _files_of(source, keep_packages, entered)], dict[str, Path]()
+    files = [file for source in sources for file in _files_of(source, keep_packages, entered)]
+
+    first: dict[str, Path] = {}
     for name, path in files:
         if (other := first.setdefault(name, path)) != path and not (other.is_dir() and path.is_dir()):
             raise ValueError(f"send: {other} and {path} would both arrive as {name}; send a directory that contains both")
@@ -33,13 +35,15 @@ def roots(source: Sendable, keep_packages: bool) -> list[tuple[str, Path]]:
     """
     if isinstance(source, ModuleType):
         top = __import__(source.__name__)
-        file, directories = getattr(top, "__file__", None), [Path(place) for place in getattr(top, "__path__", []) if os.path.isdir(place)]
+        file = getattr(top, "__file__", None)
+        directories = [Path(place) for place in getattr(top, "__path__", []) if os.path.isdir(place)]
         if not (file or directories):
             raise ValueError(f"send: module {source.__name__} has no file")
         if directories:
             # A namespace package has no file, and may have several directories.
             return [(top.__name__, directory) for directory in directories[: 1 if file else None]]
-        given, is_package = Path(str(file)), True
+        given = Path(str(file))
+        is_package = True
     else:
         given = Path(source).expanduser()
         is_package = keep_packages and given.resolve() != Path.cwd() and (given / "__init__.py").is_file()

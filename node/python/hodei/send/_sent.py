@@ -43,11 +43,12 @@ class Sent:
 
     def _add_imported(self, packages: set[str]) -> None:
         """Adds the imported modules of sent packages even if Git ignores them, as it often does files that a build generates."""
-        for file in [file_of(name) for name in list(sys.modules) if name.partition(".")[0] in packages]:
-            for place in self.places(file) if file.endswith(".py") else ():
-                found = self._outermost_unsent(place)
-                if found and found[1] == Reason.IGNORED and (path := self.origin(place)) and not self._is_excluded_below(found[0], path):
-                    self.files[place] = path
+        files = [file_of(name) for name in list(sys.modules) if name.partition(".")[0] in packages]
+        places = [place for file in files if file.endswith(".py") for place in self.places(file)]
+        for place in places:
+            found = self._outermost_unsent(place)
+            if found and found[1] == Reason.IGNORED and (path := self.origin(place)) and not self._is_excluded_below(found[0], path):
+                self.files[place] = path
 
     def _is_excluded_below(self, top: Path, file: Path) -> bool:
         """Returns whether `.hodeiignore` excludes a file below `top`, a directory that the selection did not enter."""
@@ -100,8 +101,9 @@ class Sent:
         """Returns whether a file at this place would be sent if it existed: its directory is sent, and no rule ignores it."""
         for path in self._origins(place):
             if rules := self.rules.get(str(path.parent)):
-                is_excluded = rules.excludes(path, False)
-                return rules.tracks(path, False) or not rules.git_ignores(path, False) if is_excluded is None else not is_excluded
+                if (is_excluded := rules.excludes(path, False)) is not None:
+                    return not is_excluded
+                return rules.tracks(path, False) or not rules.git_ignores(path, False)
         return False
 
     def why_unsent(self, place: str) -> Reason | None:
@@ -110,7 +112,10 @@ class Sent:
 
     def _outermost_unsent(self, place: str) -> tuple[Path, Reason] | None:
         """Returns the outermost file or directory on the way to `place` that the client has and workers lack, and the reason."""
-        for path in () if place in self.files or place.startswith("../") else self._origins(place):
+        if place in self.files or place.startswith("../"):
+            return None
+
+        for path in self._origins(place):
             # `top` is the entry of the deepest sent directory on this path.
             top = next((it for it in (path, *path.parents) if str(it.parent) in self.rules or str(it) in self.rules), None)
             if not top or str(top) in self.rules or not os.path.lexists(top) or self.files.keys() & self.places(str(top)):

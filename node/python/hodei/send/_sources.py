@@ -73,7 +73,10 @@ class Recorder:
         """Records the source of a module that is about to be imported. Always returns None, so that the real finders run."""
         self._sources.pop(name, None)
         self._specs.pop(name, None)
-        self._imports += target is not None
+        is_reload = target is not None
+        if is_reload:
+            self._imports += 1
+
         # An error while recording must not make the user's import fail.
         with suppress(Exception):
             spec = None if path and all(map(is_installed, path)) else PathFinder.find_spec(name, path)
@@ -200,7 +203,8 @@ def _amounts_to(namespace: dict[str, Any], source: bytes, imported: bytes | None
 
 
 def _compare(namespace: dict[str, Any], source: bytes, imported: bytes | None) -> bool:
-    file, tree = namespace["__file__"], ast.parse(source)
+    file = namespace["__file__"]
+    tree = ast.parse(source)
     running = [code for code in _functions(namespace) if code.co_filename == file]
     compiled = list(nested_code(compile(source, file, "exec", dont_inherit=True)))
     # Also compile each definition separately, as autoreload does. That gives other instructions for calls such as `math.floor(x)`.
@@ -223,7 +227,8 @@ def _compare(namespace: dict[str, Any], source: bytes, imported: bytes | None) -
 
 def _functions(namespace: dict[str, Any]) -> Iterator[CodeType]:
     """Yields the code of the functions in a module, including methods and decorated functions."""
-    values, seen = list(namespace.values()), set()
+    values = list(namespace.values())
+    seen = set()
     while values:
         if id(value := values.pop()) in seen:
             continue
@@ -232,7 +237,8 @@ def _functions(namespace: dict[str, Any]) -> Iterator[CodeType]:
         if type(value) is FunctionType:
             yield value.__code__
         if issubclass(type(value), type):
-            values += vars(value).values() if value.__module__ == namespace["__name__"] else []
+            if value.__module__ == namespace["__name__"]:
+                values += vars(value).values()
             continue
         for attribute in WRAPPED:
             # Bypass `__getattr__`, because a proxy object would return new objects without end.

@@ -69,7 +69,10 @@ class Stat:
     """
 
     def __init__(self, name: str, guard: "Guard") -> None:
-        self.__module__, self.__name__, self.__wrapped__, self._guard = "os", name, getattr(os, name), guard
+        self.__module__ = "os"
+        self.__name__ = name
+        self.__wrapped__ = getattr(os, name)
+        self._guard = guard
         for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks, os.supports_effective_ids):
             if self.__wrapped__ in functions:
                 functions.add(self)
@@ -80,7 +83,8 @@ class Stat:
     def __call__(self, path: object, *args: object, **kwargs: object) -> object:
         found = False
         try:
-            return (found := self.__wrapped__(path, *args, **kwargs))
+            found = self.__wrapped__(path, *args, **kwargs)
+            return found
         finally:
             if not found and kwargs.get("dir_fd") is None and (frame := sys._getframe().f_back):
                 self._guard.on_look(frame, path)
@@ -109,11 +113,19 @@ class Guard:
         self._root = directory
         self._refuse = refuse
         self._above = os.path.dirname(os.path.dirname(directory)).rstrip("/") + "/"
+
+        self._watch_environ()
+        self.expect(Expected.from_json({}))
+        self.begin_task()
+        self._add_audit_hook()
+        self._wrap_stat_functions()
+
+    def _watch_environ(self) -> None:
         environ: Any = os.environ
         Environ.on_missing = self._on_unset
         environ._data = vars(os.environb)["_data"] = Environ(environ._data)
-        self.expect(Expected.from_json({}))
-        self.begin_task()
+
+    def _add_audit_hook(self) -> None:
         handlers: dict[str, Callable[..., None]] = {
             "open": self._on_open,
             "import": lambda frame, _, file, *more: self._on_open(frame, file),
@@ -132,6 +144,8 @@ class Guard:
                 handlers[event](frame, *arguments)
 
         sys.addaudithook(audit)
+
+    def _wrap_stat_functions(self) -> None:
         for name in ("stat", "lstat", "access"):
             setattr(os, name, Stat(name, self))
         # In Python 3.10, pathlib keeps its own reference to `os.stat`.

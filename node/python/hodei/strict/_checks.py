@@ -46,7 +46,8 @@ class StrictImports(Imports):
 
         if content != self._content:
             self._content = content
-            expected, comparison = Expected.from_json(marshal.loads(content)), self._comparison
+            expected = Expected.from_json(marshal.loads(content))
+            comparison = self._comparison
             comparison.unchecked.update(name for name, it in expected.checksums.items() if it != comparison.checksums.get(name))
             comparison.checksums = expected.checksums
             comparison.own = expected.own

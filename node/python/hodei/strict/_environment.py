@@ -93,9 +93,13 @@ class StrictEnvironment(Environment):
 
     def _follow_files(self) -> None:
         """Examines the paths that the watcher reports as changed, or all paths if a full check is due."""
-        watcher, start = _watch.watcher(os.getpid()), time.monotonic()
+        watcher = _watch.watcher(os.getpid())
+        start = time.monotonic()
         self._changes, paths = watcher.changes(self._changes)
-        paths = None if start >= self._check_at else paths
+        # None stands for all paths.
+        if start >= self._check_at:
+            paths = None
+
         may_be_code = paths is None or any(may_be_module(os.path.basename(path)) for path in paths)
         if self._generation != recorder.generation or (may_be_code and self._fingerprint != self._survey.fingerprint()):
             self._update_code()
@@ -107,7 +111,8 @@ class StrictEnvironment(Environment):
 
         # Schedule the next full check. If inotify cannot watch all directories, only the cost of a check limits its frequency.
         if paths is None:
-            interval = CHECK_INTERVAL * watcher.watch(self._files.directories | self._survey.directories)
+            is_watched = watcher.watch(self._files.directories | self._survey.directories)
+            interval = CHECK_INTERVAL if is_watched else 0.0
             now = time.monotonic()
             self._check_at = now + max(interval, PAUSE_FACTOR * (now - start - QUICK_CHECK))
 

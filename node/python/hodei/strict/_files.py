@@ -88,8 +88,10 @@ class Files:
         is_marked = any(os.path.exists(os.path.join(it, marker)) for it in (path, os.path.dirname(path)) for marker in MARKERS)
         if is_marked or LITTER.search(place) or BUILT.search(place):
             return False
+
         if rules.excludes(Path(path), is_directory and not os.path.islink(path)):
-            self.excluded += places if len(self.excluded) < MAX_LISTED else []
+            if len(self.excluded) < MAX_LISTED:
+                self.excluded += places
             return False
         return os.path.basename(path) not in (".gitignore", OWN_FILE)
 

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from typing import Any
 
 SCALARS = (type(None), bool, int, float, str, bytes)
-MAX_SIZE, MAX_SAMPLES = 5000, 64
+MAX_SIZE = 5000
+MAX_SAMPLES = 64
 UNCACHED = object()
 INSTRUCTIONS = attrgetter("__code__.co_code", "__code__.co_consts", "__code__.co_names")
 
@@ -46,7 +47,8 @@ class Opaque:
     """A stand-in for a value that is too large or complex to copy. It equals any object with the same type and summary."""
 
     def __init__(self, value: object) -> None:
-        self._kind, self._summary = type(value), _summary(value)
+        self._kind = type(value)
+        self._summary = _summary(value)
 
     def __eq__(self, other: object) -> bool:
         return type(other) is self._kind and self._summary == _summary(other)
@@ -69,7 +71,9 @@ class Digest(pickle.Pickler):
 
     def __init__(self, value: object, directory: str, own: "list[str] | None") -> None:
         super().__init__(self, 5, buffer_callback=lambda buffer: self.write(buffer.raw()))
-        self.fast, self.crc, self._directory = True, 0, directory
+        self.fast = True
+        self.crc = 0
+        self._directory = directory
         self._own = own
         self._seen: dict[int, object] = {}
         self.dump(value)

@@ -31,37 +31,50 @@ class Variables:
             self._directory = os.getcwd()
 
         for name, module in [(name, it) for it in modules for name in self._names(it)]:
-            value, is_volatile = lookup(name, module), (name, module) in volatile
+            value = lookup(name, module)
+            is_volatile = (name, module) in volatile
             self.checksums.setdefault(module, {})[name] = -1 if is_volatile else self._checksum(name, module)
             if not is_volatile:
                 self._values[name, module] = value if type(value) is FunctionType else copied(value)
 
     def changed(self) -> set[tuple[str, str]]:
         """Returns the name and the module of each variable that has changed."""
-        found = (
-            (key, old, self._namespaces[key[1]].get(key[0]) if key[0].isidentifier() else lookup(*key)) for key, old in self._values.items()
-        )
-        changed = {key for key, old, new in found if new is not old and not _is_same(new, old)}
+        # This runs for every call, so the first pass only compares each value with its copy.
+        changed = set()
+        for key, old in self._values.items():
+            name, module = key
+            new = self._namespaces[module].get(name) if name.isidentifier() else lookup(name, module)
+            if new is not old and not _is_same(new, old):
+                changed.add(key)
+
         due = [key for key, at in self._due.items() if at <= time.monotonic()]
         return changed | {(name, module) for name, module in due if self._checksum(name, module) != self.checksums[module][name]}
 
     def _checksum(self, name: str, module: str) -> int:
-        start, found = time.thread_time(), checksum(lookup(name, module), self._directory, self._own)
+        start = time.thread_time()
+        found = checksum(lookup(name, module), self._directory, self._own)
         self._due[name, module] = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start - QUICK_CHECK)
         return found
 
     def _names(self, module: str) -> Iterator[str]:
         """Yields the names to compare in a module, in the forms that `lookup` accepts."""
         for variable, value in list(self._namespaces[module].items()):
-            is_class = issubclass(kind := type(value), type)
+            kind = type(value)
             if str(variable).startswith("__") or not str(variable).isidentifier() or issubclass(kind, ModuleType | BuiltinFunctionType):
                 continue
+
+            is_class = issubclass(kind, type)
             owner = attributes(value if is_class else kind).get("__module__")
-            yield from () if is_class or owner == "typing" else (variable,)
-            own = list(attributes(value).items()) if is_class and owner == module else []
-            yield from (f"{variable}.{name}" for name, it in own if not name.endswith("_"))
+            if not is_class and owner != "typing":
+                yield variable
+
+            # A class that this module defines is compared by its attributes.
+            own = list(attributes(value)) if is_class and owner == module else []
+            yield from (f"{variable}.{name}" for name in own if not name.endswith("_"))
             if own and b"__subclasses__" in recorder.source(module):
                 yield f"{variable}.__subclasses__"
+
+            # A cached function without parameters is compared by its cached result.
             wrapped = attributes(value).get("__wrapped__")
             if type(wrapped) is FunctionType and _takes_nothing(wrapped.__code__) and lookup(f"{variable}()", module) is not UNCACHED:
                 yield f"{variable}()"

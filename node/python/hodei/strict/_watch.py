@@ -21,7 +21,9 @@ MAX_DIRECTORIES = 2000
 
 class Watcher:
     def __init__(self) -> None:
-        self._lock, self._changes, self._descriptor = threading.Lock(), 0, -1
+        self._lock = threading.Lock()
+        self._changes = 0
+        self._descriptor = -1
         self._directories: dict[int, str] = {}
         self._paths: deque[str] = deque(maxlen=MAX_EVENTS)
         if sys.platform == "linux":
@@ -48,15 +50,20 @@ class Watcher:
         with self._lock:
             with suppress(BlockingIOError):
                 while self._descriptor >= 0:
-                    events, at = os.read(self._descriptor, 1 << 16), 0
-                    while at < len(events):
-                        watch, _, _, size = HEADER.unpack_from(events, at)
-                        at += HEADER.size + size
-                        name = os.fsdecode(events[at - size : at].rstrip(b"\0"))
-                        self._paths.append(name and os.path.join(self._directories[watch], name))
-                        self._changes += 1
+                    self._record(os.read(self._descriptor, 1 << 16))
+
             paths = set(itertools.islice(reversed(self._paths), self._changes - since))
             return self._changes, None if "" in paths or self._changes - since > MAX_EVENTS else paths
+
+    def _record(self, events: bytes) -> None:
+        """Records the path of each event. An event without a name, such as a queue overflow, is recorded as an empty path."""
+        at = 0
+        while at < len(events):
+            watch, _, _, size = HEADER.unpack_from(events, at)
+            at += HEADER.size + size
+            name = os.fsdecode(events[at - size : at].rstrip(b"\0"))
+            self._paths.append(name and os.path.join(self._directories[watch], name))
+            self._changes += 1
 
 
 @functools.cache

@@ -27,7 +27,8 @@ class Refusal:
     """The loader for a module that differs from the client's. It raises an error instead of running the module."""
 
     def __init__(self, imports: "Imports", text: str, is_local: bool) -> None:
-        self._imports, self._failure = imports, (text, is_local)
+        self._imports = imports
+        self._failure = (text, is_local)
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -112,13 +113,14 @@ class Imports:
         if state == State.ON_DISK and not sent and path is None and self._is_wanted_by_worker(name):
             self._forget(name)
             return None
+
         if spec := self._find(name, path, target):
-            # The call may have extended `sys.path` after a first try.
+            # An earlier import may have failed before the call extended `sys.path`.
             self.missing.discard(name)
-        elif not self._may_be_absent(name) and (
-            state in (State.IMPORTED, State.EDITED) or sent or (state == State.ON_DISK and not self._has_failed_on_client(name))
-        ):
-            self.missing.add(name)
+        elif not self._may_be_absent(name):
+            was_imported = state in (State.IMPORTED, State.EDITED)
+            if was_imported or sent or (state == State.ON_DISK and not self._has_failed_on_client(name)):
+                self.missing.add(name)
         return spec
 
     def _may_be_absent(self, module: str) -> bool:
@@ -217,7 +219,9 @@ class Imports:
             file = file_of(name)
             if file and name not in sys.stdlib_module_names and not file_of(name.rpartition(".")[0]):
                 path = name.replace(".", "/")
-                by_directory.setdefault(file.rpartition(f"/{path}/__init__." if "/__init__." in file else f"/{path}.")[0], []).append(path)
+                suffix = f"/{path}/__init__." if "/__init__." in file else f"/{path}."
+                by_directory.setdefault(file.rpartition(suffix)[0], []).append(path)
+
         for directory, paths in by_directory.items():
             self._compare_versions(directory, paths)
 
@@ -228,7 +232,8 @@ class Imports:
         """Records each package in `directory` that provides one of the module `paths` and has another version than on the client."""
         if directory not in self._installed:
             self._installed[directory] = distributions(directory)
-        installed, names = self._installed[directory], {canonical(path): path for path in paths}
+        installed = self._installed[directory]
+        names = {canonical(path): path for path in paths}
 
         # Most packages have the name of their module. Only for the other modules must the lists of installed files be searched.
         starts = [f"\n{path}{end}" for name, path in names.items() if name not in installed for end in "/."]

@@ -212,7 +212,8 @@ class Script:
         """Updates a class in place, once per task. The class must keep its identity, because a lasting variable may hold an instance."""
         if self._is_open(cls):
             self._arrived.add(cls)
-            for name in vars(cls).keys() - self._skeletons.setdefault(cls, set(vars(cls))) - state[0].keys():
+            skeleton = self._skeletons.setdefault(cls, set(vars(cls)))
+            for name in vars(cls).keys() - skeleton - state[0].keys():
                 delattr(cls, name)
             set_state(cls, state)
 

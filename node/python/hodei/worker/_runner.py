@@ -112,7 +112,8 @@ def sent_module(name: str) -> "Any":
 
 def records(file: "IO[bytes]") -> "Iterator[tuple[int, int, int]]":
     """Yields the kind, the content's offset and the content's size of each record in a result file."""
-    start, end = 0, file.seek(0, os.SEEK_END)
+    start = 0
+    end = file.seek(0, os.SEEK_END)
     while start + HEADER.size <= end:
         file.seek(start)
         kind, size = HEADER.unpack(file.read(HEADER.size))
@@ -286,7 +287,8 @@ class Caller:
     """Loads and runs the calls in the child process, and holds the state that lasts from task to task."""
 
     def __init__(self, agent: "Agent | None", setup_socket: "int | None") -> None:
-        self.agent, self.setup_socket = agent, setup_socket
+        self.agent = agent
+        self.setup_socket = setup_socket
         self.pid = os.getpid()
         checks = sent_module("strict._checks").StrictImports if os.path.exists(EXPECTED) else sent_module("worker._imports").Imports
         self.imports: Imports = checks(os.getcwd())
@@ -340,23 +342,28 @@ class Caller:
 
     def call(self, function: "Any", args: "Any", kwargs: "Any") -> "tuple[object, BaseException | None]":
         """Calls the function, and returns its value and its exception, of which at least one is None."""
+        value: object = None
+        error: BaseException | None = None
         try:
-            outcome: tuple[object, BaseException | None] = (function(*args, **kwargs), None)
-        except BaseException as error:
-            outcome = None, error
-        # A process that the function has forked may get here, too.
+            value = function(*args, **kwargs)
+        except BaseException as raised:
+            error = raised
+
+        # A process that the function has forked returns here too, and must not continue as the runner.
         if os.getpid() != self.pid:
-            code = outcome[1].code if isinstance(outcome[1], SystemExit) else outcome[1]
+            code = error.code if isinstance(error, SystemExit) else error
             os._exit(code if isinstance(code, int) else int(code is not None))
-        if isinstance(outcome[1], ModuleNotFoundError):
-            # The call took no fallback, so only this item fails.
-            self.imports.missing.discard(outcome[1].name or "")
-        remedy = self.imports.remedy(outcome[1])
-        if remedy and isinstance(outcome[1], ImportError):
-            outcome[1].msg = f"{outcome[1].msg} ({remedy})"
-            outcome[1].args = (outcome[1].msg,)
+
+        if isinstance(error, ModuleNotFoundError):
+            # The call did not hide the missing module with a fallback, so the error is simply this item's outcome.
+            self.imports.missing.discard(error.name or "")
+        remedy = self.imports.remedy(error)
+        if remedy and isinstance(error, ImportError):
+            error.msg = f"{error.msg} ({remedy})"
+            error.args = (error.msg,)
+
         self.check_imports()
-        return outcome
+        return value, error
 
     def initialize(self) -> None:
         """Loads and runs the initializer. Raises `SetupError` if that fails."""
@@ -402,11 +409,12 @@ class Caller:
             result.begin()
             call: Any = self.load_call(directory, *item) if function is None else (function, item if spread else (item,), {})
             os.chdir(self.directory or directory)
-            if self.agent and not number:
-                self.agent.begin_calls()
-            # A task loads its function once, however many calls it has.
-            if not number:
+            if number == 0:
+                if self.agent:
+                    self.agent.begin_calls()
+                # The measured time excludes loading the function, which a task does only once.
                 started = time.monotonic()
+
             self.end_item(result, *self.call(*call), is_last=number == len(items) - 1)
             # Forget the imports that failed while the result was pickled: pickle tries to import the modules of classes sent by value.
             self.imports.missing.clear()
@@ -518,7 +526,8 @@ def supervise(agent: "Agent | None") -> bool:
 
     kinds: list[int] = []
     while not stops:
-        child, done = os.fork(), len(kinds)
+        child = os.fork()
+        done = len(kinds)
         if child == 0:
             run_child(done, agent, setup_socket)
         status = os.waitpid(child, 0)[1]

@@ -188,9 +188,8 @@ def _at_commits(wanted: Packages, pins: dict[str, str]) -> Packages:
 
 def _find_or_build(wanted: Packages, pins: dict[str, str], *sources: str) -> "tuple[Venv, bool]":
     """Returns the environment, building it if necessary, and whether it was already in the cache."""
-    import fcntl
-
-    cache, uv = _cache_directory(), _find_uv(wanted)
+    cache = _cache_directory()
+    uv = _find_uv(wanted)
     inputs = [_inputs(wanted, "uv" if uv else "pip"), wanted.nonce, pins.get(NONCE), *sources]
     versions = {name: version for name, version in pins.items() if not name.startswith(":")}
 
@@ -199,22 +198,34 @@ def _find_or_build(wanted: Packages, pins: dict[str, str], *sources: str) -> "tu
     if versions and not (venv.is_ready() and venv.versions() == versions):
         os.close(venv.lock)
         venv = Venv(cache, _hash([inputs, sorted(versions.items())]))
-    if not (was_cached := venv.is_ready()):
-        with open(venv.path + ".build", "w") as building:
-            try:
-                fcntl.flock(building, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                print(f"waiting for another task that installs the requirements into {venv.path}", file=sys.stderr)
-                fcntl.flock(building, fcntl.LOCK_EX)
-            if not venv.is_ready():
-                limit = _cache_limit(cache)
-                venv.build(wanted, versions, uv)
-                _evict(cache, limit)
+
+    was_cached = venv.is_ready()
+    if not was_cached:
+        _build_once(venv, cache, wanted, versions, uv)
     os.utime(venv.ready)
+
+    # If local source files have changed since the build, their new state becomes part of the key.
     if was_cached and (changed := venv.changed_sources()):
         os.close(venv.lock)
         return _find_or_build(wanted, pins, *sources, changed)
     return venv, was_cached
+
+
+def _build_once(venv: "Venv", cache: str, wanted: Packages, versions: dict[str, str], uv: str | None) -> None:
+    """Builds the environment, or waits for the task that is already building it."""
+    import fcntl
+
+    with open(venv.path + ".build", "w") as building:
+        try:
+            fcntl.flock(building, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            print(f"waiting for another task that installs the requirements into {venv.path}", file=sys.stderr)
+            fcntl.flock(building, fcntl.LOCK_EX)
+
+        if not venv.is_ready():
+            limit = _cache_limit(cache)
+            venv.build(wanted, versions, uv)
+            _evict(cache, limit)
 
 
 def _find_uv(wanted: Packages) -> str | None:
@@ -330,7 +341,8 @@ class Venv:
         import fcntl
 
         self.path = os.path.join(cache, key)
-        self.python, self.ready = os.path.join(self.path, "bin", "python"), os.path.join(self.path, "ready")
+        self.python = os.path.join(self.path, "bin", "python")
+        self.ready = os.path.join(self.path, "ready")
         self.sources = os.path.join(self.path, "sources")
 
         while True:
@@ -365,20 +377,30 @@ class Venv:
             constraints = [*wanted.constraints, *(f"{name}=={version}" for name, version in pins.items() if not version.startswith("@"))]
             for step in filter(None, wanted.steps):
                 self._install(step, constraints, ["--no-deps"] if wanted.has_sources else [], uv)
+
             versions = {name: version for name, version in sorted(self._installed().items()) if before.get(name) != version}
-            for name in (name for name in pins if versions.get(name, pins[name]) != pins[name]):
-                raise Unfit(f"the worker got {name} {versions[name]}, and other tasks have {pins[name]}: name a commit in requirements=")
-            urls = self._local_sources()
-            with open(self.sources, "w", encoding="utf-8") as file:
-                print(_hash(list(_local_files(urls, {}))), *urls, sep="\n", file=file)
-            files = (os.path.join(top, name) for top, _, names in os.walk(self.path) for name in names)
-            with open(self.ready + ".new", "w") as file:
-                print(sum(os.lstat(path).st_size for path in files), *map(" ".join, versions.items()), sep="\n", file=file)
-            os.sync()
-            os.rename(self.ready + ".new", self.ready)
+            for name, pinned in pins.items():
+                if versions.get(name, pinned) != pinned:
+                    raise Unfit(f"the worker got {name} {versions[name]}, and other tasks have {pinned}: name a commit in requirements=")
+
+            self._record_sources()
+            self._mark_ready(versions)
         except BaseException:
             self.remove()
             raise
+
+    def _record_sources(self) -> None:
+        urls = self._local_sources()
+        with open(self.sources, "w", encoding="utf-8") as file:
+            print(_hash(list(_local_files(urls, {}))), *urls, sep="\n", file=file)
+
+    def _mark_ready(self, versions: dict[str, str]) -> None:
+        """Writes the file `ready`. It appears only after all installed files are on disk."""
+        files = (os.path.join(top, name) for top, _, names in os.walk(self.path) for name in names)
+        with open(self.ready + ".new", "w") as file:
+            print(sum(os.lstat(path).st_size for path in files), *map(" ".join, versions.items()), sep="\n", file=file)
+        os.sync()
+        os.rename(self.ready + ".new", self.ready)
 
     def _install(self, lines: list[str], constraints: list[str], flags: list[str], uv: str | None) -> None:
         if uv:
@@ -497,7 +519,8 @@ def _cache_limit(cache: str) -> float:
 
 def _evict(cache: str, limit: float) -> bool:
     """Removes interrupted builds, and the least recently used environments until the cache fits `limit`. Returns whether it removed any."""
-    found, has_removed = [], False
+    found = []
+    has_removed = False
     # The shorter keys of release 0.4.0 are skipped, because that release does not lock the environments that it uses.
     for key in (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock"):
         ready = os.path.join(cache, key, "ready")
@@ -521,6 +544,7 @@ def _evict(cache: str, limit: float) -> bool:
             venv.remove()
             for path in filter(os.path.exists, (venv.path + ".build", venv.path + ".lock")):
                 os.remove(path)
-            total, has_removed = total - size, True
+            total -= size
+            has_removed = True
         os.close(venv.lock)
     return has_removed

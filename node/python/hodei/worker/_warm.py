@@ -128,7 +128,8 @@ class Agent:
             exit_code = run_task(done)
             if exit_code is None or not (answer := self._end_task(exit_code)):
                 return
-            self._shared[0], done = IDLE, 0
+            self._shared[0] = IDLE
+            done = 0
             os.write(self._socket, answer)
 
     def take_over(self) -> bool:
@@ -246,7 +247,8 @@ def _descendants() -> "set[int]":
     A daemon has lost its parent, so it is recognized by the `HODEI_WARM_ID` that it has inherited.
     """
     mark = f"HODEI_WARM_ID={os.environ.get('HODEI_WARM_ID')}".encode()
-    parents, found = {}, {os.getpid()}
+    parents = {}
+    found = {os.getpid()}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc") if os.path.isdir("/proc") else [])):
         with suppress(OSError, IndexError):
             with open(f"/proc/{pid}/stat", "rb") as file:
