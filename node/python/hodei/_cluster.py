@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 # Seconds to retry a local cluster. The timeout is short, because nothing restarts such a cluster.
-LOCAL_OUTAGE = 30.0
+LOCAL_TIMEOUT = 30.0
 
 # The open clusters, oldest first.
 _clusters: "weakref.WeakKeyDictionary[Cluster, None]" = weakref.WeakKeyDictionary()
@@ -182,7 +182,7 @@ class Cluster:
         body = {"file": text, "params": values, **{name: value for name, value in options.items() if value}}
 
         info = _jobs.submit(self._connection, "/pipelines/run", body, bundles, keep=False)
-        return Pipeline(self._connection, _jobs.warned(info), _selection.bundles, cancel_on_interrupt=True)
+        return Pipeline(self._connection, _jobs.log_warnings(info), _selection.bundles, cancel_on_interrupt=True)
 
     def pipeline(self, name: str) -> Pipeline:
         """Returns the pipeline with this id or name. Names are resolved as in `job`."""
@@ -234,14 +234,15 @@ def connect(
     `key` is an API key, `identity` a directory with a client certificate, and `proxy` the URL of an HTTP proxy. A request is retried for
     `timeout` seconds. Waiting for results fails only if no node answers for `outage` seconds.
     """
-    return Cluster(_connected(_target.resolve(url, key, ca, identity, proxy), timeout, outage))
+    return Cluster(_open_connection(_target.resolve(url, key, ca, identity, proxy), timeout, outage))
 
 
 def local(workers: int | None = None, *, nodes: int = 1) -> Cluster:
     """Starts a cluster on this machine that runs `workers` jobs at once, by default one per core. `close` deletes the cluster."""
     dev = DevCluster(_options.positive("workers", workers), nodes)
     try:
-        connection = _connected(_target.resolve(dev.access["servers"], None, None, dev.access["identity"]), LOCAL_OUTAGE, LOCAL_OUTAGE)
+        target = _target.resolve(dev.access["servers"], None, None, dev.access["identity"])
+        connection = _open_connection(target, LOCAL_TIMEOUT, LOCAL_TIMEOUT)
     except BaseException:
         dev.stop()
         raise
@@ -250,7 +251,7 @@ def local(workers: int | None = None, *, nodes: int = 1) -> Cluster:
     return Cluster(connection, dev.access["dashboard"])
 
 
-def _connected(target: _target.Target, timeout: float, outage: float) -> Connection:
+def _open_connection(target: _target.Target, timeout: float, outage: float) -> Connection:
     """Opens a connection. Its first request checks the credentials and discovers the other nodes."""
     connection = Connection(target, timeout, outage)
     try:

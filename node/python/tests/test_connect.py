@@ -125,7 +125,7 @@ def test_the_outcome_is_unknown_if_all_answers_are_lost(fleet, connect_through_p
 
 
 def test_a_wait_outlasts_an_outage_and_warns(connect_through_proxy, caplog, monkeypatch):
-    monkeypatch.setattr("hodei.api._connection.QUIET_OUTAGE", 0)
+    monkeypatch.setattr("hodei.api._connection.OUTAGE_WARNING_DELAY", 0)
     cluster, _ = connect_through_proxy(lambda request, _: request.startswith(WAIT) and not caplog.text)
     assert list(cluster.map(abs, [-1])) == [1]
     assert "the cluster is unavailable" in caplog.text

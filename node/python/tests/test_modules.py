@@ -23,7 +23,7 @@ RIGHT, WRONG = "def score(n): return 100 * n\n", "def score(n): return n\n"
 
 @pytest.fixture(autouse=True)
 def _forget_modules(tmp_path, monkeypatch):
-    monkeypatch.setattr(_environment, "PAUSE_FACTOR", 0)
+    monkeypatch.setattr(_environment, "BACKOFF_FACTOR", 0)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     yield
     own = {name.partition(".")[0] for name in sys.modules if _table.file_of(name).startswith(str(tmp_path))} | {"space"}

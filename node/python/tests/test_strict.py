@@ -79,7 +79,7 @@ def test_the_working_directory_must_be_sent(cluster, send, monkeypatch):
 @pytest.mark.parametrize("is_watched", [True, False])
 def test_an_executor_refuses_calls_while_files_differ(cluster, caplog, monkeypatch, is_watched):
     monkeypatch.setattr(_watch, "MAX_DIRECTORIES", _watch.MAX_DIRECTORIES * is_watched)
-    monkeypatch.setattr("hodei.strict._environment.PAUSE_FACTOR", 0)
+    monkeypatch.setattr("hodei.strict._environment.BACKOFF_FACTOR", 0)
     write({"a.csv": "1", ".hodeiignore": "out"})
     with cluster.executor(send=".", strict=True) as pool:
         write({"out/1": ""})

@@ -27,7 +27,7 @@ def requests(monkeypatch):
 def run(cluster, shared, own):
     connection, bundles = cluster._connection, [shared, _files.Bundle([("own", own)])]
     job = _jobs.Job(connection, _jobs.submit(connection, "/jobs", {"spec": SPEC}, bundles, keep=True))
-    job._expect("out", [0])
+    job._request_inlined("out", [0])
     while True:
         job._advance(_jobs.Deadline(None))
         if job._has_ended:
@@ -40,10 +40,10 @@ def test_small_files_need_no_request_of_their_own(cluster, requests):
     requests.clear()
     job = run(cluster, shared, b"b")
     assert [path for path in requests if "bundles" in path or "files" in path] == []
-    assert (job._take(0), job._take(0)) == (b"ab", None)
+    assert (job._take_inlined(0), job._take_inlined(0)) == (b"ab", None)
 
     job, content = run(cluster, shared, large), io.BytesIO()
-    assert job._take(0) is None
+    assert job._take_inlined(0) is None
     _files.download_file(cluster._connection, job.id, "out", content)
     assert content.getvalue() == b"a" + large
 
@@ -65,7 +65,7 @@ def test_an_upload_that_is_under_way_outlasts_its_timeout(cluster, monkeypatch):
         return request(pool, server, method, path, headers, content, timeout)
 
     monkeypatch.setattr(_http.Pool, "request", interrupted)
-    assert _files.Bundle([("large", bytes(2 * _files.BLOCK_SIZE))]).upload(cluster._connection, patience=0.0)
+    assert _files.Bundle([("large", bytes(2 * _files.BLOCK_SIZE))]).upload(cluster._connection, timeout=0.0)
 
 
 def test_a_connection_serves_again_unless_it_was_closed(fleet):

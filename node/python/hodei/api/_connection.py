@@ -33,7 +33,7 @@ MAX_RETRY_DELAY = 1.0
 # Extra seconds for an upload that has made progress, so that it survives a network outage of a minute.
 RESUME_TIMEOUT = 90.0
 # A warning is logged once an outage has lasted this many seconds.
-QUIET_OUTAGE = 30.0
+OUTAGE_WARNING_DELAY = 30.0
 REPEATED_WARNING_INTERVAL = 60.0
 # How long an update may be retried. The cluster forgets request ids, and would then apply a retry as a new change.
 MAX_UPDATE_TIME = 300.0
@@ -84,16 +84,16 @@ class Connection:
         """Yields all items of a list, requesting the largest pages that a node allows."""
         return self.items(path, limit=1000, **params)
 
-    def items(self, path: str, patience: float | None = None, /, **params: str | int) -> Iterator[Json]:
-        """Yields the items of all pages of a list. `patience` is the retry timeout for each page."""
+    def items(self, path: str, timeout: float | None = None, /, **params: str | int) -> Iterator[Json]:
+        """Yields the items of all pages of a list. `timeout` is the retry timeout for each page."""
         while True:
-            page = Retry(self, patience).json("GET", path, params=params)
+            page = Retry(self, timeout).json("GET", path, params=params)
             yield from page["items"]
             if not page["next_cursor"]:
                 return
             params["cursor"] = page["next_cursor"]
 
-    def learn(self, headers: Message) -> None:
+    def update_from_headers(self, headers: Message) -> None:
         """Updates the caller's id and the list of nodes from the headers of a response."""
         self.caller = headers.get("hodei-caller", self.caller)
         if self.target.reaches_nodes and (members := headers.get("hodei-servers")):
@@ -135,13 +135,13 @@ class Retry:
             with retry:
                 return retry.send("GET", path).json()
 
-    Entering the block raises an error after `patience` seconds without progress. A server that has answered with `Retry-After` is
+    Entering the block raises an error after `timeout` seconds without progress. A server that has answered with `Retry-After` is
     skipped until that time. `writes` marks a request that changes something: all its attempts carry the same request id.
     """
 
-    def __init__(self, connection: Connection, patience: float | None = None, *, writes: bool = False) -> None:
+    def __init__(self, connection: Connection, timeout: float | None = None, *, writes: bool = False) -> None:
         self._connection = connection
-        self._patience = connection.timeout if patience is None else patience
+        self._timeout = connection.timeout if timeout is None else timeout
         self._writes = writes
         self._request_id = uuid.uuid4().hex if writes else ""
         # Whether a failed attempt of a write may have taken effect.
@@ -157,22 +157,22 @@ class Retry:
         self._since = time.monotonic()
         self._errors: dict[str, BaseException] = {}
 
-    def outlast_gap(self) -> None:
+    def extend_for_outage(self) -> None:
         """Extends the timeout of an upload that has made progress, so that it can restart after a network outage."""
         waited = time.monotonic() - self._since
-        self._patience = max(self._patience, waited + min(RESUME_TIMEOUT, self._connection.outage))
+        self._timeout = max(self._timeout, waited + min(RESUME_TIMEOUT, self._connection.outage))
 
-    def json(self, method: str, path: str, *, takes: float = 0.0, **request: Any) -> Json:
-        """Retries the request until it succeeds, and returns its JSON body. `takes` is how many seconds a healthy node needs for it."""
+    def json(self, method: str, path: str, *, busy_time: float = 0.0, **request: Any) -> Json:
+        """Retries the request until it succeeds, and returns its JSON body. `busy_time` is how many seconds a healthy node needs for it."""
         while True:
             with self:
-                left = self._since + self._patience - time.monotonic()
-                response = self.send(method, path, timeout=takes + min(max(left, MIN_READ_TIMEOUT), READ_TIMEOUT), **request)
+                left = self._since + self._timeout - time.monotonic()
+                response = self.send(method, path, timeout=busy_time + min(max(left, MIN_READ_TIMEOUT), READ_TIMEOUT), **request)
                 try:
                     return dict(response.json())
                 except (ValueError, TypeError):
                     if "json" in response.headers.get("content-type", ""):
-                        raise cut_short() from None
+                        raise truncated_response() from None
                     raise ConfigError(f"{self._server} is not the HTTP API of Hodei") from None
 
     def send(
@@ -205,7 +205,7 @@ class Retry:
             self._not_before[self._server] = time.monotonic() + _retry_after(response.headers)
             raise _api_error(response)
 
-        self._connection.learn(response.headers)
+        self._connection.update_from_headers(response.headers)
         if not quiet:
             for note in response.headers.get_all("hodei-note", []):
                 self._connection.warn(note, note)
@@ -215,8 +215,8 @@ class Retry:
         """Chooses the server for the next attempt, after a backoff if all servers have failed."""
         rounds, tried = divmod(self._failures, len(self._connection.servers))
         # The deadline is checked after each round, so that even a short timeout tries every node. Slow failures cut the round short.
-        if self._failures and (not tried or time.monotonic() > self._since + self._patience + MIN_READ_TIMEOUT):
-            self._give_up_if_hopeless()
+        if self._failures and (not tried or time.monotonic() > self._since + self._timeout + MIN_READ_TIMEOUT):
+            self._raise_if_exhausted()
             time.sleep(min(MIN_RETRY_DELAY * 2 ** min(rounds, 10), MAX_RETRY_DELAY))
 
         # Take the first server that has not asked for a delay with `Retry-After`, or wait for one.
@@ -225,8 +225,8 @@ class Retry:
             self._server = min(self._connection.servers, key=lambda server: max(self._not_before.get(server, now), now))
             if (wait := self._not_before.get(self._server, now) - now) <= 0:
                 return
-            self._give_up_if_hopeless()
-            time.sleep(max(min(wait, self._since + self._patience - now, MAX_RETRY_DELAY), 0))
+            self._raise_if_exhausted()
+            time.sleep(max(min(wait, self._since + self._timeout - now, MAX_RETRY_DELAY), 0))
         raise HodeiError("the connection to the cluster is closed")
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> bool:
@@ -249,7 +249,7 @@ class Retry:
         self._connection.demote(self._server)
         return True
 
-    def _give_up_if_hopeless(self) -> None:
+    def _raise_if_exhausted(self) -> None:
         """Raises an error if the deadline has passed, or if all servers fail because of a wrong configuration."""
         errors = self._errors
         waited = time.monotonic() - self._since
@@ -262,8 +262,8 @@ class Retry:
             raise ConfigError(f"proxy: check its credentials, and that it permits connections to these ports ({reasons})")
 
         codes = {error.code for error in errors.values() if isinstance(error, ApiError)}
-        if waited < self._patience:
-            if waited > QUIET_OUTAGE:
+        if waited < self._timeout:
+            if waited > OUTAGE_WARNING_DELAY:
                 self._connection.warn("outage", f"the cluster is unavailable; still trying ({reasons})")
         elif self.may_be_done:
             raise OutcomeUnknown(f"the request may have taken effect, but no node confirms it ({reasons})", not_done=False)
@@ -271,7 +271,7 @@ class Retry:
             raise Unavailable(f"no node could serve the request for {waited:.0f} s ({reasons})", code=min(codes, default=""))
 
 
-def cut_short() -> Unavailable:
+def truncated_response() -> Unavailable:
     """Returns the error for a truncated response. A proxy may end a response cleanly although its connection to the node broke."""
     return Unavailable("the response ended early", not_done=False)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, NamedTuple, cast
 
 from .._errors import ApiError, HodeiError, NotFound
-from ._connection import Connection, Json, Retry, cut_short, log
+from ._connection import Connection, Json, Retry, log, truncated_response
 from ._http import Response
 
 BLOCK_SIZE = 1 << 20
@@ -81,17 +81,17 @@ class Bundle:
         """Returns the files in Base64 for inlining in a submission, or an empty dict if the bundle is packed."""
         return {name: base64.b64encode(content).decode() for name, content in self._small.items()}
 
-    def upload(self, connection: Connection, patience: float, *, again: bool = False) -> str:
+    def upload(self, connection: Connection, timeout: float, *, again: bool = False) -> str:
         """Uploads the bundle unless that has been done, and returns its digest. `again` forces an upload. This method is thread-safe."""
         with self._uploading:
             if self._small:
                 self._pack([])
             if again or not self.digest:
-                takes = self.size / MIN_STORE_RATE
+                busy_time = self.size / MIN_STORE_RATE
                 headers = {"Content-Length": str(self.size)}
-                retry = Retry(connection, patience + takes)
+                retry = Retry(connection, timeout + busy_time)
                 content = _Upload(self, retry)
-                self.digest = str(retry.json("POST", "/bundles", takes=takes, content=content, headers=headers)["digest"])
+                self.digest = str(retry.json("POST", "/bundles", busy_time=busy_time, content=content, headers=headers)["digest"])
             return self.digest
 
     def _pack(self, more: Iterable[Entry]) -> None:
@@ -122,7 +122,7 @@ class _Upload:
         for sent, block in enumerate(self._blocks):
             if sent > self._most_sent:
                 self._most_sent = sent
-                self._retry.outlast_gap()
+                self._retry.extend_for_outage()
             yield block
 
 
@@ -190,7 +190,7 @@ class _Body(io.RawIOBase):
     def read(self, size: int = -1) -> bytes:
         self._rest = self._rest or memoryview(next(self._blocks, b""))
         if not self._rest:
-            raise cut_short()
+            raise truncated_response()
         part = self._rest[:size]
         self._rest = self._rest[size:]
         return bytes(part)
@@ -200,12 +200,12 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
     """Downloads files into `to`, and returns their paths. If some are lost or missing, downloads the others and then raises an error."""
     missing: ApiError | None = None
     try:
-        page = _check_kinds(connection, path, params, to)
+        page = _check_conflicts(connection, path, params, to)
     except ApiError as error:
         if error.code != "unknown_bundle":
             raise
         # Some files are lost. List the remaining ones.
-        page = _check_kinds(connection, path, {**params, "partial": True}, to)
+        page = _check_conflicts(connection, path, {**params, "partial": True}, to)
         missing = error
     if page.get("incomplete") and not missing:
         missing = NotFound(f"the files in {to} are incomplete: {page['incomplete']} jobs or tasks did not succeed", code="incomplete")
@@ -224,7 +224,7 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
     return files
 
 
-def _check_kinds(connection: Connection, path: str, params: Json, to: Path) -> Json:
+def _check_conflicts(connection: Connection, path: str, params: Json, to: Path) -> Json:
     """Lists the files to download, and raises an error if one would destroy something in `to`. Returns the last page of the list."""
     cursor: Json | None = {}
     files: list[Json] = []
@@ -272,7 +272,7 @@ def _check_edits(files: list[Json], to: Path, submitted: float) -> None:
 def _download(connection: Connection, path: str, params: Json, to: Path) -> list[Path]:
     """Downloads an archive, and unpacks it into `to`. If the connection breaks, restarts on another node."""
     retry = Retry(connection)
-    most = 0
+    most_files = 0
     while True:
         with retry:
             response = retry.send("GET", path, params=params)
@@ -284,8 +284,8 @@ def _download(connection: Connection, path: str, params: Json, to: Path) -> list
                         files.append(target)
 
                     # Only an attempt that gets further than the earlier ones restarts the timeout.
-                    if len(files) > most:
-                        most = len(files)
+                    if len(files) > most_files:
+                        most_files = len(files)
                         retry.note_progress()
             return files
 
@@ -348,5 +348,5 @@ def download_file(connection: Connection, job: str, path: str, into: IO[bytes], 
                 into.write(block)
                 retry.note_progress()
             if into.tell() < int(response.headers.get("content-range", "/0").rpartition("/")[2]):
-                raise cut_short()
+                raise truncated_response()
             return

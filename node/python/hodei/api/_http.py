@@ -155,7 +155,7 @@ class Pool:
         with _raising(ConnectError):
             port = base.port or (http.client.HTTP_PORT if base.scheme == "http" else http.client.HTTPS_PORT)
             address = (self._proxy.host, self._proxy.port) if self._proxy else (base.hostname, port)
-            with _naming(self._proxy):
+            with _errors_naming_proxy(self._proxy):
                 connection = socket.create_connection(address, CONNECT_TIMEOUT)
 
             try:
@@ -172,7 +172,7 @@ class Pool:
 
 
 @contextmanager
-def _naming(proxy: Proxy | None) -> Iterator[None]:
+def _errors_naming_proxy(proxy: Proxy | None) -> Iterator[None]:
     """Adds the proxy's address to the connection errors of the block."""
     try:
         yield
@@ -184,7 +184,7 @@ def _naming(proxy: Proxy | None) -> Iterator[None]:
 
 def _open_tunnel(connection: socket.socket, proxy: Proxy, destination: str) -> None:
     # The response's buffer cannot swallow bytes of the tunnel, because a TLS server sends nothing before the client does.
-    with _naming(proxy), http.client.HTTPResponse(connection, method="CONNECT") as answer:
+    with _errors_naming_proxy(proxy), http.client.HTTPResponse(connection, method="CONNECT") as answer:
         connection.settimeout(TUNNEL_TIMEOUT)
         connection.sendall(_head("CONNECT", destination, {"Host": destination, **proxy.headers}))
         answer.begin()

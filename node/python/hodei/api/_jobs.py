@@ -201,7 +201,7 @@ class Job(_Work):
             self._check_retry_option("timeout")
             changes["timeout"] = _options.duration(timeout)
         info = submit(self._connection, f"{self._path}/retry", changes, [], keep=not self._cancel_on_interrupt)
-        return type(self)(self._connection, warned(info), cancel_on_interrupt=self._cancel_on_interrupt)
+        return type(self)(self._connection, log_warnings(info), cancel_on_interrupt=self._cancel_on_interrupt)
 
     @property
     def time_left(self) -> timedelta | None:
@@ -247,12 +247,12 @@ class Job(_Work):
     def _advance(self, deadline: "Deadline") -> None:
         wait_for_any(self._connection, [self], deadline)
 
-    def _expect(self, path: str, tasks: Iterable[int]) -> None:
+    def _request_inlined(self, path: str, tasks: Iterable[int]) -> None:
         """Makes long polls request the output file `path` of these tasks. The node inlines the file if it is small."""
         self._expected_path = path
         self._expected.update(tasks)
 
-    def _take(self, task: int) -> bytes | None:
+    def _take_inlined(self, task: int) -> bytes | None:
         """Removes and returns the file that a long poll has delivered for a task. Returns None if the file must be downloaded."""
         self._expected.discard(task)
         return self._arrived.pop(task, None)
@@ -290,11 +290,11 @@ class Job(_Work):
         self._next_explanation = now + min(now - self._known_since, MAX_EXPLANATION_INTERVAL)
         with suppress(HodeiError):
             why = Retry(self._connection, 0).json("GET", f"{self._path}/explain")
-            if blocker := self._blocker(why):
+            if blocker := self._blocker_warning(why):
                 advice = f"see `hodei-node job explain {self.id.partition('_')[2]}`"
                 self._connection.warn(why["blocker"], f"{self} waits: {blocker}; {advice}")
 
-    def _blocker(self, why: Json) -> str | None:
+    def _blocker_warning(self, why: Json) -> str | None:
         """Returns the warning for a response of `/explain`, or None if the job only has to wait its turn."""
         limit = (why.get("limit") or {}).get("reason") or ""
         blocker = limit if "unless the limit is raised" in limit else BLOCKERS.get(why["blocker"])
@@ -339,8 +339,8 @@ class Pipeline(_Work):
 
         path = self._retry_path(all=all, force=force, resume=resume)
         bundles = self._pack(_options.as_list(send))
-        info = submit(self._connection, path, _repair(from_jobs, file), bundles, keep=not self._cancel_on_interrupt)
-        return Pipeline(self._connection, warned(info), self._pack, cancel_on_interrupt=self._cancel_on_interrupt)
+        info = submit(self._connection, path, _retry_body(from_jobs, file), bundles, keep=not self._cancel_on_interrupt)
+        return Pipeline(self._connection, log_warnings(info), self._pack, cancel_on_interrupt=self._cancel_on_interrupt)
 
     def plan_retry(
         self, *, all: bool = False, force: bool = False, from_jobs: str | Sequence[str] | None = None, file: StrPath | None = None
@@ -348,7 +348,7 @@ class Pipeline(_Work):
         """Returns what `retry` would do, without starting anything: `jobs`, `kept_jobs`, `kept_tasks` and `warnings`."""
         self._check_retry_option("plan_retry")
         path = self._retry_path(all=all, force=force, resume="newest")
-        return Retry(self._connection).json("POST", path, json=_repair(from_jobs, file) | {"dry_run": True})
+        return Retry(self._connection).json("POST", path, json=_retry_body(from_jobs, file) | {"dry_run": True})
 
     def _retry_path(self, *, all: bool, force: bool, resume: Resume) -> str:
         flags = {name: "true" for name, is_set in (("all", all), ("force", force)) if is_set}
@@ -386,10 +386,10 @@ class Deadline:
         if time.monotonic() >= self._end:
             raise TimeoutError(f"{self._awaited} has not ended in time")
 
-    def request(self, connection: Connection, method: str, path: str, body: Json | None = None, takes: float = 0.0) -> Json:
+    def request(self, connection: Connection, method: str, path: str, body: Json | None = None, busy_time: float = 0.0) -> Json:
         """Sends a read request, and retries it through an outage of the cluster until the deadline."""
         try:
-            return Retry(connection, self.limit(connection.outage)).json(method, path, json=body, takes=takes)
+            return Retry(connection, self.limit(connection.outage)).json(method, path, json=body, busy_time=busy_time)
         except Unavailable:
             self.check()
             raise
@@ -437,7 +437,7 @@ def _resume_option(resume: Resume) -> Json:
     return {} if resume == "newest" else {"resume": resume}
 
 
-def _repair(from_jobs: str | Sequence[str] | None, file: StrPath | None) -> Json:
+def _retry_body(from_jobs: str | Sequence[str] | None, file: StrPath | None) -> Json:
     """Returns the request body for the retry of a pipeline."""
     body: Json = {}
     if from_jobs:
@@ -456,7 +456,7 @@ def read_pipeline_file(file: StrPath) -> str:
     return content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
 
 
-def warned(info: Json) -> Json:
+def log_warnings(info: Json) -> Json:
     """Logs the warnings in the response to a submission, and returns the response."""
     for warning in info.get("warnings", []):
         log.warning("hodei: %s", warning)
@@ -464,12 +464,12 @@ def warned(info: Json) -> Json:
 
 
 def submit(
-    connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str = "", patience: float = 0.0
+    connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str = "", timeout: float = 0.0
 ) -> Json:
     """Submits a job or a pipeline with its files, and returns its description. Unless `keep` is set, Ctrl-C cancels the new work."""
-    patience = patience or connection.timeout
+    timeout = timeout or connection.timeout
     request: Json = {"headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
-    retry = Retry(connection, patience, writes=True)
+    retry = Retry(connection, timeout, writes=True)
     reuploads = 0
 
     try:
@@ -478,7 +478,7 @@ def submit(
             can_inline = bundles and path == "/jobs" and connection.carries_files
             files = bundles[-1].for_submission() if can_inline else {}
             uploads = bundles[:-1] if files else bundles
-            parts = {"bundles": [bundle.upload(connection, patience) for bundle in uploads], "files": files}
+            parts = {"bundles": [bundle.upload(connection, timeout) for bundle in uploads], "files": files}
             request["json"] = body | {name: part for name, part in parts.items() if part}
 
             retry.note_progress()
@@ -499,7 +499,7 @@ def submit(
                 else:
                     raise
                 for bundle in removed:
-                    bundle.upload(connection, patience, again=True)
+                    bundle.upload(connection, timeout, again=True)
     except KeyboardInterrupt:
         if retry.may_be_done and not keep:
             # The work may exist already. Repeating the idempotent request returns the id to cancel.
@@ -564,10 +564,10 @@ def _parse_since(text: str) -> datetime | timedelta:
     return start if start.tzinfo else start.replace(tzinfo=timezone.utc)
 
 
-def try_to_cancel(connection: Connection, noun: str, id: str, patience: float = CANCEL_TIMEOUT) -> None:
+def try_to_cancel(connection: Connection, noun: str, id: str, timeout: float = CANCEL_TIMEOUT) -> None:
     """Cancels a job or a pipeline. If that fails, logs the command with which the user can do it."""
     try:
-        Retry(connection, patience, writes=True).json("POST", f"/{noun}s/{quote(id)}/cancel")
+        Retry(connection, timeout, writes=True).json("POST", f"/{noun}s/{quote(id)}/cancel")
     except (Conflict, NotFound):
         pass
     except HodeiError as error:

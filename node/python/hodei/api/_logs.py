@@ -7,7 +7,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from .._errors import Unavailable
-from ._connection import Retry, cut_short, log
+from ._connection import Retry, log, truncated_response
 from ._http import Response
 
 # An unfinished line is shown once it exceeds this length.
@@ -57,7 +57,7 @@ def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callab
                     on_idle()
 
             # The stream has ended without a `done` event.
-            raise cut_short()
+            raise truncated_response()
 
 
 def _fields(response: Response) -> Iterator[dict[str, str]]:

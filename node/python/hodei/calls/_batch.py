@@ -30,9 +30,9 @@ from ..worker import _runner, _venvs
 # Each task has a file in the array's bundle, and a bundle holds at most 200,000 files.
 MAX_TASKS = 190_000
 # The fields of a job file and of its `array` that this package sets, and that `spec=` must not contain.
-OWN_FIELDS = {"command", "run", "bundles", "outputs", "idempotency_key", "warm", "ids", "count", "entries"}
+RESERVED_FIELDS = {"command", "run", "bundles", "outputs", "idempotency_key", "warm", "ids", "count", "entries"}
 # Optional fields that are dropped if the cluster rejects them, as release 0.4.0 does.
-HINTS = ("warm", "setup_timeout")
+OPTIONAL_FIELDS = ("warm", "setup_timeout")
 NO_PYTHON = "the worker has no {} in its PATH: install it, or pass python= or image="
 NO_PYTHON_EXIT_CODE = 127
 FIND_PYTHON = """\
@@ -70,7 +70,7 @@ class Outcome(NamedTuple):
 def call_spec(options: CallOptions, base: Json | None = None) -> Json:
     """Returns the job file for an array of calls, without the number of tasks and the bundles."""
     given = options.get("spec") or {}
-    if taken := (given.keys() & OWN_FIELDS) | (given.get("array", {}).keys() & OWN_FIELDS):
+    if taken := (given.keys() & RESERVED_FIELDS) | (given.get("array", {}).keys() & RESERVED_FIELDS):
         raise ValueError(f"spec: calls of functions set {min(taken)!r} themselves")
 
     spec = _options.job_file(options, base)
@@ -84,14 +84,14 @@ def call_spec(options: CallOptions, base: Json | None = None) -> Json:
 
 
 def submit(connection: Connection, spec: Json, tasks: int, bundles: Sequence[Bundle], **options: Any) -> Json:
-    """Submits an array. If the cluster does not know one of the `HINTS`, deletes it from `spec` and submits again."""
+    """Submits an array. If the cluster does not know one of the `OPTIONAL_FIELDS`, deletes it from `spec` and submits again."""
     while True:
         body = {"spec": {**spec, "array": {**spec.get("array", {}), "ids": f"0-{tasks - 1}"}}}
         try:
             return _jobs.submit(connection, "/jobs", body, bundles, **options)
         except InvalidRequest as error:
             field = (error.field or "").removeprefix("spec.")
-            if field not in HINTS or field not in spec or "expected one of" not in str(error):
+            if field not in OPTIONAL_FIELDS or field not in spec or "expected one of" not in str(error):
                 raise
             del spec[field]
 
@@ -143,8 +143,8 @@ class Batch(Job):
         if self._resolver and not self._ended_tasks:
             self._resolver._explain_if_stuck()
 
-    def _blocker(self, why: Json) -> str | None:
-        if lasting := super()._blocker(why):
+    def _blocker_warning(self, why: Json) -> str | None:
+        if lasting := super()._blocker_warning(why):
             return lasting
 
         is_late = self.warns_of_late_start and time.monotonic() - self._known_since >= START_WARNING_DELAY
@@ -182,7 +182,7 @@ class Batch(Job):
 
     def decline_error(self, task: int) -> WorkerError | None:
         """Returns the error of a task that all workers have declined, or None for any other task."""
-        return _all_declines(self._connection.get(f"/jobs/{quote(self.task_id(task))}"))
+        return _decline_errors(self._connection.get(f"/jobs/{quote(self.task_id(task))}"))
 
     def read_input(self, path: str) -> bytes:
         content = io.BytesIO()
@@ -223,7 +223,7 @@ class Batch(Job):
         with suppress(NotFound):
             failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
             for task in failed:
-                if _declined(task["reason"]):
+                if _decline_error(task["reason"]):
                     return self.decline_error(task["number"])
             if failed and SUCCEEDED not in self.states:
                 return Chunk(self._connection, self, failed[0]["number"]).initializer_error
@@ -245,7 +245,7 @@ class Batch(Job):
         reason = info["reason"]
 
         was_cancelled = not reason or reason["kind"] == "cancelled"
-        if cause := self._stop_cause if was_cancelled else _all_declines(info):
+        if cause := self._stop_cause if was_cancelled else _decline_errors(info):
             return cause
 
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
@@ -257,17 +257,17 @@ class Batch(Job):
         return TaskFailed(f"task {task} of {self} did not succeed: {reason_text(reason)}")
 
 
-def _all_declines(task: Json) -> WorkerError | None:
+def _decline_errors(task: Json) -> WorkerError | None:
     """Returns one error with the reasons of all workers that declined a task. The last reason need not be the important one."""
-    if not _declined(task["reason"]):
+    if not _decline_error(task["reason"]):
         return None
-    errors = (_declined(it.get("reason")) for it in [*task["attempts"], task])
+    errors = (_decline_error(it.get("reason")) for it in [*task["attempts"], task])
     messages = dict.fromkeys(str(error) for error in errors if error)
     kind = InitializerFailed if all(_runner.INITIALIZER_NEEDS in message for message in messages) else WorkerError
     return kind("\n".join(messages))
 
 
-def _declined(reason: Json | None) -> WorkerError | None:
+def _decline_error(reason: Json | None) -> WorkerError | None:
     """Returns the runner's message as an error if the worker declined the task.
 
     Before its upgrade is finalized, a cluster does not report `cause`, so the start of the message is checked too.
@@ -286,9 +286,9 @@ class Chunk:
         self._task = task
         self._lock = threading.Lock()
 
-        brought = batch._take(task)
-        self._file: IO[bytes] = _files.spool(self) if brought is None else io.BytesIO(brought)
-        if brought is None and batch.states[task] != OPEN:
+        inlined = batch._take_inlined(task)
+        self._file: IO[bytes] = _files.spool(self) if inlined is None else io.BytesIO(inlined)
+        if inlined is None and batch.states[task] != OPEN:
             try:
                 _files.download_file(connection, quote(batch.task_id(task)), _runner.RESULT, self._file)
             except (NotFound, Conflict):
@@ -338,7 +338,7 @@ class Chunk:
     def outcome(self, at: int) -> Outcome:
         """Returns the value or the error of the item at position `at`."""
         if at >= len(self._records) and not (self._records and self._records[-1][0] in FINAL_RECORDS):
-            return Outcome(error=type(self._missing)(*self._missing.args))
+            return Outcome(error=type(self._missing_error)(*self._missing_error.args))
 
         kind, start, size = self._records[min(at, len(self._records) - 1)]
         with self._lock:
@@ -355,21 +355,21 @@ class Chunk:
         if kind == _runner.RAISED:
             summary, text, exception = _pickling.load(content)
             traceback, *missing = text.split(_runner.MISSING_FILE)
-            return Outcome(error=_raised(summary, _with_cell_sources(traceback), exception, self._batch.advice(missing)))
+            return Outcome(error=remote_exception(summary, with_cell_sources(traceback), exception, self._batch.advice(missing)))
         text, *missing = content.decode().split(_runner.MISSING_FILE)
         if advice := self._batch.advice(missing):
             text = f"{text}\n{advice}"
         return Outcome(error=ERRORS[kind](text))
 
     @functools.cached_property
-    def _missing(self) -> Exception:
+    def _missing_error(self) -> Exception:
         error = self._batch.explain_task(self._task)
         if not self.size and self._batch._info["spec"].get("setup_timeout") and str(error).endswith("timed out"):
             return TaskFailed(f"{error} before its first call: if the initializer needs longer, pass more as setup_timeout=")
         return error
 
 
-def _with_cell_sources(traceback: str) -> str:
+def with_cell_sources(traceback: str) -> str:
     """Adds the source lines of notebook cells to a worker's traceback. Only the client has those sources."""
 
     def with_source(frame: re.Match[str]) -> str:
@@ -379,7 +379,7 @@ def _with_cell_sources(traceback: str) -> str:
     return CELL_FRAME.sub(with_source, traceback)
 
 
-def _raised(summary: str, traceback: str, exception: bytes | None, advice: str | None) -> BaseException:
+def remote_exception(summary: str, traceback: str, exception: bytes | None, advice: str | None) -> BaseException:
     """Rebuilds the exception that a call raised, with the worker's traceback as its cause."""
     error: object = None
     with suppress(Exception):

@@ -112,7 +112,7 @@ class _Task:
         self.calls.append(call)
         self.open += 1
 
-    def takes(self, call: _Call) -> bool:
+    def has_space_for(self, call: _Call) -> bool:
         """Returns whether the call fits into this task."""
         return len(self.calls) < self._capacity and self._bytes + self._size_of(call) <= _packing.MAX_BYTES and call.needs == self.needs
 
@@ -136,7 +136,7 @@ class _Array(Batch):
 
     def __init__(self, connection: Connection, info: Json, tasks: list[_Task], sent: Sent, streams_output: bool) -> None:
         super().__init__(connection, info, sent=sent)
-        self._expect(_runner.RESULT, range(len(tasks)))
+        self._request_inlined(_runner.RESULT, range(len(tasks)))
         self.packs = tasks[0].needs.packs
         self.excess_bytes = sum(task.excess_bytes for task in tasks)
         self.output = Output(self) if streams_output else None
@@ -279,7 +279,7 @@ class Executor(concurrent.futures.Executor):
         try:
             pickled = _pickling.dump(call, "the function or its arguments", held, find_collections=True)
         except pickle.PicklingError:
-            _pickling.blame(((f"argument {name!r}", value) for name, value in [*enumerate(args, 1), *kwargs.items()]), held)
+            _pickling.raise_for_unpicklable(((f"argument {name!r}", value) for name, value in [*enumerate(args, 1), *kwargs.items()]), held)
             raise
 
         data = function.data | pickled.data if function else pickled.data
@@ -295,14 +295,14 @@ class Executor(concurrent.futures.Executor):
         """Like `ProcessPoolExecutor.map`. Each task runs `chunksize` calls."""
         size = _options.positive("chunksize", chunksize)
         if size == 1:
-            return super().map(self._read_once(fn), *iterables, timeout=timeout, **more)
+            return super().map(self._pickle_once(fn), *iterables, timeout=timeout, **more)
 
         calls = zip(*iterables, strict=False)
         chunks = iter(lambda: list(itertools.islice(calls, size)), [])
-        call_all = self._read_once(lambda chunk: [fn(*call) for call in chunk])
+        call_all = self._pickle_once(lambda chunk: [fn(*call) for call in chunk])
         return itertools.chain.from_iterable(super().map(call_all, chunks, timeout=timeout, **more))
 
-    def _read_once(self, fn: Callable[..., object]) -> Any:
+    def _pickle_once(self, fn: Callable[..., object]) -> Any:
         """Pickles a function once for all calls of `map`, if possible. Otherwise returns `fn`, and `submit` reports any pickling error."""
         with suppress(pickle.PicklingError):
             if function := self._shared_function(fn):
@@ -445,13 +445,13 @@ class Executor(concurrent.futures.Executor):
 
     def _admit(self) -> None:
         """Moves queued calls into tasks, in order, as far as the concurrency limit allows."""
-        places = self._pace.free_places(self._running) if self._pace else (self._limit or sys.maxsize) - self._running
+        capacity = self._pace.free_capacity(self._running) if self._pace else (self._limit or sys.maxsize) - self._running
         while self._queued and not self._is_cancelled:
             future, call = next(iter(self._queued.items()))
             task = self._filling.get(call.kind)
-            if task and not task.takes(call):
+            if task and not task.has_space_for(call):
                 task = None
-            if not task and places <= 0:
+            if not task and capacity <= 0:
                 return
 
             del self._queued[future]
@@ -462,7 +462,7 @@ class Executor(concurrent.futures.Executor):
 
             if not task:
                 task = self._admit_task(call)
-                places -= 1
+                capacity -= 1
             task.add(future, call)
             self._open[future] = task
 
@@ -559,7 +559,7 @@ class Executor(concurrent.futures.Executor):
             chunks = Bundle((f"{_runner.CHUNKS}/{number}", task.take_chunk()) for number, task in enumerate(tasks))
             shared = self._runtime.bundle_for(self._spec, needs.version, needs.inputs)
             bundles = [*self._sent, shared, *needs.packs, chunks]
-            info = _batch.submit(self._connection, self._spec, len(tasks), bundles, keep=False, patience=self._connection.outage)
+            info = _batch.submit(self._connection, self._spec, len(tasks), bundles, keep=False, timeout=self._connection.outage)
             array = _Array(self._connection, info, tasks, self._runtime.environment.sent, self._streams_output)
         except Exception as error:
             with self._changed:
@@ -593,7 +593,7 @@ class Executor(concurrent.futures.Executor):
         except Exception as error:
             with self._changed:
                 futures = _futures(task for array in arrays for task in array.waiting.values())
-            self._fail(futures, _unknown(error))
+            self._fail(futures, _outcome_unknown(error))
 
         with self._changed:
             self._polls -= 1
@@ -615,7 +615,7 @@ class Executor(concurrent.futures.Executor):
                 chunk = Chunk(self._connection, array, number)
                 outcomes = [chunk.outcome(at) for at in range(chunk.count_answered(len(task.futures)))]
         except Exception as error:
-            outcomes = [Outcome(error=_unknown(error)) for _ in task.futures]
+            outcomes = [Outcome(error=_outcome_unknown(error)) for _ in task.futures]
 
         with self._changed:
             array.excess_bytes += chunk.size if chunk else 0
@@ -689,7 +689,7 @@ def _futures(tasks: Iterable[_Task]) -> list[Future[Any]]:
     return [future for task in tasks for future in task.futures]
 
 
-def _unknown(error: Exception) -> OutcomeUnknown:
+def _outcome_unknown(error: Exception) -> OutcomeUnknown:
     return OutcomeUnknown(f"the call may have run, but its outcome cannot be read: {error}", not_done=False)
 
 

@@ -14,14 +14,14 @@ def is_interrupt(error: BaseException | None) -> bool:
     # Search the causes, contexts and group members. The list grows during the loop.
     errors = [error] if isinstance(error, BaseException) else []
     for each in errors:
-        if _is_own_form(each):
+        if _is_direct_interrupt(each):
             return True
         members = each.exceptions if sys.version_info >= (3, 11) and isinstance(each, BaseExceptionGroup) else ()  # noqa: F821
         errors += [it for it in (each.__cause__, each.__context__, *members) if it is not None and not any(it is seen for seen in errors)]
     return False
 
 
-def _is_own_form(error: BaseException) -> bool:
+def _is_direct_interrupt(error: BaseException) -> bool:
     """Returns whether the error is a `KeyboardInterrupt`, or was raised by the program's own SIGINT handler."""
     if isinstance(error, KeyboardInterrupt):
         return True

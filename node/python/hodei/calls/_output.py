@@ -67,7 +67,7 @@ class Output:
         if time.monotonic() < self._poll_at or self._batch.is_over:
             return
 
-        with self._lock, self._tolerantly():
+        with self._lock, self._errors_as_warnings():
             deadline = time.monotonic() + POLL_BUDGET
             running = self._running()
             never_read = sorted(running.keys() - self._positions.keys())
@@ -81,7 +81,7 @@ class Output:
         """Shows the remaining output of an ended task, unless that has been done."""
         if task in self._finished:
             return
-        with self._lock, self._tolerantly():
+        with self._lock, self._errors_as_warnings():
             if task not in self._finished and self._batch.states[task] != OPEN:
                 self._finished.add(task)
                 job = Retry(self._connection, FINISH_TIMEOUT).json("GET", f"/jobs/{quote(self._batch.task_id(task))}", quiet=True)
@@ -108,7 +108,7 @@ class Output:
             show(lines, lines.add(event) + lines.take_urgent())
 
     @contextmanager
-    def _tolerantly(self) -> Iterator[None]:
+    def _errors_as_warnings(self) -> Iterator[None]:
         """Turns errors into warnings, so that no call fails because its output cannot be read or shown."""
         try:
             yield

@@ -9,7 +9,7 @@ import time
 from collections import deque
 
 # The executor submits enough tasks to keep the workers busy for this many seconds.
-HORIZON = 1.0
+LOOKAHEAD_SECONDS = 1.0
 # Seconds between counts of the cluster's slots, which change as workers join and leave.
 RECOUNT_INTERVAL = 5.0
 
@@ -18,13 +18,13 @@ class Pace:
     def __init__(self) -> None:
         self.slots = 1
         self.counted_at = -math.inf
-        # The end times of the tasks that ended within the last `HORIZON` seconds.
+        # The end times of the tasks that ended within the last `LOOKAHEAD_SECONDS` seconds.
         self._ends: deque[float] = deque()
 
     def wants_count(self) -> bool:
         return time.monotonic() > self.counted_at + RECOUNT_INTERVAL
 
-    def free_places(self, running: int) -> int:
+    def free_capacity(self, running: int) -> int:
         """Returns how many more tasks may be admitted.
 
         This is zero until half of the window is free, so that tasks are submitted in bulk.
@@ -37,7 +37,7 @@ class Pace:
         self._ends.append(time.monotonic())
 
     def _count_recent(self) -> int:
-        since = time.monotonic() - HORIZON
+        since = time.monotonic() - LOOKAHEAD_SECONDS
         while self._ends and self._ends[0] < since:
             self._ends.popleft()
         return len(self._ends)

@@ -34,12 +34,12 @@ def _unpinned(runtime: Runtime) -> Packages | None:
     return packages if packages and not packages.locked and packages.pins is None else None
 
 
-def _start(connection: Connection, runtime: Runtime, packages: Packages, spec: Json, sent: Sequence[Bundle], patience: float) -> Batch:
+def _start(connection: Connection, runtime: Runtime, packages: Packages, spec: Json, sent: Sequence[Bundle], timeout: float) -> Batch:
     spec = {field: value for field, value in spec.items() if field not in OMITTED_FIELDS}
     outputs = [{"path": path, "optional": True} for path in (_runner.RESULT, _venvs.PINS)]
     spec |= {"name": "requirements", "labels": {"python": "requirements"}, "outputs": outputs}
     bundles = [*sent, runtime.bundle_with(packages._replace(resolve=True))]
-    return Batch(connection, _batch.submit(connection, spec, 1, bundles, keep=False, patience=patience))
+    return Batch(connection, _batch.submit(connection, spec, 1, bundles, keep=False, timeout=timeout))
 
 
 def _read(connection: Connection, resolver: str) -> dict[str, str]:

@@ -248,7 +248,7 @@ class Results(Generic[T]):
 
         # If the oldest known round has a predecessor, that array was deleted together with its results.
         if self._rounds[-1].manifest.items.previous:
-            errors |= {index: _removed(index) for index in range(len(self)) if not self._find(index)}
+            errors |= {index: _removed_error(index) for index in range(len(self)) if not self._find(index)}
 
         round = self._rounds[0]
         for task, state in enumerate(round.batch.states):
@@ -353,11 +353,11 @@ class Results(Generic[T]):
     def _outcome(self, index: int, readers: dict[_Round, _Reader], wait: Callable[[_Round, Deadline], None], read_ahead: int) -> Outcome:
         """Waits for the task of one item, and returns the item's outcome."""
         if not (found := self._find(index)):
-            return Outcome(error=_removed(index))
+            return Outcome(error=_removed_error(index))
         round, task, at = found
 
         if not round.batch.has_ended(task):
-            round.batch._expect(_runner.RESULT, range(task, min(task + 1 + read_ahead, len(round.batch.states))))
+            round.batch._request_inlined(_runner.RESULT, range(task, min(task + 1 + read_ahead, len(round.batch.states))))
         while not round.batch.has_ended(task):
             wait(round, Deadline(None))
         if self._streams_output:
@@ -372,7 +372,7 @@ class Results(Generic[T]):
 
     def _item(self, index: int, bind: bool = True) -> Any:
         if not (found := self._find(index)):
-            raise _removed(index)
+            raise _removed_error(index)
         return found[0].item(*found[1:], bind)
 
     @contextmanager
@@ -425,7 +425,7 @@ def _value(outcome: Outcome) -> Any:
     return outcome.value
 
 
-def _removed(index: int) -> TaskFailed:
+def _removed_error(index: int) -> TaskFailed:
     return TaskFailed(f"the array with item {index} was removed, with its results")
 
 
@@ -499,7 +499,7 @@ def _start(
             chunk = _pickling.dump(items[part], "an item")
         except pickle.PicklingError:
             indexes = (which.indexes or range(which.count))[part]
-            _pickling.blame((f"an item, at index {index}", item) for index, item in zip(indexes, items[part], strict=True))
+            _pickling.raise_for_unpicklable((f"an item, at index {index}", item) for index, item in zip(indexes, items[part], strict=True))
             raise
 
         packages.add(frozenset(chunk.packages))
@@ -561,7 +561,7 @@ def attach(connection: Connection, name: str, trust: bool, progress: bool | None
 
 def _find_map(connection: Connection, name: str, trust: bool) -> Json:
     """Returns one array of the map with this id, or of the caller's most recently started map with this name."""
-    if _options.is_id(name) and (info := _kept(connection, name)):
+    if _options.is_id(name) and (info := _job_if_exists(connection, name)):
         if info.get("redacted"):
             raise NotAllowed(f"{info['id']} is private to {_owner(info)}", code="not_allowed")
         if _is_map(info):
@@ -622,7 +622,7 @@ def _load_rounds(connection: Connection, info: Json | None, trust: bool) -> list
         rounds.append(_Round(connection, batch, Manifest.decode(batch.read_input(_manifest.PATH))))
         _jobs.wait_for_any(connection, [batch], Deadline(None), at_most=0)
         previous = rounds[-1].manifest.items.previous
-        info = _kept(connection, previous) if previous else None
+        info = _job_if_exists(connection, previous) if previous else None
     return rounds
 
 
@@ -633,12 +633,12 @@ def _check_owners(connection: Connection, info: Json) -> None:
             raise Untrusted(f"results of {info['id']} belong to {info['submitted_by']}, and unpickling runs code: pass trust=True")
         if not (earlier := info["retry_of"]):
             return
-        if not (found := _kept(connection, earlier)):
+        if not (found := _job_if_exists(connection, earlier)):
             raise Untrusted(f"{info['id']} has results of {earlier}, which was removed, so their owner is unknown: pass trust=True")
         info = found
 
 
-def _kept(connection: Connection, job: str) -> Json | None:
+def _job_if_exists(connection: Connection, job: str) -> Json | None:
     """Returns the description of a job, or None if the job was deleted."""
     try:
         return connection.get(f"/jobs/{job}")

@@ -19,7 +19,7 @@ def default_chunksize(connection: Connection, count: int, spec: Json) -> int:
 
     per_worker = tasks_per_worker(connection, spec)
     slots = min(count_slots(connection, spec, grown=per_worker is not None), spec.get("array", {}).get("max_parallel") or math.inf)
-    per_slot = TASKS_PER_SLOT if not spec.get("warm") and _are_workers_lasting(connection) else SHORT_TASKS_PER_SLOT
+    per_slot = TASKS_PER_SLOT if not spec.get("warm") and _are_workers_permanent(connection) else SHORT_TASKS_PER_SLOT
     if per_worker:
         per_slot = min(per_slot, TASKS_PER_SLOT * per_worker)
     return math.ceil(count / min(slots * per_slot, MAX_TASKS))
@@ -58,7 +58,7 @@ def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> i
     return int(max(slots, pools if grown or spec.get("image") or not slots else 0, 1))
 
 
-def _are_workers_lasting(connection: Connection) -> bool:
+def _are_workers_permanent(connection: Connection) -> bool:
     """Returns whether the cluster has workers, and none has a time limit. Without workers, future limits are unknown."""
     workers = [worker.get("details") or {} for worker in connection.get("/workers", limit=1000)["items"]]
     alive = [worker for worker in workers if worker.get("state") in ("Ready", "Busy", "Draining")]

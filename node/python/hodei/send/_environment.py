@@ -30,7 +30,7 @@ from ._sent import Sent
 from ._sources import recorder
 
 # After checking the files for changes, an executor waits this many times as long as the check took before it checks again.
-PAUSE_FACTOR = 20
+BACKOFF_FACTOR = 20
 MAX_NAMED = 10
 
 _warned: set[str] = set()
@@ -155,7 +155,7 @@ class Environment:
         if (start := time.monotonic()) < self._check_at:
             return
         is_outdated = self._fingerprint != self._survey.fingerprint()
-        self._check_at = start + PAUSE_FACTOR * (time.monotonic() - start)
+        self._check_at = start + BACKOFF_FACTOR * (time.monotonic() - start)
         if is_outdated:
             self._update_code()
 
@@ -209,7 +209,7 @@ class Environment:
         return found
 
 
-def listed(names: list[str]) -> str:
+def format_names(names: list[str]) -> str:
     return ", ".join(names[:MAX_NAMED]) + (f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else "")
 
 
@@ -218,7 +218,7 @@ def warn_of(differences: bytes) -> None:
     lines = differences.decode().splitlines()
     for kind, message in _table.MESSAGES.items() if lines else ():
         if new := not_yet_warned(line for line in lines if line.startswith(kind.value)):
-            log.warning(f"hodei: {message}", listed([line[1:] for line in new]))
+            log.warning(f"hodei: {message}", format_names([line[1:] for line in new]))
 
 
 def not_yet_warned(subjects: Iterable[str]) -> list[str]:

@@ -93,7 +93,7 @@ class Initializer:
 
     def current(self) -> tuple[Version, Held]:
         """Returns the version for a call that is pickled now, and the objects that processes of that version hold."""
-        with self._lock, _pickling.explained(WHAT):
+        with self._lock, _pickling.errors_naming(WHAT):
             try:
                 return self._current()
             except Exception:

@@ -161,7 +161,7 @@ def _is_mapped(array: Any, numpy: Any) -> bool:
     return False
 
 
-def _named(qualified_name: str) -> type | None:
+def _script_class(qualified_name: str) -> type | None:
     """Returns the class with this name in the user's script or notebook, if there is one."""
     found: object = sys.modules.get("__main__")
     for name in qualified_name.split("."):
@@ -173,7 +173,7 @@ def _track_by_name(cls: type) -> None:
     """Adds a class's name to the id that cloudpickle sends with it, so that `_BindingUnpickler` can recognize the class in results."""
     tracker = cloudpickle.cloudpickle
     with tracker._DYNAMIC_CLASS_TRACKER_LOCK:
-        if ":" not in tracker._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(cls, "") and _named(cls.__qualname__) is cls:
+        if ":" not in tracker._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(cls, "") and _script_class(cls.__qualname__) is cls:
             id = tracker._DYNAMIC_CLASS_TRACKER_BY_CLASS[cls] = f"{uuid.uuid4().hex}:{cls.__qualname__}"
             tracker._DYNAMIC_CLASS_TRACKER_BY_ID[id] = cls
 
@@ -185,7 +185,7 @@ class _BindingUnpickler(_loading.Unpickler):
         own = self.own_classes
 
         def make_class(*arguments: Any) -> Any:
-            if (cls := _named((arguments[-2] or "").partition(":")[2])) is None:
+            if (cls := _script_class((arguments[-2] or "").partition(":")[2])) is None:
                 return found(*arguments)
             own.add(cls)
             return cls
@@ -194,7 +194,7 @@ class _BindingUnpickler(_loading.Unpickler):
 
 
 @contextmanager
-def explained(what: str) -> Iterator[None]:
+def errors_naming(what: str) -> Iterator[None]:
     """Turns any error in the block into a `PicklingError` that names `what`."""
     try:
         yield
@@ -205,7 +205,7 @@ def explained(what: str) -> Iterator[None]:
 def dump(value: object, what: str, held: Held | None = None, *, find_collections: bool = False) -> Pickled:
     """Pickles a value, which errors call `what`. With `find_collections`, large collections of atoms are also cut out as data."""
     pickled = Pickled()
-    with explained(what):
+    with errors_naming(what):
         (_ReferringPickler if held else Pickler)(pickled, held).dump(value)
         if find_collections and pickled.size >= LARGE_BYTES:
             with suppress(OverflowError):
@@ -215,7 +215,7 @@ def dump(value: object, what: str, held: Held | None = None, *, find_collections
     return pickled
 
 
-def blame(parts: Iterable[tuple[str, object]], held: Held | None = None) -> None:
+def raise_for_unpicklable(parts: Iterable[tuple[str, object]], held: Held | None = None) -> None:
     """Narrows down a failure of `dump`: raises the error of the first of the named parts that cannot be pickled."""
     for name, value in parts:
         try:

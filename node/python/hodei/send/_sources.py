@@ -113,7 +113,7 @@ class Recorder:
         old = imported.data if imported else None
         patched = _autoreloaded().get(name)
         is_patched = patched is not None and (old is None or patched != decode_source(old))
-        is_intact = old is not None and _amounts_to(namespace, old, old)
+        is_intact = old is not None and _matches_source(namespace, old, old)
         if is_intact and not is_patched:
             return imported
 
@@ -125,7 +125,7 @@ class Recorder:
         with suppress(OSError):
             candidates.append((_read(file), old))
         for source, earlier in candidates:
-            if _amounts_to(namespace, source.data, earlier):
+            if _matches_source(namespace, source.data, earlier):
                 self._sources[name] = (file, source)
                 return source
 
@@ -153,7 +153,7 @@ def equivalent_digests(name: str, file: str, running: Content) -> list[str]:
     with suppress(OSError):
         if file_digest(file) != source_digest(running.data):
             edited = Path(file).read_bytes()
-            return [digest(edited)] if _amounts_to(vars(sys.modules[name]), edited, running.data) else []
+            return [digest(edited)] if _matches_source(vars(sys.modules[name]), edited, running.data) else []
     return []
 
 
@@ -191,7 +191,7 @@ def _autoreloaded() -> dict[str, str]:
     return {}
 
 
-def _amounts_to(namespace: dict[str, Any], source: bytes, imported: bytes | None) -> bool:
+def _matches_source(namespace: dict[str, Any], source: bytes, imported: bytes | None) -> bool:
     """Returns whether importing `source` would define what the module's namespace contains.
 
     `imported` is the source that the module was imported from, if it is known.

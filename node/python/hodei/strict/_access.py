@@ -87,7 +87,7 @@ class Stat:
             return found
         finally:
             if not found and kwargs.get("dir_fd") is None and (frame := sys._getframe().f_back):
-                self._guard.on_look(frame, path)
+                self._guard.on_access(frame, path)
 
 
 class Environ(dict[bytes, bytes]):
@@ -130,8 +130,8 @@ class Guard:
             "open": self._on_open,
             "import": lambda frame, _, file, *more: self._on_open(frame, file),
             **dict.fromkeys(("ctypes.dlopen", "sqlite3.connect"), self._on_open),
-            **dict.fromkeys(("os.listdir", "os.scandir"), lambda frame, name: self.on_look(frame, "." if name is None else name)),
-            "os.chdir": self.on_look,
+            **dict.fromkeys(("os.listdir", "os.scandir"), lambda frame, name: self.on_access(frame, "." if name is None else name)),
+            "os.chdir": self.on_access,
             "glob.glob/2": self._on_glob,
             "pathlib.Path.glob": lambda frame, path, pattern: self._glob(frame, path, str(pattern)),
             "pathlib.Path.rglob": lambda frame, path, pattern: self._glob(frame, path, f"**/{pattern}"),
@@ -166,7 +166,7 @@ class Guard:
         found = [(doubt, name) for doubt, name in list(self._doubts) if not (doubt == Doubt.EXCLUDED and _exists(f"{self._root}/{name}"))]
         return sorted([*found, *self._broken], key=lambda it: (it[0].name, it[1]))
 
-    def on_look(self, frame: FrameType, name: object, is_glob: bool = False) -> None:
+    def on_access(self, frame: FrameType, name: object, is_glob: bool = False) -> None:
         """Records a doubt if the accessed path is one that `.hodeiignore` excludes, or is missing just outside the sent directory."""
         path = _absolute(name)
         for excluded in self._excluded:
@@ -187,7 +187,7 @@ class Guard:
 
     def _on_open(self, frame: FrameType, name: object, _mode: object = None, flags: int = os.O_RDONLY) -> None:
         if not flags & os.O_CREAT:
-            self.on_look(frame, name)
+            self.on_access(frame, name)
         if self._outdated and not flags & (os.O_TRUNC | os.O_EXCL | os.O_WRONLY):
             self._on_read(_absolute(name))
 
@@ -200,7 +200,7 @@ class Guard:
             self._glob(frame, root or ".", os.fsdecode(name) if recursive else os.fsdecode(name).replace("**", "*"))
 
     def _glob(self, frame: FrameType, root: object, pattern: str) -> None:
-        self.on_look(frame, os.path.join(_absolute(root), pattern), True)
+        self.on_access(frame, os.path.join(_absolute(root), pattern), True)
 
     def _on_program(self, frame: FrameType, arguments: Any, cwd: object) -> None:
         """Treats the arguments of a subprocess that look like paths as accesses."""
@@ -211,7 +211,7 @@ class Guard:
             path = _absolute(os.path.join(_absolute(cwd or "."), word))
             self._on_read(path)
             if word.startswith("../") or (self._excluded and _is_below(path, self._root)):
-                self.on_look(frame, path, True)
+                self.on_access(frame, path, True)
 
 
 def _absolute(name: object) -> str:

@@ -7,7 +7,7 @@ import zlib
 from .._errors import WorkerError
 from ..api._options import CallOptions
 from ..send import _programs
-from ..send._environment import PAUSE_FACTOR, Code, Description, Environment, listed
+from ..send._environment import BACKOFF_FACTOR, Code, Description, Environment, format_names
 from ..send._modules import may_be_module
 from ..send._programs import File
 from ..send._sources import recorder
@@ -16,7 +16,7 @@ from ..worker._venvs import Packages
 from . import _expected, _watch
 from ._expected import Expected
 from ._files import Files
-from ._variables import QUICK_CHECK, Variables
+from ._variables import QUICK_CHECK_SECONDS, Variables
 
 # Seconds between full checks of the files. inotify misses what other machines write to a shared file system.
 CHECK_INTERVAL = 1.0
@@ -39,7 +39,7 @@ class StrictEnvironment(Environment):
             raise WorkerError(PARTIAL)
         self._files = Files(self.sent)
         if self._files.lacking:
-            raise WorkerError(IGNORED % listed(sorted(self._files.lacking)))
+            raise WorkerError(IGNORED % format_names(sorted(self._files.lacking)))
 
         self._rebuilt = {place: REBUILT.format(place) for place in self._files.rebuilt()}
         # The variables that changed while the executor was open. They are no longer tracked, or each call would get new inputs.
@@ -82,12 +82,12 @@ class StrictEnvironment(Environment):
             self._read_environ()
 
         differing = self._files.outdated | self._files.lacking
-        if refused := sorted(place for place in differing if not self._travels(place)):
-            raise WorkerError(CHANGED % listed(refused))
+        if refused := sorted(place for place in differing if not self._is_sent_from_memory(place)):
+            raise WorkerError(CHANGED % format_names(refused))
         outdated = {place: OUTDATED.format(place) for place in sorted(differing) if place not in self._sources}
         self._expect(self._record._replace(outdated=self._rebuilt | outdated))
 
-    def _travels(self, place: str) -> bool:
+    def _is_sent_from_memory(self, place: str) -> bool:
         """Returns whether workers get this file's code from the client's memory, so that changes to the file do not matter."""
         return place in self._sources or place in self._script or place.endswith(".ipynb")
 
@@ -114,7 +114,7 @@ class StrictEnvironment(Environment):
             is_watched = watcher.watch(self._files.directories | self._survey.directories)
             interval = CHECK_INTERVAL if is_watched else 0.0
             now = time.monotonic()
-            self._check_at = now + max(interval, PAUSE_FACTOR * (now - start - QUICK_CHECK))
+            self._check_at = now + max(interval, BACKOFF_FACTOR * (now - start - QUICK_CHECK_SECONDS))
 
     def _read_variables(self) -> None:
         own = sorted({name.partition(".")[0] for name, it in self.inputs.code.table.modules.items() if it.state != State.SHADOWED})

@@ -12,13 +12,13 @@ from ..send._sent import Sent
 from ..send._sources import file_digest
 
 # Matches the places of files that caches and editors leave behind. The place of a directory ends with a slash.
-LITTER = re.compile(
+SCRATCH_FILES = re.compile(
     r"(^|/)(__pycache__/|\.(git|\w*cache|idea|vscode|ipynb_checkpoints|hypothesis|[tn]ox|DS_Store|coverage)(/|$)|\.?#)|(\.pyc|\.sw[opx]|~)$"
 )
 # Matches build artifacts. They may be left unsent, but are checked for changes if they are sent.
-BUILT = re.compile(r"^htmlcov/|(^|/)(node_modules/|\.eggs/|_version\.py$)|\.egg-info/|\.o$")
+BUILD_ARTIFACTS = re.compile(r"^htmlcov/|(^|/)(node_modules/|\.eggs/|_version\.py$)|\.egg-info/|\.o$")
 # A directory that contains one of these is a virtual environment.
-MARKERS = ("pyvenv.cfg", "conda-meta")
+VENV_MARKERS = ("pyvenv.cfg", "conda-meta")
 # The most excluded places, and the most links, that are reported to workers.
 MAX_LISTED = 200
 # A file up to this size is compared by content, a larger one by size and modification time.
@@ -52,7 +52,7 @@ class Files:
 
     @functools.cached_property
     def _versions(self) -> dict[str, object]:
-        return {str(path): _version(str(path)) for place, path in self._sent.files.items() if not LITTER.search(place)}
+        return {str(path): _version(str(path)) for place, path in self._sent.files.items() if not SCRATCH_FILES.search(place)}
 
     def compare(self, paths: set[str] | None) -> None:
         """Updates `outdated` and `lacking` for these paths, or for all if None. The first call must come before the files are packed."""
@@ -85,8 +85,8 @@ class Files:
         """Returns whether the user must decide about an unsent entry, by either sending or excluding it."""
         is_directory = os.path.isdir(path)
         place = places[0] + "/" * is_directory
-        is_marked = any(os.path.exists(os.path.join(it, marker)) for it in (path, os.path.dirname(path)) for marker in MARKERS)
-        if is_marked or LITTER.search(place) or BUILT.search(place):
+        is_marked = any(os.path.exists(os.path.join(it, marker)) for it in (path, os.path.dirname(path)) for marker in VENV_MARKERS)
+        if is_marked or SCRATCH_FILES.search(place) or BUILD_ARTIFACTS.search(place):
             return False
 
         if rules.excludes(Path(path), is_directory and not os.path.islink(path)):

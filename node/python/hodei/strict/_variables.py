@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 
-from ..send._environment import PAUSE_FACTOR
+from ..send._environment import BACKOFF_FACTOR
 from ..send._sources import recorder
 from ._state import UNCACHED, Opaque, attributes, checksum, copied, lookup
 
-# A check that takes longer than this many seconds is not repeated for `PAUSE_FACTOR` times the excess.
-QUICK_CHECK = 0.01
+# A check that takes longer than this many seconds is not repeated for `BACKOFF_FACTOR` times the excess.
+QUICK_CHECK_SECONDS = 0.01
 
 
 class Variables:
@@ -53,7 +53,7 @@ class Variables:
     def _checksum(self, name: str, module: str) -> int:
         start = time.thread_time()
         found = checksum(lookup(name, module), self._directory, self._own)
-        self._due[name, module] = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start - QUICK_CHECK)
+        self._due[name, module] = time.monotonic() + BACKOFF_FACTOR * (time.thread_time() - start - QUICK_CHECK_SECONDS)
         return found
 
     def _names(self, module: str) -> Iterator[str]:

@@ -175,7 +175,7 @@ class Imports:
 
             spec = spec_from_file_location(name, places[0])
 
-        if spec and not _is_among(spec, digests) and not self.is_generated(spec.origin or ""):
+        if spec and not _has_digest(spec, digests) and not self.is_generated(spec.origin or ""):
             text = f"the worker has a module {name!r} ({spec.origin}) that differs from the client's: {ADVICE.get(state, SEND_ADVICE)}"
             spec.loader = Refusal(self, text, state != State.EDITED and not places)  # type: ignore[assignment]
         return spec
@@ -184,7 +184,7 @@ class Imports:
         """Returns the spec to use for a top-level module instead of the file in the table, or None if the table's file applies."""
         if state == State.SHADOWED:
             package = PathFinder.find_spec(found.name, self._worker_path)
-            return package if package and package.origin and (package.origin == found.origin or not _is_among(found, digests)) else None
+            return package if package and package.origin and (package.origin == found.origin or not _has_digest(found, digests)) else None
         if state == State.ON_DISK:
             # A directory that the call has added to `sys.path` wins, as it would on the client.
             chosen = PathFinder.find_spec(found.name, [entry for entry in sys.path if entry not in self._first_path])
@@ -244,7 +244,7 @@ class Imports:
                     self._differences[Kind.VERSION, name] = f"{name} {version} (here {self._table.versions[name]})"
 
 
-def _is_among(spec: ModuleSpec, digests: list[str]) -> bool:
+def _has_digest(spec: ModuleSpec, digests: list[str]) -> bool:
     """Returns whether the module's source has one of the digests. Compiled modules cannot be compared, and always pass."""
     if COMPILED in digests or not (spec.origin or "").endswith(".py") or not hasattr(spec.loader, "get_data"):
         return True

@@ -90,7 +90,7 @@ class ProcessFiles:
             return
 
         self._end_load()
-        self._fix(self._new_entries(skipped=self._not_loaded))
+        self._mark_fixed(self._new_entries(skipped=self._not_loaded))
 
     def begin_calls(self) -> None:
         self.end_loading()
@@ -111,21 +111,21 @@ class ProcessFiles:
         new = self._new_entries()
         in_sent_directories = set(filter(self._is_in_sent_directory, new))
         self._shared = set(filter(self._has_lasting_parent, new - in_sent_directories))
-        self._fix(in_sent_directories)
+        self._mark_fixed(in_sent_directories)
 
         versions, self._input_versions = self._input_versions, {}
-        return [self._shown(path) for path, before in versions.items() if version(path) != before]
+        return [self._relative(path) for path, before in versions.items() if version(path) != before]
 
     def end_task(self) -> "set[str]":
         """Undoes the calls' changes to the fixed entries, fills the stash, and returns the names that the agent must keep."""
         if self._loads:
             raise CannotReset(UNFINISHED)
         if self._unknown_origin:
-            raise CannotReset(UNKNOWN_ORIGIN.format(self._shown(min(self._unknown_origin))))
+            raise CannotReset(UNKNOWN_ORIGIN.format(self._relative(min(self._unknown_origin))))
 
         for path, baseline in self._fixed.items():
             if self._has_new_companion(path) or not (baseline.is_unchanged() or baseline.undo_appends()):
-                raise CannotReset(CHANGED.format(self._shown(path)))
+                raise CannotReset(CHANGED.format(self._relative(path)))
 
         kept = {*self._fixed, *filter(os.path.lexists, _with_companions(self._shared))}
         for directory in (path for path, baseline in self._fixed.items() if baseline.is_directory):
@@ -191,7 +191,7 @@ class ProcessFiles:
         if event == "sqlite3.connect" and name.startswith("file:"):
             name = name.removeprefix("file:").partition("?")[0]
         path = os.path.realpath(name) if event in ("open", "sqlite3.connect") else _location(name)
-        if not self._is_inside(path) or any(map(_is_ignored, self._shown(path).split(os.sep))):
+        if not self._is_inside(path) or any(map(_is_ignored, self._relative(path).split(os.sep))):
             return
 
         if not (load := self._current_load()):
@@ -202,18 +202,18 @@ class ProcessFiles:
             self._note_move(load, _location(os.fsdecode(arguments[0])), path)
         else:
             paths = _with_companions([path]) if event == "sqlite3.connect" else [path]
-            load.paths.update(filter(self._has_nothing_of_a_call, paths))
+            load.paths.update(filter(self._is_free_of_call_data, paths))
 
     def _note_move(self, load: _Load, source: str, target: str) -> None:
         """Records a rename or a hard link during a load. Moving a call's file does not make it the import's."""
-        if not self._has_nothing_of_a_call(target):
+        if not self._is_free_of_call_data(target):
             return
 
         for path in (source, *_scan(source)):
             if path in load.paths or not self._is_inside(path):
                 load.paths.add(target + path.removeprefix(source))
 
-    def _has_nothing_of_a_call(self, path: str) -> bool:
+    def _is_free_of_call_data(self, path: str) -> bool:
         """Returns whether the path holds no data of a call: it does not exist, or it is an unchanged fixed entry."""
         return not os.path.lexists(path) or (path in self._fixed and self._fixed[path].is_unchanged())
 
@@ -231,7 +231,7 @@ class ProcessFiles:
 
         if self._has_called:
             self._unknown_origin |= self._appeared_during(load) - load.paths
-        self._fix(load.paths)
+        self._mark_fixed(load.paths)
         del self._loads[threading.get_ident()]
 
     def _appeared_during(self, load: _Load) -> "set[str]":
@@ -242,7 +242,7 @@ class ProcessFiles:
         created = load.paths - self._fixed.keys()
         return {entry for path in created if os.path.dirname(path) not in created for entry in _scan(path)}
 
-    def _fix(self, paths: "set[str]") -> None:
+    def _mark_fixed(self, paths: "set[str]") -> None:
         """Makes the existing paths fixed entries, in their current state. An entry inside a call's directory is not kept."""
         if not paths:
             return
@@ -263,12 +263,12 @@ class ProcessFiles:
         return parent == self._directory or parent in self._inputs or parent in self._fixed
 
     def _is_in_sent_directory(self, path: str) -> bool:
-        return os.path.join(self._directory, self._shown(path).partition(os.sep)[0]) in self._inputs
+        return os.path.join(self._directory, self._relative(path).partition(os.sep)[0]) in self._inputs
 
     def _is_inside(self, path: str) -> bool:
         return path.startswith(self._directory + os.sep)
 
-    def _shown(self, path: str) -> str:
+    def _relative(self, path: str) -> str:
         return path.removeprefix(self._directory + os.sep)
 
 

@@ -505,7 +505,7 @@ def run_child(done: int, agent: "Agent | None", setup_socket: "int | None") -> "
     sys.exit()
 
 
-def death(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Describes how a process ended, given its wait status."""
     if not os.WIFSIGNALED(status):
         return f"exited with code {os.WEXITSTATUS(status)}"
@@ -551,8 +551,8 @@ def supervise(agent: "Agent | None") -> bool:
                 continue
             if kinds[-1:] != [RUNNING]:
                 process = INITIALIZER_CRASHED if os.path.exists(INITIALIZING) else "the process that unpickles the call"
-                raise SetupError(f"{process} {death(status)}")
-            result.end_with_text(CRASHED, f"the call's process {death(status)}")
+                raise SetupError(f"{process} {describe_exit(status)}")
+            result.end_with_text(CRASHED, f"the call's process {describe_exit(status)}")
     return has_succeeded(kinds)
 
 

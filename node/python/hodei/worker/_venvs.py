@@ -271,14 +271,14 @@ def _inputs(wanted: Packages, installer: str) -> list[object]:
     lines = [[os.path.expandvars(line) for line in step] for step in [*wanted.steps, wanted.constraints]]
 
     # Collect the lines that may name local files: requirements, the installer's variables and its settings.
-    naming = [line for step in lines for line in step]
+    file_references = [line for step in lines for line in step]
     # Skip the variables for the installer's cache and log, which change with every run.
-    naming += [f"{name} {value}" for name, value in variables if name.startswith(prefix) and not name.endswith(("_DIR", "_LOG"))]
-    naming += [line for text in settings for line in text.splitlines() if line.lstrip().startswith(("find", "constraint"))]
+    file_references += [f"{name} {value}" for name, value in variables if name.startswith(prefix) and not name.endswith(("_DIR", "_LOG"))]
+    file_references += [line for text in settings for line in text.splitlines() if line.lstrip().startswith(("find", "constraint"))]
 
     platform = [os.path.realpath(sys.executable), sys.version, sys.platform, os.uname().machine, _read("/etc/os-release")]
     named: dict[str, bool] = {}
-    local = list(_local_files(naming, named))
+    local = list(_local_files(file_references, named))
     if projects := tuple(os.path.abspath(path) + os.sep for path, is_project in named.items() if is_project and not os.path.isabs(path)):
         # Building a sent project may read any file of the job. The script and notebooks are left out, because they change all the time.
         others = (file for file in _files_below(".", False, False) if not os.path.abspath(file).startswith(projects))
@@ -322,8 +322,8 @@ def _local_files(lines: list[str], seen: dict[str, bool]) -> Iterator[object]:
 def _files_below(directory: str, only_packages: bool, is_built: bool) -> Iterator[str]:
     """Yields the files below a directory, except Hodei's own files and build artifacts."""
     for top, directories, names in os.walk(directory):
-        litter = ("__pycache__", ".git", ".venv", *(["build"] if is_built and top == directory else []))
-        kept = (name for name in directories if not (name in litter or name.startswith(".hodei-") or name.endswith(".egg-info")))
+        artifacts = ("__pycache__", ".git", ".venv", *(["build"] if is_built and top == directory else []))
+        kept = (name for name in directories if not (name in artifacts or name.startswith(".hodei-") or name.endswith(".egg-info")))
         directories[:] = [] if only_packages else sorted(kept)
         for name in sorted(names):
             is_wanted = name.endswith((".whl", ".tar.gz", ".zip")) if only_packages else not name.startswith(".hodei-")
