@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from ._errors import ConfigError
 from ._local import DevCluster
-from .api import _files, _jobs, _options, _target
+from .api import _options, _patterns, _search, _submission, _target
 from .api._connection import Connection
 from .api._jobs import Job, Pipeline
 from .api._options import CallOptions, JobOptions, Notify, Sendable
@@ -125,7 +125,7 @@ class Cluster:
         _options.extend(spec, "outputs", _options.as_list(outputs))
         if exclude_outputs:
             _options.extend(spec, "exclude_outputs", _options.as_list(exclude_outputs))
-        _files.warn_of_unexpanded([*_options.as_list(outputs), *_options.as_list(exclude_outputs)])
+        _patterns.warn_of_unexpanded([*_options.as_list(outputs), *_options.as_list(exclude_outputs)])
 
         if isinstance(command, str):
             spec["command"] = {"script": {"content": command}}
@@ -135,12 +135,12 @@ class Cluster:
 
         bundles = _selection.bundles(_options.as_list(options.get("send")))
         keep = bool(spec.get("name"))
-        info = _jobs.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=spec.pop("idempotency_key", ""))
+        info = _submission.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=spec.pop("idempotency_key", ""))
         return Job(self._connection, info, cancel_on_interrupt=not keep)
 
     def job(self, name: str) -> Job:
         """Returns the job with this id, or your newest job with this name. Falls back to another user's job, with a warning."""
-        return Job(self._connection, _jobs.find(self._connection, "job", name))
+        return Job(self._connection, _search.find(self._connection, "job", name))
 
     def jobs(
         self, name: str | None = None, *, since: datetime | timedelta | str | None = None, hide_repeats: bool = False
@@ -150,7 +150,7 @@ class Cluster:
         `name` is a glob. `since` is the earliest submission time, or a duration before now. `hide_repeats` omits the repeated runs of
         frequent schedules.
         """
-        return _jobs.search(self._connection, name, since, hide_repeats=hide_repeats)
+        return _search.search(self._connection, name, since, hide_repeats=hide_repeats)
 
     def run_pipeline(
         self,
@@ -167,7 +167,7 @@ class Cluster:
 
         `replace` names a group. The new pipeline cancels the group's earlier pipelines, and waits until they have ended.
         """
-        text = _jobs.read_pipeline_file(file)
+        text = _submission.read_pipeline_file(file)
         given = {name: value for name, value in (params or {}).items() if value is not None}
         values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}
         bundles = _selection.bundles(_options.as_list(send))
@@ -181,12 +181,12 @@ class Cluster:
         }
         body = {"file": text, "params": values, **{name: value for name, value in options.items() if value}}
 
-        info = _jobs.submit(self._connection, "/pipelines/run", body, bundles, keep=False)
-        return Pipeline(self._connection, _jobs.log_warnings(info), _selection.bundles, cancel_on_interrupt=True)
+        info = _submission.submit(self._connection, "/pipelines/run", body, bundles, keep=False)
+        return Pipeline(self._connection, _submission.log_warnings(info), _selection.bundles, cancel_on_interrupt=True)
 
     def pipeline(self, name: str) -> Pipeline:
         """Returns the pipeline with this id or name. Names are resolved as in `job`."""
-        return Pipeline(self._connection, _jobs.find(self._connection, "pipeline", name), _selection.bundles)
+        return Pipeline(self._connection, _search.find(self._connection, "pipeline", name), _selection.bundles)
 
     def usage(self, since: str | None = None, until: str | None = None, *, by: str = "user", daily: bool = False) -> list[dict[str, Any]]:
         """Core, GPU and memory hours by `user`, `team`, `queue` or `pool`, as `hodei-node usage` shows them."""

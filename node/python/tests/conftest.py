@@ -11,7 +11,7 @@ import pytest
 from gate import Gate
 from harness import PROGRAMS, Client, Fleet
 
-from hodei.send import _environment
+from hodei.send import _warnings
 
 
 def pytest_addoption(parser):
@@ -32,7 +32,7 @@ def _isolated(monkeypatch, tmp_path):
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none")
     monkeypatch.setenv("PATH", f"{PROGRAMS}:/usr/bin:/bin")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(_environment, "_warned", set())
+    monkeypatch.setattr(_warnings, "_warned", set())
     # A shell ignores SIGINT in background jobs, and clients would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -15,7 +15,7 @@ import joblib
 import pytest
 
 import hodei
-from hodei.api import _files
+from hodei.api import _downloads
 
 
 def test_a_result_leaves_the_class_of_the_client_alone(cluster):
@@ -132,7 +132,7 @@ def test_a_tar_that_ends_between_two_files_is_not_complete():
 
     def names(size):
         response = SimpleNamespace(blocks=lambda: iter([whole.getvalue()[:size]]))
-        with tarfile.open(fileobj=_files._Body(response), mode="r|") as tar:
+        with tarfile.open(fileobj=_downloads._Body(response), mode="r|") as tar:
             return [entry.name for entry in tar]
 
     assert names(4 * tarfile.BLOCKSIZE) == ["first", "second"]

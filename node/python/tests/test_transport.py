@@ -6,7 +6,7 @@ import os
 import pytest
 from harness import Proxy, eventually
 
-from hodei.api import _files, _http, _jobs
+from hodei.api import _bundles, _deadline, _downloads, _http, _jobs, _submission
 
 SPEC = {"run": "cat shared own > out", "outputs": ["out"]}
 
@@ -25,17 +25,17 @@ def requests(monkeypatch):
 
 
 def run(cluster, shared, own):
-    connection, bundles = cluster._connection, [shared, _files.Bundle([("own", own)])]
-    job = _jobs.Job(connection, _jobs.submit(connection, "/jobs", {"spec": SPEC}, bundles, keep=True))
+    connection, bundles = cluster._connection, [shared, _bundles.Bundle([("own", own)])]
+    job = _jobs.Job(connection, _submission.submit(connection, "/jobs", {"spec": SPEC}, bundles, keep=True))
     job._request_inlined("out", [0])
     while True:
-        job._advance(_jobs.Deadline(None))
+        job._advance(_deadline.Deadline(None))
         if job._has_ended:
             return job
 
 
 def test_small_files_need_no_request_of_their_own(cluster, requests):
-    shared, large = _files.Bundle([("shared", b"a")]), os.urandom(70_000)
+    shared, large = _bundles.Bundle([("shared", b"a")]), os.urandom(70_000)
     run(cluster, shared, b"")
     requests.clear()
     job = run(cluster, shared, b"b")
@@ -44,12 +44,12 @@ def test_small_files_need_no_request_of_their_own(cluster, requests):
 
     job, content = run(cluster, shared, large), io.BytesIO()
     assert job._take_inlined(0) is None
-    _files.download_file(cluster._connection, job.id, "out", content)
+    _downloads.download_file(cluster._connection, job.id, "out", content)
     assert content.getvalue() == b"a" + large
 
 
 def test_an_upload_that_went_with_its_last_job_is_sent_again(cluster, requests):
-    shared = _files.Bundle([("shared", os.urandom(8))])
+    shared = _bundles.Bundle([("shared", os.urandom(8))])
     _jobs.release(cluster._connection, run(cluster, shared, b""))
     assert run(cluster, shared, b"").status == "COMPLETED"
     assert requests.count("/bundles") == 2
@@ -65,7 +65,7 @@ def test_an_upload_that_is_under_way_outlasts_its_timeout(cluster, monkeypatch):
         return request(pool, server, method, path, headers, content, timeout)
 
     monkeypatch.setattr(_http.Pool, "request", interrupted)
-    assert _files.Bundle([("large", bytes(2 * _files.BLOCK_SIZE))]).upload(cluster._connection, timeout=0.0)
+    assert _bundles.Bundle([("large", bytes(2 * _bundles.BLOCK_SIZE))]).upload(cluster._connection, timeout=0.0)
 
 
 def test_a_connection_serves_again_unless_it_was_closed(fleet):

@@ -1,24 +1,29 @@
 """Handles for jobs and pipelines, which wait for them, read their output, download their files and cancel them."""
 
 import base64
-import codecs
 import math
-import re
 import time
-import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import datetime, timedelta, timezone
+from datetime import timedelta
 from pathlib import Path
 from typing import ClassVar, Literal, TypeVar, get_args
 from urllib.parse import quote, urlencode
 
-from .._errors import ApiError, Conflict, HodeiError, InvalidRequest, JobFailed, NotAllowed, NotFound, Unavailable
-from . import _files, _logs, _options
-from ._connection import Connection, Json, Retry, log
-from ._files import Bundle
+from .._errors import Conflict, HodeiError, InvalidRequest, JobFailed, NotFound
+from . import _downloads, _logs, _options
+from ._bundles import Bundle
+from ._connection import Connection, Json, Retry
+from ._deadline import Deadline
 from ._options import Sendable
+from ._submission import (
+    CANCEL_TIMEOUT,
+    log_warnings,
+    read_pipeline_file,
+    submit,
+    try_to_cancel,
+)
 from ._target import StrPath
 
 Self = TypeVar("Self", bound="_Work")
@@ -28,19 +33,13 @@ Resume = Literal["newest", "previous", "none"]
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
 # Nodes below this feature level may ignore the newer options of a retry.
 RETRY_OPTIONS_LEVEL = 7
-# A node accepts 1 MiB of UTF-8. The file may be larger, because it may be in UTF-16.
-MAX_PIPELINE_FILE_BYTES = 4 << 20
 # The longest long poll that the API allows, in seconds.
 MAX_WAIT = 5.0
 # The API's limit on the task ranges for which one long poll may request files.
 MAX_RANGES = 10_000
-# How many times a submission is retried because the cluster has deleted one of its uploads.
-MAX_REUPLOADS = 10
 MIN_POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 1.0
 MAX_EXPLANATION_INTERVAL = 600.0
-# Seconds to spend on cancelling work after Ctrl-C or at exit.
-CANCEL_TIMEOUT = 5.0
 # The reasons for waiting that do not go away unless a user acts, with the text of their warning.
 BLOCKERS = {
     "no_worker": "there is no worker",
@@ -132,7 +131,7 @@ class _Work(ABC):
         return [file["path"] for file in files if file["kind"] != "directory"]
 
     def _download_files(self, query: Json, to: StrPath) -> list[Path]:
-        return _files.download(self._connection, f"{self._path}/files", query, Path(to).expanduser())
+        return _downloads.download(self._connection, f"{self._path}/files", query, Path(to).expanduser())
 
     @property
     def _has_ended(self) -> bool:
@@ -371,30 +370,6 @@ class Pipeline(_Work):
         return JobFailed(message, exit_code=(failed["reason"] or {}).get("exit_code"))
 
 
-class Deadline:
-    """The time at which a wait raises `TimeoutError`. With a timeout of None, the deadline never passes."""
-
-    def __init__(self, timeout: float | None, awaited: object = None) -> None:
-        self._end = math.inf if timeout is None else time.monotonic() + timeout
-        self._awaited = awaited
-
-    def limit(self, seconds: float) -> float:
-        """Returns `seconds`, or the time until the deadline if that is shorter."""
-        return max(0.0, min(seconds, self._end - time.monotonic()))
-
-    def check(self) -> None:
-        if time.monotonic() >= self._end:
-            raise TimeoutError(f"{self._awaited} has not ended in time")
-
-    def request(self, connection: Connection, method: str, path: str, body: Json | None = None, busy_time: float = 0.0) -> Json:
-        """Sends a read request, and retries it through an outage of the cluster until the deadline."""
-        try:
-            return Retry(connection, self.limit(connection.outage)).json(method, path, json=body, busy_time=busy_time)
-        except Unavailable:
-            self.check()
-            raise
-
-
 def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline, at_most: float = MAX_WAIT) -> None:
     """Long-polls the jobs, and updates them as soon as one has changed. Returns after `at_most` seconds if none has."""
     min(jobs, key=lambda job: job._next_explanation)._explain_if_stuck()
@@ -445,133 +420,6 @@ def _retry_body(from_jobs: str | Sequence[str] | None, file: StrPath | None) -> 
     if file is not None:
         body["file"] = read_pipeline_file(file)
     return body
-
-
-def read_pipeline_file(file: StrPath) -> str:
-    with Path(file).expanduser().open("rb") as opened:
-        content = opened.read(MAX_PIPELINE_FILE_BYTES + 1)
-    if len(content) > MAX_PIPELINE_FILE_BYTES:
-        raise InvalidRequest(f"{file}: expected a pipeline file of at most 1 MiB", code="invalid_argument", field="file")
-
-    return content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
-
-
-def log_warnings(info: Json) -> Json:
-    """Logs the warnings in the response to a submission, and returns the response."""
-    for warning in info.get("warnings", []):
-        log.warning("hodei: %s", warning)
-    return info
-
-
-def submit(
-    connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str = "", timeout: float = 0.0
-) -> Json:
-    """Submits a job or a pipeline with its files, and returns its description. Unless `keep` is set, Ctrl-C cancels the new work."""
-    timeout = timeout or connection.timeout
-    request: Json = {"headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
-    retry = Retry(connection, timeout, writes=True)
-    reuploads = 0
-
-    try:
-        while True:
-            # The last bundle is inlined in the request if it is small. The others are uploaded first.
-            can_inline = bundles and path == "/jobs" and connection.carries_files
-            files = bundles[-1].for_submission() if can_inline else {}
-            uploads = bundles[:-1] if files else bundles
-            parts = {"bundles": [bundle.upload(connection, timeout) for bundle in uploads], "files": files}
-            request["json"] = body | {name: part for name, part in parts.items() if part}
-
-            retry.note_progress()
-            try:
-                return retry.json("POST", path, **request)
-            except (NotFound, InvalidRequest, NotAllowed) as error:
-                if _drop_refused_team(body.get("spec", body), error):
-                    continue
-                if isinstance(error, NotAllowed):
-                    raise
-
-                # The cluster deletes an upload with the last job that used it. The error then names the upload's digest.
-                removed = [bundle for bundle in uploads if bundle.digest in str(error)]
-                if files and error.field == "files":
-                    connection.carries_files = False
-                elif removed and reuploads < MAX_REUPLOADS:
-                    reuploads += 1
-                else:
-                    raise
-                for bundle in removed:
-                    bundle.upload(connection, timeout, again=True)
-    except KeyboardInterrupt:
-        if retry.may_be_done and not keep:
-            # The work may exist already. Repeating the idempotent request returns the id to cancel.
-            with suppress(HodeiError):
-                info = Retry(connection, CANCEL_TIMEOUT, writes=True).json("POST", path, **request)
-                try_to_cancel(connection, "job" if path.startswith("/jobs") else "pipeline", info["id"])
-        raise
-
-
-def _drop_refused_team(fields: Json, error: ApiError) -> bool:
-    """If the error rejects an inherited team, removes that team from `fields`. Returns whether it removed one."""
-    for name in ("team", "charged_team"):
-        team = fields.get(name)
-        is_about_it = error.field in (name, f"spec.{name}") or f"not a member of team {team}" in str(error)
-        if isinstance(team, _options.Inherited) and is_about_it:
-            del fields[name]
-            return True
-    return False
-
-
-def find(connection: Connection, noun: str, name: str) -> Json:
-    """Returns the description of the job or pipeline with this id or name. `noun` is "job" or "pipeline"."""
-    if _options.is_id(name):
-        return connection.get(f"/{noun}s/{name}")
-
-    try:
-        found = connection.get(f"/{noun}s", **{noun: name})["items"]
-    except InvalidRequest:
-        # Release 0.4.0 cannot resolve names, so list the candidates, with the caller's own first.
-        found = list(connection.pages("/jobs", name=name) if noun == "job" else connection.pages("/pipelines"))
-        found.sort(key=lambda info: info.get("submitted_by", info.get("created_by")) != connection.caller)
-
-    # The cluster also matches the end of an id, but only an exact name counts here.
-    for info in found:
-        if info["name"] == name and not info.get("redacted"):
-            return dict(info)
-    raise NotFound(f"no {noun} named {name!r}", code=f"unknown_{noun}")
-
-
-def search(connection: Connection, name: str | None, since: datetime | timedelta | str | None, *, hide_repeats: bool) -> Iterator[Job]:
-    """Lists jobs as `Cluster.jobs` describes."""
-    query = {"name_pattern": name} if name else {}
-    if hide_repeats:
-        query["hide_repeats"] = "true"
-
-    if isinstance(since, str):
-        since = _parse_since(since)
-    if since is not None:
-        start = datetime.now(timezone.utc) - since if isinstance(since, timedelta) else since
-        query["since"] = start.astimezone(timezone.utc).isoformat()
-    return (Job(connection, info) for info in connection.pages("/jobs", **query))
-
-
-def _parse_since(text: str) -> datetime | timedelta:
-    if (seconds := _options.parse_seconds(text)) is not None:
-        return timedelta(seconds=seconds)
-
-    try:
-        start = datetime.fromisoformat(re.sub("Z$", "+00:00", text))
-    except ValueError:
-        raise ValueError("since: expected a time ago such as '7d', or a date such as '2026-01-31'") from None
-    return start if start.tzinfo else start.replace(tzinfo=timezone.utc)
-
-
-def try_to_cancel(connection: Connection, noun: str, id: str, timeout: float = CANCEL_TIMEOUT) -> None:
-    """Cancels a job or a pipeline. If that fails, logs the command with which the user can do it."""
-    try:
-        Retry(connection, timeout, writes=True).json("POST", f"/{noun}s/{quote(id)}/cancel")
-    except (Conflict, NotFound):
-        pass
-    except HodeiError as error:
-        log.warning("hodei: cannot cancel; run `hodei-node %s cancel %s`: %s", noun, id.partition("_")[2], error)
 
 
 def reason_text(reason: Json | None) -> str:

@@ -6,44 +6,25 @@ have ended. `Chunk` reads the result file of one task.
 
 import functools
 import io
-import linecache
 import os
-import re
-import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import IO, Any, NamedTuple, TypeGuard
 from urllib.parse import quote
 
-from .._errors import Conflict, InitializerFailed, InvalidRequest, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
-from ..api import _files, _jobs, _options
+from .._errors import Conflict, InitializerFailed, NotFound, RemoteError, TaskFailed, WorkerError
+from ..api import _bundles, _downloads, _jobs
 from ..api._connection import Connection, Json, Retry
-from ..api._files import Bundle
-from ..api._jobs import Deadline, Job, reason_text
-from ..api._options import CallOptions
-from ..send import _environment, _pickling
+from ..api._deadline import Deadline
+from ..api._jobs import Job, reason_text
+from ..send import _pickling, _warnings
 from ..send._sent import Sent
-from ..worker import _runner, _venvs
+from ..worker import _runner
+from ._exceptions import remote_exception, with_cell_sources
+from ._spec import NO_PYTHON, NO_PYTHON_EXIT_CODE, is_pins
 
-# Each task has a file in the array's bundle, and a bundle holds at most 200,000 files.
-MAX_TASKS = 190_000
-# The fields of a job file and of its `array` that this package sets, and that `spec=` must not contain.
-RESERVED_FIELDS = {"command", "run", "bundles", "outputs", "idempotency_key", "warm", "ids", "count", "entries"}
-# Optional fields that are dropped if the cluster rejects them, as release 0.4.0 does.
-OPTIONAL_FIELDS = ("warm", "setup_timeout")
-NO_PYTHON = "the worker has no {} in its PATH: install it, or pass python= or image="
-NO_PYTHON_EXIT_CODE = 127
-FIND_PYTHON = """\
-for python in python{0}.{1} python3 python; do
-  if command -v $python > /dev/null; then exec $python -u "$@"; fi
-done
-echo "no Python in $PATH" >&2
-[ -z "$HODEI_DECLINE" ] || echo "{3}" > "$HODEI_DECLINE"
-exit {2}"""
-# Matches a traceback frame in a notebook cell that lacks its source line.
-CELL_FRAME = re.compile(r'(?m)^  File "(.*/ipykernel_\d+/\d+\.py|<ipython-input-.*>)", line (\d+), in .*\n(?!    )')
 # These records apply to their own item and to all later items of the task.
 FINAL_RECORDS = (_runner.CANNOT_LOAD, _runner.INITIALIZER_FAILED)
 # The exception class for each kind of record that contains an error message.
@@ -65,40 +46,6 @@ OPEN, SUCCEEDED, UNSUCCESSFUL = range(3)
 class Outcome(NamedTuple):
     value: Any = None
     error: BaseException | None = None
-
-
-def call_spec(options: CallOptions, base: Json | None = None) -> Json:
-    """Returns the job file for an array of calls, without the number of tasks and the bundles."""
-    given = options.get("spec") or {}
-    if taken := (given.keys() & RESERVED_FIELDS) | (given.get("array", {}).keys() & RESERVED_FIELDS):
-        raise ValueError(f"spec: calls of functions set {min(taken)!r} themselves")
-
-    spec = _options.job_file(options, base)
-    arguments = [_runner.RUNNER, _runner.python_version()]
-    if python := options.get("python"):
-        spec["command"] = {"shell": {"cmd": python, "args": ["-u", *arguments]}}
-    elif not base:
-        script = FIND_PYTHON.format(*sys.version_info[:2], NO_PYTHON_EXIT_CODE, NO_PYTHON.format(_runner.python_version()))
-        spec["command"] = {"shell": {"cmd": "/bin/sh", "args": ["-c", script, "sh", *arguments]}}
-    return {**spec, "outputs": [{"path": _runner.RESULT, "optional": True}]}
-
-
-def submit(connection: Connection, spec: Json, tasks: int, bundles: Sequence[Bundle], **options: Any) -> Json:
-    """Submits an array. If the cluster does not know one of the `OPTIONAL_FIELDS`, deletes it from `spec` and submits again."""
-    while True:
-        body = {"spec": {**spec, "array": {**spec.get("array", {}), "ids": f"0-{tasks - 1}"}}}
-        try:
-            return _jobs.submit(connection, "/jobs", body, bundles, **options)
-        except InvalidRequest as error:
-            field = (error.field or "").removeprefix("spec.")
-            if field not in OPTIONAL_FIELDS or field not in spec or "expected one of" not in str(error):
-                raise
-            del spec[field]
-
-
-def is_pins(input: object) -> bool:
-    """Returns whether a job's input is the file of pinned versions from a resolver job (see `_pins`)."""
-    return isinstance(input, dict) and input.get("to") == _venvs.PINS_INPUT
 
 
 def is_initializer_error(error: BaseException | None) -> TypeGuard[WorkerError]:
@@ -186,7 +133,7 @@ class Batch(Job):
 
     def read_input(self, path: str) -> bytes:
         content = io.BytesIO()
-        _files.download_file(self._connection, self.id, path, content, inputs=True)
+        _downloads.download_file(self._connection, self.id, path, content, inputs=True)
         return content.getvalue()
 
     def advice(self, missing: list[str]) -> str | None:
@@ -287,10 +234,10 @@ class Chunk:
         self._lock = threading.Lock()
 
         inlined = batch._take_inlined(task)
-        self._file: IO[bytes] = _files.spool(self) if inlined is None else io.BytesIO(inlined)
+        self._file: IO[bytes] = _bundles.spool(self) if inlined is None else io.BytesIO(inlined)
         if inlined is None and batch.states[task] != OPEN:
             try:
-                _files.download_file(connection, quote(batch.task_id(task)), _runner.RESULT, self._file)
+                _downloads.download_file(connection, quote(batch.task_id(task)), _runner.RESULT, self._file)
             except (NotFound, Conflict):
                 self._file.truncate(0)
         self.size = self._file.seek(0, io.SEEK_END)
@@ -303,7 +250,7 @@ class Chunk:
         for kind, start, size in list(_runner.records(self._file)):
             if kind == _runner.FINISHED:
                 self._is_finished = True
-                _environment.warn_of(self._read(start, size))
+                _warnings.warn_of(self._read(start, size))
             elif kind == _runner.SPENT:
                 self.seconds = _runner.SECONDS.unpack(self._read(start, size))[0]
             elif kind != _runner.RUNNING:
@@ -367,39 +314,3 @@ class Chunk:
         if not self.size and self._batch._info["spec"].get("setup_timeout") and str(error).endswith("timed out"):
             return TaskFailed(f"{error} before its first call: if the initializer needs longer, pass more as setup_timeout=")
         return error
-
-
-def with_cell_sources(traceback: str) -> str:
-    """Adds the source lines of notebook cells to a worker's traceback. Only the client has those sources."""
-
-    def with_source(frame: re.Match[str]) -> str:
-        source = linecache.getline(frame[1], int(frame[2])).strip()
-        return f"{frame[0]}    {source}\n" if source else frame[0]
-
-    return CELL_FRAME.sub(with_source, traceback)
-
-
-def remote_exception(summary: str, traceback: str, exception: bytes | None, advice: str | None) -> BaseException:
-    """Rebuilds the exception that a call raised, with the worker's traceback as its cause."""
-    error: object = None
-    with suppress(Exception):
-        error = _pickling.load(exception or b"")
-    # Some exceptions must be wrapped: SystemExit would exit this process, and StopIteration would end a loop over the results.
-    if not isinstance(error, Exception) or isinstance(error, StopIteration):
-        error = RemoteError(summary)
-
-    if advice:
-        _add_advice(error, advice)
-        traceback += advice
-    error.__cause__ = RemoteTraceback(f"on the worker\n{traceback.rstrip()}")
-    return error
-
-
-def _add_advice(error: Exception, advice: str) -> None:
-    """Appends advice to an error in place. The error keeps its type, so that the caller's `except` clauses still match."""
-    if isinstance(error, OSError) and error.strerror:
-        error.strerror += f" ({advice})"
-    elif isinstance(error, OSError) and len(error.args) == 1:
-        error.args = (f"{error.args[0]} ({advice})",)
-    else:
-        error.__dict__.setdefault("__notes__", []).append(advice)

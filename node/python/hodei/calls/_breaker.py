@@ -17,7 +17,7 @@ from contextlib import suppress
 from .._errors import HodeiError
 from ..api import _jobs
 from ..api._connection import Json
-from ..api._jobs import Deadline
+from ..api._deadline import Deadline
 from ._batch import OPEN, SUCCEEDED, UNSUCCESSFUL, Batch, Chunk
 
 

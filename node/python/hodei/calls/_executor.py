@@ -27,27 +27,26 @@ from concurrent.futures import Future
 from concurrent.futures._base import PENDING
 from contextlib import suppress
 from types import FunctionType, TracebackType
-from typing import Any, NamedTuple, NoReturn, ParamSpec, TypeVar
+from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from .._errors import HodeiError, InitializerFailed, OutcomeUnknown, TaskFailed, WorkerError
-from ..api import _jobs, _options
-from ..api._connection import Connection, Json, log
-from ..api._files import Bundle
-from ..api._jobs import CANCEL_TIMEOUT, Deadline
+from ..api import _jobs, _options, _submission
+from ..api._bundles import Bundle
+from ..api._connection import Connection, log
+from ..api._deadline import Deadline
 from ..api._options import CallOptions
+from ..api._submission import CANCEL_TIMEOUT
 from ..send import _pickling
 from ..send._data import Packs
-from ..send._environment import Inputs
-from ..send._initializer import Initializer, Version
-from ..send._sent import Sent
+from ..send._initializer import Initializer
 from ..worker import _runner
-from . import _batch, _breaker, _packing, _pins, _sizing
-from ._batch import Batch, Chunk, Outcome
+from . import _batch, _breaker, _packing, _pins, _sizing, _spec
+from ._batch import Chunk, Outcome
 from ._interrupts import is_interrupt
-from ._output import Output
 from ._pace import Pace
 from ._runtime import Runtime
 from ._slow_pickles import SlowPickles
+from ._tasks import Array, Call, Needs, Task
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -61,93 +60,9 @@ IDLE_TIMEOUT = 2.0
 # The most tasks in one array. Arrays stay small, because each task reads the index of the whole array's bundle.
 MAX_TASKS = 100
 MAX_POLLED_ARRAYS = 1000
-# An array whose arguments and results average this size per call is deleted once it is read. Smaller arrays stay for their logs.
-RELEASE_BYTES = 64 << 10
 
 # The executors that have work.
 _busy: set["Executor"] = set()
-
-
-class _Needs(NamedTuple):
-    """What a call needs on the worker. Only calls with equal needs can share an array."""
-
-    packs: tuple[Bundle, ...]
-    # The packages that the pickles refer to. A worker that lacks one of them declines the whole array.
-    packages: set[str]
-    # A warm process is tied to one version of the initializer and one set of inputs.
-    version: Version | None
-    inputs: Inputs
-
-
-class _Call(NamedTuple):
-    """A pickled call."""
-
-    # The function's own pickle. None if `pickled` contains the function as well as the arguments.
-    function: bytes | None
-    pickled: bytes
-    needs: _Needs
-    # Calls of the same kind may share a task. A call whose kind is None runs alone.
-    kind: Hashable
-
-
-class _Task:
-    """The calls that run together as one task of an array, and their futures."""
-
-    def __init__(self, first: _Call, capacity: int) -> None:
-        self.needs = first.needs
-        self.kind = first.kind
-        self.futures: list[Future[Any]] = []
-        # Submission clears this list for a single call, which is never queued again. That frees its pickle.
-        self.calls: list[_Call] = []
-        # The number of futures that still wait for this task.
-        self.open = 0
-        # The array and the task's number in it, once the task is submitted.
-        self.place: tuple[_Array, int] | None = None
-        self._capacity = capacity
-        self._bytes = 0
-
-    def add(self, future: Future[Any], call: _Call) -> None:
-        self._bytes += self._size_of(call)
-        self.futures.append(future)
-        self.calls.append(call)
-        self.open += 1
-
-    def has_space_for(self, call: _Call) -> bool:
-        """Returns whether the call fits into this task."""
-        return len(self.calls) < self._capacity and self._bytes + self._size_of(call) <= _packing.MAX_BYTES and call.needs == self.needs
-
-    def _size_of(self, call: _Call) -> int:
-        is_shared = self.calls and self.calls[-1].function is call.function
-        return len(call.pickled) + (0 if is_shared else len(call.function or b""))
-
-    @property
-    def excess_bytes(self) -> int:
-        return self._bytes - RELEASE_BYTES * len(self.futures)
-
-    def take_chunk(self) -> bytes:
-        chunk = pickle.dumps([(call.function, call.pickled) for call in self.calls])
-        if len(self.calls) == 1:
-            self.calls = []
-        return chunk
-
-
-class _Array(Batch):
-    """A submitted array of an executor."""
-
-    def __init__(self, connection: Connection, info: Json, tasks: list[_Task], sent: Sent, streams_output: bool) -> None:
-        super().__init__(connection, info, sent=sent)
-        self._request_inlined(_runner.RESULT, range(len(tasks)))
-        self.packs = tasks[0].needs.packs
-        self.excess_bytes = sum(task.excess_bytes for task in tasks)
-        self.output = Output(self) if streams_output else None
-        self.unread = len(tasks)
-        self.has_breaker = False
-        # The tasks that have not ended.
-        self.waiting = dict(enumerate(tasks))
-
-    def release(self) -> None:
-        self._connection.forget(self.release)
-        _jobs.release(self._connection, self)
 
 
 class Executor(concurrent.futures.Executor):
@@ -175,7 +90,7 @@ class Executor(concurrent.futures.Executor):
 
         # Without `max_fails`, a call that no worker can load would cancel the others of its array.
         defaults = {"name": "executor", "labels": {"python": "executor"}, "array": {"max_fails": MAX_TASKS}}
-        self._spec = self._runtime.job_file(_options.merged(defaults, _batch.call_spec(options)))
+        self._spec = self._runtime.job_file(_options.merged(defaults, _spec.call_spec(options)))
 
         # Calls with a timeout or a retry policy are not batched: the cluster applies both to a task, but users mean each call.
         self._batches = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
@@ -200,19 +115,19 @@ class Executor(concurrent.futures.Executor):
         self._broken: InitializerFailed | None = None
 
         # All unsettled futures, each with its task once it is admitted.
-        self._open: dict[Future[Any], _Task | None] = {}
-        self._queued: OrderedDict[Future[Any], _Call] = OrderedDict()
+        self._open: dict[Future[Any], Task | None] = {}
+        self._queued: OrderedDict[Future[Any], Call] = OrderedDict()
         # The number of tasks that have an unsettled future.
         self._running = 0
-        self._admitted: OrderedDict[_Task, None] = OrderedDict()
+        self._admitted: OrderedDict[Task, None] = OrderedDict()
         # For each kind of call, the newest admitted task, which further calls may join.
-        self._filling: dict[Hashable, _Task] = {}
-        self._unpolled: deque[_Array] = deque()
-        self._ended: deque[tuple[_Array, int, _Task]] = deque()
-        self._cancelled: dict[_Array, list[int]] = {}
-        self._read: deque[_Array] = deque()
+        self._filling: dict[Hashable, Task] = {}
+        self._unpolled: deque[Array] = deque()
+        self._ended: deque[tuple[Array, int, Task]] = deque()
+        self._cancelled: dict[Array, list[int]] = {}
+        self._read: deque[Array] = deque()
         # The newest array that is ready for deletion. It is kept because deleting it would delete uploads that the next call may need.
-        self._kept: _Array | None = None
+        self._kept: Array | None = None
 
         self._threads: set[threading.Thread] = set()
         self._idle_threads = 0
@@ -271,7 +186,7 @@ class Executor(concurrent.futures.Executor):
         content = self._intern(pickled.content(pickled.data))
         return _packing.Function(content, pickled.data, pickled.packages, _packing.kind_of(fn), version, held)
 
-    def _pickled(self, fn: object, args: tuple[object, ...], kwargs: dict[str, object]) -> _Call:
+    def _pickled(self, fn: object, args: tuple[object, ...], kwargs: dict[str, object]) -> Call:
         """Pickles a call. `fn` is a callable, or a `_packing.Function` that `map` has already pickled."""
         function = fn if isinstance(fn, _packing.Function) else self._shared_function(fn)
         version, held = (function.version, function.held) if function else self._runtime.current()
@@ -284,10 +199,10 @@ class Executor(concurrent.futures.Executor):
 
         data = function.data | pickled.data if function else pickled.data
         packages = function.packages | pickled.packages if function else pickled.packages
-        needs = _Needs(self._packs.of(data), packages, version, self._runtime.environment.current())
+        needs = Needs(self._packs.of(data), packages, version, self._runtime.environment.current())
         if function:
-            return _Call(function.content, pickled.content(pickled.data), needs, function.kind)
-        return _Call(None, pickled.content(pickled.data), needs, _packing.kind_of(fn) if self._batches else None)
+            return Call(function.content, pickled.content(pickled.data), needs, function.kind)
+        return Call(None, pickled.content(pickled.data), needs, _packing.kind_of(fn) if self._batches else None)
 
     def map(
         self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1, **more: Any
@@ -400,7 +315,7 @@ class Executor(concurrent.futures.Executor):
         task = self._open.pop(future)
         return self._leave(task) if task else True
 
-    def _leave(self, task: _Task) -> bool:
+    def _leave(self, task: Task) -> bool:
         """Notes that a future no longer waits for the task, and drops the task if that future was the last. Returns whether it was."""
         task.open -= 1
         if task.open:
@@ -412,19 +327,19 @@ class Executor(concurrent.futures.Executor):
             self._drop_task(*task.place)
         return True
 
-    def _seal(self, task: _Task) -> None:
+    def _seal(self, task: Task) -> None:
         """Removes a task from the admitted ones, so that no further call joins it."""
         self._admitted.pop(task, None)
         if self._filling.get(task.kind) is task:
             del self._filling[task.kind]
 
-    def _drop_task(self, array: _Array, task: int) -> None:
+    def _drop_task(self, array: Array, task: int) -> None:
         """Schedules the cancellation of a submitted task, unless it has already ended."""
         if array.waiting.pop(task, None):
             self._cancelled.setdefault(array, []).append(task)
             self._note_read(array)
 
-    def _note_read(self, array: _Array) -> None:
+    def _note_read(self, array: Array) -> None:
         """Counts one task of the array as read. After the last, a large array becomes `_kept`, and the previous one is deleted."""
         array.unread -= 1
         if not array.unread and (array.packs or array.excess_bytes >= 0):
@@ -466,8 +381,8 @@ class Executor(concurrent.futures.Executor):
             task.add(future, call)
             self._open[future] = task
 
-    def _admit_task(self, first: _Call) -> _Task:
-        task = _Task(first, self._durations.calls_per_task(first.kind))
+    def _admit_task(self, first: Call) -> Task:
+        task = Task(first, self._durations.calls_per_task(first.kind))
         self._admitted[task] = None
         self._running += 1
         if first.kind:
@@ -552,15 +467,15 @@ class Executor(concurrent.futures.Executor):
         self._is_submitting = True
         return functools.partial(self._submit, tasks, needs)
 
-    def _submit(self, tasks: list[_Task], needs: _Needs) -> None:
+    def _submit(self, tasks: list[Task], needs: Needs) -> None:
         """Submits tasks as one array. If that fails, their futures get the error."""
         try:
             _pins.resolve(self._connection, self._runtime, self._spec, self._sent, lambda: bool(self._open))
             chunks = Bundle((f"{_runner.CHUNKS}/{number}", task.take_chunk()) for number, task in enumerate(tasks))
             shared = self._runtime.bundle_for(self._spec, needs.version, needs.inputs)
             bundles = [*self._sent, shared, *needs.packs, chunks]
-            info = _batch.submit(self._connection, self._spec, len(tasks), bundles, keep=False, timeout=self._connection.outage)
-            array = _Array(self._connection, info, tasks, self._runtime.environment.sent, self._streams_output)
+            info = _spec.submit(self._connection, self._spec, len(tasks), bundles, keep=False, timeout=self._connection.outage)
+            array = Array(self._connection, info, tasks, self._runtime.environment.sent, self._streams_output)
         except Exception as error:
             with self._changed:
                 self._is_submitting = False
@@ -583,7 +498,7 @@ class Executor(concurrent.futures.Executor):
         self._polls += 1
         return functools.partial(self._poll, [self._unpolled.popleft() for _ in range(min(len(self._unpolled), MAX_POLLED_ARRAYS))])
 
-    def _poll(self, arrays: list[_Array]) -> None:
+    def _poll(self, arrays: list[Array]) -> None:
         """Long-polls the arrays, and queues their ended tasks for reading."""
         try:
             _jobs.wait_for_any(self._connection, arrays, Deadline(None), POLL_TIMEOUT)
@@ -604,7 +519,7 @@ class Executor(concurrent.futures.Executor):
                 if array.waiting:
                     self._unpolled.append(array)
 
-    def _read_task(self, array: _Array, number: int, task: _Task) -> None:
+    def _read_task(self, array: Array, number: int, task: Task) -> None:
         """Downloads the outcomes of an ended task, and completes its futures."""
         chunk = None
         outcomes: list[Outcome] = []
@@ -633,7 +548,7 @@ class Executor(concurrent.futures.Executor):
         if self._is_cancelled:
             self._cancel_all()
 
-    def _queue_again(self, task: _Task, answered: int) -> None:
+    def _queue_again(self, task: Task, answered: int) -> None:
         """Puts a task's calls without an outcome back at the front of the queue.
 
         If no call has an outcome, any of them may have caused the failure, so each then runs in its own task.
@@ -646,7 +561,7 @@ class Executor(concurrent.futures.Executor):
                 if self._leave(task):
                     self._advance()
 
-    def _break(self, array: _Array, error: WorkerError) -> None:
+    def _break(self, array: Array, error: WorkerError) -> None:
         """Handles a failed initializer: fails the unsubmitted calls, and lets `_breaker` decide about the submitted array."""
         with self._changed:
             if not array.has_breaker:
@@ -666,7 +581,7 @@ class Executor(concurrent.futures.Executor):
         id = array.task_id(tasks.pop()) if array.waiting else array.id
         if not (array.waiting and tasks):
             del self._cancelled[array]
-        return functools.partial(_jobs.try_to_cancel, self._connection, "job", id, self._connection.timeout)
+        return functools.partial(_submission.try_to_cancel, self._connection, "job", id, self._connection.timeout)
 
     def _fail(self, futures: Iterable[Future[Any]], error: Exception) -> None:
         for future in futures:
@@ -685,7 +600,7 @@ class Executor(concurrent.futures.Executor):
             log.exception("hodei: a callback of a future failed")
 
 
-def _futures(tasks: Iterable[_Task]) -> list[Future[Any]]:
+def _futures(tasks: Iterable[Task]) -> list[Future[Any]]:
     return [future for task in tasks for future in task.futures]
 
 

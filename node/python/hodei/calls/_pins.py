@@ -13,13 +13,13 @@ from contextlib import contextmanager
 from urllib.parse import quote
 
 from .._errors import Conflict, NotFound, TaskFailed
-from ..api import _files, _jobs
+from ..api import _downloads, _jobs
+from ..api._bundles import Bundle
 from ..api._connection import Connection, Json, log
-from ..api._files import Bundle
-from ..api._jobs import Deadline
+from ..api._deadline import Deadline
 from ..worker import _runner, _venvs
 from ..worker._venvs import Packages
-from . import _batch
+from . import _spec
 from ._batch import SUCCEEDED, Batch, Chunk
 from ._runtime import Runtime
 
@@ -39,12 +39,12 @@ def _start(connection: Connection, runtime: Runtime, packages: Packages, spec: J
     outputs = [{"path": path, "optional": True} for path in (_runner.RESULT, _venvs.PINS)]
     spec |= {"name": "requirements", "labels": {"python": "requirements"}, "outputs": outputs}
     bundles = [*sent, runtime.bundle_with(packages._replace(resolve=True))]
-    return Batch(connection, _batch.submit(connection, spec, 1, bundles, keep=False, timeout=timeout))
+    return Batch(connection, _spec.submit(connection, spec, 1, bundles, keep=False, timeout=timeout))
 
 
 def _read(connection: Connection, resolver: str) -> dict[str, str]:
     content = io.BytesIO()
-    _files.download_file(connection, quote(f"{resolver}[0]"), _venvs.PINS, content)
+    _downloads.download_file(connection, quote(f"{resolver}[0]"), _venvs.PINS, content)
     return _venvs.parse_pins(content.getvalue().decode())
 
 
@@ -54,7 +54,7 @@ def for_array(connection: Connection, runtime: Runtime, spec: Json, sent: Sequen
 
     The `with` block submits the array. If the block fails, the resolver is cancelled.
     """
-    spec = {**spec, "inputs": [it for it in spec.get("inputs") or [] if not _batch.is_pins(it)]}
+    spec = {**spec, "inputs": [it for it in spec.get("inputs") or [] if not _spec.is_pins(it)]}
 
     # A retry reuses the pins of the earlier round's resolver.
     if (packages := _unpinned(runtime)) and packages.resolver:

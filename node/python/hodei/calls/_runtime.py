@@ -5,8 +5,8 @@ import marshal
 import math
 import uuid
 
+from ..api._bundles import Bundle
 from ..api._connection import Json
-from ..api._files import Bundle
 from ..api._options import CallOptions
 from ..send import _programs, _requirements
 from ..send._environment import Description, Environment, Inputs

@@ -8,7 +8,7 @@ from collections.abc import Hashable
 
 from ..api._connection import log
 from ..send import _pickling
-from ..send._environment import not_yet_warned
+from ..send._warnings import not_yet_warned
 from ._packing import MAX_FUNCTIONS, kind_of
 from ._runtime import Runtime
 

@@ -15,7 +15,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 
-from ..api._files import Bundle
+from ..api._bundles import Bundle
 from ..worker._loading import DATA, PARTS
 
 # A write of this size counts as large data. The threshold is above pickle's frame size, because a frame holds many small objects.

@@ -13,12 +13,11 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from ..api import _options
-from ..api._connection import Json, log
-from ..api._files import Bundle, Content
+from ..api._bundles import Bundle, Content
+from ..api._connection import Json
 from ..api._options import CallOptions
 from ..worker import _runner, _table, _venvs
 from ..worker._table import Module, State, Table
@@ -31,10 +30,6 @@ from ._sources import recorder
 
 # After checking the files for changes, an executor waits this many times as long as the check took before it checks again.
 BACKOFF_FACTOR = 20
-MAX_NAMED = 10
-
-_warned: set[str] = set()
-_warned_lock = threading.Lock()
 
 
 class Code(NamedTuple):
@@ -207,23 +202,3 @@ class Environment:
         if packages:
             found += [_programs.compiled("worker/_venvs"), _programs.record(_venvs.DESCRIPTION, packages.to_json())]
         return found
-
-
-def format_names(names: list[str]) -> str:
-    return ", ".join(names[:MAX_NAMED]) + (f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else "")
-
-
-def warn_of(differences: bytes) -> None:
-    """Logs each difference that a worker has reported, once per process. Ignores the other kinds that release 0.5.0 reported."""
-    lines = differences.decode().splitlines()
-    for kind, message in _table.MESSAGES.items() if lines else ():
-        if new := not_yet_warned(line for line in lines if line.startswith(kind.value)):
-            log.warning(f"hodei: {message}", format_names([line[1:] for line in new]))
-
-
-def not_yet_warned(subjects: Iterable[str]) -> list[str]:
-    """Returns the subjects that this process has not warned of yet, and marks them as warned."""
-    with _warned_lock:
-        new = sorted(set(subjects) - _warned)
-        _warned.update(new)
-    return new

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
-from ..api._files import Content
+from ..api._bundles import Content
 from ..worker import _table
 from ..worker._table import COMPILED, Module, State, Table
 from ._sent import Reason, Sent

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
 
-from ..api._files import Bundle
+from ..api._bundles import Bundle
 from ..api._options import Sendable
 from . import _ignore, _links
 

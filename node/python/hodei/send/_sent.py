@@ -13,7 +13,7 @@ from enum import Enum
 from pathlib import Path
 from types import ModuleType
 
-from ..api._files import Bundle, Content
+from ..api._bundles import Bundle, Content
 from ..api._options import Sendable
 from ..worker._table import file_of
 from . import _ignore, _links, _selection

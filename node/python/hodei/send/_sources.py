@@ -24,7 +24,7 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any, TypeVar
 
-from ..api._files import Content
+from ..api._bundles import Content
 from ..worker._table import digest, file_of
 
 T = TypeVar("T")

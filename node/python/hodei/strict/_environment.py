@@ -7,10 +7,11 @@ import zlib
 from .._errors import WorkerError
 from ..api._options import CallOptions
 from ..send import _programs
-from ..send._environment import BACKOFF_FACTOR, Code, Description, Environment, format_names
+from ..send._environment import BACKOFF_FACTOR, Code, Description, Environment
 from ..send._modules import may_be_module
 from ..send._programs import File
 from ..send._sources import recorder
+from ..send._warnings import format_names
 from ..worker._table import State, Table
 from ..worker._venvs import Packages
 from . import _expected, _watch

@@ -1,0 +1,104 @@
+"""Submits jobs and pipelines with their files, and cancels a submission that Ctrl-C has interrupted."""
+
+import codecs
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote
+
+from .._errors import ApiError, Conflict, HodeiError, InvalidRequest, NotAllowed, NotFound
+from . import _options
+from ._bundles import Bundle
+from ._connection import Connection, Json, Retry, log
+from ._target import StrPath
+
+# A node accepts 1 MiB of UTF-8. The file may be larger, because it may be in UTF-16.
+MAX_PIPELINE_FILE_BYTES = 4 << 20
+# How many times a submission is retried because the cluster has deleted one of its uploads.
+MAX_REUPLOADS = 10
+# Seconds to spend on cancelling work after Ctrl-C or at exit.
+CANCEL_TIMEOUT = 5.0
+
+
+def read_pipeline_file(file: StrPath) -> str:
+    with Path(file).expanduser().open("rb") as opened:
+        content = opened.read(MAX_PIPELINE_FILE_BYTES + 1)
+    if len(content) > MAX_PIPELINE_FILE_BYTES:
+        raise InvalidRequest(f"{file}: expected a pipeline file of at most 1 MiB", code="invalid_argument", field="file")
+
+    return content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+
+
+def log_warnings(info: Json) -> Json:
+    """Logs the warnings in the response to a submission, and returns the response."""
+    for warning in info.get("warnings", []):
+        log.warning("hodei: %s", warning)
+    return info
+
+
+def submit(
+    connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str = "", timeout: float = 0.0
+) -> Json:
+    """Submits a job or a pipeline with its files, and returns its description. Unless `keep` is set, Ctrl-C cancels the new work."""
+    timeout = timeout or connection.timeout
+    request: Json = {"headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
+    retry = Retry(connection, timeout, writes=True)
+    reuploads = 0
+
+    try:
+        while True:
+            # The last bundle is inlined in the request if it is small. The others are uploaded first.
+            can_inline = bundles and path == "/jobs" and connection.carries_files
+            files = bundles[-1].for_submission() if can_inline else {}
+            uploads = bundles[:-1] if files else bundles
+            parts = {"bundles": [bundle.upload(connection, timeout) for bundle in uploads], "files": files}
+            request["json"] = body | {name: part for name, part in parts.items() if part}
+
+            retry.note_progress()
+            try:
+                return retry.json("POST", path, **request)
+            except (NotFound, InvalidRequest, NotAllowed) as error:
+                if _drop_refused_team(body.get("spec", body), error):
+                    continue
+                if isinstance(error, NotAllowed):
+                    raise
+
+                # The cluster deletes an upload with the last job that used it. The error then names the upload's digest.
+                removed = [bundle for bundle in uploads if bundle.digest in str(error)]
+                if files and error.field == "files":
+                    connection.carries_files = False
+                elif removed and reuploads < MAX_REUPLOADS:
+                    reuploads += 1
+                else:
+                    raise
+                for bundle in removed:
+                    bundle.upload(connection, timeout, again=True)
+    except KeyboardInterrupt:
+        if retry.may_be_done and not keep:
+            # The work may exist already. Repeating the idempotent request returns the id to cancel.
+            with suppress(HodeiError):
+                info = Retry(connection, CANCEL_TIMEOUT, writes=True).json("POST", path, **request)
+                try_to_cancel(connection, "job" if path.startswith("/jobs") else "pipeline", info["id"])
+        raise
+
+
+def _drop_refused_team(fields: Json, error: ApiError) -> bool:
+    """If the error rejects an inherited team, removes that team from `fields`. Returns whether it removed one."""
+    for name in ("team", "charged_team"):
+        team = fields.get(name)
+        is_about_it = error.field in (name, f"spec.{name}") or f"not a member of team {team}" in str(error)
+        if isinstance(team, _options.Inherited) and is_about_it:
+            del fields[name]
+            return True
+    return False
+
+
+def try_to_cancel(connection: Connection, noun: str, id: str, timeout: float = CANCEL_TIMEOUT) -> None:
+    """Cancels a job or a pipeline. If that fails, logs the command with which the user can do it."""
+    try:
+        Retry(connection, timeout, writes=True).json("POST", f"/{noun}s/{quote(id)}/cancel")
+    except (Conflict, NotFound):
+        pass
+    except HodeiError as error:
+        log.warning("hodei: cannot cancel; run `hodei-node %s cancel %s`: %s", noun, id.partition("_")[2], error)

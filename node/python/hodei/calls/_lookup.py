@@ -1,0 +1,97 @@
+"""Finds an existing map on the cluster, checks who owns it, and loads its rounds."""
+
+from .._errors import NotAllowed, NotFound, Untrusted
+from ..api import _jobs, _options, _search
+from ..api._connection import Connection, Json, log
+from ..api._deadline import Deadline
+from . import _manifest
+from ._batch import Batch
+from ._manifest import Manifest
+from ._rounds import MAP_LABEL, ROUND_LABEL, Round
+
+
+def find_map(connection: Connection, name: str, trust: bool) -> Json:
+    """Returns one array of the map with this id, or of the caller's most recently started map with this name."""
+    if _options.is_id(name) and (info := _job_if_exists(connection, name)):
+        if info.get("redacted"):
+            raise NotAllowed(f"{info['id']} is private to {_owner(info)}", code="not_allowed")
+        if _is_map(info):
+            return info
+
+    # Jobs are listed newest first. A map's age is that of its first round, so a retry counts only if no first round is left.
+    own = None
+    foreign = None
+    for info in filter(_is_map, connection.pages("/jobs", name=name)):
+        if info["submitted_by"] != connection.caller:
+            foreign = foreign or info
+        elif info["labels"][ROUND_LABEL] == "0" and not info["retry_of"]:
+            own = info
+            break
+        else:
+            own = own or info
+
+    if own:
+        if foreign and foreign["created_at"] > own["created_at"]:
+            log.warning("hodei: %r means your own map; %s has a newer one of that name", name, _owner(foreign))
+        return own
+
+    if foreign and trust:
+        # Let the cluster resolve the name, as it does for jobs. Its response includes a note that names the owner.
+        chosen = _search.find(connection, "job", name)
+        if _is_map(chosen):
+            return chosen
+        log.warning("hodei: %r means the map of %s, because you have none of that name", name, _owner(foreign))
+        return foreign
+
+    hint = f"; {foreign['submitted_by']} has one, which trust=True would read" if foreign else ""
+    raise NotFound(f"you have no map named {name!r}{hint}", code="unknown_job")
+
+
+def _owner(info: Json) -> str:
+    return str(info["submitted_by_name"] or info["submitted_by"])
+
+
+def _is_map(info: Json) -> bool:
+    return bool(info["array"]) and info["labels"].keys() >= {MAP_LABEL, ROUND_LABEL}
+
+
+def newest_array(connection: Connection, info: Json, owner: str) -> Json:
+    """Returns the newest array of the same map that belongs to `owner`, or `info` itself if there is no newer one."""
+    for other in connection.pages("/jobs", label=f"{MAP_LABEL}={info['labels'][MAP_LABEL]}"):
+        if other["id"] == info["id"] or (_is_map(other) and other["submitted_by"] == owner):
+            return other
+    return info
+
+
+def load_rounds(connection: Connection, info: Json | None, trust: bool) -> list[Round]:
+    """Loads the round of this array and all earlier rounds that still exist, newest first."""
+    rounds = []
+    while info:
+        if not trust:
+            _check_owners(connection, info)
+        batch = Batch(connection, info)
+        rounds.append(Round(connection, batch, Manifest.decode(batch.read_input(_manifest.PATH))))
+        _jobs.wait_for_any(connection, [batch], Deadline(None), at_most=0)
+        previous = rounds[-1].manifest.items.previous
+        info = _job_if_exists(connection, previous) if previous else None
+    return rounds
+
+
+def _check_owners(connection: Connection, info: Json) -> None:
+    """Raises `Untrusted` unless the caller owns the array and every array from which `job retry` has taken over results."""
+    while True:
+        if info["submitted_by"] != connection.caller:
+            raise Untrusted(f"results of {info['id']} belong to {info['submitted_by']}, and unpickling runs code: pass trust=True")
+        if not (earlier := info["retry_of"]):
+            return
+        if not (found := _job_if_exists(connection, earlier)):
+            raise Untrusted(f"{info['id']} has results of {earlier}, which was removed, so their owner is unknown: pass trust=True")
+        info = found
+
+
+def _job_if_exists(connection: Connection, job: str) -> Json | None:
+    """Returns the description of a job, or None if the job was deleted."""
+    try:
+        return connection.get(f"/jobs/{job}")
+    except NotFound:
+        return None
