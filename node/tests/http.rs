@@ -4,6 +4,8 @@
 
 #[path = "http/files.rs"]
 mod files;
+#[path = "http/hints.rs"]
+mod hints;
 #[path = "http/job_options.rs"]
 mod job_options;
 

@@ -53,7 +53,7 @@ const JOB_COMMANDS: &[Group] = &[
 ];
 
 const JOB_FLAGS: &[Group] = &[
-    ("Job", &["name", "file", "env", "secret", "label", "team", "user", "pipeline", "notify"]),
+    ("Job", &["name", "file", "env", "env-file", "secret", "label", "team", "user", "pipeline", "notify"]),
     ("Resources", &["cpu", "memory", "gpu", "storage", "timeout", "exclusive", "machines"]),
     ("Where it runs", &["image", "here", "working-directory", "pool", "architecture", "constraint", "prefer"]),
     ("Files", &["send", "input-file", "output-file", "optional-output-file", "exclude-output", "fetch"]),

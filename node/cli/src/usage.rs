@@ -7,7 +7,17 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use super::exit::Failure;
+use super::{
+    commands::job::{
+        file::read_text,
+        file_hint::{Content, Verb},
+        show::shell_word,
+    },
+    exit::Failure,
+};
+
+/// The extensions of job files and pipeline files.
+const FILE_EXTENSIONS: [&str; 4] = ["toml", "yaml", "yml", "json"];
 
 /// Shortens clap's error by omitting repetitions and misleading tips. `root` is the whole command tree. Returns `None`
 /// for `--help` and `--version`, which are not failures.
@@ -71,9 +81,7 @@ fn hint(error: &clap::Error, text: &str, root: &Command) -> Option<String> {
         {
             Some("tip: put the pattern in quotes, so that the shell does not expand it".to_owned())
         }
-        ErrorKind::UnknownArgument if text.contains("-- <CMD>") => context(ContextKind::InvalidArg)
-            .filter(|word| !word.starts_with('-'))
-            .map(|word| format!("tip: the job's command goes after --, as in `-- {word}`")),
+        ErrorKind::UnknownArgument => argument_hint(context(ContextKind::InvalidArg)?, text, root),
         ErrorKind::InvalidSubcommand => {
             let verb = context(ContextKind::InvalidSubcommand)?;
             let nouns = root.get_subcommands().filter(|noun| noun.find_subcommand(verb).is_some());
@@ -82,6 +90,49 @@ fn hint(error: &clap::Error, text: &str, root: &Command) -> Option<String> {
         }
         _ => None,
     }
+}
+
+/// A hint for an argument that the command does not take.
+fn argument_hint(word: &str, text: &str, root: &Command) -> Option<String> {
+    // The usage line names the command: `Usage: hodei-node job submit [OPTIONS]`.
+    let mut command = root;
+    let mut path = Vec::new();
+    for name in text.split_once("Usage: ")?.1.split_whitespace().skip(1) {
+        let Some(subcommand) = command.find_subcommand(name) else { break };
+        command = subcommand;
+        path.push(name);
+    }
+
+    let is_flag = word.starts_with('-');
+    if path == ["run"] && (!is_flag || word == "-f") {
+        return Some("tip: `hodei-node run` starts a node; did you mean `hodei-node job run`?".to_owned());
+    }
+    if is_flag {
+        return None;
+    }
+
+    let file = Path::new(word);
+    let verb = match path[..] {
+        ["job" | "pipeline", "run"] => Some(Verb::Run),
+        ["job" | "pipeline", "submit"] => Some(Verb::Submit),
+        ["pipeline", "check"] => Some(Verb::Check),
+        _ => None,
+    };
+    if let Some(verb) = verb
+        && file.is_file()
+        && let Ok((content, _name)) = read_text(file, "job")
+        // A script may well be the job's command, on a shared file system.
+        && let Some(found) = Content::of(&content).filter(|found| *found != Content::Script)
+    {
+        return Some(found.tip(file, verb));
+    }
+
+    let takes_file = command.get_arguments().any(|flag| flag.get_short() == Some('f') && flag.get_id() == "file");
+    let has_extension = file.extension().is_some_and(|found| FILE_EXTENSIONS.iter().any(|known| found == *known));
+    if takes_file && has_extension {
+        return Some(format!("tip: the file goes after -f, as in `-f {}`", shell_word(word)));
+    }
+    text.contains("-- <CMD>").then(|| format!("tip: the job's command goes after --, as in `-- {word}`"))
 }
 
 /// Whether an unexpected argument comes from an unquoted glob: the shell turns `--output-file *.txt` into
@@ -146,6 +197,10 @@ mod tests {
             ("hodei-node job run echo hi", "tip: the job's command goes after --, as in `-- echo`"),
             ("hodei-node job submit --name x make", "tip: the job's command goes after --, as in `-- make`"),
             ("hodei-node job submit --timout 3 -- true", "tip: a similar argument exists: '--timeout'"),
+            ("hodei-node job submit train.yaml", "tip: the file goes after -f, as in `-f train.yaml`"),
+            ("hodei-node pipeline run ci.toml", "tip: the file goes after -f, as in `-f ci.toml`"),
+            ("hodei-node template put ci ci.json", "tip: the file goes after -f, as in `-f ci.json`"),
+            ("hodei-node schedule put a a.yml --cron @daily", "tip: the file goes after -f, as in `-f a.yml`"),
             ("hodei-node status", "tip: there is `hodei-node cluster status`"),
             ("hodei-node remove", "tip: there is `hodei-node job remove`, `hodei-node pipeline remove`"),
             ("hodei-node worker cancel", "tip: there is `hodei-node job cancel`"),
@@ -155,6 +210,22 @@ mod tests {
         }
         for line in ["hodei-node job run --frob -- true", "hodei-node job tasks a b", "hodei-node frobnicate"] {
             assert!(!failed(line).message.contains("tip"), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_file_without_its_flag_gets_the_command_for_its_content() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().display();
+        for (content, command, tip) in [
+            ("run: make", "job submit", format!("`hodei-node job submit -f {path}`")),
+            ("run: make", "pipeline run", format!("`hodei-node job run -f {path}`")),
+            ("jobs: {}", "job run", format!("`hodei-node pipeline run -f {path}`")),
+            ("#!/bin/sh\nmake", "job run", format!("`-- {path}`")),
+        ] {
+            std::fs::write(&file, content).unwrap();
+            let said = failed(&format!("hodei-node {command} {path}")).message;
+            assert!(said.contains(&tip), "{command}: {said}");
         }
     }
 

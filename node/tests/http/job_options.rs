@@ -14,6 +14,7 @@ const CLIENT_FLAGS: [&str; 5] = ["--file", "--fetch", "--here", "--interactive",
 const OPTIONS: &[(&str, &str)] = &[
     ("--name nightly", "name = 'nightly'"),
     ("--env A=1", "env.A = '1'"),
+    ("--env-file variables", "env.B = '2'"),
     ("--cpu 0.5", "resources.cpu_cores = 0.5"),
     ("--memory 2GiB", "resources.memory_mb = 2048"),
     ("--storage 3GiB", "resources.storage_mb = 3072"),
@@ -91,6 +92,15 @@ fn every_flag_has_a_key() {
 #[test]
 fn every_key_has_a_row() {
     let schema: Value = serde_json::from_str(&jobfile::schema::text()).unwrap();
+    // The command line's own tests compare each flag with the key of its name.
+    let flags = OPTIONS.iter().flat_map(|(flags, _)| flags.split([' ', '='])).chain([
+        "--here",
+        "--hold",
+        "--pipeline",
+        "--retries",
+    ]);
+    let flag_keys: BTreeSet<_> = flags.filter_map(|flag| Some(flag.strip_prefix("--")?.replace('-', "_"))).collect();
+
     let tables = [("resources", "Resources"), ("retry", "Retry"), ("array", "Array")];
     for (table, schema) in
         tables.map(|(table, name)| (table, &schema["$defs"][name])).into_iter().chain([("", &schema)])
@@ -99,7 +109,8 @@ fn every_key_has_a_row() {
         let depth = if table.is_empty() { 1 } else { usize::MAX };
         let listed: BTreeSet<_> = lines.flat_map(|line| line.split([' ', '.', '{']).take(depth)).collect();
         for key in schema["properties"].as_object().unwrap().keys() {
-            assert!(listed.contains(key.as_str()), "OPTIONS has no row for {table} {key}");
+            let is_flag = table.is_empty() && flag_keys.contains(key);
+            assert!(is_flag || listed.contains(key.as_str()), "OPTIONS has no row for {table} {key}");
         }
     }
 }
@@ -126,6 +137,7 @@ async fn every_option_survives_get_and_a_new_submission() {
     let spec = |id: &str| cli(&format!("job get {id}"))["spec"].take();
     fs::create_dir(home.path().join("sources")).unwrap();
     write("sources/Makefile", "all:");
+    write("variables", "B=2\n");
     write("lines", "a\nb\n");
     cli("secret put token -f sources/Makefile");
     let admin = cli("user list")[0]["id"].take();

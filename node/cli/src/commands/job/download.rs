@@ -53,7 +53,8 @@ impl Args {
         let downloaded = download.run(&client, &owner).await?;
         let mut availability = downloaded.check_gone(&owner);
         if downloaded.bundles == 0 && downloaded.unfinished == 0 && availability.is_ok() {
-            return Err(Failure::other(self.files.no_files_message(&owner)));
+            let message = self.files.no_files_message(&owner);
+            return Err(Failure::other(self.files.with_checkpoint_tip(&client, &owner, "download", message).await));
         }
 
         if global.output != output::Format::Quiet {
@@ -86,7 +87,9 @@ impl Args {
             let text = format!("downloaded {} to {to}", files_text(files, bytes));
             output::print_value(global.output, &text, json::DownloadSummary { to, files, bytes }, "")?;
         }
-        completeness.map(|()| 0)
+        let Err(failure) = completeness else { return Ok(0) };
+        let message = self.files.with_checkpoint_tip(&client, &owner, "download", failure.message).await;
+        Err(Failure { message, ..failure })
     }
 
     /// Asks before a name selects another user's work. A failed lookup is ignored, because the download reports it.

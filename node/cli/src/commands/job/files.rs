@@ -7,7 +7,7 @@ use hodei_proto::v1::{File, ListFilesRequest};
 use hodei_state::{checkpoint::CHECKPOINT_LEVEL, files::ATTEMPT_OUTPUTS_LEVEL};
 use indicatif::HumanBytes;
 
-use super::{get::get, job_help, task_of};
+use super::{get::get, job_help, show::shell_word, task_of};
 use crate::{
     Global,
     client::Client,
@@ -80,9 +80,25 @@ impl Files {
         Ok(if self.inputs { FileSet::Inputs } else { FileSet::Outputs })
     }
 
+    /// Adds a tip to a message about missing outputs, if the job has a checkpoint. `command` is what the user has run.
+    pub async fn with_checkpoint_tip(&self, client: &Client, owner: &Owner, command: &str, message: String) -> String {
+        let Owner::Job(job) = owner else { return message };
+        if self.inputs || self.checkpoint || !has_checkpoint(client, owner, job).await.unwrap_or_default() {
+            return message;
+        }
+
+        let job = shell_word(job);
+        format!("{message}\ntip: it has a checkpoint; did you mean `hodei-node job {command} {job} --checkpoint`?")
+    }
+
     /// The message for a job or pipeline that has no files.
     pub fn no_files_message(&self, owner: &Owner) -> String {
-        format!("{owner} has no {} files", if self.inputs { "input" } else { "output" })
+        let missing = match (self.inputs, self.checkpoint) {
+            (true, _) => "input files",
+            (_, true) => "files in its checkpoint",
+            _ => "output files",
+        };
+        format!("{owner} has no {missing}")
     }
 }
 
@@ -133,10 +149,15 @@ impl Args {
                 unmatched.push(pattern);
             }
         }
-        owner.check_complete(unfinished, &unmatched)?;
+        if let Err(failure) = owner.check_complete(unfinished, &unmatched) {
+            let message = self.files.with_checkpoint_tip(&client, &owner, "files", failure.message).await;
+            return Err(Failure { message, ..failure });
+        }
 
         if is_empty && format == Format::Table {
-            output::note(format_args!("hodei: {}", self.files.no_files_message(&owner)));
+            let message = self.files.no_files_message(&owner);
+            let message = self.files.with_checkpoint_tip(&client, &owner, "files", message).await;
+            output::note(format_args!("hodei: {message}"));
         }
         Ok(0)
     }
@@ -155,6 +176,13 @@ pub async fn first_missing_output(client: &Client, owner: &Owner) -> Result<Opti
         }
     }
     Ok(None)
+}
+
+async fn has_checkpoint(client: &Client, owner: &Owner, job: &str) -> Result<bool, Failure> {
+    // Ask the spec first, because a node that knows no checkpoints would list the outputs instead.
+    let files = get(client, job, false).await?.spec.and_then(|spec| spec.files).unwrap_or_default();
+    let request = ListFilesRequest { files: Some(owner.selector(FileSet::Checkpoint)), patterns: Vec::new() };
+    Ok(!files.checkpoint.is_empty() && has_files(client, request).await?)
 }
 
 async fn has_files(client: &Client, request: ListFilesRequest) -> Result<bool, Failure> {

@@ -10,6 +10,8 @@ pub mod ending;
 pub mod exec;
 pub mod explain;
 pub mod failed_tasks;
+pub mod file;
+pub mod file_hint;
 mod files;
 mod follow;
 mod forward;

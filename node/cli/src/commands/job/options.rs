@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    io::ErrorKind,
     path::{Path, PathBuf},
     str::FromStr,
     time::{SystemTime, UNIX_EPOCH},
@@ -14,17 +13,17 @@ use hodei_api_types::{
         submissions::submission,
     },
     jobfile::{
-        self, Array, Command, Constraint, Cores, Duration, Gpus, Ids, Instant, JobFile, JobFileError, Notify, Output,
-        Preference, Secret, Shell, Size, array::TaskIdsError, encoding, units,
+        Array, Command, Constraint, Cores, Duration, Gpus, Ids, Instant, JobFile, JobFileError, LocalKeys, Notify,
+        Output, Preference, Secret, Shell, Size, Spelling, array::TaskIdsError, units,
     },
 };
-use hodei_client::bounded;
 use hodei_proto::v1::{Attended, QueueJobRequest, SubmitJobRequest};
 use hodei_state::ids::JobId;
 use uuid::Uuid;
 
 use super::{
     array::read_entries,
+    file::{LocalJob, bad_file, read_env_files},
     here::{self, Environment},
 };
 use crate::{
@@ -33,8 +32,7 @@ use crate::{
     exit::Failure,
 };
 
-/// The size limit of a job file. The cluster would reject a larger job anyway.
-const MAX_FILE_BYTES: u64 = 8 << 20;
+const DROPS_ENTRIES: &str = "--array would drop the entries of the file; use --entries, or remove them from the file";
 
 /// A `KEY=VALUE` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +67,9 @@ pub struct Options {
     /// An environment variable of the job; may be repeated
     #[arg(long, value_name = "K=V")]
     env: Vec<Pair>,
+    /// Read environment variables from this file, one NAME=VALUE per line; --env overrides them; may be repeated
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
     /// CPU cores, for example 2 or 0.5
     #[arg(long, value_name = "CORES", value_parser = cores)]
     cpu: Option<Cores>,
@@ -143,7 +144,7 @@ pub struct Options {
     grace_period: Option<Duration>,
     /// Give the job a secret: NAME=VARIABLE sets an environment variable, and NAME alone sends it as JSON on stdin; may be repeated
     #[arg(long, value_name = "NAME[=VARIABLE]")]
-    secret: Vec<String>,
+    secret: Vec<Secret>,
     /// Reuse the job's process for later jobs with the same key; the program must support this
     #[arg(long, value_name = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     warm: Option<String>,
@@ -241,10 +242,14 @@ pub enum Stdin {
 
 pub fn time_or_delay(text: &str) -> Result<Instant, String> {
     if let Ok(wait) = units::duration_ms(text) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        return i64::try_from(now + u128::from(wait)).map(Instant).map_err(|_| "expected an earlier time".to_owned());
+        return from_now(wait);
     }
     text.parse().map_err(|problem| format!("{problem}, or 2h"))
+}
+
+pub fn from_now(delay_ms: u64) -> Result<Instant, String> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    i64::try_from(now + u128::from(delay_ms)).map(Instant).map_err(|_| "expected an earlier time".to_owned())
 }
 
 fn ids(text: &str) -> Result<Ids, String> {
@@ -268,6 +273,37 @@ pub fn duration(text: &str) -> Result<Duration, units::UnitError> {
 }
 
 impl Options {
+    /// Adds the variables of `--env-file` to those of `--env`, which override them.
+    pub fn read_env_files(&mut self) -> Result<(), Failure> {
+        let variables = read_env_files("--env-file", &self.env_file)?;
+        self.env.splice(..0, variables.into_iter().map(|(key, value)| Pair { key, value }));
+        Ok(())
+    }
+
+    /// Takes over the local keys of a job file as if they were flags, and returns the rest of the file.
+    pub fn adopt(&mut self, LocalJob { file, keys }: LocalJob) -> Result<JobFile, Failure> {
+        let LocalKeys { send, input_file, entries, here, .. } = keys;
+        self.uploads.prepend(send, input_file);
+        if self.array.is_none() {
+            self.entries = self.entries.take().or(entries);
+        } else if entries.is_some() {
+            return Err(Failure::bad_input(DROPS_ENTRIES).with_field("--array"));
+        }
+
+        self.here |= here;
+        let conflicts = [
+            ("working_directory", self.working_directory.is_some() || file.working_directory.is_some()),
+            ("image", self.image.is_some() || file.image.is_some()),
+            ("checkpoint", self.checkpoint.is_some() || file.checkpoint.is_some()),
+        ];
+        let conflict = conflicts.into_iter().find(|(_, is_given)| here && *is_given).map(|(key, _)| key);
+        let has_uploads = self.here && !self.uploads.placeholders().is_empty();
+        match conflict.or(has_uploads.then_some("send and input_file")) {
+            Some(key) => Err(Failure::bad_input(format!("here: cannot be combined with {key}")).with_field("here")),
+            None => Ok(file),
+        }
+    }
+
     /// Inherits the caller's team and, with `--here`, their directory and environment. This may query the cluster.
     pub async fn inherit(&mut self, global: &Global, command: &[String]) -> Result<(), Failure> {
         self.team.inherit(global).await?;
@@ -311,6 +347,7 @@ impl Options {
 
         let idempotency_key = file.idempotency_key.take().unwrap_or_default();
         let id = Uuid::now_v7().to_string();
+        let spelling = file.spelling.clone();
         let mut spec = file.into_spec();
         uploads.note_earlier_bundles(&spec);
         if forwards_stdin {
@@ -320,7 +357,7 @@ impl Options {
         spec.run_if = run_if.unwrap_or(spec.run_if);
         let request = QueueJobRequest { id, spec: Some(spec), idempotency_key };
 
-        validate(request.clone(), &uploads.placeholders())?;
+        validate(request.clone(), &uploads.placeholders(), &spelling)?;
         Ok(request)
     }
 
@@ -364,10 +401,7 @@ impl Options {
         file.retry.preemption = self.retry_preemption.or(file.retry.preemption);
         file.grace_period = self.grace_period.or(file.grace_period);
 
-        file.secrets.extend(self.secret.into_iter().map(|text| match text.split_once('=') {
-            Some((name, env)) => Secret { name: name.to_owned(), env: Some(env.to_owned()) },
-            None => Secret { name: text, env: None },
-        }));
+        file.secrets.extend(self.secret);
         self.inherited.add_to(&mut file);
 
         file.working_directory = self.working_directory.or(file.working_directory);
@@ -423,11 +457,10 @@ fn prepare_here(file: &mut JobFile, stdin: Stdin, has_input: bool) -> Result<boo
 }
 
 /// Replaces the tasks of a job file's array with those of `--array` or `--entries`, and keeps its other settings.
-fn replace_tasks(old: &Array, ids: Option<Ids>, entries_path: Option<&Path>) -> Result<Array, Failure> {
+pub fn replace_tasks(old: &Array, ids: Option<Ids>, entries_path: Option<&Path>) -> Result<Array, Failure> {
     let (entries, line_numbers) = entries_path.map(read_entries).transpose()?.unzip();
     if old.entries.is_some() && entries.is_none() {
-        let message = "--array would drop the entries of the file; use --entries, or remove them from the file";
-        return Err(Failure::bad_input(message).with_field("--array"));
+        return Err(Failure::bad_input(DROPS_ENTRIES).with_field("--array"));
     }
     let ids = ids.or(line_numbers.flatten());
 
@@ -440,7 +473,7 @@ fn replace_tasks(old: &Array, ids: Option<Ids>, entries_path: Option<&Path>) -> 
 
 /// Validates a job as a node would. The digests of uploads and the ids of upstream jobs are not known yet, so
 /// placeholders stand in for them.
-fn validate(mut job: QueueJobRequest, placeholder_digests: &[String]) -> Result<(), Failure> {
+fn validate(mut job: QueueJobRequest, placeholder_digests: &[String], spelling: &Spelling) -> Result<(), Failure> {
     attach_uploads(&mut job, placeholder_digests);
     for upstream in job.spec.iter_mut().flat_map(upstream_jobs) {
         if upstream.parse::<JobId>().is_err() {
@@ -449,7 +482,10 @@ fn validate(mut job: QueueJobRequest, placeholder_digests: &[String]) -> Result<
     }
 
     let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
-    submission(request, None).map_err(|bad| Failure::bad_input(bad.to_string()).with_field(bad.field))?;
+    submission(request, None).map_err(|bad| {
+        let bad = spelling.locate(JobFileError::from(bad));
+        bad_file(&bad, bad.to_string())
+    })?;
     Ok(())
 }
 
@@ -457,41 +493,6 @@ fn validate(mut job: QueueJobRequest, placeholder_digests: &[String]) -> Result<
 pub fn attach_uploads(job: &mut QueueJobRequest, digests: &[String]) {
     if let Some(spec) = &mut job.spec {
         add_bundles(spec, digests);
-    }
-}
-
-/// Reads a job file; `-` is stdin.
-///
-/// # Errors
-/// The file is unreadable or invalid. The error names the file and the field.
-pub fn read_file(path: &Path) -> Result<JobFile, Failure> {
-    let (text, name) = read_text(path, "job")?;
-    let file = jobfile::parse(&text).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
-    crate::output::warn(file.script_warning().as_slice());
-    Ok(file)
-}
-
-/// Reads a text file, or stdin for `-`. Returns its content and its name. `kind`, such as "job", appears in errors.
-///
-/// # Errors
-/// The file cannot be read, is too large or is not text.
-pub fn read_text(path: &Path, kind: &str) -> Result<(String, String), Failure> {
-    let stdin = path.as_os_str() == "-";
-    let name = if stdin { "standard input".to_owned() } else { path.display().to_string() };
-    let bytes = bounded::read_file_or_stdin(path, MAX_FILE_BYTES).map_err(|error| match error.kind() {
-        ErrorKind::FileTooLarge => Failure::bad_input(format!("{name}: expected a {kind} file of at most 8 MiB")),
-        _ => Failure::bad_input(format!("cannot read {name}: {error}")),
-    })?;
-    let text = encoding::decode(&bytes).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
-    Ok((text, name))
-}
-
-/// The error for an invalid job file, with the offending field if it is known.
-pub fn bad_file(bad: &JobFileError, message: String) -> Failure {
-    let failure = Failure::bad_input(message);
-    match bad {
-        JobFileError::Field { field, .. } => failure.with_field(field),
-        JobFileError::Syntax(_) => failure,
     }
 }
 
@@ -505,6 +506,87 @@ mod tests {
     struct Line {
         #[command(flatten)]
         options: Options,
+    }
+
+    /// The flags of `job submit` that are about the invocation, and not about the job.
+    const INVOCATION_FLAGS: [&str; 4] = ["file", "each", "dry-run", "list-files"];
+
+    #[test]
+    fn each_flag_of_submit_has_a_key_of_the_same_name() {
+        let schema: serde_json::Value = serde_json::from_str(&hodei_api_types::jobfile::schema::text()).unwrap();
+        let submit = <crate::commands::job::submit::Args as clap::Args>::augment_args(clap::Command::new("submit"));
+
+        let flags: Vec<_> =
+            submit.get_arguments().filter_map(clap::Arg::get_long_and_visible_aliases).flatten().collect();
+        let lacks_key = |flag: &&str| schema["properties"].get(flag.replace('-', "_")).is_none();
+        assert_eq!(flags.into_iter().filter(lacks_key).collect::<Vec<_>>(), INVOCATION_FLAGS);
+    }
+
+    /// The submission for these flags and this job file, with the uploads that it would get.
+    fn submit(flags: &[&str], text: &str) -> Result<(QueueJobRequest, Uploads), Failure> {
+        let (file, keys) = hodei_api_types::jobfile::parse_local(text).unwrap();
+        let mut options = Line::try_parse_from([&["job"], flags].concat()).unwrap().options;
+        let file = options.adopt(LocalJob::resolve(file, keys, Path::new("-"))?)?;
+        options.read_env_files()?;
+
+        let uploads = options.uploads.clone();
+        let request = options.submission(file, vec!["true".to_owned()])?;
+        Ok((QueueJobRequest { id: String::new(), ..request }, uploads))
+    }
+
+    #[test]
+    fn a_key_takes_the_value_of_its_flag() {
+        let list = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&list, "A=1\nB=2\n").unwrap();
+        let plain = submit(&[], "").unwrap();
+
+        for line in [
+            "env A=1, cpu 0.5, memory 4GiB, storage 1G, gpu 0.25, architecture arm64",
+            "constraint kernel>=5.10, prefer label.zone=a:10, label a=1, secret token=TOKEN, limit 2024",
+            "retries 2, retry-exit-codes 1,75, retry-timeout 3, retry-infrastructure 4, max-attempts 9",
+            "retry-failure 2, retry-backoff 5s, retry-backoff-max 5m",
+            "output-file dist, optional-output-file log, exclude-output dist/a, send src, input-file data",
+            "array 1-9:2, max-parallel 2, max-fails 3, start-at 2099-01-01T00:00:00Z",
+            "entries LIST, max-parallel 2, env-file LIST",
+        ] {
+            let line = line.replace("LIST", list.path().to_str().unwrap());
+            let pairs: Vec<_> = line.split(", ").map(|pair| pair.split_once(' ').unwrap()).collect();
+            let flags: Vec<_> = pairs.iter().map(|(flag, value)| format!("--{flag}={value}")).collect();
+            let keys: Vec<_> =
+                pairs.iter().map(|(flag, value)| format!("{}: {value}", flag.replace('-', "_"))).collect();
+
+            let by_flags = submit(&flags.iter().map(String::as_str).collect::<Vec<_>>(), "").unwrap();
+            assert_eq!(submit(&[], &keys.join("\n")).unwrap(), by_flags, "{line}");
+            assert_ne!(by_flags, plain, "{line}");
+        }
+    }
+
+    #[test]
+    fn flags_override_keys() {
+        let list = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&list, "A=list\nB=list\n").unwrap();
+        let list = list.path().to_str().unwrap();
+        let flags = ["--env", "A=flag", "--env-file", list, "--entries", list, "--memory", "1G"];
+        let text = "env: {A: key, B: key, C: key}\nentries: missing\nmemory: 2G\nmax_fails: 3";
+
+        let spec = submit(&flags, text).unwrap().0.spec.unwrap();
+        assert_eq!(spec.env.into_values().collect::<Vec<_>>(), ["flag", "list", "key"]);
+        assert_eq!(spec.resources.unwrap().memory_mb, 1024);
+        assert_eq!(spec.array.map(|array| (array.entries.len(), array.max_fails)), Some((2, 3)));
+    }
+
+    #[test]
+    fn keys_conflict_as_their_flags_do() {
+        for (flags, text, expected) in [
+            (&[][..], "here: true\nimage: debian", "here: cannot be combined with image"),
+            (&["--here"], "send: .", "here: cannot be combined with send"),
+            (&["--array", "1-2"], "entries: list", "--array would drop the entries of the file"),
+            (&[], "max_parallel: 2", "max_parallel: expected array or entries as well"),
+            (&[], "retries: 1\nretry_exit_codes: 300", "retry_exit_codes"),
+        ] {
+            let failure = submit(flags, text).unwrap_err();
+            assert!(failure.message.starts_with(expected), "{failure}");
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::{
     client::Client,
     commands::{
         feature_level,
-        job::options::read_text,
+        job::file::{check_pipeline_level, read_text},
         resume::ResumeFlag,
         transfer::{fetch::Fetch, send::Uploads},
     },
@@ -93,6 +93,9 @@ impl Args {
         ];
         if let Some((flag, _)) = repair_flags.into_iter().find(|(_, is_used)| *is_used) {
             feature_level::require(client, REPAIR_LEVEL, flag).await?;
+        }
+        if let Some((text, _name)) = &file {
+            check_pipeline_level(client, text).await?;
         }
 
         // Resolve the name to an id first. If the request is sent twice, the name may by then mean the new pipeline.

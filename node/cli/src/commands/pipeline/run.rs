@@ -32,9 +32,11 @@ use crate::{
         job::{
             ending::{self, exit_code},
             failed_tasks,
+            file::{check_pipeline_level, read_text, rejection},
+            file_hint::{Content, Verb},
             get::get,
             merged::MergedLogs,
-            options::{Pair, bad_file, read_text},
+            options::Pair,
             run::cancel_interrupted_submission,
             show::end_note,
         },
@@ -148,9 +150,10 @@ impl Output for StartedPipeline {
 }
 
 /// Reads and validates a pipeline file, and prints its warnings. Returns its content and its plan.
-fn read_plan(path: &Path, params: &BTreeMap<String, String>) -> Result<(String, Plan), Failure> {
-    let (file, name) = read_text(path, "pipeline")?;
-    let plan = pipelinefile::parse(&file, params).map_err(|error| bad_file(&error, format!("{name}: {error}")))?;
+fn read_plan(path: &Path, params: &BTreeMap<String, String>, verb: Verb) -> Result<(String, Plan), Failure> {
+    let (file, _name) = read_text(path, "pipeline")?;
+    let plan =
+        pipelinefile::parse(&file, params).map_err(|error| rejection(path, &file, error, Content::Pipeline, verb))?;
     output::warn(&plan.warnings);
     Ok((file, plan))
 }
@@ -174,7 +177,7 @@ fn check_images(plan: &Plan) -> Result<(), Failure> {
 
 impl Check {
     pub fn run(self) -> CommandResult {
-        let (_, plan) = read_plan(&self.file, &Pair::map(self.param))?;
+        let (_, plan) = read_plan(&self.file, &Pair::map(self.param), Verb::Check)?;
         check_images(&plan)?;
         output::line(&format!("{} jobs", plan.jobs.len()))?;
         Ok(0)
@@ -200,11 +203,11 @@ impl PreparedRun {
 
 impl Args {
     /// Validates the pipeline locally, resolves its team, and uploads its files.
-    async fn prepare(self, global: &Global, fetch: &Fetch) -> Result<PreparedRun, Failure> {
+    async fn prepare(self, global: &Global, fetch: &Fetch, verb: Verb) -> Result<PreparedRun, Failure> {
         let params = Pair::map(self.file.param);
         let (file, plan) = match &self.file.file {
             Some(path) => {
-                let (content, plan) = read_plan(path, &params)?;
+                let (content, plan) = read_plan(path, &params, verb)?;
                 (content, Some(plan))
             }
             None => (String::new(), None),
@@ -217,6 +220,7 @@ impl Args {
 
         let client = global.client()?;
         check_flags(&client, &[("--label", !self.label.is_empty()), ("--replace", self.replace.is_some())]).await?;
+        check_pipeline_level(&client, &file).await?;
         if self.notify.value().is_some() {
             notify::check_level(&client, "--notify").await?;
         }
@@ -247,7 +251,7 @@ impl Args {
 
     /// Starts the pipeline and prints its id.
     pub async fn submit(self, global: &Global) -> CommandResult {
-        let prepared = self.prepare(global, &Fetch::default()).await?;
+        let prepared = self.prepare(global, &Fetch::default(), Verb::Submit).await?;
         let answer = prepared.start().await?;
         output::print(global.output, &StartedPipeline::from(&answer))?;
         Ok(0)
@@ -257,7 +261,7 @@ impl Args {
 impl Run {
     /// Starts the pipeline and follows it to its end.
     pub async fn run(self, global: &Global) -> CommandResult {
-        let prepared = self.start.prepare(global, &self.fetch).await?;
+        let prepared = self.start.prepare(global, &self.fetch, Verb::Run).await?;
         run(global, &prepared.client, &prepared.request.id, prepared.start(), &self.fetch).await
     }
 }

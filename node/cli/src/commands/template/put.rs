@@ -8,12 +8,17 @@ use hodei_proto::v1::PutTemplateRequest;
 use crate::{
     Global,
     commands::{
-        job::options::{bad_file, read_text},
+        job::{
+            file::{bad_file, check_pipeline_level, read_text},
+            file_hint::Content,
+        },
         team::flag::TeamFlag,
     },
     exit::CommandResult,
     output,
 };
+
+const JOB_AS_TEMPLATE: &str = "expected a pipeline file, but this is a job file; move its keys below `jobs.NAME`";
 
 /// Add a version of a template, unless the newest one has the same text.
 #[derive(Debug, clap::Args)]
@@ -31,9 +36,15 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (file, name) = read_text(&self.file, "pipeline")?;
-        pipelinefile::params(&file).map_err(|error| bad_file(&error, format!("{name}: {error}")))?;
+        if let Err(error) = pipelinefile::params(&file) {
+            let error = error.with_suggestion();
+            let is_job = Content::of(&file) == Some(Content::Job);
+            let problem = if is_job { JOB_AS_TEMPLATE.to_owned() } else { error.to_string() };
+            return Err(bad_file(&error, format!("{name}: {problem}")));
+        }
 
         let client = global.client()?;
+        check_pipeline_level(&client, &file).await?;
         let team = self.team.resolve_existing(&client, None).await?;
         let message = PutTemplateRequest { name: self.name.clone(), file, team };
         let answer = client.write(&message).await?;

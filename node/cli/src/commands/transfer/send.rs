@@ -29,7 +29,7 @@ const FILE_CHANGED_CODE: &str = "file_changed";
 const DEFAULT_TEMPORARY_DIRECTORY: &str = "/var/tmp";
 
 /// The files that go into the working directory of each job.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Uploads {
     /// Copy this directory's files to the job, except those that Git or .hodeiignore ignores; may be repeated
     #[arg(long, value_name = "DIR")]
@@ -40,6 +40,12 @@ pub struct Uploads {
 }
 
 impl Uploads {
+    /// Adds the paths of a job file's keys `send` and `input_file`, before those of the flags.
+    pub fn prepend(&mut self, send: Vec<PathBuf>, input_file: Vec<PathBuf>) {
+        self.send.splice(..0, send);
+        self.input_file.splice(..0, input_file);
+    }
+
     /// Returns as many dummy digests as [`Self::upload`] will return real digests. With them, a job can be validated
     /// before its files are packed.
     pub fn placeholders(&self) -> Vec<String> {

@@ -14,11 +14,12 @@ use futures::{StreamExt as _, future, stream};
 use hodei_api_types::{
     convert::submissions::features,
     error::code::CLUSTER_FULL,
-    jobfile,
+    jobfile::{self, JobFileError},
     json::{self, RefusedLine, SubmittedJob, SubmittedLine},
 };
 use hodei_client::submitter::{MAX_IN_FLIGHT, Submitter};
 use hodei_proto::v1::{QueueJobRequest, QueueJobResponse, SubmitJobRequest};
+use tokio::sync::Mutex;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +30,13 @@ use super::{
 use crate::{
     Global,
     client::Client,
-    commands::job::options::{Options, attach_uploads, bad_file},
+    commands::{
+        job::{
+            file::{LocalJob, bad_file},
+            options::{Options, attach_uploads},
+        },
+        transfer::send::Uploads,
+    },
     exit::{CommandResult, Failure, code},
     output::{self, Format, Output as _},
 };
@@ -47,26 +54,23 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
     // The first item shows whether the file is one document or a stream of lines.
     let requests = match items.recv().await {
         None => return Ok(0),
-        Some(InputItem::Document(jobs)) => stream::iter(parse_all(jobs?, &options, global.output)?).boxed(),
+        Some(InputItem::Document(jobs)) => stream::iter(parse_all(jobs?, path, &options, global.output)?).boxed(),
         Some(first) => {
             let items = stream::iter([first]).chain(ReceiverStream::new(items));
             let lines = items
                 .filter_map(|item| future::ready(if let InputItem::Line(line) = item { Some(line) } else { None }));
-            lines.map(|line| parse_line(line, &options)).boxed()
+            lines.map(|line| parse_line(line, path, &options)).boxed()
         }
     };
 
-    let digests = &options.uploads.upload(&client, None, global.output).await?;
+    let uploader = &Uploader::start(&client, &options.uploads, global.output).await?;
     let (submitter, work) = Submitter::new(&client);
     let client = &client;
     let submitting = async move {
         let stop = CancellationToken::new();
-        let submit_one = |(number, mut request): Request| {
-            if let Ok(job) = &mut request {
-                attach_uploads(job, digests);
-            }
+        let submit_one = |(number, job): Request| {
             let submitter = submitter.clone();
-            async move { (number, submit_request(client, &submitter, request).await) }
+            async move { (number, submit_request(client, &submitter, uploader.attach(job).await).await) }
         };
 
         let answers = requests.take_until(stop.clone().cancelled_owned()).map(submit_one).buffered(MAX_IN_FLIGHT);
@@ -104,17 +108,52 @@ async fn submit_request(
     submit_quietly(client, SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() }).await
 }
 
-/// A job's line number, and its request or the reason why it is invalid.
-type Request = (u64, Result<QueueJobRequest, Failure>);
+/// A job's request, and the files that it still needs.
+type Job = (QueueJobRequest, Uploads);
 
-fn parse_line(Line { number, text }: Line, options: &Options) -> Request {
-    (number, text.and_then(|text| parse_job(&text, options.clone())))
+/// A job's line number, and the job or the reason why it is invalid.
+type Request = (u64, Result<Job, Failure>);
+
+/// Uploads the files of the flags once, and those of a line's own keys unless the last such line had the same ones.
+struct Uploader<'a> {
+    client: &'a Client,
+    format: Format,
+    common: (Uploads, Vec<String>),
+    last: Mutex<(Uploads, Vec<String>)>,
+}
+
+impl<'a> Uploader<'a> {
+    async fn start(client: &'a Client, flags: &Uploads, format: Format) -> Result<Self, Failure> {
+        let common = (flags.clone(), flags.upload(client, None, format).await?);
+        Ok(Self { client, format, common, last: Mutex::default() })
+    }
+
+    /// Adds a job's files to its request, or passes on the error of an invalid line.
+    async fn attach(&self, job: Result<Job, Failure>) -> Result<QueueJobRequest, Failure> {
+        let (mut request, uploads) = job?;
+        if uploads == self.common.0 {
+            attach_uploads(&mut request, &self.common.1);
+            return Ok(request);
+        }
+
+        let mut last = self.last.lock().await;
+        if last.0 != uploads {
+            let digests = uploads.upload(self.client, None, self.format).await?;
+            *last = (uploads, digests);
+        }
+        attach_uploads(&mut request, &last.1);
+        Ok(request)
+    }
+}
+
+fn parse_line(Line { number, text }: Line, path: &Path, options: &Options) -> Request {
+    (number, text.and_then(|text| parse_job(&text, path, options.clone())))
 }
 
 /// Checks all jobs of a document before the first one is submitted.
-fn parse_all(jobs: Vec<Line>, options: &Options, format: Format) -> Result<Vec<Request>, Failure> {
+fn parse_all(jobs: Vec<Line>, path: &Path, options: &Options, format: Format) -> Result<Vec<Request>, Failure> {
     let total = jobs.len();
-    let requests: Vec<Request> = jobs.into_iter().map(|line| parse_line(line, options)).collect();
+    let requests: Vec<Request> = jobs.into_iter().map(|line| parse_line(line, path, options)).collect();
 
     let invalid: Vec<_> =
         requests.iter().filter_map(|(line, request)| Some((*line, request.as_ref().err()?))).collect();
@@ -136,7 +175,7 @@ fn print_rejection(format: Format, line: u64, Failure { code, message, field, ..
     }
 }
 
-fn parse_job(line: &str, options: Options) -> Result<QueueJobRequest, Failure> {
+fn parse_job(line: &str, path: &Path, mut options: Options) -> Result<Job, Failure> {
     // An invisible character, such as a byte order mark, may precede the brace.
     if !line.trim_start_matches(|c: char| !c.is_ascii()).starts_with('{') {
         return Err(Failure::bad_input(
@@ -145,10 +184,22 @@ fn parse_job(line: &str, options: Options) -> Result<QueueJobRequest, Failure> {
     }
 
     // Drop the parser's "line 1": the caller adds the line number within the file.
-    let invalid = |bad| bad_file(&bad, bad.to_string().replace(" line 1 column ", " column "));
-    let file = jobfile::parse(line).map_err(invalid)?;
+    let invalid = |bad: JobFileError| bad_file(&bad, bad.to_string().replace(" line 1 column ", " column "));
+    let (file, keys) = jobfile::parse_local(line).map_err(|bad| invalid(bad.with_suggestion()))?;
     output::warn(file.script_warning().as_slice());
-    options.submission(file, Vec::new())
+
+    let unsupported = [
+        ("hold", keys.hold == Some(true), "cannot be combined with --each"),
+        ("pipeline", keys.pipeline.is_some(), "cannot be combined with --each"),
+        ("here", keys.here && !options.here, "with --each, use --here, which applies to all jobs"),
+    ];
+    if let Some((key, _, problem)) = unsupported.into_iter().find(|(_, is_given, _)| *is_given) {
+        return Err(Failure::bad_input(format!("{key}: {problem}")).with_field(key));
+    }
+
+    let file = options.adopt(LocalJob::resolve(file, keys, path)?)?;
+    let uploads = options.uploads.clone();
+    Ok((options.submission(file, Vec::new())?, uploads))
 }
 
 /// Prints the result of each line, and derives the exit code.
