@@ -9,6 +9,8 @@
 //! to the job, and any process that the command leaves behind ends with the job. Its stdin is a connection to the
 //! agent. If that connection closes, the command gets SIGHUP. The command's input pipe stays open until its session is
 //! empty, so that truncated input does not look complete. If the job is stopped, the command shares its grace period.
+//!
+//! A [resumable](super::resumable) command outlives its connection instead.
 
 use std::{
     io,
@@ -20,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt as _, future::join_all, stream::SplitStream};
+use futures::{Stream, StreamExt as _, future::join_all, stream};
 use hodei_proto::v1::{
     OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, TerminalSize, terminal_input, terminal_output::Kind,
 };
@@ -44,7 +46,7 @@ use super::{
     output::Output,
     program::{self, Input, Session},
     pty::Terminal,
-    receive, send,
+    receive, resumable, send,
 };
 use crate::{
     host::socket,
@@ -87,21 +89,24 @@ pub fn main() -> ExitCode {
 /// Receives a command from the agent and runs it, while sending its output and its exit code back.
 async fn serve(agent: OwnedFd) -> io::Result<()> {
     let closing = socket::readable(agent.try_clone()?)?;
-    let agent = net::UnixStream::from(agent);
-    agent.set_nonblocking(true)?;
-    let (mut to_agent, mut from_agent) = framed(UnixStream::from_std(agent)?).split();
-
-    let Some(TerminalInput { kind: Some(terminal_input::Kind::Open(request)) }) = receive(&mut from_agent).await else {
+    let mut connection = connect(agent)?;
+    let Some(TerminalInput { kind: Some(terminal_input::Kind::Open(request)) }) = receive(&mut connection).await else {
         return Ok(());
     };
+    if let Some(command) = request.resumable.clone() {
+        // This copy of the descriptor would keep the first connection open for as long as the command runs.
+        drop(closing);
+        return resumable::serve(request, command, connection).await;
+    }
 
+    let (mut to_agent, from_agent) = connection.split();
+    let inputs = stream::unfold(from_agent, |mut from_agent| async move {
+        let input: TerminalInput = receive(&mut from_agent).await?;
+        Some((input, from_agent))
+    });
     let (outputs, mut written) = mpsc::channel(1);
-    let running = async move {
-        if let Err(error) = run(&request, &mut from_agent, &closing, &outputs).await {
-            let end = TerminalEnd { exit_code: NOT_RUN_EXIT_CODE.into(), message: error.to_string() };
-            let _ = outputs.send(Kind::End(end)).await;
-        }
-    };
+    // The inputs are not read while the command does not read, so their end alone would not show a disconnect.
+    let running = run(&request, inputs, closed(&closing), outputs);
     let sending = async {
         // If the agent has disconnected, keep discarding output, so that the command can exit cleanly.
         while let Some(kind) = written.recv().await {
@@ -112,12 +117,32 @@ async fn serve(agent: OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs the requested command, and relays its input and output. Sends its exit code to `outputs` unless it returns an
-/// error. `agent` is only watched for a disconnect.
-async fn run(
+/// Makes a connection of a socket whose other end belongs to the agent.
+pub(super) fn connect(agent: OwnedFd) -> io::Result<Connection> {
+    let agent = net::UnixStream::from(agent);
+    agent.set_nonblocking(true)?;
+    Ok(framed(UnixStream::from_std(agent)?))
+}
+
+/// Runs the requested command, and relays its input and output. The last message to `outputs` is `End`. The command is
+/// hung up when `inputs` ends or `hung_up` resolves.
+pub(super) async fn run(
     request: &OpenTerminal,
-    inputs: &mut SplitStream<Connection>,
-    agent: &AsyncFd<OwnedFd>,
+    inputs: impl Stream<Item = TerminalInput>,
+    hung_up: impl Future<Output = ()>,
+    outputs: mpsc::Sender<Kind>,
+) {
+    if let Err(error) = try_run(request, inputs, hung_up, &outputs).await {
+        let end = TerminalEnd { exit_code: NOT_RUN_EXIT_CODE.into(), message: error.to_string() };
+        let _ = outputs.send(Kind::End(end)).await;
+    }
+}
+
+/// As [`run`], but sends no `End` if it returns an error.
+async fn try_run(
+    request: &OpenTerminal,
+    inputs: impl Stream<Item = TerminalInput>,
+    hung_up: impl Future<Output = ()>,
     outputs: &mpsc::Sender<Kind>,
 ) -> io::Result<()> {
     let size = request.size.unwrap_or(TerminalSize { rows: 24, columns: 80 });
@@ -144,8 +169,7 @@ async fn run(
             status = child.wait() => Some(status),
             _ = terminate.recv() => Some(stop(&mut child, leader).await),
             () = forward_input(inputs, &mut input, terminal.as_ref()) => None,
-            // `forward_input` blocks if the command does not read, and would then miss the disconnect.
-            () = closed(agent) => None,
+            () = hung_up => None,
         };
         let status = match ended {
             Some(status) => status,
@@ -222,8 +246,9 @@ async fn closed(socket: &AsyncFd<OwnedFd>) {
 }
 
 /// Forwards the client's input to the command, until the client disconnects.
-async fn forward_input(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal: Option<&Terminal>) {
-    while let Some(TerminalInput { kind }) = receive(inputs).await {
+async fn forward_input(inputs: impl Stream<Item = TerminalInput>, input: &mut Input, terminal: Option<&Terminal>) {
+    let mut inputs = std::pin::pin!(inputs);
+    while let Some(TerminalInput { kind }) = inputs.next().await {
         match kind {
             Some(terminal_input::Kind::Data(data)) => {
                 let Some(to) = input else { continue };

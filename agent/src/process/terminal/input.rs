@@ -105,8 +105,8 @@ impl<'a> InputServer<'a> {
     }
 
     /// Serves the newest client. Accepts connections only from the uid `agent`. Returns when a client that pipes input
-    /// has not reconnected in time.
-    pub async fn serve(&mut self, listener: Option<UnixListener>, agent: u32) {
+    /// has not reconnected within `reconnect_timeout`.
+    pub async fn serve(&mut self, listener: Option<UnixListener>, agent: u32, reconnect_timeout: Duration) {
         let Some(listener) = listener else { return std::future::pending().await };
         let mut client = None::<Connection>;
         let mut disconnected_at = Instant::now();
@@ -146,7 +146,7 @@ impl<'a> InputServer<'a> {
                         send_to_client(&mut client, terminal_output::Kind::Taken(self.received)).await;
                     }
                 }
-                () = sleep_until(disconnected_at + CLIENT_RECONNECT_TIMEOUT), if awaits_reconnect => return,
+                () = sleep_until(disconnected_at + reconnect_timeout), if awaits_reconnect => return,
             }
         }
     }

@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_common::gap;
 use nix::{
     sys::signal::{SIGSTOP, kill},
     unistd::Pid,
@@ -76,6 +77,14 @@ pub struct Settings {
     /// Whether the program only launches the user's processes in new sessions, and leaves the terminal to them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_launcher: bool,
+}
+
+impl Settings {
+    /// How long a client that pipes input may stay disconnected. The tasks of Slurm's commands belong to their job, so
+    /// they wait longer than the job's lease lasts by default. An `srun` that has died cancels its job anyway.
+    fn reconnect_timeout(&self) -> Duration {
+        if self.is_launcher { gap::SILENCE_TIMEOUT } else { CLIENT_RECONNECT_TIMEOUT }
+    }
 }
 
 /// Whether a process runs [`main`].
@@ -144,7 +153,7 @@ async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<Ex
     let mut server = InputServer::new(screen, input);
     tokio::pin!(copying);
     let status = {
-        let serving = server.serve(listener, settings.agent);
+        let serving = server.serve(listener, settings.agent, settings.reconnect_timeout());
         tokio::pin!(serving);
         loop {
             tokio::select! {
@@ -162,7 +171,7 @@ async fn supervise(settings: &Settings, command: Vec<OsString>) -> io::Result<Ex
                     if is_terminated {
                         break child.wait().await?;
                     }
-                    let seconds = CLIENT_RECONNECT_TIMEOUT.as_secs();
+                    let seconds = settings.reconnect_timeout().as_secs();
                     eprintln!("hodei: the client was disconnected for {seconds} s, and the rest of the input is lost");
                     // A wait status has the exit code in its second byte.
                     break ExitStatus::from_raw(i32::from(NOT_RUN_EXIT_CODE) << 8);

@@ -9,6 +9,7 @@ pub mod interactive;
 pub mod output;
 pub mod program;
 pub mod pty;
+mod resumable;
 
 use std::io;
 

@@ -79,7 +79,7 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
         Some(attempt) => match order.port {
             Some(port) => forward::serve(&attempt, port, &mut inputs, &outputs).await,
             // A node before 0.6.0 drops the port from the order.
-            None if order.command.is_empty() => {
+            None if order.command.is_empty() && order.resumable.is_none() => {
                 Err(io::Error::other("the worker's node runs an older version that cannot forward ports: upgrade it"))
             }
             None => run(&attempt, order, &mut inputs, &outputs).await,

@@ -6,7 +6,8 @@ use futures::{Stream, StreamExt as _};
 use hodei_api_types::convert::{from_proto, to_proto};
 use hodei_common::background::Background;
 use hodei_proto::v1::{
-    JobSelector, OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_input::Kind, terminal_output,
+    JobSelector, OpenTerminal, ResumableCommand, TerminalEnd, TerminalInput, TerminalOutput, terminal_input::Kind,
+    terminal_output,
 };
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
@@ -38,6 +39,7 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const JOB_START_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ARGUMENTS: usize = 1_000;
 const MAX_COMMAND_BYTES: usize = 100_000;
+const MAX_COMMAND_ID_BYTES: usize = 64;
 /// Just below the limit of Linux for one variable.
 const MAX_ENV_BYTES: usize = 130_000;
 
@@ -108,9 +110,10 @@ impl Terminals {
         let gateway = worker.gateway.ok_or_else(|| error::unavailable("the job's worker is not connected now"))?;
 
         // Audit only the program's name, because its arguments may contain secrets.
-        let target = match open.port {
-            Some(port) => format!("port {}", port.number),
-            None => open.command.first().map_or("its input", String::as_str).to_owned(),
+        let target = match (open.port, &open.resumable) {
+            (Some(port), _) => format!("port {}", port.number),
+            (_, Some(resumable)) => resumable.command.first().map_or("a running command", String::as_str).to_owned(),
+            (None, None) => open.command.first().map_or("its input", String::as_str).to_owned(),
         };
         audit::record_object(|| Some(format!("{id} on {}: {target}", worker.hostname)));
 
@@ -263,6 +266,14 @@ fn check_agent_support(worker: &Worker, open: &OpenTerminal) -> Result<(), Statu
 }
 
 fn validate(open: &OpenTerminal) -> Result<(), Status> {
+    if let Some(ResumableCommand { id, .. }) = &open.resumable {
+        let is_id = (1..=MAX_COMMAND_ID_BYTES).contains(&id.len()) && id.chars().all(|c| c.is_ascii_alphanumeric());
+        if !is_id || open.attach || open.port.is_some() || !open.command.is_empty() {
+            let expected = "an id of up to 64 letters and digits, without `command`, `attach` and `port`";
+            return Err(error::invalid("resumable", expected));
+        }
+    }
+
     if let Some(port) = open.port {
         let is_valid = u16::try_from(port.number).is_ok_and(|number| number > 0);
         if !is_valid || open.attach || !open.command.is_empty() {
@@ -271,10 +282,12 @@ fn validate(open: &OpenTerminal) -> Result<(), Status> {
         return Ok(());
     }
 
-    let bytes: usize = open.command.iter().map(String::len).sum();
-    let is_command = open.command.first().is_some_and(|program| !program.is_empty());
-    // Exactly one of a command and `attach` is required.
-    if is_command == open.attach || open.command.len() > MAX_ARGUMENTS || bytes > MAX_COMMAND_BYTES {
+    let command = open.resumable.as_ref().map_or(&open.command, |resumable| &resumable.command);
+    let bytes: usize = command.iter().map(String::len).sum();
+    let is_command = command.first().is_some_and(|program| !program.is_empty());
+    let is_reconnect = open.attach || (open.resumable.is_some() && command.is_empty());
+    // A request either starts a command, or connects to something that already runs.
+    if is_command == is_reconnect || command.len() > MAX_ARGUMENTS || bytes > MAX_COMMAND_BYTES {
         return Err(error::invalid("command", "a program, with up to 1,000 arguments of 100,000 bytes in all"));
     }
 
@@ -323,6 +336,26 @@ mod tests {
         validate(&open("A=b=c")).unwrap();
         for bad in ["A", "=b", "A=\0", &"A=".repeat(MAX_ENV_BYTES)] {
             assert_eq!(hodei_api_types::error::detail(&validate(&open(bad)).unwrap_err()).unwrap().field, "env");
+        }
+    }
+
+    #[test]
+    fn a_resumable_command_has_an_id_and_comes_alone() {
+        let open = |id: &str, command: &[&str]| {
+            let command = command.iter().map(ToString::to_string).collect();
+            let resumable = ResumableCommand { id: id.to_owned(), command, ..ResumableCommand::default() };
+            OpenTerminal { resumable: Some(resumable), ..OpenTerminal::default() }
+        };
+        validate(&open("a1", &["sh"])).unwrap();
+        validate(&open("a1", &[])).unwrap();
+
+        for (bad, field) in [
+            (open("", &[]), "resumable"),
+            (open("a/1", &[]), "resumable"),
+            (OpenTerminal { attach: true, ..open("a1", &[]) }, "resumable"),
+            (open("a1", &[""]), "command"),
+        ] {
+            assert_eq!(hodei_api_types::error::detail(&validate(&bad).unwrap_err()).unwrap().field, field);
         }
     }
 

@@ -3,14 +3,16 @@
 use std::{collections::VecDeque, time::Duration};
 
 use hodei_proto::v1::{OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_output::Kind};
-use tokio::time::timeout;
+use tokio::{sync::mpsc, time::timeout};
 use tonic::Streaming;
 
 use super::{
     job_help, selector,
     session::{
         InputMode, Session, SessionAction, input,
+        resumable::CommandLink,
         rules::{Event, NOT_RUN, Reaction, Role},
+        shepherd::{Order, Shepherd},
         terminal,
     },
     task_of,
@@ -57,42 +59,71 @@ impl Args {
         }
 
         let mode = InputMode { input: self.interactive, tty: self.tty };
-        run_inside(global, &task_of(&self.job, self.task), self.command, Vec::new(), mode).await
+        run_inside(global, request(&task_of(&self.job, self.task), self.command, mode), mode).await
     }
 }
 
-/// Runs a command inside a job, and returns its exit code. `env` has further variables, as `NAME=VALUE`.
-pub async fn run_inside(
+fn request(job: &str, command: Vec<String>, mode: InputMode) -> OpenTerminal {
+    OpenTerminal {
+        job: selector(job),
+        command,
+        tty: mode.tty,
+        size: mode.tty.then(terminal::size),
+        term: std::env::var("TERM").unwrap_or_default(),
+        has_input: mode.input,
+        ..OpenTerminal::default()
+    }
+}
+
+/// Runs a command inside a job for as long as the connection lasts, and returns its exit code.
+async fn run_inside(global: &Global, request: OpenTerminal, mode: InputMode) -> CommandResult {
+    let client = global.client()?.for_sessions();
+    let (to_job, outputs) = input::open(&client, request).await?;
+    relay(mode, None, to_job, print_output(outputs)).await
+}
+
+/// Runs a command inside a job for as long as this process lives, and returns its exit code. With an older node or
+/// agent, a broken connection ends it too. `env` has further variables, as `NAME=VALUE`.
+pub async fn run_resumably(
     global: &Global,
     job: &str,
     command: Vec<String>,
     env: Vec<String>,
     mode: InputMode,
 ) -> CommandResult {
-    let open = OpenTerminal {
-        job: selector(job),
-        command,
-        env,
-        tty: mode.tty,
-        size: mode.tty.then(terminal::size),
-        term: std::env::var("TERM").unwrap_or_default(),
-        has_input: mode.input,
-        ..OpenTerminal::default()
-    };
-    let client = global.client()?.for_sessions();
-    let (to_job, outputs) = input::open(&client, open).await?;
+    let request = OpenTerminal { env, ..request(job, command, mode) };
+    let client = global.client()?;
+    let id = format!("{:032x}", rand::random::<u128>());
+    let link = CommandLink::new(&client, job, &id, mode.tty);
+    let Some(streams) = link.open(request.clone()).await? else { return run_inside(global, request, mode).await };
 
-    let mut session = Session::begin(Role::Command, mode, mode.tty.then(Signals::listen).transpose()?)?;
+    let shepherd = Shepherd::start(&Order::HangUp { job: job.to_owned(), command_id: id.clone() })?;
+    let (to_link, inputs) = mpsc::channel(1);
+    let running = async { link.run(streams, inputs).await.map(Ok) };
+    relay(mode, Some(shepherd), to_link, running).await
+}
+
+/// Sends the user's input to a command until it exits, the connection is lost, or the user stops it. `printing` prints
+/// the output, as [`print_output`] does.
+async fn relay(
+    mode: InputMode,
+    shepherd: Option<Shepherd>,
+    to_job: mpsc::Sender<TerminalInput>,
+    printing: impl Future<Output = Result<Result<TerminalEnd, String>, Failure>>,
+) -> CommandResult {
+    let signals = mode.tty.then(Signals::listen).transpose()?;
+    let mut session = Session::begin(Role::Command, mode, signals)?.with_shepherd(shepherd)?;
     session.start_input()?;
 
-    // Relay input and output until the command exits, the connection is lost, or the user stops the command.
-    let printing = print_output(outputs);
     tokio::pin!(printing);
     let mut unsent = VecDeque::new();
     let (reaction, message) = loop {
         tokio::select! {
             end = &mut printing => break match end? {
-                Ok(end) => (Reaction::Leave(u8::try_from(end.exit_code).unwrap_or(NOT_RUN)), end.message),
+                Ok(end) => {
+                    session.dismiss_shepherd();
+                    (Reaction::Leave(u8::try_from(end.exit_code).unwrap_or(NOT_RUN)), end.message)
+                }
                 Err(reason) => (session.handle(Event::ConnectionLost), reason),
             },
             Ok(permit) = to_job.reserve(), if !unsent.is_empty() => {
@@ -162,7 +193,6 @@ async fn print_output(mut outputs: Streaming<TerminalOutput>) -> Result<Result<T
             Ok(None) | Err(_) => return Ok(Err("the connection is lost".to_owned())),
         };
 
-        let shown = terminal::show(stderr, bytes).await;
-        shown.map_err(|error| Failure::other(format!("cannot write the output: {error}")))?;
+        terminal::show_or_fail(stderr, bytes).await?;
     }
 }

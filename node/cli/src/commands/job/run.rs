@@ -1,10 +1,13 @@
 //! `job run`.
 
-use std::{future::pending, path::PathBuf, time};
+use std::{
+    future::pending,
+    path::{Path, PathBuf},
+    time,
+};
 
 use futures::{FutureExt as _, future::Fuse};
-use hodei_api_types::convert::files::pattern_warnings;
-use hodei_api_types::{convert::interactive, jobfile::JobFile};
+use hodei_api_types::convert::{files::pattern_warnings, interactive};
 use hodei_common::retry::Backoff;
 use hodei_proto::v1::{Attended, GetSchedulingDecisionRequest, Job, JobSpec, JobState, SubmitJobRequest, TerminalSize};
 use tokio::time::{sleep, timeout};
@@ -14,14 +17,17 @@ use super::{
     cancel::cancel,
     ending::{self, exit_code},
     explain::pending_reason_text,
+    file::LocalJob,
+    file_hint::{Content, Verb},
     follow::{FollowEnd, Follower, OutputSelection},
     get::get_with_retries,
-    options::{Options, Stdin, attach_uploads, read_file},
+    options::{Options, Stdin, attach_uploads},
     selector,
     session::{
         InputMode, Session, SessionAction,
         input::{InputLink, LinkEvent},
         rules::{Event, Reaction, Role},
+        shepherd::Shepherd,
         terminal,
     },
     show,
@@ -89,7 +95,9 @@ impl Args {
             );
         }
 
-        let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
+        let job = self.file.as_deref().map(read_job).transpose()?.unwrap_or_default();
+        let file = self.options.adopt(job)?;
+        self.options.read_env_files()?;
         output::warn(ignored_directives_warning(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
         if mode == InputMode::NONE && !reads_file_from_stdin {
@@ -113,16 +121,30 @@ impl Args {
         attach_uploads(&mut request, &digests);
         let submission = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
         let notes = if global.output == Format::Quiet { Notes::WithoutId } else { Notes::All };
-        let (id, end) = submit_and_follow(&client, submission, mode, notes).await?;
+        let Some(job) = OwnJob::submit(&client, submission, None).await? else { return Ok(ending::CANCELLED) };
+        let id = job.id.clone();
+        let end = job.follow(&client, mode, notes).await?;
 
         // Download the results only if the job has ended.
-        let Some(id) = id else { return Ok(end.exit) };
         if end.state.is_none() {
             self.fetch.report_skipped(&Owner::Job(id));
             return Ok(end.exit);
         }
         self.fetch.download_after_exit(&client, &Owner::Job(id), end.exit, global.output).await
     }
+}
+
+/// Reads a job file, and rejects the keys whose flags only `job submit` has.
+fn read_job(path: &Path) -> Result<LocalJob, Failure> {
+    let job = LocalJob::read(path, Verb::Run)?;
+    let key = match (job.keys.hold, &job.keys.pipeline) {
+        (Some(true), _) => "hold",
+        (_, Some(_)) => "pipeline",
+        _ => return Ok(job),
+    };
+
+    let tip = Content::Job.tip(path, Verb::Submit);
+    Err(Failure::bad_input(format!("{key}: only `job submit` takes this key\n{tip}")).with_field(key))
 }
 
 /// Which notes are printed in addition to a job's output.
@@ -145,49 +167,93 @@ pub fn make_interactive(spec: &mut JobSpec, mode: InputMode) -> Result<(), Failu
     Ok(())
 }
 
-/// Submits a job and follows it to its end; a signal cancels it. Returns no id if the submission was interrupted.
-pub async fn submit_and_follow(
-    client: &Client,
-    submission: SubmitJobRequest,
-    mut mode: InputMode,
-    notes: Notes,
-) -> Result<(Option<String>, SessionEnd), Failure> {
-    let id = submission.job.as_ref().map(|job| job.id.clone()).unwrap_or_default();
-    let spec = submission.job.as_ref().and_then(|job| job.spec.as_ref());
-    let is_gang = spec.is_some_and(|spec| spec.machines > 0);
-    let has_tasks = is_gang || spec.is_some_and(|spec| spec.array.is_some());
+/// A job that this process has submitted. A signal cancels it.
+pub struct OwnJob {
+    pub id: String,
+    /// Whether the idempotency key has matched an existing job.
+    existed: bool,
+    is_gang: bool,
+    is_array: bool,
+    signals: Signals,
+    shepherd: Option<Shepherd>,
+}
 
-    let mut signals = Signals::listen()?;
-    let answer = tokio::select! {
-        answer = submit(client, submission) => answer?,
-        _ = signals.next() => {
-            cancel_interrupted_submission(&format!("job {id}"), cancel(client, &id, "interrupted"), &mut signals).await;
-            return Ok((None, SessionEnd::early(ending::CANCELLED)));
+impl OwnJob {
+    /// Returns `None` if a signal has interrupted the submission.
+    pub async fn submit(
+        client: &Client,
+        submission: SubmitJobRequest,
+        shepherd: Option<Shepherd>,
+    ) -> Result<Option<Self>, Failure> {
+        let id = submission.job.as_ref().map(|job| job.id.clone()).unwrap_or_default();
+        let spec = submission.job.as_ref().and_then(|job| job.spec.as_ref());
+        let is_gang = spec.is_some_and(|spec| spec.machines > 0);
+        let is_array = spec.is_some_and(|spec| spec.array.is_some());
+
+        let mut signals = Signals::listen()?;
+        let answer = tokio::select! {
+            answer = submit(client, submission) => answer,
+            _ = signals.next() => {
+                let cancelling = cancel(client, &id, "interrupted");
+                cancel_interrupted_submission(&format!("job {id}"), cancelling, &mut signals).await;
+                return Ok(None);
+            }
+        };
+
+        match answer {
+            Ok(answer) => {
+                let existed = answer.id != id;
+                Ok(Some(Self { id: answer.id, existed, is_gang, is_array, signals, shepherd }))
+            }
+            Err(failure) => {
+                // The shepherd has work to do only if the job may exist.
+                if let Some(shepherd) = shepherd.filter(|_| failure.exit != code::UNKNOWN) {
+                    shepherd.dismiss();
+                }
+                Err(failure)
+            }
         }
-    };
-
-    if notes == Notes::All {
-        output::note(format_args!("hodei: job {}", answer.id));
-    }
-    // A different id means that the idempotency key has matched an existing job.
-    if answer.id != id && mode.input && !mode.tty {
-        output::note("hodei: warning: the job with this idempotency key already has its input; stdin is ignored");
-        mode = InputMode::NONE;
     }
 
-    let end = if is_gang && mode != InputMode::NONE {
-        let following = follow_first_rank(client, &answer.id);
-        run_session(client, &answer.id, following, Session::begin(Role::Owner, mode, Some(signals))?).await?
-    } else if has_tasks {
-        let following = follow_array(client, &answer.id, is_gang, notes);
-        run_session(client, &answer.id, following, Session::begin(Role::Owner, InputMode::NONE, Some(signals))?).await?
-    } else {
-        let selection = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
-        let mut follower = Follower::new(client, selection);
-        let following = follow_output(client, &mut follower, &answer.id);
-        run_session(client, &answer.id, following, Session::begin(Role::Owner, mode, Some(signals))?).await?
-    };
-    Ok((Some(answer.id), end))
+    /// Relays the job's input and output until it ends.
+    pub async fn follow(self, client: &Client, mut mode: InputMode, notes: Notes) -> Result<SessionEnd, Failure> {
+        let Self { id, existed, is_gang, is_array, signals, shepherd } = self;
+        if notes == Notes::All {
+            output::note(format_args!("hodei: job {id}"));
+        }
+        if existed && mode.input && !mode.tty {
+            output::note("hodei: warning: the job with this idempotency key already has its input; stdin is ignored");
+            mode = InputMode::NONE;
+        }
+
+        let begin = |mode| Session::begin(Role::Owner, mode, Some(signals))?.with_shepherd(shepherd);
+        if is_gang && mode != InputMode::NONE {
+            run_session(client, &id, follow_first_rank(client, &id), begin(mode)?).await
+        } else if is_gang || is_array {
+            run_session(client, &id, follow_array(client, &id, is_gang, notes), begin(InputMode::NONE)?).await
+        } else {
+            let selection = OutputSelection { job: id.clone(), follow: true, ..OutputSelection::default() };
+            let mut follower = Follower::new(client, selection);
+            run_session(client, &id, follow_output(client, &mut follower, &id), begin(mode)?).await
+        }
+    }
+
+    /// Waits until the job runs or has ended, and then leaves it alone. Returns `None` if a signal has cancelled it.
+    pub async fn leave_when_started(mut self, client: &Client, name: &str) -> Result<Option<Job>, Failure> {
+        let job = tokio::select! {
+            job = wait_until_started(client, &self.id) => job?,
+            _ = self.signals.next() => {
+                let cancelling = cancel(client, &self.id, "interrupted");
+                cancel_interrupted_submission(name, cancelling, &mut self.signals).await;
+                return Ok(None);
+            }
+        };
+
+        if let Some(shepherd) = self.shepherd {
+            shepherd.dismiss();
+        }
+        Ok(Some(job))
+    }
 }
 
 /// Prints the output of an array or a gang until it ends, and then lists its failed tasks. If a gang stays pending,
@@ -281,6 +347,17 @@ pub async fn run_session(
     let mut link = InputLink::new(client, job, mode != InputMode::NONE);
     // The cancel request in flight. It never resolves until the user cancels the job.
     let cancelling = Fuse::terminated();
+    let has_shepherd = session.has_shepherd();
+    let following = async {
+        match following.await {
+            // Exiting would cancel the job, which may write its results elsewhere.
+            Err(failure) if has_shepherd => {
+                output::note(format_args!("hodei: {failure}; waiting for the job to end, Ctrl-C cancels it"));
+                wait_for_end(client, job).await.map(|_| FollowEnd::Printed)
+            }
+            followed => followed,
+        }
+    };
     tokio::pin!(following, cancelling);
 
     let followed = loop {
@@ -334,9 +411,13 @@ pub async fn run_session(
         }
     };
 
+    if followed.is_ok() {
+        session.dismiss_shepherd();
+    }
+
     // Restore the terminal before printing.
     drop(session);
-    if followed.is_err() {
+    if followed.is_err() && !has_shepherd {
         let caveat = if mode.input && !mode.tty { ", and fails unless it has received all of its input" } else { "" };
         output::note(format_args!("hodei: job {job} keeps running{caveat}"));
     }

@@ -1,4 +1,6 @@
 //! What `srun` and `salloc` share: a job that runs once, and whose streams are those of the command.
+//!
+//! A shepherd cancels the job when the command is gone: always for `srun`, and for `salloc` only while the job waits.
 
 use hodei_api_types::jobfile::Retry;
 use hodei_proto::v1::SubmitJobRequest;
@@ -12,10 +14,13 @@ use super::sbatch::{
 use crate::{
     client::Client,
     commands::job::{
-        run::{Notes, make_interactive, submit_and_follow},
-        session::InputMode,
+        run::{OwnJob, make_interactive},
+        session::{
+            InputMode,
+            shepherd::{Order, Shepherd},
+        },
     },
-    exit::{CommandResult, Failure},
+    exit::Failure,
 };
 
 /// With `-p`, bash passes the user's exported functions and `BASH_ENV` on without using them itself.
@@ -56,12 +61,16 @@ pub fn launch(
     Ok(launch)
 }
 
-/// Submits the job, relays its input and output, and returns its exit code.
-pub async fn follow(client: &Client, mut message: SubmitJobRequest, mode: InputMode) -> CommandResult {
+/// Submits the job under a shepherd with this order. Returns `None` if a signal has interrupted that.
+pub async fn submit(
+    client: &Client,
+    mut message: SubmitJobRequest,
+    mode: InputMode,
+    order: &Order,
+) -> Result<Option<OwnJob>, Failure> {
     if let Some(spec) = message.job.as_mut().and_then(|job| job.spec.as_mut()) {
         make_interactive(spec, mode)?;
     }
 
-    let (_, end) = submit_and_follow(client, message, mode, Notes::Minimal).await?;
-    Ok(end.exit)
+    OwnJob::submit(client, message, Some(Shepherd::start(order)?)).await
 }

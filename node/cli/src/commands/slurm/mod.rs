@@ -24,6 +24,7 @@ use nix::unistd::{Uid, User};
 
 use crate::{
     Global,
+    commands::job::session::shepherd,
     exit::{CommandFuture, CommandResult, Failure, code},
     output,
 };
@@ -60,6 +61,10 @@ async fn run_named(global: &Global, words: &[String]) -> CommandResult {
     let Some((name, words)) = words.split_first().filter(|(name, _)| NAMES.contains(&name.as_str())) else {
         return Err(Failure::bad_input(format!("expected link, or one of {}", NAMES.join(", "))).with_code("usage"));
     };
+
+    if let Some(result) = shepherd::serve_if_ordered(global).await {
+        return result;
+    }
 
     // Inside a batch job, run the job's own `srun` or `salloc` instead. Do not do so for the other commands: the job's
     // versions of them may call `hodei-node slurm NAME`, which would loop forever.

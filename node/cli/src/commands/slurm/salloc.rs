@@ -1,13 +1,13 @@
 //! `salloc`: a batch job whose script is the user's shell or command. Unlike in Slurm, it runs on the job's first
-//! machine, where the job's `srun` is.
+//! machine, where the job's `srun` is. So a job that has started outlives this process, and `job attach` returns to it.
 
 use std::io::{self, IsTerminal as _};
 
-use hodei_proto::v1::SubmitJobRequest;
 use hodei_slurm::{VERSION, options::Command};
 
 use super::{
     allocation, immediate, job_directory,
+    queries::limit_seconds,
     sbatch::{
         options::{Flags, Settings},
         request::Submitter,
@@ -17,17 +17,13 @@ use super::{
 use crate::{
     Global,
     client::Client,
-    commands::{
-        job::{
-            cancel::cancel,
-            ending::{CANCELLED, has_ended},
-            here,
-            run::{cancel_interrupted_submission, wait_until_started},
-            session::InputMode,
-            show::end_note,
-            submit::submit,
-        },
-        signals::Signals,
+    commands::job::{
+        ending::{CANCELLED, has_ended},
+        get::get,
+        here,
+        run::{Notes, OwnJob},
+        session::{InputMode, shepherd::Order},
+        show::end_note,
     },
     exit::{CommandResult, Failure},
     output,
@@ -36,6 +32,7 @@ use crate::{
 const HELP: &str = "Usage: salloc [OPTIONS] [COMMAND [ARGUMENT]...]
 
 Allocate machines, and run your shell or a command on the first. There, srun starts tasks on all of them.
+The job keeps its machines if you close the terminal, so give it a --time.
 
 Options:
   -J -t -b -D -d -H -A --nice --export --signal
@@ -85,12 +82,32 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     submission.print_warnings(&operands.join(" "));
 
     if settings.has("test-only") {
-        submission::explain(global, &client, message).await
-    } else if settings.has("no-shell") {
-        immediate::limit(&client, &settings, &submission.id, Box::pin(allocate(&client, message, submission.number)))
-            .await
-    } else {
-        immediate::limit(&client, &settings, &submission.id, Box::pin(allocation::follow(&client, message, mode))).await
+        return submission::explain(global, &client, message).await;
+    }
+
+    let running = async {
+        let order = Order::CancelUnlessStarted { job: submission.id.clone() };
+        let Some(job) = allocation::submit(&client, message, mode, &order).await? else { return Ok(CANCELLED) };
+        if !settings.has("quiet") {
+            warn_if_unlimited(&client, &job.id, submission.number).await;
+        }
+
+        if settings.has("no-shell") {
+            allocate(&client, job, submission.number).await
+        } else {
+            job.follow(&client, mode, Notes::Minimal).await.map(|end| end.exit)
+        }
+    };
+    immediate::limit(&client, &settings, &submission.id, Box::pin(running)).await
+}
+
+/// Asks the cluster, because a job without `--time` may have got a default from its limits.
+async fn warn_if_unlimited(client: &Client, id: &str, number: u32) {
+    if get(client, id, false).await.is_ok_and(|job| limit_seconds(&job) == 0) {
+        output::note(format_args!(
+            "salloc: warning: the job has no time limit, and keeps its machines even if you close the terminal; \
+             use --time, or end it with `scancel {number}`"
+        ));
     }
 }
 
@@ -117,23 +134,9 @@ fn input_mode(settings: &Settings, operands: &[String]) -> InputMode {
     InputMode { input: tty || here::is_stdin_redirected(), tty }
 }
 
-/// Submits the job, and returns once it runs. Until then, a signal cancels it.
-async fn allocate(client: &Client, message: SubmitJobRequest, number: u32) -> CommandResult {
-    let id = message.job.as_ref().map(|job| job.id.clone()).unwrap_or_default();
-    let mut signals = Signals::listen()?;
-    let starting = async {
-        submit(client, message).await?;
-        wait_until_started(client, &id).await
-    };
-    let job = tokio::select! {
-        job = starting => job?,
-        _ = signals.next() => {
-            let cancelling = cancel(client, &id, "interrupted");
-            cancel_interrupted_submission(&format!("job {number}"), cancelling, &mut signals).await;
-            return Ok(CANCELLED);
-        }
-    };
-
+/// Returns once the job runs. Until then, a signal cancels it.
+async fn allocate(client: &Client, job: OwnJob, number: u32) -> CommandResult {
+    let Some(job) = job.leave_when_started(client, &format!("job {number}")).await? else { return Ok(CANCELLED) };
     if has_ended(&job) {
         let reason = end_note(job.reason.as_ref()).unwrap_or_else(|| format!("see `hodei-node job logs {number}`"));
         return Err(Failure::other(format!("Job allocation {number} has been revoked: {reason}")));

@@ -1,18 +1,20 @@
-//! `srun` outside a job: submits a job, follows its output, and exits with its code. Inside a job, the agent provides
-//! `srun`.
+//! `srun` outside a job: submits a job, follows its output, and exits with its code. As in Slurm, the job ends with
+//! this process. Inside a job, the agent provides `srun`.
 //!
 //! A single task is the job's command, as with `job run --here`. Several tasks, or an option that only steps have,
 //! result in a batch job with one overlapping step. With `--jobid`, the step runs in an existing job instead.
 
-use std::env;
+use std::{convert::Infallible, env, future::pending};
 
 use hodei_api_types::jobfile::{self, Shell};
+use hodei_proto::v1::SubmitJobRequest;
 use hodei_slurm::{
     VERSION,
     batch::{Batch, TASK_VARIABLE},
     mpi,
     options::Command,
 };
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
     allocation, immediate,
@@ -27,9 +29,12 @@ use super::{
 };
 use crate::{
     Global,
+    client::Client,
     commands::job::{
+        ending::CANCELLED,
         here,
-        session::{InputMode, terminal},
+        run::Notes,
+        session::{InputMode, shepherd::Order, terminal},
     },
     exit::{CommandResult, Failure},
     output,
@@ -37,7 +42,7 @@ use crate::{
 
 const HELP: &str = "Usage: srun [OPTIONS] COMMAND [ARGUMENT]...
 
-Run a command as a job, in this directory and with this environment. Ctrl-C cancels it.
+Run a command as a job, in this directory and with this environment. Ctrl-C or a hang-up cancels it.
 
 Options:
   -J -t -b -D -o -e -i --open-mode -d -H -A --nice --export --signal
@@ -110,7 +115,37 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     if settings.has("test-only") {
         return submission::explain(global, &client, message).await;
     }
-    immediate::limit(&client, &settings, &submission.id, Box::pin(allocation::follow(&client, message, mode))).await
+    let running = Box::pin(run_job(&client, &submission.id, message, mode));
+    immediate::limit(&client, &settings, &submission.id, running).await
+}
+
+/// Submits the job, relays its input and output, and returns its exit code.
+async fn run_job(client: &Client, id: &str, message: SubmitJobRequest, mode: InputMode) -> CommandResult {
+    let order = Order::Cancel { job: id.to_owned() };
+    let Some(job) = allocation::submit(client, message, mode, &order).await? else { return Ok(CANCELLED) };
+
+    tokio::select! {
+        end = job.follow(client, mode, Notes::Minimal) => Ok(end?.exit),
+        never = survive_user_signals() => match never {},
+    }
+}
+
+/// Keeps SIGUSR1 and SIGUSR2 from killing this process, and with it the job. Their sender usually wants a checkpoint.
+async fn survive_user_signals() -> Infallible {
+    let (Ok(mut first), Ok(mut second)) = (signal(SignalKind::user_defined1()), signal(SignalKind::user_defined2()))
+    else {
+        return pending().await;
+    };
+
+    loop {
+        let name = tokio::select! {
+            _ = first.recv() => "SIGUSR1",
+            _ = second.recv() => "SIGUSR2",
+        };
+        output::note(format_args!(
+            "srun: warning: {name} is ignored; only an srun inside a job passes it to its tasks"
+        ));
+    }
 }
 
 /// Whether the options include `--jobid`, even if another one is invalid.

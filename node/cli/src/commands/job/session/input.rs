@@ -35,18 +35,20 @@ pub async fn open(client: &Client, open_request: OpenTerminal) -> Result<Streams
             let (sender, body) = mpsc::channel(64);
             let _ = sender.try_send(TerminalInput { kind: Some(Kind::Open(open_request.clone())) });
             let request = conn.request(ReceiverStream::new(body));
-            let has_port = open_request.port.is_some();
+            let is_resuming = open_request.resumable.as_ref().is_some_and(|resumable| resumable.command.is_empty());
+            let needs_support = open_request.port.is_some() || is_resuming;
 
             async move {
                 let answer = TerminalServiceClient::new(conn.channel).open(request).await;
-                let answer = answer.map_err(|status| if has_port { as_unsupported(status) } else { status })?;
+                let answer = answer.map_err(|status| if needs_support { as_unsupported(status) } else { status })?;
                 Ok(answer.map(|outputs| (sender, outputs)))
             }
         })
         .await
 }
 
-/// Translates the error of a node before 0.6.0, which ignores the port and complains about a missing command.
+/// Translates the error of an older node, which ignores a port or a resumable command, and complains about a
+/// missing command.
 fn as_unsupported(status: Status) -> Status {
     if error::detail(&status).is_some_and(|detail| detail.field == "command") {
         Status::unimplemented("")
@@ -57,7 +59,7 @@ fn as_unsupported(status: Status) -> Status {
 
 /// Input that the job has not acknowledged.
 #[derive(Debug, Default)]
-struct Unconfirmed {
+pub(super) struct Unconfirmed {
     /// The offset of `bytes` in the whole input.
     offset: u64,
     bytes: VecDeque<u8>,
@@ -66,15 +68,28 @@ struct Unconfirmed {
 }
 
 impl Unconfirmed {
+    pub(super) fn has_capacity(&self) -> bool {
+        self.bytes.len() < MAX_UNCONFIRMED_BYTES
+    }
+
+    /// Keeps the input in a message that is about to be sent.
+    pub(super) fn record(&mut self, kind: &Kind) {
+        match kind {
+            Kind::Data(data) => self.bytes.extend(data),
+            Kind::EndOfInput(_) => self.has_eof = true,
+            _ => {}
+        }
+    }
+
     /// Discards the input before the offset `received`, which the job has acknowledged.
-    fn confirm(&mut self, received: u64) {
+    pub(super) fn confirm(&mut self, received: u64) {
         let confirmed = usize::try_from(received.saturating_sub(self.offset)).unwrap_or(usize::MAX);
         self.bytes.drain(..confirmed.min(self.bytes.len()));
         self.offset = received;
     }
 
     /// The messages to resend over a new connection.
-    fn messages_to_resend(&mut self) -> VecDeque<Kind> {
+    pub(super) fn messages_to_resend(&mut self) -> VecDeque<Kind> {
         let data = self.bytes.make_contiguous().chunks(32 << 10).map(|data| Kind::Data(data.to_vec()));
         data.chain(self.has_eof.then_some(Kind::EndOfInput(true))).collect()
     }
@@ -113,7 +128,7 @@ impl<'a> InputLink<'a> {
 
     /// Whether the link can buffer more input.
     pub fn has_capacity(&self) -> bool {
-        self.unconfirmed.bytes.len() < MAX_UNCONFIRMED_BYTES
+        self.unconfirmed.has_capacity()
     }
 
     /// Waits until the job has acknowledged all input, or the connection has ended.
@@ -125,12 +140,7 @@ impl<'a> InputLink<'a> {
 
     /// Queues a message for the job.
     pub fn send(&mut self, kind: Kind) {
-        match &kind {
-            Kind::Data(data) => self.unconfirmed.bytes.extend(data),
-            Kind::EndOfInput(_) => self.unconfirmed.has_eof = true,
-            _ => {}
-        }
-
+        self.unconfirmed.record(&kind);
         if matches!(self.state, State::Connected(_)) {
             self.unsent.push_back(kind);
         }

@@ -1,14 +1,17 @@
 //! An interactive session with a job: `job run`, `job attach` and `job exec`.
 //!
 //! A [`Session`] collects local events: keys, signals and changes of the window size. [`rules`] decides how to react
-//! to each event, and the commands carry that out.
+//! to each event, and the commands carry that out. A session with a [`shepherd`] takes its job or command with it when
+//! it ends, unless the user has handed the job over.
 
 pub mod input;
 mod keys;
+pub mod resumable;
 pub mod rules;
+pub mod shepherd;
 pub mod terminal;
 
-use std::future::pending;
+use std::{fmt::Display, future::pending};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use hodei_common::hangup;
@@ -21,6 +24,7 @@ use tokio::{
 use self::{
     keys::{Escapes, StdinEvent},
     rules::{Event, Reaction, Role},
+    shepherd::Shepherd,
     terminal::{RawMode, Window},
 };
 use crate::{commands::signals::Signals, exit::Failure};
@@ -53,19 +57,40 @@ pub struct Session {
     stdin: Option<mpsc::Receiver<StdinEvent>>,
     window: Option<Window>,
     raw: Option<RawMode>,
+    shepherd: Option<Shepherd>,
 }
 
 impl Session {
     /// Starts a session. If `signals` is `None`, SIGINT and SIGTERM terminate this process as usual.
     pub fn begin(role: Role, mode: InputMode, signals: Option<Signals>) -> Result<Self, Failure> {
-        let signal_error = |error| Failure::other(format!("cannot listen for signals: {error}"));
         let hung_up =
-            if mode.tty { hangup::terminal_closed().map_err(signal_error)?.boxed() } else { pending().boxed() };
-        let resized = mode.tty.then(|| signal(SignalKind::window_change())).transpose().map_err(signal_error)?;
+            if mode.tty { hangup::terminal_closed().map_err(cannot_listen)?.boxed() } else { pending().boxed() };
+        let resized = mode.tty.then(|| signal(SignalKind::window_change())).transpose().map_err(cannot_listen)?;
 
         let window = mode.tty.then(|| Window::begin(!mode.input)).flatten();
         let raw = (mode.tty && mode.input).then(RawMode::prepare).transpose()?;
-        Ok(Self { role, mode, signals, hung_up, resized, stdin: None, window, raw })
+        Ok(Self { role, mode, signals, hung_up, resized, stdin: None, window, raw, shepherd: None })
+    }
+
+    pub fn with_shepherd(mut self, shepherd: Option<Shepherd>) -> Result<Self, Failure> {
+        // SIGHUP then ends the session even if this process has no controlling terminal, except under `nohup`.
+        if shepherd.is_some() && self.mode.tty && !hangup::ignores("self", nix::libc::SIGHUP.unsigned_abs()) {
+            let mut hangups = signal(SignalKind::hangup()).map_err(cannot_listen)?;
+            self.hung_up = async move { hangups.recv().await.unwrap_or_default() }.boxed();
+        }
+
+        self.shepherd = shepherd;
+        Ok(self)
+    }
+
+    pub fn has_shepherd(&self) -> bool {
+        self.shepherd.is_some()
+    }
+
+    pub fn dismiss_shepherd(&mut self) {
+        if let Some(shepherd) = self.shepherd.take() {
+            shepherd.dismiss();
+        }
     }
 
     pub fn mode(&self) -> InputMode {
@@ -124,6 +149,10 @@ impl Session {
     /// Decides how to react to an event. Leaves raw mode if no more input is forwarded.
     pub fn handle(&mut self, event: Event) -> Reaction {
         let reaction = self.role.handle(event);
+        if matches!(event, Event::Detach | Event::Displaced) {
+            self.dismiss_shepherd();
+        }
+
         if !matches!(reaction, Reaction::Continue | Reaction::SendEof) {
             self.mode.input = false;
             self.stdin = None;
@@ -136,4 +165,8 @@ impl Session {
         }
         reaction
     }
+}
+
+fn cannot_listen(error: impl Display) -> Failure {
+    Failure::other(format!("cannot listen for signals: {error}"))
 }

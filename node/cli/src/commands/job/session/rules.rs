@@ -55,7 +55,7 @@ pub enum Reaction {
     Watch,
     /// Stop forwarding input, restore the terminal, and cancel the job.
     Cancel,
-    /// Exit with this code. The job keeps running, but a command of `job exec` is hung up.
+    /// Exit with this code. A command of `job exec` is hung up. A job keeps running, unless the session has a shepherd.
     Leave(u8),
 }
 

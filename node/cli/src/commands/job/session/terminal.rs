@@ -82,6 +82,11 @@ pub async fn show(stderr: bool, mut bytes: Vec<u8>) -> io::Result<()> {
     Ok(())
 }
 
+/// As [`show`], for a command that ends if it cannot write.
+pub async fn show_or_fail(stderr: bool, bytes: Vec<u8>) -> Result<(), Failure> {
+    show(stderr, bytes).await.map_err(|error| Failure::other(format!("cannot write the output: {error}")))
+}
+
 /// Waits until a [`Window`] has shown more output, and returns how many bytes. Cancel-safe.
 pub async fn shown() -> u64 {
     loop {

@@ -15,7 +15,7 @@ use crate::{
     Global,
     client::Client,
     commands::job::{
-        exec::{run_inside, run_quietly},
+        exec::{run_quietly, run_resumably},
         here::{self, Environment},
         session::InputMode,
     },
@@ -99,7 +99,7 @@ impl RunningJob {
         );
         let mut command = vec!["/bin/sh".to_owned(), "-c".to_owned(), script, here::directory()?];
         command.extend_from_slice(words);
-        run_inside(global, &self.selector, command, env, mode).await
+        run_resumably(global, &self.selector, command, env, mode).await
     }
 
     /// Runs the Slurm command `words[0]` inside the job, with the remaining words and the job's id as arguments.

@@ -25,6 +25,7 @@ use hodei_client::stdio::text_to_reader;
 use hodei_slurm::clock::{CivilTime, Clock};
 use jiff::{Timestamp, fmt::strtime};
 
+pub use self::rows::limit_seconds;
 use crate::{
     exit::{CommandResult, Failure},
     output::local_zone,
