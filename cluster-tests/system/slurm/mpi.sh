@@ -8,6 +8,7 @@
 
 need_root "for network namespaces and isolating workers"
 need_all jq:jq mpirun.openmpi:openmpi-bin mpirun.mpich:mpich pgrep:procps :libopenmpi-dev :libmpich-dev :python3-mpi4py script:bsdutils
+need_all :libpmix-dev pkg-config:pkg-config
 need_programs
 [[ $* != released ]] || need_release 6b38b67
 
@@ -131,6 +132,50 @@ test_failures() {
   done
 }
 
+# A job's /dev/shm is private here, so the script looks at it. Task 0 kills its rank once that has joined the world.
+test_shared_memory() {
+  local library
+  cat > crash.sh << 'END'
+[ "$SLURM_PROCID" = 0 ] || exec "$1" never > /dev/null
+"$1" never | { read -r line; ls /dev/shm; kill -KILL 0; }
+END
+  for library in "${libraries[@]}"; do
+    [[ $library == openmpi* ]] || continue
+    run "srun -N 1 -n 2 -w \$SLURMD_NODENAME sh crash.sh ./reduce-$library; echo left: \$(ls /dev/shm)"
+    expect_like "the shared memory of $library after a crash" '*_segment*left:' "$(< out)"
+  done
+}
+
+# register_then COMMAND: submits a job whose task registers the files in `registered`, and whose script then runs the command.
+register_then() {
+  rm -rf registered registered.out
+  sbatch -o registered.out --wrap "mkdir -p registered/tree/sub; (cd registered; touch file tree/kept tree/sub/file)
+    srun -n 1 env --ignore-signal=TERM ./register \$PWD/registered &
+    until grep -q registered: registered.out; do sleep 0.1; done; $1"
+}
+
+expect_removed() {
+  hodei job wait --timeout 2m "$2" &> /dev/null || true
+  expect_in "the request" "registered: SUCCESS" "$(< registered.out)"
+  expect "the files after $1" "tree tree/kept" "$(find registered -mindepth 1 -printf '%P\n' | sort | xargs)"
+}
+
+test_registered_files() {
+  local job flags
+  read -ra flags < <(pkg-config --cflags --libs pmix)
+  cc "$repository/cluster-tests/system/slurm/mpi/register.c" -o register "${flags[@]}"
+
+  expect_removed "a killed step" "$(register_then 'kill -KILL $!; while [ -e registered/file ]; do sleep 0.1; done')"
+  expect_removed "the end of the script" "$(register_then true)"
+
+  # The task ignores SIGTERM, so it lives until the end of the grace period.
+  job=$(register_then wait)
+  wait_for "the request" grep -q registered: registered.out
+  expect "the file of a running step" registered/file "$(ls registered/file)"
+  hodei slurm scancel "$job"
+  expect_removed "a cancel" "$job"
+}
+
 test_independent() {
   local library
   run 'srun -n 2 --mpi=none ./reduce-mpich && SLURM_MPI_TYPE=none srun -n 2 ./reduce-mpich'
@@ -214,6 +259,27 @@ test_nodes() {
   expect "the same round" "1 3" "$(field "${job}[0]" .attempt) $(grep -c after nodes.out)"
 }
 
+# feed_through_outage: prints a line, and another after all nodes were down for longer than `job run -i` would wait.
+feed_through_outage() {
+  local number
+  echo before
+  wait_for "the first line" grep -q before piped.out
+  for number in 1 2 3; do stop "node$number" KILL; done
+  sleep 35
+  for number in 1 2 3; do start "node$number" hodei-node run --data-dir "$HOME/node$number"; done
+  echo after
+}
+
+test_piped_input() {
+  local client
+  mkfifo input
+  hodei slurm srun cat < input > piped.out 2> piped.err &
+  client=$!
+  feed_through_outage > input
+  wait "$client" || die "srun has failed: $(< piped.err)"
+  expect "the input" "before after" "$(xargs < piped.out)"
+}
+
 has_no_ranks() { ! pgrep -f '^\./reduce-|orted|hydra_pmi_proxy' > /dev/null; }
 
 test_lost_worker() {
@@ -231,5 +297,5 @@ test_lost_worker() {
 if [[ $* == released ]]; then
   run_steps released
 else
-  run_steps mpirun srun mpi4py failures independent terminal port strangers nodes lost_worker
+  run_steps mpirun srun mpi4py failures shared_memory registered_files independent terminal port strangers nodes piped_input lost_worker
 fi

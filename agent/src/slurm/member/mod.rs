@@ -119,6 +119,19 @@ struct Member {
     is_script_done: bool,
 }
 
+/// How the member exits.
+struct Exit {
+    code: u8,
+    /// The signal that has killed a single task. The member dies of it too.
+    signal: Option<i32>,
+}
+
+impl From<u8> for Exit {
+    fn from(code: u8) -> Self {
+        Self { code, signal: None }
+    }
+}
+
 pub fn main(words: &[OsString]) -> ExitCode {
     let _ = nix::sys::prctl::set_name(c"hodei-batch");
     let run = || {
@@ -130,13 +143,18 @@ pub fn main(words: &[OsString]) -> ExitCode {
         steps.block_on(&runtime, run(agent_user, script.as_ref(), single_task))
     };
 
-    ExitCode::from(run().unwrap_or_else(|error: io::Error| {
+    // When `run` returns, it drops the steps that are still running, which removes their registered files.
+    let exit = run().unwrap_or_else(|error: io::Error| {
         eprintln!("hodei: {error}");
-        1
-    }))
+        Exit::from(1)
+    });
+    if let Some(signal) = exit.signal {
+        die_of_signal(signal);
+    }
+    ExitCode::from(exit.code)
 }
 
-async fn run(agent_user: u32, script: &Path, single_task: Option<Vec<OsString>>) -> io::Result<u8> {
+async fn run(agent_user: u32, script: &Path, single_task: Option<Vec<OsString>>) -> io::Result<Exit> {
     let mut terminations = signal(SignalKind::terminate())?;
     let mut child_exits = exec::child_exits()?;
     let (wakes, mut woken) = unbounded_channel();
@@ -151,7 +169,10 @@ async fn run(agent_user: u32, script: &Path, single_task: Option<Vec<OsString>>)
             biased;
             _ = terminations.recv() => member.terminated()?,
             _ = child_exits.recv() => {}
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => member.send_due_notice(),
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                member.send_due_notice();
+                member.kill_overdue_steps();
+            }
             Some(wake) = woken.recv() => member.wake(wake)?,
         }
     }
@@ -250,6 +271,16 @@ impl Member {
         {
             let orders = coordinator.give_notice(notice);
             self.send_down(orders);
+        }
+    }
+
+    /// The member of a single task stays until the watchdog kills it. Its steps must end earlier, so that it can still
+    /// remove their registered files.
+    fn kill_overdue_steps(&self) {
+        if self.stopped_at.is_some_and(|at| at.elapsed() >= STOP_TIMEOUT) {
+            for step in self.steps.values() {
+                let _ = step.send(Control::Order(Order::Signal(Signal::SIGKILL as i32).into()));
+            }
         }
     }
 
@@ -454,14 +485,14 @@ impl Member {
     }
 
     /// Determines the member's exit code, and flushes the script's output.
-    fn finish(self) -> u8 {
+    fn finish(self) -> Exit {
         let requeue = u8::try_from(REQUEUE_CODE).expect("an exit code");
         let refusal = self.allocation.directory.first_refusal().filter(|_| !self.batch.keeps_exit_code);
         let refusal = refusal.map(|reason| format!("the job fails, because a command was refused: {reason}"));
 
         // There is no script on other ranks, or if rank 0 was stopped before it started the script.
         let Some((mut script, coordinator)) = self.running else {
-            return match refusal {
+            return Exit::from(match refusal {
                 Some(reason) => {
                     eprintln!("hodei: {reason}");
                     1
@@ -469,7 +500,7 @@ impl Member {
                 None if self.requeues => requeue,
                 None if self.allocation.rank == 0 => TERMINATED,
                 None => 0,
-            };
+            });
         };
 
         // If Hodei has refused one of the script's Slurm commands, the job fails: with the script's code if the script
@@ -494,13 +525,8 @@ impl Member {
         if let Some(reason) = reason {
             script.report(&reason);
         }
-        if self.single_task.is_some()
-            && let Ok(Some(status)) = script.leader.child.try_wait()
-            && let Some(signal) = status.signal()
-        {
-            die_of_signal(signal);
-        }
+        let status = script.leader.child.try_wait().ok().flatten().filter(|_| self.single_task.is_some());
         script.close();
-        code
+        Exit { code, signal: status.and_then(|status| status.signal()) }
     }
 }

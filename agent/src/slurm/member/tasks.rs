@@ -106,6 +106,8 @@ pub async fn run(
     }
 
     kill(tasks).await;
+    // The server removes the tasks' registered files, which must be gone when `srun` exits.
+    drop(mpi_server);
     events.send(Event::Done, Bytes::new());
 }
 

@@ -15,11 +15,13 @@
 //! 4. At a barrier, the server reports what the program has published. When all tasks have arrived, the [`World`]
 //!    sends all of it to every machine.
 //! 5. If a task fails the others, the world is *broken*, and the members kill the tasks.
+//! 6. However a program ends, its server removes the files that it has registered ([`cleanup`]).
 //!
 //! A step with one task needs no coordinator: each of its programs is a world of its own, which cannot break.
 //!
 //! Deliberately missing: PMI-2, spawning ranks, the name service, and barriers among only some of the tasks.
 
+mod cleanup;
 pub(super) mod environment;
 mod layout;
 mod pmi;

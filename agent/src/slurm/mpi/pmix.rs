@@ -16,10 +16,16 @@
 //! | [`GET`] | a namespace and a rank | a status, and the buffer that this task has committed |
 //! | [`ABORT`] | an exit code | a status |
 //! | [`FINALIZE`] | | a status |
+//! | [`JOB_CONTROL`] | a size and that many processes; a size and that many directives | a status |
+//!
+//! A directive is a key, 32 bits of flags, a 16-bit type and a value. An empty array is left out, with its count.
+
+use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, path::PathBuf};
 
 use bytes::{Buf as _, BufMut as _};
 
 use super::{
+    cleanup::{Registration, Rejection, Scope},
     layout::Layout,
     session::{Answer, Session},
     store::{Store, take_field},
@@ -37,14 +43,20 @@ const GET: u8 = 4;
 const FINALIZE: u8 = 5;
 const REGISTER_EVENTS: u8 = 13;
 const DEREGISTER_EVENTS: u8 = 14;
+const JOB_CONTROL: u8 = 18;
 
 // Statuses.
 const SUCCESS: i32 = 0;
 const UNREACHABLE: i32 = -25;
+const BAD_PARAMETER: i32 = -27;
+const OUT_OF_RESOURCE: i32 = -29;
 const NOT_FOUND: i32 = -46;
 const NOT_SUPPORTED: i32 = -47;
+const CONFLICTING_CLEANUP: i32 = -51;
 
 // Types.
+const UNDEFINED: u16 = 0;
+const BOOL: u16 = 1;
 const STRING: u16 = 3;
 const UINT16: u16 = 13;
 const UINT32: u16 = 14;
@@ -79,6 +91,10 @@ pub fn answer(session: &mut Session<'_>, request: &[u8], shared: &Store) -> Opti
         GET => (get(session, shared, &mut body)?, None),
         ABORT => (status(SUCCESS), Some(MpiReport::Aborted(body.single()?.number()?.cast_signed()))),
         FINALIZE => (status(SUCCESS), Some(MpiReport::Finalized)),
+        JOB_CONTROL => {
+            session.registration = read_registration(session.layout, task, &mut body);
+            (status(if session.registration.is_some() { SUCCESS } else { NOT_SUPPORTED }), None)
+        }
         REGISTER_EVENTS => (status(SUCCESS), None),
         DEREGISTER_EVENTS => return Some(Answer::default()),
         _ => (status(NOT_SUPPORTED), None),
@@ -88,6 +104,15 @@ pub fn answer(session: &mut Session<'_>, request: &[u8], shared: &Store) -> Opti
 
 pub fn error_reply(tag: u32) -> Vec<u8> {
     status(UNREACHABLE).into_message(tag)
+}
+
+pub fn rejection_reply(rejection: Rejection, tag: u32) -> Vec<u8> {
+    let code = match rejection {
+        Rejection::RelativePath => BAD_PARAMETER,
+        Rejection::Conflict => CONFLICTING_CLEANUP,
+        Rejection::TooLarge => OUT_OF_RESOURCE,
+    };
+    status(code).into_message(tag)
 }
 
 /// Reads the task's number, which follows the namespace. The credential before it is only a claim, and is ignored.
@@ -176,6 +201,37 @@ fn get(session: &Session<'_>, shared: &Store, body: &mut Reader<'_>) -> Option<W
     Some(reply)
 }
 
+/// Reads a request for job control. Returns `None` if it asks for anything but the cleanup of files.
+fn read_registration(layout: &Layout, task: usize, body: &mut Reader<'_>) -> Option<Registration> {
+    // The targets are the processes whose end starts the cleanup. The end of the step is late enough for any of them.
+    let mut registration = Registration::default();
+    let targets = body.array()?;
+    for _ in 0..targets {
+        if body.string()? != layout.namespace().as_bytes() {
+            return None;
+        }
+        if body.number()? as usize == task && targets == 1 {
+            registration.scope = Scope::Program;
+        }
+    }
+
+    let directives = body.array().filter(|count| *count > 0)?;
+    for _ in 0..directives {
+        let key = body.string()?;
+        let _flags = body.number()?;
+        match key {
+            b"pmix.reg.cleanup" => registration.files.extend(body.paths()?),
+            b"pmix.reg.cleanupdir" => registration.directories.extend(body.paths()?),
+            b"pmix.clnup.ignore" => registration.ignored.extend(body.paths()?),
+            b"pmix.clnup.recurse" => registration.options.is_recursive = body.switch()?,
+            b"pmix.clnup.lvtop" => registration.options.keeps_top = body.switch()?,
+            b"pmix.clnup.empty" => registration.options.keeps_files = body.switch()?,
+            _ => return None,
+        }
+    }
+    Some(registration)
+}
+
 /// The space keeps these keys apart from those of PMI-1.
 fn buffer_key(task: usize, scope: u8) -> String {
     format!("{task} {scope}")
@@ -194,6 +250,28 @@ impl<'a> Reader<'a> {
     /// Enters an array that must have one element.
     fn single(&mut self) -> Option<&mut Self> {
         (self.number()? == 1).then_some(self)
+    }
+
+    /// Enters an array that follows its size, and returns that size.
+    fn array(&mut self) -> Option<usize> {
+        let size = self.single()?.size()?;
+        (size == 0 || self.number()? as usize == size).then_some(size)
+    }
+
+    /// Reads a typed value that is a list of paths, separated by commas.
+    fn paths(&mut self) -> Option<Vec<PathBuf>> {
+        self.0.try_get_u16().ok().filter(|kind| *kind == STRING)?;
+        let paths = self.string()?.split(|byte| *byte == b',').filter(|path| !path.is_empty());
+        Some(paths.map(|path| OsStr::from_bytes(path).into()).collect())
+    }
+
+    /// Reads a typed value that is a boolean. A directive without a value is true.
+    fn switch(&mut self) -> Option<bool> {
+        match self.0.try_get_u16().ok()? {
+            UNDEFINED => Some(true),
+            BOOL => Some(self.byte()? != 0),
+            _ => None,
+        }
     }
 
     fn byte(&mut self) -> Option<u8> {

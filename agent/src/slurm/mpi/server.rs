@@ -1,4 +1,5 @@
-//! Serves the MPI programs of one step on this machine. All connections and waits end with the step.
+//! Serves the MPI programs of one step on this machine. All connections and waits end with the step, and so do the
+//! files that the programs have registered.
 
 use std::{
     cell::{Cell, RefCell},
@@ -20,8 +21,10 @@ use tokio::{
 };
 
 use super::{
+    cleanup::{Cleanup, ProgramId},
     environment,
     layout::Layout,
+    pmix,
     session::{Answer, InvalidRequest, MAX_INPUT_BYTES, Session},
     store::Store,
 };
@@ -55,6 +58,7 @@ struct State {
     is_broken: Cell<bool>,
     /// Notified when the barrier is released, or the world breaks.
     barrier: Notify,
+    cleanup: RefCell<Cleanup>,
 }
 
 impl Server {
@@ -73,6 +77,7 @@ impl Server {
             incoming: RefCell::default(),
             is_broken: Cell::new(false),
             barrier: Notify::new(),
+            cleanup: RefCell::default(),
         });
         let serving = spawn_local(Rc::clone(&state).serve_all(listener, port));
         Some(Self { state, port, serving })
@@ -100,24 +105,30 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.serving.abort();
+        self.state.cleanup.borrow_mut().end_step();
     }
 }
 
 impl State {
     async fn serve_all(self: Rc<Self>, listener: TcpListener, port: u16) {
-        let connections = stream::repeat(()).then(|()| accept_own_user(&listener, port));
-        connections.for_each_concurrent(MAX_CONNECTIONS as usize, |stream| self.serve(stream)).await;
+        let connections = stream::repeat(()).then(|()| accept_own_user(&listener, port)).enumerate();
+        connections
+            .for_each_concurrent(MAX_CONNECTIONS as usize, |(program, stream)| self.serve(program, stream))
+            .await;
     }
 
-    async fn serve(&self, mut stream: TcpStream) {
+    async fn serve(&self, program: ProgramId, mut stream: TcpStream) {
         let mut session = Session::new(&self.layout);
-        if self.converse(&mut session, &mut stream).await.is_err() {
+        if self.converse(program, &mut session, &mut stream).await.is_err() {
             self.report(&session, MpiReport::Disconnected, &[]);
         }
+
+        // This blocks on purpose. The task's next program uses the same file names, so it must not be answered earlier.
+        self.cleanup.borrow_mut().end_program(program);
     }
 
     /// Answers requests until the program has finalized, also after an abort. Fails if it disconnects before that.
-    async fn converse(&self, session: &mut Session<'_>, stream: &mut TcpStream) -> io::Result<()> {
+    async fn converse(&self, program: ProgramId, session: &mut Session<'_>, stream: &mut TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let mut has_failed = false;
         loop {
@@ -130,6 +141,12 @@ impl State {
                 }
                 Err(InvalidRequest) => Answer { reply: session.error_reply(), report: Some(MpiReport::Invalid) },
             };
+
+            if let Some(registration) = session.registration.take()
+                && let Err(rejection) = self.cleanup.borrow_mut().register(program, registration)
+            {
+                reply = pmix::rejection_reply(rejection, session.tag);
+            }
 
             match report {
                 Some(MpiReport::Arrived) => {

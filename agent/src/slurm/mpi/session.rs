@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use super::{layout::Layout, pmi, pmix, store::Store};
+use super::{cleanup::Registration, layout::Layout, pmi, pmix, store::Store};
 use crate::slurm::protocol::MpiReport;
 
 /// The limit for one request, and for what a program publishes between two barriers. Real programs need a few KiB.
@@ -37,6 +37,8 @@ pub struct Session<'a> {
     pub has_passed_barrier: bool,
     /// The tag of the latest PMIx request, which its reply repeats.
     pub tag: u32,
+    /// The files that the latest request wants removed. The server takes them, and may reject the request.
+    pub registration: Option<Registration>,
     protocol: Protocol,
 }
 
@@ -49,6 +51,7 @@ impl<'a> Session<'a> {
             published: Store::default(),
             has_passed_barrier: false,
             tag: 0,
+            registration: None,
             protocol: Protocol::Pmi,
         }
     }

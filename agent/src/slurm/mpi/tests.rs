@@ -1,4 +1,5 @@
 use super::{
+    cleanup::{DirectoryOptions, Registration, Scope},
     environment::{Support, prepare},
     session::{InvalidRequest, MAX_INPUT_BYTES},
     *,
@@ -101,6 +102,47 @@ fn only_a_fence_of_all_tasks_is_a_barrier() {
         assert!(answer.reply.ends_with(&i32::to_be_bytes(status)));
         assert_eq!(answer.report, report);
     }
+}
+
+/// A directive of PMIx without flags. `value` begins with its type.
+fn pmix_directive(key: &str, value: &[u8]) -> Vec<u8> {
+    [&(key.len() as u32 + 1).to_be_bytes(), key.as_bytes(), &[0; 5], value].concat()
+}
+
+#[test]
+fn job_control_registers_files_and_supports_nothing_else() {
+    let layout = layout(0);
+    let mut session = Session::new(&layout);
+    ask(&mut session, &pmix_handshake(1), &Store::default());
+    let mut control = |target: Option<u32>, directives: &[Vec<u8>]| {
+        let targets = match target {
+            Some(task) => [ONE, &pmix_size(1), ONE, NAMESPACE, &task.to_be_bytes()].concat(),
+            None => [ONE, &pmix_size(0)].concat(),
+        };
+        let count = directives.len() as u8;
+        let request = pmix_request(18, &[&targets, ONE, &pmix_size(count), &[0, 0, 0, count], &directives.concat()]);
+        let reply = ask(&mut session, &request, &Store::default()).reply;
+        (i32::from_be_bytes(*reply.last_chunk().unwrap()), session.registration.take())
+    };
+
+    let directives = [
+        pmix_directive("pmix.reg.cleanup", b"\0\x03\0\0\0\x06/a,/b\0"),
+        pmix_directive("pmix.reg.cleanupdir", b"\0\x03\0\0\0\x03/c\0"),
+        pmix_directive("pmix.clnup.recurse", &[0, 1, 1]),
+        pmix_directive("pmix.clnup.lvtop", &[0, 1, 0]),
+    ];
+    for (target, scope) in [(Some(1), Scope::Program), (Some(u32::MAX - 1), Scope::Step), (None, Scope::Step)] {
+        let expected = Registration {
+            scope,
+            files: vec!["/a".into(), "/b".into()],
+            directories: vec!["/c".into()],
+            options: DirectoryOptions { is_recursive: true, ..DirectoryOptions::default() },
+            ignored: Vec::new(),
+        };
+        assert_eq!(control(target, &directives), (0, Some(expected)));
+    }
+
+    assert_eq!(control(None, &[pmix_directive("pmix.jctrl.kill", &[0, 1, 1])]), (-47, None));
 }
 
 #[test]
