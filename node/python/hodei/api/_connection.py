@@ -242,8 +242,9 @@ class Retry:
             return False
 
         # The error is transient: record it, and suppress it so that the caller's loop tries again.
-        was_not_sent = isinstance(error, ConnectError)
-        self.may_be_done |= self._writes and not (error.not_done if isinstance(error, ApiError) else was_not_sent)
+        had_no_effect = error.not_done if isinstance(error, ApiError) else isinstance(error, ConnectError)
+        if self._writes and not had_no_effect:
+            self.may_be_done = True
         self._failures += 1
         self._errors[self._server] = error
         self._connection.demote(self._server)

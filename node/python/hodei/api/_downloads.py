@@ -168,13 +168,13 @@ def download_file(connection: Connection, job: str, path: str, into: IO[bytes], 
             try:
                 response = retry.send("GET", f"/jobs/{job}/files/download", params=params, headers=headers, quiet=True)
             except ApiError as error:
-                # The range starts at the end of the file, so nothing is left to download.
                 if error.field == "Range":
+                    # The range starts at the end of the file, so nothing is left to download.
                     return
                 raise
 
-            # The response has the whole file, so discard what earlier attempts wrote.
             if response.status != HTTPStatus.PARTIAL_CONTENT:
+                # The response has the whole file, so discard what earlier attempts wrote.
                 into.seek(0)
                 into.truncate()
             etag = response.headers.get("etag", "")

@@ -38,6 +38,13 @@ def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callab
                 return
 
             for event in _fields(response):
+                if not event:
+                    # An empty event is a keep-alive.
+                    retry.note_progress()
+                    if not last:
+                        on_idle()
+                    continue
+
                 name = event.get("event", "")
                 last = event.get("id", last)
                 if name == "done":
@@ -45,16 +52,14 @@ def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callab
                         raise Unavailable(f"the rest of the output is on nodes that do not answer: {', '.join(missing)}")
                     return
 
-                if "id" in event or not event:
+                if "id" in event:
                     retry.note_progress()
 
                 if name == "gap":
                     log.warning("hodei: %s lines of output were lost", json.loads(event["data"])["lost"] or "some")
                     yield Event(last, [])
-                elif event and not name:
+                elif not name:
                     yield Event(last, [Part(it["stream"], it["line"], it.get("partial", False)) for it in json.loads(event["data"])])
-                elif not event and not last:
-                    on_idle()
 
             # The stream has ended without a `done` event.
             raise truncated_response()

@@ -137,7 +137,8 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
 
     # Only new work takes a team from the environment. A retry keeps the team that it has, if any.
     given_team = spec.pop("team", None)
-    if team := given_team if base else team_of(given_team):
+    team = given_team if base else team_of(given_team)
+    if team:
         spec["team"] = team
     if not base and (charged := charged_team()):
         spec.setdefault("charged_team", charged)

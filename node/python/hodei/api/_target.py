@@ -58,19 +58,19 @@ def resolve(
         key = key.strip()
         if not (key and key.isascii() and key.isprintable()):
             raise ConfigError("key: expected an API key, as `hodei-node key create` prints it")
-    identity = identity or (None if key else os.environ.get("HODEI_IDENTITY"))
+    if not (key or identity):
+        identity = os.environ.get("HODEI_IDENTITY")
 
-    if not servers or not (key or identity):
+    if not servers:
+        # The default cluster comes with its identity, or at least with the CA for an API key.
         default = _read_toml("client.toml")
-        if not servers:
-            servers = default.get("servers", [])
-            # The command line caches the discovered nodes of the default cluster in servers.toml.
-            known = {} if identity else _read_toml("servers.toml")
-            if known.get("of") == [_normalized(server) for server in servers]:
-                servers = [*servers, *known.get("servers", [])]
-            if key and not ca and "identity" in default:
-                ca = Path(default["identity"], "ca.pem")
-        identity = identity or (None if key else default.get("identity"))
+        servers = default.get("servers", [])
+        if not identity:
+            servers = [*servers, *_discovered_nodes(servers)]
+        if key and not ca and "identity" in default:
+            ca = Path(default["identity"], "ca.pem")
+    if not (key or identity):
+        identity = _read_toml("client.toml").get("identity")
 
     if not servers:
         raise ConfigError("no cluster: pass its address, set HODEI_SERVER, or run `hodei-node enroll`; `hodei.local()` starts one")
@@ -81,6 +81,13 @@ def resolve(
     if not (ca or identity or all(map(is_url, servers))):
         raise ConfigError("ca: expected the cluster's ca.pem, to verify its nodes")
     return Target(servers, _tls(ca, identity), key, reaches_nodes=bool(ca or identity), proxy=_proxy(proxy) if proxy else None)
+
+
+def _discovered_nodes(servers: list[str]) -> list[str]:
+    """Returns the further nodes that the command line has discovered and cached for these servers."""
+    cached = _read_toml("servers.toml")
+    nodes: list[str] = cached.get("servers", [])
+    return nodes if cached.get("of") == [_normalized(server) for server in servers] else []
 
 
 def _proxy(url: str) -> Proxy:

@@ -192,7 +192,8 @@ class Batch(Job):
         reason = info["reason"]
 
         was_cancelled = not reason or reason["kind"] == "cancelled"
-        if cause := self._stop_cause if was_cancelled else _decline_errors(info):
+        cause = self._stop_cause if was_cancelled else _decline_errors(info)
+        if cause:
             return cause
 
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:

@@ -122,6 +122,7 @@ class Executor(concurrent.futures.Executor):
         self._admitted: OrderedDict[Task, None] = OrderedDict()
         # For each kind of call, the newest admitted task, which further calls may join.
         self._filling: dict[Hashable, Task] = {}
+        # The queues of the steps: arrays to poll, ended tasks to read, tasks to cancel, and read arrays to delete.
         self._unpolled: deque[Array] = deque()
         self._ended: deque[tuple[Array, int, Task]] = deque()
         self._cancelled: dict[Array, list[int]] = {}

@@ -179,17 +179,12 @@ class Results(Generic[T]):
         if last.manifest.python != _runner.python_version():
             raise HodeiError(f"the map was started with {last.manifest.python}: retry it with that version")
 
-        # The function and the initializer are always replaced together.
-        if last.manifest.has_initializer and "initializer" in options:
-            if not (function := function or self._function):
-                raise ValueError("function: the map was started with an initializer, and a new one needs the function again")
-        elif last.manifest.has_initializer and function:
-            if not self._initializer:
-                raise ValueError("initializer: the map was started with one, and a new function needs it again")
-            options = {**self._initializer, **options}
+        if last.manifest.has_initializer:
+            function, options = self._pair_with_initializer(function, options)
+
+        base = next_round_spec(last.batch._info, options)
 
         # The files of `send` are reused, unless the options or a new function replace them.
-        base = next_round_spec(last.batch._info, options)
         sent = base["bundles"][: -last.manifest.own_bundles]
         if function and sent and "send" not in options:
             if not self._send:
@@ -215,6 +210,20 @@ class Results(Generic[T]):
                 raise
             raise Conflict(f"another process has just retried {last.batch}: call retry again to follow it", code=error.code) from None
         return self
+
+    def _pair_with_initializer(
+        self, function: Callable[..., T] | None, options: CallOptions
+    ) -> tuple[Callable[..., T] | None, CallOptions]:
+        """If a retry replaces the function or the initializer, adds the other one, so that both are pickled again."""
+        if "initializer" in options:
+            function = function or self._function
+            if not function:
+                raise ValueError("function: the map was started with an initializer, and a new one needs the function again")
+        elif function:
+            if not self._initializer:
+                raise ValueError("initializer: the map was started with one, and a new function needs it again")
+            options = {**self._initializer, **options}
+        return function, options
 
     def _remember(self, function: Callable[..., T] | None, options: CallOptions) -> None:
         """Keeps the function and the options that a later retry may have to pickle or read again."""

@@ -170,12 +170,13 @@ class Environment:
         self._sources |= sources
 
         new = {name: it for name, it in table.modules.items() if self._is_new(it, code.table.modules.get(name))}
-        if new or added:
-            reloaded = code.reloaded | {place: source.data for place, source in (added | self._sent_sources(new)).items()}
-            table = code.table._replace(
-                modules=code.table.modules | new, failed=table.failed, excluded=table.excluded, remedies=table.remedies
-            )
-            self.inputs = self.inputs._replace(code=code._replace(table=table, reloaded=reloaded))
+        if not (new or added):
+            return
+
+        new_sources = added | self._sent_sources(new)
+        reloaded = code.reloaded | {place: source.data for place, source in new_sources.items()}
+        table = code.table._replace(modules=code.table.modules | new, failed=table.failed, excluded=table.excluded, remedies=table.remedies)
+        self.inputs = self.inputs._replace(code=code._replace(table=table, reloaded=reloaded))
 
     def _is_new(self, module: Module, known: Module | None) -> bool:
         """Returns whether a surveyed module replaces `known`. A sent file that the client has not imported keeps its first version."""

@@ -82,14 +82,23 @@ def _index(file: Path, hash_size: int) -> list[bytes]:
     path = b""
     at = 12
     for _ in range(count):
-        start, at = at, at + STAT_SIZE + hash_size
-        at += 4 if struct.unpack_from(">H", data, at)[0] & HAS_MORE_FLAGS else 2
+        # An entry has stat data, a hash, two or four bytes of flags, and the path.
+        start = at
+        at += STAT_SIZE + hash_size
+        (flags,) = struct.unpack_from(">H", data, at)
+        at += 4 if flags & HAS_MORE_FLAGS else 2
 
-        # Version 4 stores how many bytes to drop from the previous path and what to append. Earlier versions store the padded path.
-        dropped, at = _varint(data, at) if version == 4 else (len(path), at)
-        end = data.index(0, at)
-        path = path[: len(path) - dropped] + data[at:end]
-        at = end + (1 if version == 4 else 8 - (end - start) % 8)
+        if version == 4:
+            # The path is stored as the number of bytes to drop from the previous path, and the bytes to append.
+            dropped, at = _varint(data, at)
+            end = data.index(0, at)
+            path = path[: len(path) - dropped] + data[at:end]
+            at = end + 1
+        else:
+            # NUL bytes pad the entry to a multiple of eight.
+            end = data.index(0, at)
+            path = data[at:end]
+            at = end + 8 - (end - start) % 8
         paths.append(path)
 
     # Extensions follow the entries.

@@ -227,11 +227,12 @@ class Survey:
         if not spec.origin:
             # A namespace package has no file, and may have several directories.
             entry = self._modules.setdefault(spec.name, Module([], [], state))
-            places = (place for path in directories for place in self._sent.places(path))
-            entry.places.extend(place for place in places if not entry.digests and place not in entry.places)
-            self._namespaces.extend(
-                (spec.name, path, state) for path in directories if state == State.SHADOWED or self._is_own(spec.name, path)
-            )
+            for path in directories:
+                for place in self._sent.places(path):
+                    if not entry.digests and place not in entry.places:
+                        entry.places.append(place)
+                if state == State.SHADOWED or self._is_own(spec.name, path):
+                    self._namespaces.append((spec.name, path, state))
         elif spec.origin.endswith(".py") and (found := file_digest(spec.origin)):
             self._modules[spec.name] = Module([found], [] if state == State.SHADOWED else self._sent.places(spec.origin), state)
             if state == State.ON_DISK:

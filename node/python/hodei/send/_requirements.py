@@ -208,25 +208,33 @@ def _dependencies(path: Path, extras: list[str]) -> list[str]:
     if not project or "dependencies" in project.get("dynamic", []):
         raise ValueError(f"requirements: {path} does not list its dependencies in [project]; export them to a requirements file")
 
-    # An extra may name the project itself with further extras, so `wanted` grows during the loop.
+    lines = [*project.get("dependencies", []), *_extra_dependencies(path, project, extras)]
+
+    # A project lists Hodei for its client, and workers do not need it.
+    lines = [line for line in lines if _name(line) not in CLIENT_PACKAGES]
+
+    has_indexes = uv.keys() & {"index", "index-url", "extra-index-url", "find-links"}
+    has_sources = set(map(_name, uv.get("sources", {}))) & set(map(_name, lines))
+    if has_indexes or has_sources:
+        raise ValueError(f"requirements: {path} names sources for uv, which an installer would look for in its default index; pass uv.lock")
+    return lines
+
+
+def _extra_dependencies(path: Path, project: Json, extras: list[str]) -> Iterator[str]:
+    """Yields the dependencies of a project's extras. An extra can include others by naming the project itself, as in `app[gpu]`."""
     optional = {_name(name): lines for name, lines in project.get("optional-dependencies", {}).items()}
-    lines = list(project.get("dependencies", []))
     wanted = [_name(extra) for extra in extras]
+
+    # The list grows during the loop.
     for extra in wanted:
         if extra not in optional:
             raise ValueError(f"requirements: {path} has no extra {extra!r}")
         for line in optional[extra]:
             if _name(line) != _name(project.get("name", "")):
-                lines.append(line)
+                yield line
             elif itself := NAME.match(line):
-                wanted += [other for other in map(_name, re.findall(r"[\w.-]+", itself["extras"] or "")) if other not in wanted]
-
-    # A project lists Hodei for its client, and workers do not need it.
-    lines = [line for line in lines if _name(line) not in CLIENT_PACKAGES]
-    has_indexes = uv.keys() & {"index", "index-url", "extra-index-url", "find-links"}
-    if has_indexes or set(map(_name, uv.get("sources", {}))) & set(map(_name, lines)):
-        raise ValueError(f"requirements: {path} names sources for uv, which an installer would look for in its default index; pass uv.lock")
-    return lines
+                included = map(_name, re.findall(r"[\w.-]+", itself["extras"] or ""))
+                wanted += [other for other in included if other not in wanted]
 
 
 def _lock(path: Path, extras: list[str], sent: Sent) -> Packages:

@@ -41,7 +41,7 @@ def roots(source: Sendable, keep_packages: bool) -> list[tuple[str, Path]]:
             raise ValueError(f"send: module {source.__name__} has no file")
         if directories:
             # A namespace package has no file, and may have several directories.
-            return [(top.__name__, directory) for directory in directories[: 1 if file else None]]
+            return [(top.__name__, directory) for directory in (directories[:1] if file else directories)]
         given = Path(str(file))
         is_package = True
     else:

@@ -407,7 +407,10 @@ class Caller:
         started = time.monotonic()
         for number, item in enumerate(items):
             result.begin()
-            call: Any = self.load_call(directory, *item) if function is None else (function, item if spread else (item,), {})
+            if function is None:
+                call: Any = self.load_call(directory, *item)
+            else:
+                call = (function, item if spread else (item,), {})
             os.chdir(self.directory or directory)
             if number == 0:
                 if self.agent:
@@ -415,7 +418,8 @@ class Caller:
                 # The measured time excludes loading the function, which a task does only once.
                 started = time.monotonic()
 
-            self.end_item(result, *self.call(*call), is_last=number == len(items) - 1)
+            is_last = number == len(items) - 1
+            self.end_item(result, *self.call(*call), is_last=is_last)
             # Forget the imports that failed while the result was pickled: pickle tries to import the modules of classes sent by value.
             self.imports.missing.clear()
             if function is None and time.monotonic() - started > BATCH_TIMEOUT:
@@ -547,11 +551,14 @@ def supervise(agent: "Agent | None") -> bool:
             kinds = result.kinds()
             if stops or kinds[-1:] in ([FINISHED], [CANNOT_LOAD], [INITIALIZER_FAILED]):
                 break
-            if kinds[done:][-1:] == [REFUSED]:
+            if len(kinds) > done and kinds[-1] == REFUSED:
+                # The child has exited on purpose, after it recorded a refusal.
                 continue
             if kinds[-1:] != [RUNNING]:
+                # No call was running, so the child died during its setup, and another child would die too.
                 process = INITIALIZER_CRASHED if os.path.exists(INITIALIZING) else "the process that unpickles the call"
                 raise SetupError(f"{process} {describe_exit(status)}")
+
             result.end_with_text(CRASHED, f"the call's process {describe_exit(status)}")
     return has_succeeded(kinds)
 

@@ -147,10 +147,15 @@ def _provide(wanted: Packages) -> "tuple[Venv, dict[str, str]]":
 
     # If the cached environment may be outdated in a way that its key does not show, build a new one under a nonce.
     venv, was_cached = _find_or_build(_at_commits(wanted, pins), pins)
-    resolves = wanted.resolve
-    if was_cached and (venv.may_be_outdated() if resolves else wanted.revision and venv.has_outside_directory()):
+    if not was_cached:
+        is_outdated = False
+    elif wanted.resolve:
+        is_outdated = venv.may_be_outdated()
+    else:
+        is_outdated = bool(wanted.revision) and venv.has_outside_directory()
+    if is_outdated:
         os.close(venv.lock)
-        pins[NONCE] = os.urandom(8).hex() if resolves else str(wanted.revision)
+        pins[NONCE] = os.urandom(8).hex() if wanted.resolve else str(wanted.revision)
         venv, _ = _find_or_build(_at_commits(wanted, pins), pins)
     return venv, {**pins, **venv.versions()}
 
@@ -291,32 +296,42 @@ def _local_files(lines: list[str], seen: dict[str, bool]) -> Iterator[object]:
 
     Each path is recorded in `seen`, together with whether it is a directory to build.
     """
-    import re
-    import shlex
-    from urllib.parse import unquote
-
     for line in lines:
-        try:
-            words = [line.partition(" ;")[0], *shlex.split(line)]
-        except ValueError:
-            words = line.split()
-        is_search = bool(re.match(r"\s*(-f|(--|\w+_)?find.links)", line, re.IGNORECASE))
-
-        for word in words:
-            path = re.sub(r"^(--[\w-]+=|-[frc])|[\[;#].*", "", word)
-            path = unquote(re.sub(r".*file:(//)?", "", path)) if "file:" in path else path
+        for path, is_search in _paths_in(line):
             # A name such as `numpy` never means a directory.
             is_directory = os.path.isdir(path) and (is_search or "/" in path or path.startswith(".")) and path.strip("/")
             if path in seen or not (is_directory or os.path.isfile(path)):
                 continue
 
             seen[path] = bool(is_directory) and not is_search
-            for file in _files_below(path, is_search, True) if is_directory else [path]:
+            files = _files_below(path, only_packages=is_search, is_built=True) if is_directory else [path]
+            for file in files:
                 found = os.stat(file)
                 # A job's own files are hashed, because their mtimes change. Shared files may be too large to read for each task.
                 yield file, (found.st_size, found.st_mtime_ns) if os.path.isabs(file) else _hash_file(file)
+
             if path.endswith((".txt", ".in")):
                 yield from _local_files(os.fsdecode(_read(path)).splitlines(), seen)
+
+
+def _paths_in(line: str) -> Iterator[tuple[str, bool]]:
+    """Yields each part of a line that may be a path, and whether the line is a `find-links` option."""
+    import re
+    import shlex
+    from urllib.parse import unquote
+
+    try:
+        words = [line.partition(" ;")[0], *shlex.split(line)]
+    except ValueError:
+        words = line.split()
+    is_search = bool(re.match(r"\s*(-f|(--|\w+_)?find.links)", line, re.IGNORECASE))
+
+    for word in words:
+        # Strip a leading option, and trailing extras, markers and fragments.
+        path = re.sub(r"^(--[\w-]+=|-[frc])|[\[;#].*", "", word)
+        if "file:" in path:
+            path = unquote(re.sub(r".*file:(//)?", "", path))
+        yield path, is_search
 
 
 def _files_below(directory: str, only_packages: bool, is_built: bool) -> Iterator[str]:
