@@ -17,7 +17,7 @@ import pytest
 from harness import DEADLINE, write
 
 import hodei
-from hodei.calls import _spec
+from hodei.calls import _arrays
 
 model = None
 
@@ -443,6 +443,6 @@ def test_the_initializer_counts_as_set_up(cluster, gate):
 
 def test_a_node_that_does_not_know_the_option_runs_calls_cold(cluster, monkeypatch):
     """The node refuses a field that it does not know, as that of release 0.4.0 refuses `warm`."""
-    monkeypatch.setattr(_spec, "OPTIONAL_FIELDS", ("newer",))
+    monkeypatch.setattr(_arrays, "OPTIONAL_FIELDS", ("newer",))
     monkeypatch.setattr("hodei.calls._runtime.Runtime.job_file", lambda _, spec: {**spec, "newer": "key"})
     assert list(cluster.map(abs, [-1])) == [1]

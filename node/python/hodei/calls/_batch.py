@@ -22,8 +22,8 @@ from ..api._jobs import Job, reason_text
 from ..send import _pickling, _warnings
 from ..send._sent import Sent
 from ..worker import _runner
+from ._arrays import NO_PYTHON, NO_PYTHON_EXIT_CODE, is_pins
 from ._exceptions import remote_exception, with_cell_sources
-from ._spec import NO_PYTHON, NO_PYTHON_EXIT_CODE, is_pins
 
 # These records apply to their own item and to all later items of the task.
 FINAL_RECORDS = (_runner.CANNOT_LOAD, _runner.INITIALIZER_FAILED)

@@ -40,7 +40,7 @@ from ..send import _pickling
 from ..send._data import Packs
 from ..send._initializer import Initializer
 from ..worker import _runner
-from . import _batch, _breaker, _packing, _pins, _sizing, _spec
+from . import _arrays, _batch, _breaker, _packing, _pins, _sizing
 from ._batch import Chunk, Outcome
 from ._interrupts import is_interrupt
 from ._pace import Pace
@@ -90,7 +90,7 @@ class Executor(concurrent.futures.Executor):
 
         # Without `max_fails`, a call that no worker can load would cancel the others of its array.
         defaults = {"name": "executor", "labels": {"python": "executor"}, "array": {"max_fails": MAX_TASKS}}
-        self._spec = self._runtime.job_file(_options.merged(defaults, _spec.call_spec(options)))
+        self._spec = self._runtime.job_file(_options.merged(defaults, _arrays.call_spec(options)))
 
         # Calls with a timeout or a retry policy are not batched: the cluster applies both to a task, but users mean each call.
         self._batches = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
@@ -475,7 +475,7 @@ class Executor(concurrent.futures.Executor):
             chunks = Bundle((f"{_runner.CHUNKS}/{number}", task.take_chunk()) for number, task in enumerate(tasks))
             shared = self._runtime.bundle_for(self._spec, needs.version, needs.inputs)
             bundles = [*self._sent, shared, *needs.packs, chunks]
-            info = _spec.submit(self._connection, self._spec, len(tasks), bundles, keep=False, timeout=self._connection.outage)
+            info = _arrays.submit(self._connection, self._spec, len(tasks), bundles, keep=False, timeout=self._connection.outage)
             array = Array(self._connection, info, tasks, self._runtime.environment.sent, self._streams_output)
         except Exception as error:
             with self._changed:

@@ -19,7 +19,7 @@ from ..api._connection import Connection, Json, log
 from ..api._deadline import Deadline
 from ..worker import _runner, _venvs
 from ..worker._venvs import Packages
-from . import _spec
+from . import _arrays
 from ._batch import SUCCEEDED, Batch, Chunk
 from ._runtime import Runtime
 
@@ -39,7 +39,7 @@ def _start(connection: Connection, runtime: Runtime, packages: Packages, spec: J
     outputs = [{"path": path, "optional": True} for path in (_runner.RESULT, _venvs.PINS)]
     spec |= {"name": "requirements", "labels": {"python": "requirements"}, "outputs": outputs}
     bundles = [*sent, runtime.bundle_with(packages._replace(resolve=True))]
-    return Batch(connection, _spec.submit(connection, spec, 1, bundles, keep=False, timeout=timeout))
+    return Batch(connection, _arrays.submit(connection, spec, 1, bundles, keep=False, timeout=timeout))
 
 
 def _read(connection: Connection, resolver: str) -> dict[str, str]:
@@ -54,7 +54,7 @@ def for_array(connection: Connection, runtime: Runtime, spec: Json, sent: Sequen
 
     The `with` block submits the array. If the block fails, the resolver is cancelled.
     """
-    spec = {**spec, "inputs": [it for it in spec.get("inputs") or [] if not _spec.is_pins(it)]}
+    spec = {**spec, "inputs": [it for it in spec.get("inputs") or [] if not _arrays.is_pins(it)]}
 
     # A retry reuses the pins of the earlier round's resolver.
     if (packages := _unpinned(runtime)) and packages.resolver:

@@ -23,7 +23,7 @@ from ..api._deadline import Deadline
 from ..api._jobs import Job
 from ..api._options import CallOptions, Sendable
 from ..worker import _runner
-from . import _breaker, _spec
+from . import _arrays, _breaker
 from ._batch import SUCCEEDED, Chunk, Outcome
 from ._lookup import find_map, load_rounds, newest_array
 from ._manifest import Items
@@ -199,7 +199,7 @@ class Results(Generic[T]):
         keep = not last.batch._cancel_on_interrupt or bool(options.get("name"))
 
         try:
-            spec = _spec.call_spec(options, base)
+            spec = _arrays.call_spec(options, base)
             key = f"retry of {last.batch.id}"
             round = start_round(self._connection, pickled, items, failed, runtime, spec, chunksize, keep, key)
             self._rounds = [round, *self._rounds]
@@ -356,7 +356,7 @@ def start(
 
     labels = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}
     array = {"max_parallel": _options.positive("max_parallel", max_parallel)}
-    spec = _options.merged(_spec.call_spec(options), {"labels": labels, "array": array})
+    spec = _options.merged(_arrays.call_spec(options), {"labels": labels, "array": array})
     keep = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
 

@@ -18,7 +18,7 @@ from ..api._connection import Connection, Json
 from ..api._options import CallOptions
 from ..send import _data, _pickling
 from ..worker import _loading, _runner
-from . import _breaker, _manifest, _pins, _sizing, _spec
+from . import _arrays, _breaker, _manifest, _pins, _sizing
 from ._batch import OPEN, Batch, Chunk
 from ._manifest import Items, Manifest
 from ._output import Output
@@ -150,8 +150,8 @@ def start_round(
     size = _options.positive("chunksize", chunksize) or _sizing.default_chunksize(connection, len(items), spec)
     # An empty map still gets one task, so that `attach` can find it by name.
     tasks = math.ceil(len(items) / size) or 1
-    if tasks > _spec.MAX_TASKS:
-        raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _spec.MAX_TASKS)} for {len(items)} items")
+    if tasks > _arrays.MAX_TASKS:
+        raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _arrays.MAX_TASKS)} for {len(items)} items")
 
     # The distinct sets of packages that the chunks need.
     packages: set[frozenset[str]] = set()
@@ -173,9 +173,9 @@ def start_round(
         own, manifest = _call_bundles(function, tasks, pickled, runtime.manifest(which, size), is_warm="warm" in spec)
         if len(packages) > 1 and not spec.get("array", {}).get("max_fails"):
             # Without `max_fails`, a chunk that no worker can load would cancel the chunks that need other packages.
-            spec = _options.merged(spec, {"array": {"max_fails": _spec.MAX_TASKS}})
+            spec = _options.merged(spec, {"array": {"max_fails": _arrays.MAX_TASKS}})
         shared = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)
-        info = _spec.submit(connection, spec, tasks, [*sent, shared, *own], keep=keep, key=key)
+        info = _arrays.submit(connection, spec, tasks, [*sent, shared, *own], keep=keep, key=key)
 
     batch = Batch(connection, info, cancel_on_interrupt=not keep, sent=runtime.environment.sent)
     if not keep:

@@ -3,7 +3,7 @@
 import math
 
 from ..api._connection import Connection, Json
-from ._spec import MAX_TASKS
+from ._arrays import MAX_TASKS
 
 # This many tasks per slot balance the load, while the time to start Python or a worker stays negligible.
 TASKS_PER_SLOT = 8
