@@ -17,6 +17,7 @@ mod charges_and_rollbacks;
 mod files_and_keys;
 mod fill;
 mod groups;
+mod long_jobs_and_gpus;
 mod queueing;
 mod teams_and_gangs;
 
@@ -75,7 +76,10 @@ const RECORD: &str = "record.jsonl";
 /// # Panics
 /// If anything fails.
 pub async fn keep(nodes: usize, name: &str, to: &Path) {
-    let mut cluster = Cluster::start(nodes).await;
+    let config = tempfile::NamedTempFile::new().expect("a temporary file can be created");
+    fs::write(&config, "[notify]\ncommand = \"/bin/false\"\n").expect("a temporary file is writable");
+    let with_config = ("HODEI_CONFIG".to_owned(), config.path().to_string_lossy().into_owned());
+    let mut cluster = Cluster::start_with(0..nodes, |node, _| node.env.push(with_config.clone())).await;
     let mut record = fill::fill(&mut cluster).await;
     let events = answer(&cluster, "events").await;
     cluster.cut_agents();
@@ -94,6 +98,10 @@ pub async fn keep(nodes: usize, name: &str, to: &Path) {
     let directories = (1..=nodes).map(|node| format!("node{node}"));
     succeed(tar("--create").args(left_out).args(["agent1", "user"]).args(directories));
 
+    // The nodes answer as those of a later build will: without a configuration.
+    for node in &mut cluster.nodes {
+        node.env.retain(|variable| *variable != with_config);
+    }
     record.alone = start_again(&mut cluster, nodes).await;
     record.answers = ask(&cluster).await;
     record.answers.push(("events".to_owned(), events));

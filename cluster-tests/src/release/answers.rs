@@ -58,6 +58,7 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
         "ca list",
         "job files copy",
         "team list",
+        "job get counter",
     ];
     let mut answers = answer_all(cluster, lists.map(str::to_owned).to_vec()).await;
     let all = |list: usize, key: &'static str| {

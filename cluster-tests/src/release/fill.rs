@@ -4,7 +4,9 @@ use std::{fs, time::Duration};
 
 use serde_json::{Value, json};
 
-use super::{PASSWORD, Record, charges_and_rollbacks, files_and_keys, groups, queueing, teams_and_gangs};
+use super::{
+    PASSWORD, Record, charges_and_rollbacks, files_and_keys, groups, long_jobs_and_gpus, queueing, teams_and_gangs,
+};
 use crate::{Cli, Cluster, wait};
 
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,6 +36,7 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     files_and_keys::add(cluster).await;
     teams_and_gangs::add(cluster).await;
     charges_and_rollbacks::add(cluster).await;
+    long_jobs_and_gpus::add(cluster).await;
     cli.ok(&["secret", "remove", "old"]).await;
     let waiting = cluster.submit(&["--name", "waiting", "--constraint", "label.zone=new"], &["echo", "placed"]).await;
     let script = "echo attempt $HODEI_ATTEMPT; [ $HODEI_ATTEMPT = 2 ] || sleep 600";

@@ -56,6 +56,11 @@ async fn jobs_go_on(cluster: &mut Cluster, record: &Record) {
         cluster.cli().ok(&["job", "download", "copy", "--to", to.to_str().unwrap()]).await;
         assert_eq!(fs::read_to_string(to.join("output.txt")).unwrap(), "kept");
     }
+    if record.answers.iter().any(|(command, _)| command == "job get counter") {
+        let to = cluster.dir().join("checkpoint");
+        cluster.cli().ok(&["job", "download", "counter", "--checkpoint", "--to", to.to_str().unwrap()]).await;
+        assert_eq!(fs::read_to_string(to.join("state/steps")).unwrap(), "step\n");
+    }
     let print = format!("[ $PASSWORD = {PASSWORD} ] && echo right");
     let job = cluster.submit(&["--secret", "password=PASSWORD"], &["bash", "-c", &print]).await;
     cluster.wait_state(&job, "Succeeded").await;
