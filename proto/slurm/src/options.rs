@@ -1,5 +1,6 @@
 //! The one table of the options of `sbatch`, `salloc` and `srun`, for the command line and the agent. An option has its
-//! Slurm meaning, or is ignored if no result can depend on it. Any other option is an error.
+//! Slurm meaning, is ignored with a warning, or is ignored silently if no result can depend on it. Any other option is an
+//! error. `cluster-tests/system/slurm/layouts/options.txt` records what a real Slurm does with the ignored ones.
 
 use self::Command::{Salloc, Sbatch, Srun, Step};
 use crate::getopt::{self, Opt, OptionErrorKind, ParsedArgs, Until};
@@ -24,6 +25,7 @@ const OPTIONS: &[(Opt, &[Command])] = &[
     (Opt::value("begin").short('b'), NEW_JOB),
     (Opt::value("chdir").short('D'), ALL),
     (Opt::value("constraint").short('C'), ALL),
+    (Opt::value("cores-per-socket"), ALL),
     (Opt::value("cpus-per-gpu"), ALL),
     (Opt::value("cpus-per-task").short('c'), ALL),
     (Opt::value("dependency").short('d'), NEW_JOB),
@@ -40,6 +42,7 @@ const OPTIONS: &[(Opt, &[Command])] = &[
     (Opt::value("gpus-per-task"), ALL),
     (Opt::value("gres"), ALL),
     (Opt::switch("help").short('h').alias("usage"), ALL),
+    (Opt::value("hint"), ALL),
     (Opt::switch("hold").short('H'), NEW_JOB),
     (Opt::switch("ignore-pbs"), &[Sbatch]),
     (Opt::optional_value("immediate").short('I'), &[Salloc, Srun]),
@@ -77,7 +80,9 @@ const OPTIONS: &[(Opt, &[Command])] = &[
     (Opt::value("relative").short('r'), &[Step]),
     (Opt::switch("requeue"), &[Sbatch]),
     (Opt::value("signal"), NEW_JOB),
+    (Opt::value("sockets-per-node"), ALL),
     (Opt::switch("test-only"), NEW_JOB),
+    (Opt::value("threads-per-core"), ALL),
     (Opt::value("time").short('t'), ALL),
     (Opt::value("tmp"), NEW_JOB),
     (Opt::switch("unbuffered").short('u'), &[Srun, Step]),
@@ -85,32 +90,29 @@ const OPTIONS: &[(Opt, &[Command])] = &[
     (Opt::switch("wait").short('W'), &[Sbatch]),
     (Opt::value("wait").short('W'), &[Srun, Step]),
     (Opt::value("wrap"), &[Sbatch]),
+    // These change a job in Slurm, but not a step. A job that they would change gets a warning.
+    (Opt::value("core-spec").short('S'), ALL),
+    (Opt::value("ntasks-per-socket"), ALL),
+    (Opt::switch("spread-job"), ALL),
     // The rest are safe to ignore: they label a job, tune its speed, or ask for what Hodei does anyway.
     (Opt::value("acctg-freq"), ALL),
     (Opt::switch("bell"), &[Salloc]),
     (Opt::value("clusters").short('M'), ALL),
     (Opt::value("comment"), ALL),
     (Opt::switch("contiguous"), ALL),
-    (Opt::value("core-spec").short('S'), ALL),
-    (Opt::value("cores-per-socket"), ALL),
     (Opt::value("cpu-bind").alias("cpu_bind"), &[Srun, Step]),
     (Opt::value("cpu-freq"), ALL),
     (Opt::optional_value("get-user-env"), &[Sbatch, Salloc]),
     (Opt::value("gpu-freq"), ALL),
     (Opt::value("gres-flags"), ALL),
-    (Opt::value("hint"), ALL),
     (Opt::value("mail-user"), ALL),
     (Opt::value("mem-bind").alias("mem_bind"), ALL),
     (Opt::switch("no-bell"), &[Salloc]),
     (Opt::value("ntasks-per-core"), ALL),
-    (Opt::value("ntasks-per-socket"), ALL),
     (Opt::switch("oversubscribe").short('s'), ALL),
     (Opt::value("profile"), ALL),
     (Opt::value("qos").short('q'), ALL),
-    (Opt::value("sockets-per-node"), ALL),
-    (Opt::switch("spread-job"), ALL),
     (Opt::value("switches"), ALL),
-    (Opt::value("threads-per-core"), ALL),
     (Opt::value("time-min"), ALL),
     (Opt::switch("use-min-nodes"), ALL),
     (Opt::switch("verbose").short('v'), ALL),

@@ -7,7 +7,7 @@ pub type ParseResult<T> = Result<T, &'static str>;
 
 const MAX_MINUTES: u64 = 366 * 24 * 60;
 /// The largest accepted number of tasks, cores, nodes or GPUs. It keeps products of counts and sizes within 64 bits.
-const MAX_COUNT: u64 = 1_000_000;
+pub const MAX_COUNT: u64 = 1_000_000;
 
 pub(crate) fn number(text: &str) -> Option<u64> {
     text.parse::<u32>().ok().filter(|_| !text.starts_with('+')).map(u64::from)

@@ -5,7 +5,7 @@
 #   slurm_start /tmp/slurm 26000 accounting   # the same with slurmdbd and MariaDB: sacct and limits work
 #   slurm_start /tmp/slurm 26000 gpus         # the same with two fake GPUs of the type a100, and job ids of seven digits
 #   slurm_start /tmp/slurm 26000 machines     # the same with the nodes n1 to n3 in the partition `three`, on three more ports
-#   slurm_start /tmp/slurm 26000 gpu-machines # the same with four fake GPUs on each of these three nodes
+#   slurm_start /tmp/slurm 26000 gpu-machines # the same with two sockets and four fake GPUs on each of these three nodes
 #   slurm_stop
 #
 # The machine claims 16 CPUs and 64 GiB. The partition `main` has no time limit, and `short` has one of five minutes.
@@ -102,7 +102,7 @@ slurm_add_gpu_machines() {
   for number in 0 1 2 3; do mknod "$slurm_dir/gpu$number" c 1 3; done
   echo "NodeName=n[1-3] Name=gpu File=$slurm_dir/gpu[0-3]" > "$slurm_dir/gres.conf"
   echo GresTypes=gpu >> "$SLURM_CONF"
-  slurm_add_machines "$1" Gres=gpu:4
+  slurm_add_machines "$1" "Gres=gpu:4 Sockets=2 CoresPerSocket=8 ThreadsPerCore=1"
 }
 
 # slurm_add_machines FIRST_PORT [NODE_SETTING]

@@ -41,6 +41,9 @@ pub(super) async fn run(call: Call) -> Outcome {
     }
 
     let demand = options::demand(&options, &variables, &call.job)?;
+    if let Some(warning) = options::fewer_tasks_warning(&options, &variables, &call.job, &demand) {
+        print_error(warning);
+    }
     let mpi_support = mpi_support(&options, &call.job, demand.tasks)?;
 
     // Remove the values that are specific to this machine. Each machine adds its own when it starts the tasks.

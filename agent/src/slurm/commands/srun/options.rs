@@ -122,6 +122,20 @@ pub fn demand(options: &ParsedArgs, variables: &Variables, job: &Job) -> Result<
     Ok(demand)
 }
 
+/// Warns if Slurm would start more tasks: without any number of tasks, it fills the job's cores with those of `-c`.
+pub fn fewer_tasks_warning(
+    options: &ParsedArgs,
+    variables: &Variables,
+    job: &Job,
+    demand: &Demand,
+) -> Option<&'static str> {
+    let has_count = options.has("ntasks") || options.has("ntasks-per-node") || variables.get("SLURM_NTASKS").is_some();
+    let has_spare_cores = job.machines.iter().any(|machine| machine.cores / demand.cores_per_task.max(1) > 1);
+    let warning = "srun: warning: --cpus-per-task starts one task on each node, but Slurm would fill the job's cores; \
+        give --ntasks";
+    (options.has("cpus-per-task") && !has_count && has_spare_cores && !options.has("quiet")).then_some(warning)
+}
+
 /// Determines how many tasks the step has, and on how many and which machines they may run.
 fn shape(options: &ParsedArgs, variables: &Variables, job: &Job) -> Result<Demand, Failure> {
     let required = ranks(options, "nodelist", job)?;
@@ -344,6 +358,25 @@ mod tests {
         ] {
             assert_eq!(step(line), expected, "{line}");
         }
+    }
+
+    #[test]
+    fn a_step_warns_if_slurm_would_fill_the_cores_with_tasks() {
+        let job = Job { machines: vec![Machine { cores: 4, ..Machine::default() }], ..Job::default() };
+        let warns = |line: &str, variables: &Variables| {
+            let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
+            let options = parse(&words, variables).ok()?;
+            let demand = demand(&options, variables, &job).ok()?;
+            Some(fewer_tasks_warning(&options, variables, &job, &demand).is_some())
+        };
+
+        let mut variables = Variables::default();
+        for (line, expected) in [("-c2", true), ("-c4", false), ("", false), ("-c2 -n1", false)] {
+            assert_eq!(warns(line, &variables), Some(expected), "{line}");
+        }
+
+        variables.set("SLURM_NTASKS", 1);
+        assert_eq!(warns("-c2", &variables), Some(false));
     }
 
     #[test]

@@ -103,8 +103,11 @@ impl Flags {
 }
 
 /// The effective options, merged from all sources.
-#[derive(Debug, Default)]
-pub struct Settings(BTreeMap<&'static str, Setting>);
+#[derive(Debug)]
+pub struct Settings {
+    pub command: Command,
+    by_name: BTreeMap<&'static str, Setting>,
+}
 
 impl Settings {
     /// Merges the options of `sbatch`. Also returns warnings about ignored lines and variables that look like options.
@@ -133,7 +136,7 @@ impl Settings {
         let unknown = variables.iter().filter(|(name, value)| is_unknown(name) && !value.is_empty());
         warnings.extend(unknown.map(|(name, _)| format!("the variable {name} is ignored")));
 
-        let mut settings = Self::default();
+        let mut settings = Self { command: Command::Sbatch, by_name: BTreeMap::new() };
         for Flags(source) in [Flags(directives), Flags::from_variables(Command::Sbatch, variables), flags] {
             settings.apply(source);
         }
@@ -156,7 +159,7 @@ impl Settings {
 
     /// Merges the options of `srun` or `salloc`.
     pub fn without_script(command: Command, variables: &Variables, flags: Flags) -> Self {
-        let mut settings = Self::default();
+        let mut settings = Self { command, by_name: BTreeMap::new() };
         settings.apply(Flags::from_variables(command, variables).0);
         settings.apply(flags.0);
         settings
@@ -165,23 +168,23 @@ impl Settings {
     /// Adds the options of a source, which override those added before.
     fn apply(&mut self, source: Vec<Setting>) {
         for names in ALTERNATIVES.iter().filter(|names| source.iter().any(|setting| names.contains(&setting.name))) {
-            self.0.retain(|name, _| !names.contains(name));
+            self.by_name.retain(|name, _| !names.contains(name));
         }
         for mut setting in source {
             // Mail types add up instead, because scripts often have a line for each.
             if setting.name == "mail-type"
-                && let Some(earlier) = self.0.get(setting.name)
+                && let Some(earlier) = self.by_name.get(setting.name)
             {
                 setting.value = format!("{},{}", earlier.value, setting.value);
             }
-            self.0.insert(setting.name, setting);
+            self.by_name.insert(setting.name, setting);
         }
-        self.0.retain(|name, setting| !setting.value.is_empty() || !MAY_BE_EMPTY.contains(name));
+        self.by_name.retain(|name, setting| !setting.value.is_empty() || !MAY_BE_EMPTY.contains(name));
     }
 
     pub fn get(&self, name: &str) -> Option<&Setting> {
         debug_assert!(options::exists(name), "{name}");
-        self.0.get(name)
+        self.by_name.get(name)
     }
 
     pub fn has(&self, name: &str) -> bool {

@@ -14,16 +14,19 @@ use crate::{
 };
 
 /// The fields for which Hodei accepts the values that Slurm accepts.
-const COMPLETE_FIELDS: [&str; 12] = [
+const COMPLETE_FIELDS: [&str; 15] = [
     SCRIPT,
     OPTIONS,
     "--array",
+    "--cores-per-socket",
     "--cpus-per-task",
     "--mem",
     "--mem-per-cpu",
     "--mem-per-gpu",
     "--mincpus",
     "--open-mode",
+    "--sockets-per-node",
+    "--threads-per-core",
     "--time",
     "--tmp",
     "--wrap",

@@ -3,11 +3,15 @@
 use hodei_slurm::{
     gpu_binding::{self, GpuBinding},
     hostlist,
+    options::Command,
     values::{self, count, mebibytes},
 };
 use hodei_state::gang::MAX_MACHINES;
 
-use super::options::{GPUS, MEMORY, Settings};
+use super::{
+    options::{GPUS, MEMORY, Settings},
+    topology,
+};
 use crate::{commands::job::here::Variables, exit::Failure};
 
 /// The resources of a job. Cores, memory, storage and GPUs are per machine.
@@ -29,7 +33,26 @@ pub struct Resources {
 
 impl Resources {
     pub fn new(settings: &Settings, warnings: &mut Vec<String>) -> Result<Self, Failure> {
-        Self::for_machines(machines(settings, warnings)?, settings)
+        let resources = Self::for_machines(machines(settings, warnings)?, settings)?;
+
+        let is_range = max_machines(settings).is_some_and(|maximum| maximum > resources.machines);
+        let could_be_wider = resources.wider(settings).next().is_some() || (is_range && !settings.has("ntasks"));
+        if could_be_wider {
+            warnings.extend(topology::spreading_warnings(settings, resources.tasks.div_ceil(resources.machines)));
+        }
+        warnings.extend(topology::core_spec_warning(settings));
+        warnings.extend(resources.single_task_warning(settings));
+        Ok(resources)
+    }
+
+    /// Warns if Slurm's `srun` would fill spare cores with more tasks. On several machines, the job's step warns.
+    fn single_task_warning(&self, settings: &Settings) -> Option<String> {
+        let setting = settings.get("cpus-per-task").filter(|_| settings.command == Command::Srun)?;
+        let has_spare_cores = self.is_exclusive || self.cores / count(&setting.value).ok()? > 1;
+        let is_implied = self.machines == 1 && !self.variables.contains_key("SLURM_NTASKS");
+
+        let problem = "srun starts one task, but Slurm would fill the job's cores; give --ntasks";
+        (has_spare_cores && is_implied).then(|| setting.message(problem))
     }
 
     /// Alternative layouts of the same tasks on more machines, as far as the options allow, fewest machines first.
@@ -108,7 +131,10 @@ impl Resources {
     fn add_tasks(&mut self, settings: &Settings) -> Result<u64, Failure> {
         let per_node = settings.read("ntasks-per-node", count)?;
         let implied = self.tasks_from_gpus(settings)?.or(per_node).map(|tasks| tasks * self.machines);
-        let tasks = settings.read("ntasks", count)?.or(implied).or(GpuCounts::read(settings)?.tasks(self.machines));
+        let tasks = match settings.read("ntasks", count)?.or(implied) {
+            Some(tasks) => Some(tasks),
+            None => default_tasks(settings, self.machines)?,
+        };
         self.tasks = tasks.unwrap_or(self.machines);
         let spread = values::spread(self.tasks, self.machines, per_node);
 
@@ -147,6 +173,12 @@ impl Resources {
         self.cores = task_cores.max(gpu_cores).max(minimum);
         self.set("CPUS_PER_TASK", per_task);
         self.set("CPUS_PER_GPU", per_gpu);
+
+        // Without a number of tasks, Slurm reports as many as the cores are enough for, and `mpirun` starts that many.
+        if settings.command != Command::Srun && !self.variables.contains_key("SLURM_NTASKS") {
+            let slots = vec![self.cores / per_task.unwrap_or(1); self.machines as usize];
+            self.set("TASKS_PER_NODE", Some(values::per_machine(&slots)));
+        }
         Ok(())
     }
 
@@ -239,6 +271,21 @@ impl GpuCounts {
             None => Some(tasks?.div_ceil((per_machine / self.per_task?).max(1))),
         }
     }
+}
+
+/// The number of tasks that follows from the GPUs or the topology, if no option counts tasks.
+fn default_tasks(settings: &Settings, machines: u64) -> Result<Option<u64>, Failure> {
+    let gpus = GpuCounts::read(settings)?;
+    if gpus.per_task.is_some() && gpus.total.or(gpus.per_machine).is_some() {
+        return Ok(gpus.tasks(machines));
+    }
+
+    let has_fixed_machines = match settings.read("nodes", values::nodes)? {
+        Some(minimum) => max_machines(settings) == Some(minimum),
+        None => settings.has("nodelist"),
+    };
+    let per_machine = if has_fixed_machines { topology::tasks_per_machine(settings)? } else { None };
+    Ok(per_machine.map(|tasks| tasks * machines).or(gpus.tasks(machines)))
 }
 
 fn max_machines(settings: &Settings) -> Option<u64> {

@@ -131,6 +131,23 @@ fn times_are_in_minutes() {
 }
 
 #[test]
+fn cores_imply_tasks_for_salloc_but_not_for_srun() {
+    for (options, in_salloc) in [("-N1 --cores-per-socket=4", "4"), ("--mincpus=6 -c2", "3")] {
+        let words: Vec<_> = options.split(' ').map(str::to_owned).collect();
+        for (command, expected) in [(Command::Salloc, in_salloc), (Command::Srun, "1")] {
+            let flags = Flags::parse(command, &words, "flags").unwrap().0;
+            let settings = Settings::without_script(command, &Submitter::default().variables, flags);
+            let mut warnings = Vec::new();
+            let resources = resources::Resources::new(&settings, &mut warnings).unwrap();
+
+            let differs_from_slurm = command == Command::Srun && options.contains("-c2");
+            assert_eq!(warnings.len(), usize::from(differs_from_slurm), "{command:?} {options}");
+            assert_eq!(resources.variables["SLURM_TASKS_PER_NODE"], expected, "{command:?} {options}");
+        }
+    }
+}
+
+#[test]
 fn several_machines_are_a_gang() {
     for (directive, machines, tasks) in [
         ("-N 3", 3, "1(x3)"),
@@ -290,6 +307,8 @@ fn what_cannot_be_carried_out_is_refused_with_its_line() {
         ("-t 1:2:3:4", "MINUTES"),
         ("-t 2h", "MINUTES"),
         ("-c $CORES", "a number"),
+        ("-N 1 --sockets-per-node=2-4", "a number"),
+        ("-N 1 --sockets-per-node=2000 --cores-per-socket=2000", "at most 1,000,000"),
         ("-a 5-1", "ranges"),
         ("-N 2 -a 1-3", "one machine for each task"),
         ("-N 65", "at most 64"),
