@@ -163,7 +163,7 @@ test_ordinary() {
 }
 
 test_singleton() {
-  local first second other
+  local first second other copy
   use hodei
   first=$(submit -J 'a chain' --hold --wrap false)
   second=$(submit -J 'a chain' -d singleton --wrap true)
@@ -174,11 +174,39 @@ test_singleton() {
   scontrol release "$first"
   wait_for "both jobs" prints "COMPLETED FAILED" state "$first,$second"
 
-  sbatch --quiet --wait -o /dev/null -a 1-2 -d singleton -J links --wrap "mkdir '$work/link' && sleep 1 && rmdir '$work/link'" ||
-    die "the tasks of a singleton have overlapped"
+  # Of arrays that are submitted at the same time, one runs, and its tasks run side by side.
+  for copy in 1 2 3; do start "links$copy" submit -a 1-2 -d singleton -J links --wrap 'sleep 900'; done
+  for copy in 1 2 3; do finish "links$copy"; done
+  wait_for "the first array" prints "Dependency Dependency None None" squeue -h -n links -o %r
+  expect "the arrays that run" 1 "$(squeue -h -n links -t R -o %F | uniq | wc -l)"
+  scancel --name links
 
   other=$(submit -d "afternotok:$second" --wrap true)
   wait_for "a skipped job" prints CANCELLED state "$other"
+}
+
+test_waiting_tasks() {
+  local array after_third after_fourth
+  use hodei
+  array=$(submit --array 1-4%1 --time 10 --wrap 'until [ -e tasks-go ]; do sleep 0.2; done')
+  wait_for "the first task" prints R squeue -h -j "${array}_1" -o %t
+
+  after_third=$(submit -d "afterok:${array}_3" --wrap true)
+  after_fourth=$(submit -d "afterok:${array}_4" --wrap true)
+  scontrol hold "${array}_2,${array}_4"
+  scontrol update "JobId=${array}_3" TimeLimit+=5
+  expect "the waiting tasks" "2 10:00 JobHeldUser 3 15:00 JobArrayTaskLimit 4 10:00 JobHeldUser" \
+    "$(squeue -h --array -t PD -j "$array" -o '%K %l %r' | sort | xargs)"
+
+  touch tasks-go
+  wait_for "the third task's dependent" prints COMPLETED state "$after_third"
+  expect "the held tasks" "JobHeldUser JobHeldUser" "$(squeue -h --array -j "$array" -o %r | xargs)"
+
+  scontrol release "${array}_2"
+  wait_for "the released task" prints COMPLETED state "${array}_2"
+  expect "the fourth task's dependent" Dependency "$(squeue -h -j "$after_fourth" -o %r)"
+  scancel "$array"
+  wait_for "its end" prints CANCELLED state "$after_fourth"
 }
 
 test_exported_job_id() {
@@ -252,4 +280,4 @@ test_unreachable() {
   wait_for "the job" prints PD squeue -h -j "$job" -o %t
 }
 
-run_steps comparison nextflow changes ordinary singleton exported_job_id efficiency outage_in_job unreachable
+run_steps comparison nextflow changes ordinary singleton waiting_tasks exported_job_id efficiency outage_in_job unreachable

@@ -2,8 +2,11 @@
 
 use hodei_state::{
     State,
-    array::{Entries, TaskNumbers, TaskSet},
-    command::{AddEntries, Command, CreateKey, CreatePipeline, StartJob, StartPipeline, SubmitJob, SubmitWithOptions},
+    array::{Entries, PREPARED_TASKS_LEVEL, TaskNumbers, TaskSet, task_id},
+    command::{
+        AddEntries, Command, CreateKey, CreatePipeline, StartJob, StartPipeline, SubmitJob, SubmitWithOptions,
+        UpdateJob,
+    },
     dependencies::{Dependencies, RunWhen, ancestors_barrier},
     extensions::Extensions,
     gang::Assignment,
@@ -97,6 +100,39 @@ impl Dice {
         }
     }
 
+    /// A command that prepares one task of an array, or names it.
+    fn single_task(&self, state: &State, job: JobId) -> Command {
+        let open = state.arrays().find(|array| state.job(array.job).is_some_and(|job| !job.state.is_terminal()));
+        let array = open.map_or(job, |array| array.job);
+        let number = open.and_then(|array| array.number(u32::from(self.a) % array.tasks.all.min(3))).unwrap_or(1);
+        let task = task_id(array, number);
+        let extensions = Extensions::default;
+        if state.job(task).is_none() {
+            return Command::PrepareTask { array, number, extensions: extensions() };
+        }
+
+        match self.x % 4 {
+            0 => Command::HoldJob { job: task, extensions: extensions() },
+            1 => Command::StartJob(Box::new(StartJob {
+                job: task,
+                request: JobId(20 + u128::from(self.c % 20)),
+                rerun_if_ended: false,
+                spec: None,
+                constraints: Vec::new(),
+                extensions: Extensions::default(),
+            })),
+            2 => {
+                let timeout_ms = Some(Some(60_000 + u64::from(self.c)));
+                Command::UpdateJob(Box::new(UpdateJob { job: task, timeout_ms, ..UpdateJob::default() }))
+            }
+            _ => {
+                let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
+                let needs = Dependencies { jobs: vec![task], ..Dependencies::default() };
+                on_terms(*submitted, None, Extensions::default().with(SubmitWithOptions::NEEDS, &needs))
+            }
+        }
+    }
+
     /// A command about jobs that need others.
     pub(super) fn waiting(&self, job: JobId, pipeline: PipelineId) -> (Caller, Command) {
         let other = |at: u8| JobId(1 + u128::from(at % 12));
@@ -176,6 +212,7 @@ impl Dice {
                     extensions: Extensions::default(),
                 }))
             }
+            8 if state.feature_level() >= PREPARED_TASKS_LEVEL => self.single_task(state, job),
             7 | 8 => {
                 // Mostly a pending job.
                 let waits = state.pending().next().map_or(job, |job| job.id);

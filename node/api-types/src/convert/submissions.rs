@@ -89,7 +89,7 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
 /// # Errors
 /// The first invalid field.
 pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -> Result<Submission, FieldError> {
-    let v1::SubmitJobRequest { job, pipeline: pipeline_selector, description, hold } = request;
+    let v1::SubmitJobRequest { job, pipeline: pipeline_selector, description, hold, after_same_name } = request;
     let mut job = job.unwrap_or_default();
 
     // Extract the options that the core stores beside the spec. This must come first, because converting the spec
@@ -104,6 +104,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let checkpoint = spec.and_then(files::of_spec).map(checkpoints::options).transpose()?.flatten();
     let tasks = spec.and_then(|spec| spec.array.as_ref()).map(tasks).transpose()?;
     let dependencies = spec.map(|spec| dependencies(spec, files.as_ref())).transpose()?.flatten();
+    let upstream_tasks = spec.iter().flat_map(|spec| &spec.depends_on).filter_map(|job| task_of_array(job)).collect();
     let queuing = spec.map(queue_options).transpose()?.unwrap_or_default();
 
     let team = spec.and_then(|spec| optional(spec.team.clone()));
@@ -128,8 +129,13 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     // Convert the spec. Its digest identifies retries of this request, so also hash the request's other fields if set.
     let mut job = from_proto::submission(job)?;
     validate::description(optional(description.clone()).as_deref())?;
-    let other_fields =
-        v1::SubmitJobRequest { job: None, pipeline: pipeline_selector, description: description.clone(), hold };
+    let other_fields = v1::SubmitJobRequest {
+        job: None,
+        pipeline: pipeline_selector,
+        description: description.clone(),
+        hold,
+        after_same_name,
+    };
     if other_fields != v1::SubmitJobRequest::default() {
         job.digest =
             Sha256::new().chain_update(job.digest).chain_update(other_fields.encode_to_vec()).finalize().into();
@@ -151,6 +157,8 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         hold,
         tasks,
         dependencies,
+        after_same_name,
+        upstream_tasks,
         queuing,
         interactive,
         files,
@@ -344,6 +352,12 @@ pub fn check_entries(entries: &[String], first: usize) -> Result<(), FieldError>
     }
 }
 
+/// Parses `ARRAY[NUMBER]`, which is the id that `GetJob` reports for a task without a job.
+fn task_of_array(text: &str) -> Option<(JobId, u32)> {
+    let (array, number) = text.strip_suffix(']')?.split_once('[')?;
+    Some((id(array, "depends_on").ok()?, number.parse().ok()?))
+}
+
 /// A job's dependencies, if any: the jobs in `depends_on` and the jobs that provide its inputs.
 fn dependencies(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Dependencies>, FieldError> {
     let when = match spec.run_if.as_str() {
@@ -353,7 +367,10 @@ fn dependencies(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<D
         _ => return Err(FieldError::new("if", "success, failure or always")),
     };
 
-    let jobs = spec.depends_on.iter().enumerate().map(|(at, job)| id(job, &format!("depends_on[{at}]")));
+    let jobs = spec.depends_on.iter().enumerate().map(|(at, job)| match task_of_array(job) {
+        Some((array, number)) => Ok(array::task_id(array, number)),
+        None => id(job, &format!("depends_on[{at}]")),
+    });
     let mut jobs: Vec<JobId> = jobs.collect::<Result<_, _>>()?;
     jobs.extend(files.iter().flat_map(|files| &files.inputs).map(|input| input.job));
     if jobs.is_empty() {

@@ -280,7 +280,8 @@ pub async fn submit(
     let id = Uuid::now_v7().to_string();
     let job = QueueJobRequest { id: id.clone(), spec: Some(file.into_spec()), idempotency_key: key };
     let pipeline_selector = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
-    let request = SubmitJobRequest { job: Some(job), pipeline: pipeline_selector, description, hold };
+    let request =
+        SubmitJobRequest { job: Some(job), pipeline: pipeline_selector, description, hold, after_same_name: false };
 
     let submitted = if files.is_empty() {
         api.pipelines.submit_job(call, request).await

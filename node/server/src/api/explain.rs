@@ -167,7 +167,7 @@ impl Explainer {
             (Some(job), None) => CheckedRequest::Job(match find::open_task(&view.state, Some(job), caller) {
                 // A task waits for whatever its array waits for.
                 Some((array, _)) => array,
-                None => find::job(&view.state, Some(job), caller)?,
+                None => view.state.job_that_waits(find::job(&view.state, Some(job), caller)?),
             }),
             (None, Some(_)) => CheckedRequest::Spec(self.check_submission(&view.state, call, &request)?),
             _ => return Err(error::invalid("job", "either a job or a spec")),

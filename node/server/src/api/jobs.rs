@@ -91,7 +91,7 @@ impl Jobs {
     /// # Errors
     /// A feature that this node does not know; otherwise as for other submissions.
     pub async fn submit_job(&self, call: Call, request: JobSubmission) -> Result<QueueJobResponse, Status> {
-        let JobSubmission { mut job, pipeline, description, hold, features } = request;
+        let JobSubmission { mut job, pipeline, description, hold, features, after_same_name } = request;
         let known = |feature: &String| convert::submissions::FEATURES.contains(&feature.as_str());
         if let Some(unknown) = features.iter().find(|feature| !known(feature)) {
             let message = format!("this node does not know the feature {unknown}: it runs an earlier release");
@@ -100,7 +100,7 @@ impl Jobs {
 
         let pipeline_id = resolve_pipeline(&self.handle, call, &pipeline).await?;
         Box::pin(self.files.reuse_uploads_of_job(call, job.as_mut())).await?;
-        let request = SubmitJobRequest { job, pipeline, description, hold };
+        let request = SubmitJobRequest { job, pipeline, description, hold, after_same_name };
         submit(&self.handle, call, parse_submission(&self.warnings, request, pipeline_id)?).await
     }
 

@@ -32,7 +32,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Duration, Instant};
 use tonic::Status;
 
-use super::Call;
+use super::{Call, find};
 use crate::{
     definitions::{check_level, image},
     describe, error,
@@ -90,6 +90,7 @@ pub(super) fn submit_with(
     // Thousands of these futures may be pending at once.
     let key = idempotency_key.clone();
     let entries = std::mem::take(&mut submission.entries);
+    let upstream_tasks = std::mem::take(&mut submission.upstream_tasks);
     let mut uploads = submission.files.as_ref().map(|files| files.bundles.clone());
     let mut command = submission.into_command();
     if let Some((uploads, inline_bundle)) = uploads.as_mut().zip(inline_bundle) {
@@ -102,6 +103,9 @@ pub(super) fn submit_with(
         let (mut warnings, seems_to_fit_nothing) = validation?;
         if let Some(uploads) = uploads {
             Box::pin(call.check_uploads(handle, uploads)).await?;
+        }
+        for (array, number) in upstream_tasks {
+            Box::pin(find::prepare_task(handle, call, array, number)).await?;
         }
 
         hodei_state::failpoint!("submit::before-commit");
@@ -169,7 +173,7 @@ pub(super) async fn fit_warning(handle: &Handle, job: JobId, submitted: Position
     handle.wait_applied(submitted.index, Instant::now() + APPLY_TIMEOUT).await.ok()?;
     let state = handle.view().state;
     // A running array counts as waiting while it has unstarted tasks.
-    let has_open_tasks = state.array(job).is_some_and(|array| array.next_position < array.tasks.all);
+    let has_open_tasks = state.array(job).is_some_and(|array| !array.is_exhausted());
     let unfinished = state.job(job).filter(|job| !job.state.is_terminal());
     unfinished.filter(|job| has_open_tasks || state.display_state(job) == JobState::Pending)?;
     misfit(&state, Subject::Job(job)).as_ref().map(misfit_warning)

@@ -185,7 +185,13 @@ fn check_arrays(state: &State, violations: &mut Violations) {
     let mut counts: BTreeMap<_, TaskCounts> = BTreeMap::new();
     for (id, options) in state.job_options.iter() {
         if let Some(((array, position), job)) = options.task().zip(state.job(*id)) {
-            counts.entry(array).or_default().count(None, job.state);
+            if state.is_prepared(*id) {
+                let waits = job.state == JobState::Pending && job.attempt == 0 && options.blockers > 0;
+                let has_live_array = state.job(array).is_some_and(|array| !array.state.is_terminal());
+                violations.check(waits && has_live_array, || format!("prepared task {id} does not wait for its turn"));
+            } else {
+                counts.entry(array).or_default().count(None, job.state);
+            }
             let noted = state.task_state(array, position);
             violations.check(noted == job.state.into(), || format!("task {id} is {:?}, noted as {noted:?}", job.state));
         }
@@ -195,6 +201,8 @@ fn check_arrays(state: &State, violations: &mut Violations) {
         let counted = counts.get(id).copied().unwrap_or_default();
         let counts_match = (array.tasks.waiting, array.tasks.live) == (counted.waiting, counted.live);
         violations.check(counts_match, || format!("array {id} has {counted:?}, not {:?}", array.tasks));
+        let is_recounted = state.with_prepared_counts(array.clone()) == *array;
+        violations.check(is_recounted, || format!("array {id} has miscounted its prepared tasks"));
         let is_within_limit = array.max_parallel == 0 || array.tasks.active() <= array.max_parallel;
         // Lowering the limit stops no task.
         let was_updated = state.job_options(*id).is_some_and(|options| options.extensions.has(JobOptions::UPDATED));

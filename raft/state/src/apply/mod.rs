@@ -219,6 +219,7 @@ impl State {
                 let check = if ahead { CapacityCheck::Total } else { CapacityCheck::Free };
                 self.start_task(context, array, Assignment { session: on, heartbeat, choice }, check)
             }
+            Command::PrepareTask { array, number, extensions: _ } => self.prepare_task(context, *array, *number),
             Command::StartRound { gang, round, members, extensions: _ } => {
                 self.start_round(context, *gang, *round, members)
             }

@@ -96,6 +96,9 @@ command_fields! {
         20, level 7, pub EXTERNAL_OUTPUTS: ();
         /// See [`crate::pipeline::JobOptions::GPU_FRACTION`].
         21, level 7, pub GPU_FRACTION: GpuFraction;
+        /// The job also depends on its owner's unfinished jobs of the same name. `apply` looks them up, so that
+        /// simultaneous submissions are ordered too. Without [`Self::NEEDS`], the job runs whatever their results.
+        22, level 8, pub AFTER_SAME_NAME: ();
     };
     CreatePipeline in CreatePipeline(command) => command.extensions, CreatePipeline {
         /// The pipeline has a file, so its jobs start only after all of them are submitted. The value is the pipeline

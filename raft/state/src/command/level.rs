@@ -154,6 +154,7 @@ impl Command {
             | Self::MarkArchived { .. } => 4,
             Self::RemoveNotification { .. } => NOTIFICATIONS_LEVEL,
             Self::SaveCheckpoint(_) => CHECKPOINT_LEVEL,
+            Self::PrepareTask { .. } => crate::model::array::PREPARED_TASKS_LEVEL,
             Self::StartRound { .. } => 5,
             Self::ChangeScheduler(_) => 6,
             Self::Once(once) => once.command.feature_level().max(ONCE_LEVEL),

@@ -38,6 +38,7 @@ pub struct Submission {
     pub hold: bool,
     pub tasks: Option<TaskSet>,
     pub dependencies: Option<Dependencies>,
+    pub after_same_name: bool,
     pub queuing: QueueOptions,
     pub interactive: Option<Interactive>,
     pub condition: Option<Condition>,
@@ -59,6 +60,8 @@ pub struct Submission {
     pub gpu_fraction: Option<GpuFraction>,
     /// The input strings of an array's tasks, if any. They can be large, so they follow in separate commands.
     pub entries: Vec<String>,
+    /// The upstream jobs that were named by their array and task number. Separate commands prepare these tasks first.
+    pub upstream_tasks: Vec<(JobId, u32)>,
 }
 
 impl Submission {
@@ -90,6 +93,7 @@ impl Submission {
         set_if_some(&mut extensions, SubmitWithOptions::CAPTURED, self.has_captured_env.then_some(()));
         set_if_some(&mut extensions, SubmitWithOptions::EXCLUSIVE, self.is_exclusive.then_some(()));
         set_if_some(&mut extensions, SubmitWithOptions::GPU_FRACTION, self.gpu_fraction);
+        set_if_some(&mut extensions, SubmitWithOptions::AFTER_SAME_NAME, self.after_same_name.then_some(()));
 
         if pipeline.is_none() && description.is_none() && !hold && extensions == Extensions::default() {
             return Command::SubmitJob(Box::new(job));
@@ -207,7 +211,9 @@ impl Submission {
             has_captured_env: extensions.get(SubmitWithOptions::CAPTURED)?.is_some(),
             is_exclusive: extensions.get(SubmitWithOptions::EXCLUSIVE)?.is_some(),
             gpu_fraction: extensions.get(SubmitWithOptions::GPU_FRACTION)?,
+            after_same_name: extensions.get(SubmitWithOptions::AFTER_SAME_NAME)?.is_some(),
             entries: Vec::new(),
+            upstream_tasks: Vec::new(),
         };
         submission.check_gang()?;
         submission.check_gpu_fraction()?;

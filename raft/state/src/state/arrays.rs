@@ -195,7 +195,9 @@ impl State {
         let Some((array_id, position)) = self.job_options(id).and_then(JobOptions::task) else { return };
         let Some(mut array) = self.array(array_id).cloned() else { return };
 
-        array.tasks.count(Some(before), after);
+        // A prepared task has counted as unstarted so far.
+        let was_prepared = self.clear_prepared(id);
+        array.tasks.count((!was_prepared).then_some(before), after);
         if after.is_terminal() {
             let task_state =
                 if crate::armed!("bug::ended-task-open-again") { TaskState::Unstarted } else { after.into() };
@@ -231,6 +233,7 @@ impl State {
     /// Writes the row of an array. Ends the array's job if all tasks are done. Otherwise keeps that job in the queue
     /// exactly while a task may start.
     pub(crate) fn update_array(&mut self, array: Array) {
+        let array = self.with_prepared_counts(array);
         let id = array.job;
         let is_over = array.is_finished();
         let is_blocked = array.startable() == 0;

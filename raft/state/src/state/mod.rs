@@ -20,6 +20,7 @@ mod limits;
 pub(crate) mod location;
 mod notifications;
 mod pipelines;
+mod prepared_tasks;
 mod prices;
 pub mod providers;
 mod registry;

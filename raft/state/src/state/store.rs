@@ -45,6 +45,7 @@ impl State {
         self.end_backoffs(stamp);
         self.delete_expired_rows(stamp);
         self.delete_expired_workers(stamp);
+        self.delete_expired_outcomes(stamp);
     }
 
     /// Returns the jobs whose backoff has ended to the queue.
@@ -346,6 +347,9 @@ impl State {
         }
         self.count_in_pipeline(id, Some(before), Some(after));
         self.count_in_array(id, before, after);
+        if has_just_ended {
+            self.cancel_prepared_tasks(id);
+        }
         if after.is_terminal() {
             self.mark_for_settling(id);
         }

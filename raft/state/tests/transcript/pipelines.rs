@@ -66,6 +66,10 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             let extensions = Extensions::default().with(Command::ONE_TASK, &task);
             ("u1", Command::CancelTasks { array: names::job(arguments.word(0)?)?, extensions })
         }
+        "prepare-task" => {
+            let array = names::job(arguments.word(0)?)?;
+            ("u1", Command::PrepareTask { array, number: arguments.word(1)?.parse()?, extensions: extensions() })
+        }
         "hold" => ("u1", Command::HoldJob { job: names::job(arguments.word(0)?)?, extensions: extensions() }),
         "start" => ("u1", start(arguments)?),
         "key" => ("u1", key(arguments)?),
@@ -146,6 +150,9 @@ fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
     }
     if let hundredths @ 1.. = arguments.number("hundredths", 0_u32)? {
         extensions = extensions.with(SubmitWithOptions::GPU_FRACTION, &hundredths.try_into()?);
+    }
+    if arguments.number("after-same-name", false)? {
+        extensions = extensions.with(SubmitWithOptions::AFTER_SAME_NAME, &());
     }
     if arguments.number("exclusive", false)? {
         extensions = extensions.with(SubmitWithOptions::EXCLUSIVE, &());

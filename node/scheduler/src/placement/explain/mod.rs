@@ -390,6 +390,7 @@ pub(crate) fn unmet_prerequisite(state: &State, job: JobId) -> Option<Blocker> {
     let open = state.open_dependencies(job);
     let missing = state.array(job).map_or(0, Array::missing_entries);
     Some(match (open, missing) {
+        (0, 0) if state.array(job).is_some_and(Array::has_only_held_tasks) => Blocker::Held,
         (0, 0) => Blocker::MaxParallel,
         (0, missing) => Blocker::Entries { missing },
         (open, _) => Blocker::Dependencies { unfinished: open },

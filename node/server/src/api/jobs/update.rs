@@ -28,8 +28,7 @@ impl Jobs {
     /// Bad input, no such job, a refused command, no quorum.
     #[boxed]
     pub async fn update_job(&self, call: Call, request: UpdateJobRequest) -> Result<UpdateJobResponse, Status> {
-        let state = call.view(&self.handle, false).await?.state;
-        let selected = find::job(&state, request.job.as_ref(), call.caller)?;
+        let (state, selected) = find::job_to_change(&self.handle, call, request.job.as_ref()).await?;
         let job = state.gang_of(selected).unwrap_or(selected);
         let update = updates::update(job, &request)?;
         // This check comes first, because the errors of the others may reveal private content.

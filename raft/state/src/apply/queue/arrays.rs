@@ -92,7 +92,9 @@ impl State {
     ) -> Result {
         let (job, array, spec) = self.waiting_array(array_id)?;
         let may_start = self.job_options(array_id).is_some_and(|options| options.blockers == 0) && !array.is_gang();
-        let number = array.number(array.next_position).filter(|_| may_start);
+        let prepared_position = self.next_prepared_task(array);
+        let position = prepared_position.unwrap_or(array.next_position);
+        let number = array.number(position).filter(|_| may_start);
         let number = number.ok_or_else(|| out_of_date("no task of the array may start now"))?;
 
         let needed = self.needed_to_start(job, &spec, assignment.session.worker);
@@ -101,23 +103,25 @@ impl State {
 
         // The task's id is derived from the array's. If an unrelated job has that id, the task fails.
         let id = task_id(array_id, number);
-        let position = array.next_position;
         if self.collides_with_task(id) {
             self.fail_open_task(array.clone(), format!("job {id} has the id of task {number}"));
             return Ok(Outcome::Done);
         }
-        if self.job(id).is_some() {
+        if self.job(id).is_some() && prepared_position.is_none() {
             return Err(out_of_date("the task has a job"));
         }
 
-        let is_retry = job.retry_of.is_some();
+        let may_have_update = job.retry_of.is_some() || prepared_position.is_some();
         if job.started_at.is_none() {
             self.update_job(Job { started_at: Some(self.stamp()), ..job.clone() });
         }
-        self.create_task(context, array_id, position);
+        match prepared_position {
+            Some(position) => self.queue_prepared_task(id, array_id, position),
+            None => self.create_task(context, array_id, position),
+        }
 
         // The worker was chosen for the array's timeout and resources. A task with its own waits for the next plan.
-        if is_retry && self.job_options(id).and_then(JobOptions::task_update).is_some() {
+        if may_have_update && self.job_options(id).and_then(JobOptions::task_update).is_some() {
             return Ok(Outcome::Done);
         }
         self.assign(context, id, 1, assignment, check)
@@ -147,28 +151,7 @@ impl State {
         let Some(number) = array.number(position) else { return };
         let id = task_id(array_id, number);
         let is_retry = job.retry_of.is_some();
-
-        let released = self.release_position((job.submitted_index, job.submitted_offset), position + 1);
-        let array_options = self.job_options(array_id);
-        let (queue, limits) =
-            array_options.map(|options| (options.queue.clone(), options.limits.clone())).unwrap_or_default();
-        let machines = array_options.and_then(JobOptions::machines);
-        // A gang member starts only with its gang, so it gets a blocker that keeps it out of the queue.
-        let blockers = u32::from(machines.is_some());
-        let options = JobOptions {
-            released: Some(released),
-            queue,
-            limits,
-            blockers,
-            ..JobOptions::of_task(id, array_id, position)
-        }
-        .with(JobOptions::TEAM, &self.team_of(array_id))
-        .with(JobOptions::CHARGED_TEAM, &array_options.and_then(JobOptions::only_charged_team))
-        .with(JobOptions::DEFAULT_TIMEOUT, &array_options.and_then(JobOptions::default_timeout))
-        .with(JobOptions::SETUP_TIMEOUT, &array_options.and_then(JobOptions::setup_timeout))
-        .with(JobOptions::GPU_FRACTION, &array_options.and_then(JobOptions::gpu_fraction))
-        .with(JobOptions::EXCLUSIVE, self.is_exclusive(array_id).then_some(&()))
-        .with(JobOptions::MACHINES, &machines);
+        let options = self.task_options(id, job, position);
 
         let task = Job { owner: job.owner, ..self.pending_job(context, id, job.digest) };
         let mut array = array.clone();
@@ -180,6 +163,27 @@ impl State {
         if is_retry {
             self.inherit_task_update(array_id, number);
         }
+    }
+
+    /// The options that the task `id` inherits from its array.
+    pub(in crate::apply) fn task_options(&self, id: JobId, array: &Job, position: u32) -> JobOptions {
+        let array_id = array.id;
+        let released = self.release_position((array.submitted_index, array.submitted_offset), position + 1);
+        let array_options = self.job_options(array_id);
+        let (queue, limits) =
+            array_options.map(|options| (options.queue.clone(), options.limits.clone())).unwrap_or_default();
+        let machines = array_options.and_then(JobOptions::machines);
+        // A gang member starts only with its gang, so it gets a blocker that keeps it out of the queue.
+        let blockers = u32::from(machines.is_some());
+
+        JobOptions { released: Some(released), queue, limits, blockers, ..JobOptions::of_task(id, array_id, position) }
+            .with(JobOptions::TEAM, &self.team_of(array_id))
+            .with(JobOptions::CHARGED_TEAM, &array_options.and_then(JobOptions::only_charged_team))
+            .with(JobOptions::DEFAULT_TIMEOUT, &array_options.and_then(JobOptions::default_timeout))
+            .with(JobOptions::SETUP_TIMEOUT, &array_options.and_then(JobOptions::setup_timeout))
+            .with(JobOptions::GPU_FRACTION, &array_options.and_then(JobOptions::gpu_fraction))
+            .with(JobOptions::EXCLUSIVE, self.is_exclusive(array_id).then_some(&()))
+            .with(JobOptions::MACHINES, &machines)
     }
 
     /// Fails the next task of an array without creating a job for it.
@@ -223,6 +227,7 @@ impl State {
         array.next_position = array.tasks.all;
         array.failure.get_or_insert_with(|| Box::new(reason.clone()));
         self.update_array(array);
+        self.cancel_prepared_tasks(id);
         true
     }
 

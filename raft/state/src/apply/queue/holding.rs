@@ -5,8 +5,8 @@ use crate::{
     command::{StartJob, Submission, SubmitWithOptions, validate},
     format::invalid::check,
     model::{
-        array::{Array, TaskState, task_id},
-        dependencies::ANCESTRY_LEVEL,
+        array::{Array, PREPARED_TASKS_LEVEL, TaskState, task_id},
+        dependencies::{ANCESTRY_LEVEL, Dependencies, MAX_DEPENDENCIES, RunWhen},
         events::Event,
         gang, gpu_fraction,
         ids::{Caller, JobId},
@@ -30,11 +30,13 @@ impl State {
             check(submission.interactive.is_none(), "machines", "no machines, because the job is interactive")?;
         }
 
-        let Submission { job: submitted, pipeline, tasks, dependencies, resumes, files, .. } = &submission;
-        let id = submitted.job;
-        if let Some(known) = self.known_submission(context.caller, submitted) {
+        if let Some(known) = self.known_submission(context.caller, &submission.job) {
             return known;
         }
+
+        let submission = self.with_same_name_dependencies(context.caller, submission)?;
+        let Submission { job: submitted, pipeline, tasks, dependencies, resumes, files, .. } = &submission;
+        let id = submitted.job;
 
         // The jobs of a pipeline file have ids that are derived from the pipeline's, so they skip most checks of the
         // id.
@@ -65,6 +67,32 @@ impl State {
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
+    /// Resolves [`SubmitWithOptions::AFTER_SAME_NAME`] to dependencies.
+    fn with_same_name_dependencies(&self, owner: Caller, mut submission: Submission) -> Result<Submission> {
+        if !submission.after_same_name {
+            return Ok(submission);
+        }
+        let name = submission.job.spec.name.as_deref();
+        check(name.is_some(), "name", "a name, because the job waits for earlier jobs of its name")?;
+
+        let earlier: Vec<_> = self.live_named(name.unwrap_or_default(), owner).map(|job| job.id).collect();
+        if earlier.is_empty() {
+            return Ok(submission);
+        }
+
+        let after_any_result = || Dependencies { when: RunWhen::Always, ..Dependencies::default() };
+        let jobs = &mut submission.dependencies.get_or_insert_with(after_any_result).jobs;
+        jobs.extend(earlier);
+        jobs.sort_unstable();
+        jobs.dedup();
+        check(
+            jobs.len() <= MAX_DEPENDENCIES,
+            "depends_on",
+            "at most 1,000 jobs, with the unfinished ones of this name",
+        )?;
+        Ok(submission)
+    }
+
     /// Takes a pending job out of the queue until a user starts it. The started tasks of an array continue.
     pub(in crate::apply) fn hold_job(&mut self, context: Context, id: JobId) -> Result {
         let job = self.known_job(id)?;
@@ -81,7 +109,8 @@ impl State {
         if self.feature_level() < UPDATE_LEVEL {
             check(!is_array && self.task(id).is_none(), "job", "a job without tasks")?;
         }
-        check(self.task(id).is_none(), "job", "a whole job, not one of its tasks")?;
+        let can_hold_task = self.feature_level() >= PREPARED_TASKS_LEVEL && self.gang_of(id).is_none();
+        check(self.task(id).is_none() || can_hold_task, "job", "a whole job, not one of its tasks")?;
         if !is_array && self.is_round_live(id) {
             return Err(Refusal::NotPending { job: id, state: JobState::Running });
         }
@@ -90,6 +119,7 @@ impl State {
         let since = self.stamp();
         let options = JobOptions { hold: Some(Hold { by, since, never_queued: false }), ..self.options_or_default(id) };
         self.update_job_options(options, None);
+        self.recount_prepared_tasks(id);
         self.emit(&Event::JobHeld { job: id, by });
         Ok(Outcome::Done)
     }
@@ -100,16 +130,18 @@ impl State {
         let open = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal() && selects(job));
         for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
             let mut options = self.options_or_default(id);
-            if options.hold.is_none() && self.gang_of(id).is_none() {
+            // Gang members and prepared tasks start only through their array, which is held itself.
+            if options.hold.is_none() && self.gang_of(id).is_none() && !self.is_prepared(id) {
                 options.hold = Some(Hold { by, since, never_queued: false });
                 self.update_job_options(options, None);
             }
         }
     }
 
-    /// Lifts the holds that [`State::hold_all`] has put on the tasks of an array.
+    /// Lifts the holds on the tasks of an array.
     fn release_tasks(&mut self, of: JobId) {
-        let Some(array) = self.array(of).filter(|array| array.tasks.active() > 0) else { return };
+        let has_task_jobs = |array: &&Array| array.tasks.active() > 0 || array.prepared().is_some();
+        let Some(array) = self.array(of).filter(has_task_jobs) else { return };
         let started = (0..array.tasks.all).filter(|position| self.task_state(of, *position) == TaskState::Started);
         let tasks = started.filter_map(|position| self.job_options(task_id(of, array.number(position)?)));
         for options in tasks.filter(|options| options.hold.is_some()).cloned().collect::<Vec<_>>() {
@@ -144,6 +176,9 @@ impl State {
             };
         }
 
+        let has_held_array = self.job(self.array_or_job(id)).is_some_and(|array| self.hold(array).is_some());
+        check(!(self.is_prepared(id) && has_held_array), "job", "the whole array, because the array is held")?;
+
         // Release the job if it is held. Its spec may change only if it has been held since its submission.
         let hold = self.hold(job);
         let may_change_spec = hold.is_some_and(|hold| hold.never_queued);
@@ -166,10 +201,13 @@ impl State {
         if hold.is_some() {
             self.emit(&Event::JobReleased { job: id, by: context.caller });
             self.record_pipeline_job_start(id);
-            if self.feature_level() >= HANDOVER_LEVEL {
-                self.release_tasks(id);
-            }
         }
+
+        let level_for_tasks = if hold.is_some() { HANDOVER_LEVEL } else { PREPARED_TASKS_LEVEL };
+        if self.feature_level() >= level_for_tasks {
+            self.release_tasks(id);
+        }
+        self.recount_prepared_tasks(id);
         Ok(Outcome::Submitted { job: id, existing: true })
     }
 

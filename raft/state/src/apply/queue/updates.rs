@@ -1,7 +1,7 @@
 //! Changes a job that has not ended. All checks come first, so a refused update changes nothing.
 //!
-//! Tasks copy their array's spec when they start, so an array's update reaches only unstarted tasks. A gang and its
-//! members change together. The gateway passes a new timeout on to a running attempt.
+//! Tasks copy their array's spec when they start, so an array's update reaches only unstarted tasks, including prepared
+//! ones. A gang and its members change together. The gateway passes a new timeout on to a running attempt.
 
 use std::iter::successors;
 
@@ -63,8 +63,11 @@ impl State {
             return Ok(outcome);
         }
 
-        let members: Vec<_> = self.gang_members(id).map(|member| member.id).collect();
-        for affected in members.into_iter().chain([id]) {
+        let mut tasks: Vec<_> = self.gang_members(id).map(|member| member.id).collect();
+        if changes_resources || changes_timeout {
+            tasks.extend(self.prepared_tasks(id));
+        }
+        for affected in tasks.into_iter().chain([id]) {
             self.write_update(affected, update);
         }
         if let Some(array) = changed_array {
@@ -124,7 +127,7 @@ impl State {
     }
 
     /// Stores the new timeout and resources of one job.
-    fn write_update(&mut self, id: JobId, update: &UpdateJob) {
+    pub(in crate::apply) fn write_update(&mut self, id: JobId, update: &UpdateJob) {
         let Some(spec) = self.specs.get(&id).map(|spec| update.applied_to(spec)) else { return };
         let mut options = self.options_or_default(id).with(JobOptions::UPDATED, &());
         if update.timeout_ms.is_some() {

@@ -11,6 +11,9 @@
 //! Tasks start in the order of their numbers. A task's **position** is its place in that order: 0, 1, 2 …
 //! An **entry** is a string that is passed to one task as its input.
 //!
+//! A **prepared** task has got its job before its turn, so that a user can hold it, update it or depend on it. It
+//! stays out of the queue and counts as unstarted until a `StartTask` reaches it. A held one is passed over.
+//!
 //! While an array may not start another task, it leaves the queue. This wait counts as one open dependency in
 //! [`JobOptions::blockers`](crate::pipeline::JobOptions).
 
@@ -32,6 +35,10 @@ use crate::{
 
 /// From this feature level on, `apply` rejects a submitted id that the cluster would derive itself, such as a task id.
 pub const DERIVED_IDS_LEVEL: u32 = 4;
+/// From this feature level on, tasks can be prepared and held.
+pub const PREPARED_TASKS_LEVEL: u32 = 8;
+/// Maximum number of prepared tasks of an array. The command that ends the array cancels all of them.
+pub const MAX_PREPARED_TASKS: u32 = 1_024;
 /// Maximum number of tasks of an array.
 pub const MAX_TASKS: u32 = 1_000_000;
 /// Maximum number of ranges of task numbers. They must fit into the array's row.
@@ -88,7 +95,7 @@ pub struct Entries {
 pub enum TaskState {
     /// The task has not started, and has no job yet.
     Unstarted,
-    /// The task's job runs, or waits for another attempt.
+    /// The task's job runs, waits for another attempt, or is prepared.
     Started,
     Succeeded,
     Failed,
@@ -111,7 +118,7 @@ pub struct Array {
     /// The number of tasks in each state.
     pub tasks: TaskCounts,
     /// The position of the next task to start. All later tasks are unstarted too, except those that had already
-    /// succeeded in the array that this one retries.
+    /// succeeded in the array that this one retries. Prepared tasks are passed over.
     pub next_position: u32,
     /// If set, the array starts no more tasks and cancels those that have started.
     pub stopped: bool,
@@ -128,7 +135,17 @@ row_fields!(Array {
     /// The network port that was chosen for a gang's newest round, or 0 before the first round. The presence of this
     /// field marks the array as a gang ([`crate::gang`]).
     1, level 5, pub PORT: u16 => port;
+    /// Unset if no task is prepared.
+    2, level 8, pub(crate) PREPARED: PreparedCounts => prepared;
 });
+
+/// How many tasks of an array are prepared.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PreparedCounts {
+    /// Tasks that start in their turn.
+    pub ready: u32,
+    pub held: u32,
+}
 
 /// The values in which a task differs from its array, because a user has updated the task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -253,19 +270,26 @@ impl Array {
             let all_members_wait = self.tasks.waiting + self.tasks.unstarted() == self.tasks.all;
             return all_members_wait.into();
         }
-        if self.next_position >= self.tasks.all {
+        let prepared = self.prepared().unwrap_or_default();
+        if self.next_position >= self.tasks.all && prepared.ready == 0 {
             return 0;
         }
 
         let allowed =
             if self.max_parallel == 0 { u32::MAX } else { self.max_parallel.saturating_sub(self.tasks.active()) };
-        self.tasks.unstarted().min(allowed)
+        self.tasks.unstarted().saturating_sub(prepared.held).min(allowed)
+    }
+
+    /// Whether the array has unstarted tasks, and all of them are held.
+    #[must_use]
+    pub fn has_only_held_tasks(&self) -> bool {
+        self.prepared().is_some_and(|prepared| prepared.held == self.tasks.unstarted())
     }
 
     /// Whether the array will never start another task.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
-        self.stopped || self.next_position >= self.tasks.all
+        self.stopped || (self.next_position >= self.tasks.all && !self.extensions.has(Self::PREPARED))
     }
 
     /// Whether all started tasks have ended, and no more will start.

@@ -56,6 +56,8 @@ pub const REPAIR_LEVEL: u32 = 7;
 pub const MAX_UNDONE: usize = 10_000;
 /// Maximum number of dependencies of a job.
 pub const MAX_DEPENDENCIES: usize = 1_000;
+/// The feature level of [`crate::command::SubmitWithOptions::AFTER_SAME_NAME`].
+pub const SAME_NAME_LEVEL: u32 = 8;
 /// Maximum size of the values that a job writes for its dependents, in bytes.
 pub const MAX_VALUES_BYTES: usize = 2_048;
 /// Maximum size of a job's comparisons, in bytes. They share a row with the other job options.

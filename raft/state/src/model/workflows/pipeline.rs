@@ -58,8 +58,8 @@ pub struct JobOptions {
     pub queue: Option<String>,
     /// The named limits that apply to the job.
     pub limits: Vec<String>,
-    /// The number of unsettled dependencies, plus 1 for an array that may not start another task now. The job is queued
-    /// only while this is 0.
+    /// The number of unsettled dependencies, plus 1 for an array that may not start another task now, and for a
+    /// prepared task. The job is queued only while this is 0.
     pub blockers: u32,
     /// The job is not started before this time.
     pub start_at: Option<WallTime>,
@@ -126,6 +126,8 @@ row_fields!(JobOptions {
     23, level 7, pub GPU_FRACTION: GpuFraction => gpu_fraction;
     /// The GPU group of the job's newest attempt with a fraction.
     24, level 7, pub(crate) GPU_GROUP: GpuGroup => gpu_group;
+    /// The job is a prepared task that waits for its turn ([`crate::array`]).
+    25, level 8, pub(crate) PREPARED: ();
 });
 
 impl JobOptions {
@@ -156,6 +158,12 @@ impl JobOptions {
 
     pub(crate) fn is_task(&self) -> bool {
         self.extensions.has(Self::TASK)
+    }
+
+    /// For a prepared task: its array, whether it is held, and its position in the array.
+    pub(crate) fn prepared_key(&self) -> Option<(JobId, bool, u32)> {
+        let (array, position) = self.extensions.has(Self::PREPARED).then(|| self.task())??;
+        Some((array, self.hold.is_some(), position))
     }
 
     /// Whether the job's dependents also depend on its ancestors ([`crate::dependencies::ANCESTRY_LEVEL`]).

@@ -83,6 +83,8 @@ pub struct Indexes {
     pub(crate) submitted: OrdMap<LogPosition, JobId>,
     /// The jobs of tasks, by age. They are kept apart from `submitted`, because job lists omit them.
     pub(crate) tasks: OrdMap<LogPosition, JobId>,
+    /// Prepared tasks, by [`JobOptions::prepared_key`].
+    pub(crate) prepared_tasks: OrdMap<(JobId, bool, u32), JobId>,
     /// Arrays with tasks that still have to be cancelled.
     pub stopping: OrdSet<JobId>,
     /// Running gangs, by the network port that they use.
@@ -203,6 +205,7 @@ impl Indexes {
         // Tasks appear in no job list, so they need none of the remaining indexes.
         if options.is_some_and(JobOptions::is_task) {
             self.tasks.insert(position, job.id);
+            self.prepared_tasks.extend(options.and_then(JobOptions::prepared_key).map(|key| (key, job.id)));
             return;
         }
 
@@ -232,6 +235,9 @@ impl Indexes {
         // Tasks are in none of the remaining indexes.
         if options.is_some_and(JobOptions::is_task) {
             self.tasks.remove(&position);
+            if let Some(key) = options.and_then(JobOptions::prepared_key) {
+                self.prepared_tasks.remove(&key);
+            }
             return;
         }
 

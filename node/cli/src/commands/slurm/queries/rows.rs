@@ -1,6 +1,9 @@
 //! Translates Hodei's jobs to the rows of Slurm's table.
 
-use std::{collections::HashMap, path::Path};
+use std::{
+    collections::{BTreeMap, HashMap},
+    path::Path,
+};
 
 use hodei_proto::v1::{Attempt, Job, JobSpec, JobState, Reason, Task, Worker};
 use hodei_slurm::{
@@ -32,7 +35,7 @@ pub struct Translator {
     now_ms: i64,
     uids: HashMap<String, Option<u32>>,
     pub workers: HashMap<String, Worker>,
-    /// The time limits of started tasks in seconds, by job id. After an update, they may differ from their array's.
+    /// The time limits of tasks with a job in seconds, by job id. After an update, they may differ from their array's.
     pub task_limits: HashMap<String, u64>,
     /// The uids of the jobs that have cancelled themselves, by job id.
     pub self_cancelled: HashMap<String, u32>,
@@ -233,24 +236,28 @@ impl Translator {
         let last = task_numbers(job).map(|(_, last)| last).or(tasks.last().map(|task| task.number)).unwrap_or(0);
         let has_started =
             |task: &&Task| task.attempt > 0 || !matches!(task.state(), JobState::Pending | JobState::Cancelled);
+        let limit_of = |task: &Task| self.task_limits.get(&task.job_id).copied().unwrap_or(common.limit_seconds);
         let task_row = |task: &Task| Row {
             number: of_task(number, task.number, last),
             array: Some(Array::task(number.into(), task.number)),
-            limit_seconds: self.task_limits.get(&task.job_id).copied().unwrap_or(common.limit_seconds),
+            limit_seconds: limit_of(task),
             ..self.row(common.clone(), job, &Progress::of_task(task, job))
         };
         let mut rows: Vec<_> = tasks.iter().filter(has_started).map(task_row).collect();
 
-        // As in Slurm, tasks that never started are collapsed into one row for each state.
-        for state in [JobState::Cancelled, JobState::Pending] {
-            let unstarted: Vec<_> = tasks.iter().filter(|task| !has_started(task) && task.state() == state).collect();
-            match unstarted[..] {
+        // As in Slurm, tasks that never started are collapsed into one row, unless a user has changed some of them.
+        let mut groups: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
+        for task in tasks.iter().filter(|task| !has_started(task)) {
+            groups.entry((task.state() == JobState::Pending, task.held, limit_of(task))).or_default().push(task);
+        }
+        for group in groups.into_values() {
+            match group[..] {
                 [] => {}
-                [only] if state == JobState::Cancelled => rows.push(task_row(only)),
+                [only] if only.state() == JobState::Cancelled => rows.push(task_row(only)),
                 [first, ..] => {
                     let array = Array {
                         number: number.into(),
-                        tasks: unstarted.iter().map(|task| task.number).collect(),
+                        tasks: group.iter().map(|task| task.number).collect(),
                         is_range: true,
                         max_parallel: max_parallel(job),
                     };
@@ -456,6 +463,12 @@ mod tests {
             "12345678_[3,5%1] 12345678 PD 0:0 [] JobArrayTaskLimit",
         ];
         assert_eq!(rows(&job, &tasks), expected);
+
+        let with_hold = [Task { held: true, ..tasks[2].clone() }, tasks[4].clone()];
+        let expected =
+            ["12345678_[5%1] 12345678 PD 0:0 [] JobArrayTaskLimit", "12345678_[3%1] 12345678 PD 0:0 [] JobHeldUser"];
+        assert_eq!(rows(&job, &with_hold), expected);
+
         job.spec = Some(JobSpec { machines: 2, ..JobSpec::default() });
         assert_eq!(rows(&job, &tasks[..2]), ["12345678 12345678 R 0:0 [a,b] "]);
     }

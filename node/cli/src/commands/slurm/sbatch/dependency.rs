@@ -2,16 +2,18 @@
 
 use hodei_api_types::jobfile::{JobFile, RunIf};
 use hodei_proto::v1::Job;
+use hodei_state::array::PREPARED_TASKS_LEVEL;
 
 use super::{options::Settings, singleton};
 use crate::{
     Global,
     client::Client,
-    commands::job::get::{get, is_unstarted_task},
+    commands::job::{
+        ending::has_ended,
+        get::{get, is_unstarted_task},
+    },
     exit::{Failure, code},
 };
-
-const SINGLETON: &str = "singleton";
 
 /// Parses a list such as `afterok:1:2,afterok:3` into its condition and the selectors of its jobs.
 pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
@@ -27,7 +29,7 @@ pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
             Some(("afterok", ids)) => (RunIf::Success, ids),
             Some(("afterany", ids)) => (RunIf::Always, ids),
             Some(("afternotok", ids)) => (RunIf::Failure, ids),
-            None if item == SINGLETON => (RunIf::Always, ""),
+            None if item == singleton::KEYWORD => (RunIf::Always, ""),
             None if is_bare => (condition.unwrap_or(RunIf::Always), item),
             _ => return Err(EXPECTED),
         };
@@ -35,7 +37,7 @@ pub fn parse(text: &str) -> Result<(RunIf, Vec<String>), &'static str> {
             return Err(EXPECTED);
         }
         condition = Some(kind);
-        if item != SINGLETON {
+        if item != singleton::KEYWORD {
             jobs.extend(ids.split(':').map(selector));
         }
     }
@@ -66,7 +68,13 @@ fn may_be_skipped(job: &Job) -> bool {
 }
 
 /// Looks up the jobs of `--dependency`, and adds them to the job file.
-pub async fn resolve(global: &Global, client: &Client, settings: &Settings, file: &mut JobFile) -> Result<(), Failure> {
+pub async fn resolve(
+    global: &Global,
+    client: &Client,
+    settings: &Settings,
+    feature_level: u32,
+    file: &mut JobFile,
+) -> Result<(), Failure> {
     let Some(setting) = settings.get("dependency") else { return Ok(()) };
     let (condition, ids) = parse(&setting.value).map_err(|problem| setting.reject(problem))?;
 
@@ -77,8 +85,12 @@ pub async fn resolve(global: &Global, client: &Client, settings: &Settings, file
             }
             found => found?,
         };
-        if is_unstarted_task(&job) {
-            return Err(setting.reject(format_args!("task {id} has not started or was removed; name its whole array")));
+        if is_unstarted_task(&job) && has_ended(&job) {
+            return Err(setting.reject(format_args!("task {id} will never start; name its whole array")));
+        }
+        if is_unstarted_task(&job) && feature_level < PREPARED_TASKS_LEVEL {
+            let advice = "name its whole array, or finish the upgrade to Hodei 0.8";
+            return Err(setting.reject(format_args!("task {id} has not started; {advice}")));
         }
         if condition == RunIf::Success && may_be_skipped(&job) {
             return Err(
@@ -88,8 +100,8 @@ pub async fn resolve(global: &Global, client: &Client, settings: &Settings, file
         file.depends_on.push(job.id);
     }
 
-    if setting.value.split(',').any(|item| item == SINGLETON) {
-        singleton::add_to(global, file).await?;
+    if singleton::is_requested(settings) && !singleton::is_resolved_by_cluster(feature_level) {
+        singleton::emulate(global, file).await?;
     }
     file.run_if = (!file.depends_on.is_empty()).then_some(condition);
     Ok(())

@@ -1,13 +1,14 @@
 //! `--dependency=singleton`: a job waits for the user's unfinished jobs of the same name.
 //!
-//! Two simultaneous submissions do not see each other. So the job also gets a named limit, which lets one job run at a
-//! time. As in Slurm, that also keeps the tasks of an array apart.
+//! The cluster looks these jobs up when it accepts the submission. Until an upgrade from 0.7 is finalized, it cannot, and
+//! [`emulate`] stands in.
 
 use hodei_api_types::jobfile::JobFile;
 use hodei_bundle::Digest;
 use hodei_slurm::filter::Filter;
-use hodei_state::dependencies::MAX_DEPENDENCIES;
+use hodei_state::dependencies::{MAX_DEPENDENCIES, SAME_NAME_LEVEL};
 
+use super::options::Settings;
 use crate::{
     Global,
     commands::slurm::queries::table::{self, Scope},
@@ -15,8 +16,19 @@ use crate::{
     output::printable,
 };
 
-/// Adds the dependencies and the limit to the job file.
-pub async fn add_to(global: &Global, file: &mut JobFile) -> Result<(), Failure> {
+pub const KEYWORD: &str = "singleton";
+
+pub fn is_requested(settings: &Settings) -> bool {
+    settings.text("dependency").is_some_and(|list| list.split(',').any(|item| item == KEYWORD))
+}
+
+pub fn is_resolved_by_cluster(feature_level: u32) -> bool {
+    feature_level >= SAME_NAME_LEVEL
+}
+
+/// Adds the earlier jobs to the job file. Two simultaneous submissions do not see each other, so the job also gets a
+/// named limit that lets one job run at a time. That limit also keeps the tasks of an array apart, unlike Slurm.
+pub async fn emulate(global: &Global, file: &mut JobFile) -> Result<(), Failure> {
     let name = file.labels.get("slurm.name").or(file.name.as_ref()).cloned().unwrap_or_default();
     let filter = Filter { names: vec![printable(&name)], only_mine: true, ..Filter::default() };
     let scope = Scope { filter: &filter, ended_since: None, has_details: false, has_task_limits: false };

@@ -9,15 +9,15 @@ use hodei_proto::v1::{
 };
 use hodei_state::notification::NotifyOn;
 
-use super::{dependency, options::Settings, placement::Fleet, request::Request};
+use super::{dependency, options::Settings, placement::Fleet, request::Request, singleton};
 use crate::{
     Global,
     client::Client,
     commands::{
         job::{
             explain::SchedulingDecision,
+            file::bad_file,
             here::{self, Environment},
-            options::bad_file,
         },
         slurm::numbers::unused_id,
         team::{flag::TeamFlag, own::Memberships},
@@ -63,12 +63,15 @@ impl Submission {
         request.capture(&mut environment);
 
         warnings.extend(set_teams(global, settings.text("account"), &mut request.file).await?);
-        dependency::resolve(global, client, settings, &mut request.file).await?;
+        dependency::resolve(global, client, settings, fleet.feature_level, &mut request.file).await?;
         Ok(Self { request, fleet, warnings, number, id, environment })
     }
 
     pub fn message(&self, settings: &Settings) -> Result<SubmitJobRequest, Failure> {
-        validated_request(self.id.clone(), self.request.file.clone(), settings.has("hold"))
+        let message = validated_request(self.id.clone(), self.request.file.clone(), settings.has("hold"))?;
+        let after_same_name =
+            singleton::is_requested(settings) && singleton::is_resolved_by_cluster(self.fleet.feature_level);
+        Ok(SubmitJobRequest { after_same_name, ..message })
     }
 
     /// Prints the warnings, and says which variables the job with this `command` does not get.
