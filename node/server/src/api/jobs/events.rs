@@ -18,7 +18,10 @@ use hodei_state::{
     events::{Event, EventPosition},
     ids::{JobId, WorkerId},
 };
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout},
+};
 use tonic::Status;
 
 use crate::{
@@ -33,12 +36,17 @@ const MAX_SCANNED_EVENTS: usize = 1_000;
 const MAX_PAGE_EVENTS: usize = 250;
 /// A client that reads nothing for this long is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a client learns its position while its filters exclude all new events. It resumes from there, and an old
+/// position may have been compacted.
+const POSITION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A validated request.
 pub struct Query {
     call: Call,
     after: EventPosition,
     follow: bool,
+    /// Whether the client follows from "now", and so knows no position from which it could resume.
+    lacks_position: bool,
     job: Option<JobId>,
     worker: Option<WorkerId>,
     kinds: Vec<String>,
@@ -101,7 +109,9 @@ impl Query {
 
         // A caller who names a job wants all of its events.
         let hides_repeats = request.hide_repeats && job.is_none();
-        Ok(Self { call, after, follow: request.follow, job, worker, kinds: request.kinds, hides_repeats })
+        let follow = request.follow;
+        let lacks_position = follow && request.now;
+        Ok(Self { call, after, follow, lacks_position, job, worker, kinds: request.kinds, hides_repeats })
     }
 
     fn selects(&self, event: &Event) -> bool {
@@ -202,6 +212,7 @@ async fn send_events(handle: &Handle, state: State, query: Query, answers: &Send
     let mut after = query.after;
     // Without `follow`, all pages come from one snapshot, so the stream has a fixed end.
     let mut snapshot = (!query.follow).then_some(state);
+    let mut position_due_at = Instant::now() + if query.lacks_position { Duration::ZERO } else { POSITION_INTERVAL };
 
     loop {
         changes.borrow_and_update();
@@ -218,9 +229,11 @@ async fn send_events(handle: &Handle, state: State, query: Query, answers: &Send
         let through = answer.through.unwrap_or_default();
         after = EventPosition { index: through.index, offset: through.offset };
 
-        // Send an empty page too if more follow. It advances the client's position, so a client that resumes does not
-        // scan the same events again.
-        if !answer.events.is_empty() || answer.has_hidden_repeats || has_more {
+        // An empty page advances the client's position. A client that resumes then neither skips events nor scans the
+        // same ones again.
+        let is_position_due = has_more || Instant::now() >= position_due_at;
+        if !answer.events.is_empty() || answer.has_hidden_repeats || is_position_due {
+            position_due_at = Instant::now() + POSITION_INTERVAL;
             let is_connected = send(answers, answer).await?;
             if !is_connected {
                 return Ok(());

@@ -353,6 +353,25 @@ async fn a_job_is_submitted_watched_and_cancelled_without_a_transport() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_of_events_from_now_on_can_resume_before_its_first_event() {
+    let node = Node::start().await;
+    let first_page = async |request| {
+        let call = Call::new(Caller::Admin(ADMIN), Instant::now() + TEST_TIMEOUT);
+        let mut pages = node.work.jobs.execution_event_stream(call, request).await.unwrap();
+        timeout(TEST_TIMEOUT, pages.recv()).await.expect("a page is sent").unwrap().unwrap()
+    };
+    let request = v1::ExecutionEventStreamRequest { follow: true, kinds: vec!["job".into()], ..Default::default() };
+
+    let start = first_page(v1::ExecutionEventStreamRequest { now: true, ..request.clone() }).await;
+    assert!(start.events.is_empty() && start.through.is_some());
+
+    node.propose(submission()).await;
+    let resumed = first_page(v1::ExecutionEventStreamRequest { after: start.through, ..request }).await;
+    assert_eq!(resumed.events[0].kind, "job_submitted");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_that_a_recovery_has_lost_is_opened_again() {
     let node = Node::start().await;
     node.propose(submission()).await;
