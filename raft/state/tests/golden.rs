@@ -30,10 +30,10 @@ fn commands() {
     let (level_4, level_5) = (samples::level_4::history(), samples::level_5::history());
     let level_6 = samples::level_6::history();
     let level_7 = samples::level_7::history();
-    let all =
-        released.iter().chain(&level_2).chain(&level_3).chain(&level_4).chain(&level_5).chain(&level_6).chain(&level_7);
+    let level_8 = samples::level_8::history();
+    let all = [&released, &level_2, &level_3, &level_4, &level_5, &level_6, &level_7, &level_8].into_iter().flatten();
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
-    assert_eq!(kinds.len(), 93, "each kind of command has a sample: {kinds:?}");
+    assert_eq!(kinds.len(), 95, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
@@ -41,6 +41,7 @@ fn commands() {
     check_commands("commands_5.hex", &level_5);
     check_commands("commands_6.hex", &level_6);
     check_commands("commands_7.hex", &level_7);
+    check_commands("commands_8.hex", &level_8);
 }
 
 fn check_commands(file: &str, samples: &History) {
@@ -67,7 +68,8 @@ fn rows() {
     kinds.extend(check_rows("rows_5.hex", samples::level_5::history(), samples::level_5::HASH));
     kinds.extend(check_rows("rows_6.hex", samples::level_6::history(), samples::level_6::HASH));
     kinds.extend(check_rows("rows_7.hex", samples::level_7::history(), samples::level_7::HASH));
-    assert_eq!(kinds, (0..63).collect(), "each kind of row has a sample");
+    kinds.extend(check_rows("rows_8.hex", samples::level_8::history(), samples::level_8::HASH));
+    assert_eq!(kinds, (0..64).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.
@@ -230,5 +232,7 @@ fn kind(command: &Command) -> &'static str {
         Command::StartRound { .. } => "StartRound",
         Command::RemoveNotification { .. } => "RemoveNotification",
         Command::ChangeScheduler(_) => "ChangeScheduler",
+        Command::Once(_) => "Once",
+        Command::PrepareTask { .. } => "PrepareTask",
     }
 }

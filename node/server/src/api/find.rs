@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 
 use hodei_api_types::json;
 use hodei_proto::v1::JobSelector;
+use hodei_raft::Handle;
 use hodei_state::{
     SelectError, SelectWorkerError, State,
     access::MAX_SECRET_USERS,
-    array::TaskState,
+    array::{PREPARED_TASKS_LEVEL, TaskState, task_id},
+    command::Command,
+    extensions::Extensions,
     ids::{Caller, JobId, UserId},
     pipeline::Pipeline,
     registry::Worker,
@@ -24,6 +27,8 @@ use crate::{
 
 /// How many ids the response's note about other jobs or pipelines of the same name lists.
 const MAX_NOTED_IDS: usize = 5;
+/// How many of the newest pipelines are searched for the name of an unknown job.
+const MAX_HINT_PIPELINES: usize = 1_000;
 
 const EXPECTED_JOB: &str = "a job's id, its name, at least four of its last hex digits, or `last`";
 const EXPECTED_WORKER: &str = "a worker's id, at least four of its last hex digits, or its host's name";
@@ -42,7 +47,8 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
         ),
         SelectError::Unknown => error::not_found(
             error::code::UNKNOWN_JOB,
-            unknown(state, "job", text, state.newest_named(text).map(|job| job.owner)),
+            unknown(state, "job", text, state.newest_named(text).map(|job| job.owner))
+                + pipeline_hint(state, text, caller),
         ),
         SelectError::Malformed => error::invalid("job", EXPECTED_JOB),
         SelectError::NoJob { array, number, state: task } => {
@@ -136,6 +142,29 @@ fn unknown(state: &State, noun: &str, text: &str, other_owner: Option<Caller>) -
     format!("no {noun} {text:?}{}", other_owner.map_or_else(|| early_removal_hint(state), hint))
 }
 
+/// For the error about an unknown job: says so if the text names one of the caller's recent pipelines instead.
+fn pipeline_hint(state: &State, text: &str, caller: Caller) -> &'static str {
+    let is_own = |pipeline: &Pipeline| pipeline.owner == caller;
+    let is_pipeline = match text.parse() {
+        Ok(id) => state.pipeline(id).is_some_and(is_own),
+        Err(_) => {
+            let mut recent = state.pipelines_newest_first(None).take(MAX_HINT_PIPELINES);
+            recent.any(|pipeline| pipeline.name == text && is_own(pipeline))
+        }
+    };
+    if is_pipeline {
+        "; that is a pipeline: use `hodei-node pipeline`, or --pipeline if the command has it"
+    } else {
+        ""
+    }
+}
+
+/// For the error about an unknown pipeline: says so if the text is the name or id of one of the caller's jobs instead.
+fn job_hint(state: &State, text: &str, caller: Caller) -> &'static str {
+    let job = text.parse().map_or_else(|_| state.newest_named(text), |id| state.job(id));
+    if job.is_some_and(|job| job.owner == caller) { "; that is a job: use `hodei-node job`" } else { "" }
+}
+
 fn early_removal_hint(state: &State) -> String {
     describe::early_removal(state, state.stamp()).map(|reason| format!("; note that {reason}")).unwrap_or_default()
 }
@@ -146,8 +175,10 @@ fn early_removal_hint(state: &State) -> String {
 /// # Errors
 /// The selector matches no pipeline, or several.
 pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a Pipeline, Status> {
-    let not_found =
-        |other_owner| error::not_found(error::code::UNKNOWN_PIPELINE, unknown(state, "pipeline", text, other_owner));
+    let not_found = |other_owner| {
+        let message = unknown(state, "pipeline", text, other_owner) + job_hint(state, text, caller);
+        error::not_found(error::code::UNKNOWN_PIPELINE, message)
+    };
     if let Ok(id) = text.strip_prefix("pipe_").unwrap_or(text).parse() {
         return state.pipeline(id).ok_or_else(|| not_found(None));
     }
@@ -297,6 +328,28 @@ pub fn open_task(state: &State, selector: Option<&JobSelector>, caller: Caller) 
         Err(SelectError::NoJob { array, number, state: Some(TaskState::Unstarted) }) => Some((array, number)),
         _ => None,
     }
+}
+
+/// As [`job`], for a request that changes the job. An unstarted task gets its job first. Also returns the latest state.
+pub async fn job_to_change(
+    handle: &Handle,
+    call: Call,
+    selector: Option<&JobSelector>,
+) -> Result<(State, JobId), Status> {
+    let state = call.view(handle, false).await?.state;
+    let can_prepare =
+        |(array, _): &(JobId, u32)| state.feature_level() >= PREPARED_TASKS_LEVEL && state.machines(*array) < 2;
+    let Some((array, number)) = open_task(&state, selector, call.caller).filter(can_prepare) else {
+        return job(&state, selector, call.caller).map(|job| (state, job));
+    };
+
+    prepare_task(handle, call, array, number).await?;
+    Ok((call.view(handle, false).await?.state, task_id(array, number)))
+}
+
+/// Gives a task its job, unless it has one.
+pub async fn prepare_task(handle: &Handle, call: Call, array: JobId, number: u32) -> Result<(), Status> {
+    call.commit(handle, Command::PrepareTask { array, number, extensions: Extensions::default() }).await.map(drop)
 }
 
 /// Finds a worker by id, trailing hex digits or host name.

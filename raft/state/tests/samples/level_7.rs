@@ -1,5 +1,4 @@
-//! A sample of each command, field and row that level 7 adds. Once a release writes level 7, this history is frozen, and the
-//! next level gets its own.
+//! A sample of each command, field and row that level 7 adds. This history is frozen.
 
 mod borrowing;
 mod checkpoints;

@@ -7,6 +7,7 @@ pub mod level_4;
 pub mod level_5;
 pub mod level_6;
 pub mod level_7;
+pub mod level_8;
 
 use std::collections::BTreeMap;
 

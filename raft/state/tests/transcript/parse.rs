@@ -11,7 +11,7 @@ use hodei_state::{
     },
     extensions::Extensions,
     flapping::SetAsideChange,
-    ids::{AttemptRef, Caller, ClusterId, Role, UserId, WallTime},
+    ids::{AttemptRef, Caller, ClusterId, RequestId, Role, UserId, WallTime},
     job::{Deadline, LogEnd, Reason, StartFailure},
     registry::{AgentInfo, Capacity},
     score::{Choice, WeightsChange},
@@ -153,6 +153,10 @@ impl<'a> Arguments<'a> {
             _ => return super::pipelines::envelope(self),
         };
         let caller = names::caller(self.text("by").unwrap_or(default_caller))?;
+        let command = match self.text("request-id") {
+            Some(id) => command.at_most_once(RequestId(id.parse()?)),
+            None => command,
+        };
         Ok(Some(Envelope { caller, command }))
     }
 

@@ -10,7 +10,6 @@ use hodei_api_types::{
         files::{pattern_warnings, upstream_jobs},
         submissions::features,
     },
-    jobfile::JobFile,
     json::SubmittedJob,
 };
 use hodei_proto::v1::{GetSchedulingDecisionRequest, JobSubmission, QueueJobResponse, SubmitJobRequest};
@@ -20,8 +19,10 @@ use serde::Serialize;
 use super::{
     array::{send_entries, split_entries},
     explain::SchedulingDecision,
+    file::LocalJob,
+    file_hint::Verb,
     get::get,
-    options::{Options, Stdin, attach_uploads, read_file},
+    options::{Options, Stdin, attach_uploads},
 };
 use crate::{
     Global,
@@ -96,6 +97,13 @@ impl Output for SubmittedJob {
 impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
         output::warn(ignored_directives_warning(&self.command).as_slice());
+        let verb = if self.dry_run { Verb::Check } else { Verb::Submit };
+        let mut job = self.file.as_deref().map(|path| LocalJob::read(path, verb)).transpose()?.unwrap_or_default();
+        self.hold = self.hold.or(job.keys.hold);
+        self.pipeline = self.pipeline.or(job.keys.pipeline.take());
+        let file = self.options.adopt(job)?;
+
+        self.options.read_env_files()?;
         self.options.inherit(global, &self.command).await?;
         let reads_jobs_from_stdin = self.file.iter().chain(&self.each).any(|file| file.as_os_str() == "-");
         if !reads_jobs_from_stdin {
@@ -114,7 +122,6 @@ impl Args {
         if self.file.is_none() && self.command.is_empty() {
             return Err(Failure::bad_input(NO_COMMAND).with_code("usage").with_field("command"));
         }
-        let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
         if self.pipeline.is_some() {
             self.options.team.ignore_variable(file.team.as_deref());
         }
@@ -137,7 +144,7 @@ impl Args {
         attach_uploads(&mut request, &digests);
         let hold = self.hold.unwrap_or(self.pipeline.is_some());
         let pipeline = self.pipeline.unwrap_or_default();
-        let message = SubmitJobRequest { job: Some(request), pipeline, description: String::new(), hold };
+        let message = SubmitJobRequest { job: Some(request), pipeline, hold, ..SubmitJobRequest::default() };
         let answer = submit(&client, message).await?;
 
         output::print(global.output, &SubmittedJob::from(&answer))?;
@@ -170,13 +177,13 @@ pub async fn submit_quietly(client: &Client, mut message: SubmitJobRequest) -> R
         }
     }
 
-    let is_plain = message.pipeline.is_empty() && !message.hold;
+    let is_plain = message.pipeline.is_empty() && !message.hold && !message.after_same_name;
     let features = message.job.as_ref().and_then(|job| job.spec.as_ref()).map(features).unwrap_or_default();
     let answer = match message {
         // A job that uses newer features is sent as `JobSubmission`, which an older node rejects. With the other two
         // request types, such a node would silently ignore the fields that it does not know.
-        SubmitJobRequest { job, pipeline, description, hold } if !features.is_empty() => {
-            client.write(&JobSubmission { job, pipeline, description, hold, features })
+        SubmitJobRequest { job, pipeline, description, hold, after_same_name } if !features.is_empty() => {
+            client.write(&JobSubmission { job, pipeline, description, hold, features, after_same_name })
         }
         SubmitJobRequest { job: Some(job), .. } if is_plain => client.write(&job),
         _ => client.write(&message),

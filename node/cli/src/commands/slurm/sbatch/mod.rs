@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The job's command is the script, and a variable tells the agent to run it as Slurm would ([`launch`]). Each option
-//! is either implemented, ignored because no result can depend on it, or rejected with its line number
+//! is implemented, ignored because no result can depend on it, ignored with a warning, or rejected with its line number
 //! ([`hodei_slurm::options`]). `salloc`, and `srun` outside a job, go through the same stages.
 
 mod dependency;
@@ -27,6 +27,7 @@ mod singleton;
 pub mod submission;
 #[cfg(test)]
 mod tests;
+mod topology;
 
 use std::{
     io::{self, IsTerminal as _},
@@ -49,7 +50,7 @@ use crate::{
     Global,
     client::Client,
     commands::job::{
-        ending::exit_code, options::read_text, show::end_note, submit::submit_quietly, wait::wait_until_ended,
+        ending::exit_code, file::read_text, show::end_note, submit::submit_quietly, wait::wait_until_ended,
     },
     exit::{CommandResult, Failure, code},
     output::{self, Format},
@@ -64,11 +65,13 @@ const USAGE: &str = "Usage: sbatch [OPTIONS] [SCRIPT [ARGUMENT]...]";
 const HELP: &str = "Options, as flags, #SBATCH lines or SBATCH_* variables:
   -J -t -b -D -o -e -i --open-mode -a -d -H -A --nice --export --signal --requeue --no-requeue
   -N -n -c --ntasks-per-node --mincpus --mem --mem-per-cpu --tmp --exclusive -p -w -x -C
+  --sockets-per-node --cores-per-socket --threads-per-core --hint
   --gres -G --gpus-per-node --gpus-per-task --ntasks-per-gpu --cpus-per-gpu --mem-per-gpu
   --wrap --parsable --quiet --wait --test-only --ignore-pbs --kill-on-invalid-dep=yes
 -A charges the job to one of your teams, and -C names labels of workers.
 --mail-type=END, FAIL or ALL sends you a message, if the cluster has notifications.
-Options that cannot change a result are ignored, such as --qos, --mail-user, --comment and --hint. Any other is an error.
+Options that cannot change a result are ignored, such as --qos, --mail-user and --comment.
+--core-spec, --ntasks-per-socket and --spread-job are ignored with a warning. Any other option is an error.
 
 Example:
   hodei-node sbatch train.sh --epochs 10

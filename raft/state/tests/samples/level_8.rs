@@ -1,0 +1,31 @@
+//! A sample of each command, field and row that level 8 adds. Once a release writes level 8, this history is frozen, and the
+//! next level gets its own.
+
+mod arrays;
+mod requests;
+
+use hodei_state::{
+    command::{Command, Envelope, NodeHello},
+    ids::Caller,
+};
+
+use super::{ADMIN, History};
+
+/// The rolling hash after the whole history.
+pub const HASH: &str = "76430f7fe8b199def872446ce06584a3";
+
+pub fn history() -> Vec<(u64, Envelope)> {
+    let mut history = History { entries: Vec::new() };
+    history.members();
+    for node in 1..=2 {
+        let address = format!("10.0.8.{node}:50051");
+        let hello = NodeHello { node, address, start_counter: 9, version: "0.8.0".to_string(), feature_level: 8 };
+        history.push(Caller::Node(node), Command::NodeHello(hello));
+    }
+    history.push(ADMIN, Command::SetFeatureLevel { level: 8 });
+    history.workers();
+
+    arrays::add(&mut history);
+    requests::add(&mut history);
+    history.entries
+}
