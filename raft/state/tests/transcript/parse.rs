@@ -74,6 +74,14 @@ impl<'a> Arguments<'a> {
 
     /// The command that the line proposes; `None` if the line is no command of the core.
     pub(super) fn envelope(&self) -> Parsed<Option<Envelope>> {
+        let Some(mut envelope) = self.plain_envelope()? else { return Ok(None) };
+        if let Some(id) = self.text("request-id") {
+            envelope.command = envelope.command.at_most_once(RequestId(id.parse()?));
+        }
+        Ok(Some(envelope))
+    }
+
+    fn plain_envelope(&self) -> Parsed<Option<Envelope>> {
         let (default_caller, command) = match self.line.name.as_str() {
             "init" => ("n1", self.init()?),
             "hello" => (self.word(0)?, self.hello()?),
@@ -153,10 +161,6 @@ impl<'a> Arguments<'a> {
             _ => return super::pipelines::envelope(self),
         };
         let caller = names::caller(self.text("by").unwrap_or(default_caller))?;
-        let command = match self.text("request-id") {
-            Some(id) => command.at_most_once(RequestId(id.parse()?)),
-            None => command,
-        };
         Ok(Some(Envelope { caller, command }))
     }
 
