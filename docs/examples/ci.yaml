@@ -41,7 +41,7 @@ jobs:
   promote:
     depends_on: [resolve, check]
     if: ${params.branch} == main
-    limits: [promote] # one at a time, over all runs
+    limit: promote # one at a time, over all runs
     env:
       COMMIT: ${resolve.commit}
     run: |
