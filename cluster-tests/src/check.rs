@@ -14,7 +14,7 @@
 //! | [`fence`] | S4: a result with an old fence is never accepted |
 //! | [`idempotency`] | S5: one idempotency key makes one job; another payload under the same key is an error |
 //! | [`token`] | S6: a one-time token admits one party, which may repeat its request |
-//! | [`wgl`] | S7: each job's status is linearizable |
+//! | [`wgl`] | S7: each job's status and each register is linearizable, so no change takes effect twice |
 //! | [`order`] | S7: log positions agree with real time |
 //! | [`logs`] | S9: logs have no gap, no repetition and the right order; lost lines are reported with their number |
 //! | [`watch`] | S10: streams of events are filtered, ordered, complete and free of repetitions |

@@ -75,7 +75,7 @@ pub struct OpenOperation<'a> {
 
 impl History {
     /// Records that process `proc` sends a request to `node`. Pass the answer to what this returns. `node` is absent if
-    /// the caller does not know the node's id.
+    /// the caller does not know the node's id, or may try several nodes.
     ///
     /// # Panics
     /// If another client panicked while adding a record.
@@ -203,6 +203,14 @@ impl OpenOperation<'_> {
         let code = detail.map_or_else(|| format!("{:?}", status.code()), |detail| detail.code);
         let failure = Failure { f: self.f.to_owned(), code, message: status.message().to_owned() };
         self.end(if not_done { Body::Fail(failure) } else { Body::Info(failure) }, None, None);
+    }
+
+    /// Records the result of all tries of the product's client. Its exit code tells whether the operation certainly took
+    /// no effect.
+    pub fn gave_up(self, failure: hodei_client::failure::Failure) {
+        let is_unknown = failure.exit == hodei_client::failure::code::UNKNOWN;
+        let failure = Failure { f: self.f.to_owned(), code: failure.code, message: failure.message };
+        self.end(if is_unknown { Body::Info(failure) } else { Body::Fail(failure) }, None, None);
     }
 
     /// Records that the outcome is unknown, whatever the status says. For errors that are not about this operation,

@@ -15,6 +15,7 @@ pub mod planned;
 pub mod polls;
 pub mod printer;
 pub mod probes;
+pub mod registers;
 pub mod tasks;
 pub mod tokens;
 pub mod training;

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 
 use super::{Judge, observations, timeline};
 use crate::{
-    history::{Damage, DamageClass, DamageEnd, Evidence, Note, RecordIndex},
+    history::{Damage, DamageClass, DamageEnd, Evidence, Note, RecordIndex, Request},
     nemesis::{self, Class},
 };
 
@@ -130,7 +130,9 @@ impl NodeObservations {
             let at = op.returned.unwrap_or(op.invoked);
             match op.node {
                 Some(node) => seen.served.entry(node).or_default().push((op.from_ns, at)),
-                None => seen.unidentified.push(op.from_ns),
+                // Only a read of jobs counts. The clients of registers name no node either, because they may try several.
+                None if matches!(op.request, Request::Get(_) | Request::List(_)) => seen.unidentified.push(op.from_ns),
+                None => {}
             }
         }
         for (at, note) in evidence.notes() {

@@ -6,8 +6,8 @@ use super::{CHECKERS, Checker, Reports, Verdict, timeline};
 use crate::history::{Effect, Evidence};
 
 /// The checkers whose violations no later record can excuse.
-const EARLY_CHECKERS: [&str; 8] =
-    ["checkpoints", "coverage", "flows", "idempotency", "identity", "overlap", "planned", "token"];
+const EARLY_CHECKERS: [&str; 9] =
+    ["checkpoints", "coverage", "flows", "idempotency", "identity", "overlap", "planned", "token", "wgl"];
 
 impl Checker {
     /// # Errors

@@ -1,23 +1,37 @@
-//! S7: the status of each job is linearizable. This means that the operations on a job can be put in an order that
-//! agrees with real time and in which each answer is right.
+//! S7: the status of each job, and each register, is linearizable. This means that the operations on such an
+//! object can be put in an order that agrees with real time and in which each answer is right.
 //!
-//! The search for this order uses the algorithm of Wing and Gong, with Lowe's cache. The next operation is any that was
+//! So a change takes effect at most once. In this history, a retry has applied A's write again:
+//!
+//! ```text
+//! A  |----------------- set 1 -----------------|  |- read 1 -|
+//! B      |- read 1 -|  |- set 2 -|
+//! ```
+//!
+//! B's read puts `set 1` before `set 2`, so A must read 2. Without B's read, the history would be linearizable.
+//!
+//! The search for an order uses the algorithm of Wing and Gong, with Lowe's cache. The next operation is any that was
 //! requested before the earliest answer of an operation that is not yet ordered. The search applies it to a model of
-//! the job and continues from there. It never visits the same pair of ordered operations and model state twice.
+//! the object and continues from there. It never visits the same pair of ordered operations and model state twice.
 //!
-//! Operations that failed are left out. Operations with an unknown outcome may take effect at any time after their
+//! Operations that failed are left out. An operation with an unknown outcome may take effect once, at any time after its
 //! request, or never.
 //!
-//! The search is limited by a number of steps and not by time, so that the verdict is always the same. If a job exceeds
-//! a limit, the verdict is unknown.
+//! The search is limited by a number of steps and not by time, so that the verdict is always the same. If an object
+//! exceeds a limit, the verdict is unknown.
 
 mod model;
+mod register;
 mod search;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
 
+use self::register::{Access, RegisterModel};
 pub use self::{
     model::{Action, JobModel, MAX_ATTEMPT},
     search::{Concurrent, Model, SearchResult, linearizable},
@@ -25,50 +39,105 @@ pub use self::{
 use super::{Judge, observations};
 use crate::history::{Evidence, Op, Outcome, RecordIndex, Reply, Request};
 
-/// How many operations on one job can be judged.
+/// How many operations on one object can be judged.
 pub const MAX_OPERATIONS: usize = 40;
-/// How many operations on one job may be open at the same time. Those with an unknown outcome stay open.
+/// How many operations on one object may be open at the same time. Those with an unknown outcome stay open.
 pub const MAX_CONCURRENT: usize = 8;
-/// How many steps the search takes for one job before it gives up.
+/// How many steps the search takes for one object before it gives up.
 const MAX_STEPS: usize = 2_000_000;
 
+/// The operations on one job or register.
+struct Object<O> {
+    ops: Vec<Concurrent<O>>,
+    /// For each operation, the record that a finding names: its answer, or its request if the outcome is unknown.
+    records: Vec<RecordIndex>,
+}
+
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let mut jobs: BTreeMap<&str, Vec<(RecordIndex, Concurrent<Action>)>> = BTreeMap::new();
-    for op in evidence.ops() {
-        if let Some((job, action)) = action(&op) {
-            let answered = op.reply().is_some();
-            let to = if answered { op.to_ns } else { None };
-            let at = op.returned.filter(|_| answered).unwrap_or(op.invoked);
-            jobs.entry(job).or_default().push((at, Concurrent { from: op.from_ns, to, op: action }));
+    check_jobs(evidence, judge);
+    check_registers(evidence, judge);
+}
+
+fn check_jobs(evidence: &Evidence, judge: &mut Judge<'_>) {
+    let model = JobModel::default();
+    for (id, job) in objects(evidence, action) {
+        // Without a read, no answer can be wrong.
+        if !job.ops.iter().any(|op| matches!(op.op, Action::Read(_))) {
+            continue;
+        }
+
+        judge.judged(1);
+        let name = format!("job {id}");
+        if !job.is_within_bounds(judge, &name) {
+            continue;
+        }
+        match renumber_attempts(&job.ops) {
+            Some(renumbered) => job.report(judge, &name, linearizable(&model, &renumbered, MAX_STEPS)),
+            None => judge.unknown(format!("{name} was read in {MAX_ATTEMPT} attempts or more, too many to judge")),
         }
     }
-    let model = JobModel::default();
-    for (job, ops) in jobs {
-        let (records, ops): (Vec<_>, Vec<_>) = ops.into_iter().unzip();
-        // Without a read, no answer can be wrong.
-        if !ops.iter().any(|op| matches!(op.op, Action::Read(_))) {
-            continue;
-        }
+}
+
+fn check_registers(evidence: &Evidence, judge: &mut Judge<'_>) {
+    let mut writes_by_kind: BTreeMap<&str, usize> = BTreeMap::new();
+    for (key, register) in objects(evidence, register::access) {
         judge.judged(1);
-        let concurrent = concurrency(&ops);
-        if ops.len() > MAX_OPERATIONS || concurrent > MAX_CONCURRENT {
-            let bounds = format!("{MAX_OPERATIONS} and {MAX_CONCURRENT} can be judged");
-            let text = format!("job {job} has {} operations, {concurrent} at once; {bounds}", ops.len());
-            judge.unknown(text);
-            continue;
+        let name = format!("register {key}");
+        if register.is_within_bounds(judge, &name) {
+            register.report(judge, &name, linearizable(&RegisterModel, &register.ops, MAX_STEPS));
         }
-        let Some(renumbered) = renumber_attempts(&ops) else {
-            judge.unknown(format!("job {job} was read in {MAX_ATTEMPT} attempts or more, too many to judge"));
-            continue;
-        };
-        match linearizable(&model, &renumbered, MAX_STEPS) {
+
+        let kind = key.split_once('/').map_or(key, |(kind, _)| kind);
+        let acknowledged = register.ops.iter().filter(|op| op.to.is_some() && !matches!(op.op, Access::Read(_)));
+        *writes_by_kind.entry(kind).or_default() += acknowledged.count();
+    }
+
+    if !writes_by_kind.is_empty() {
+        let counts: Vec<_> = writes_by_kind.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
+        judge.remark(format!("writes of registers: {}", counts.join(", ")));
+    }
+}
+
+/// Groups operations by their object. `interpret` returns the object of an operation and what it means to the model.
+fn objects<'a, O>(
+    evidence: &'a Evidence,
+    interpret: fn(&Op<'a>) -> Option<(&'a str, O)>,
+) -> BTreeMap<&'a str, Object<O>> {
+    let mut objects = BTreeMap::new();
+    for op in evidence.ops() {
+        let Some((key, meaning)) = interpret(&op) else { continue };
+        let is_answered = op.reply().is_some();
+
+        let object = objects.entry(key).or_insert_with(|| Object { ops: Vec::new(), records: Vec::new() });
+        object.ops.push(Concurrent { from: op.from_ns, to: op.to_ns.filter(|_| is_answered), op: meaning });
+        object.records.push(op.returned.filter(|_| is_answered).unwrap_or(op.invoked));
+    }
+    objects
+}
+
+impl<O: Display> Object<O> {
+    /// Whether the search can judge the object. If not, the verdict is unknown.
+    fn is_within_bounds(&self, judge: &mut Judge<'_>, name: &str) -> bool {
+        let (count, concurrent) = (self.ops.len(), concurrency(&self.ops));
+        let is_within = count <= MAX_OPERATIONS && concurrent <= MAX_CONCURRENT;
+        if !is_within {
+            let bounds = format!("{MAX_OPERATIONS} and {MAX_CONCURRENT} can be judged");
+            judge.unknown(format!("{name} has {count} operations, {concurrent} at once; {bounds}"));
+        }
+        is_within
+    }
+
+    fn report(&self, judge: &mut Judge<'_>, name: &str, result: SearchResult) {
+        match result {
             SearchResult::Yes => {}
             SearchResult::GaveUp => {
-                judge.unknown(format!("job {job}: no order of its operations found in {MAX_STEPS} steps"));
+                judge.unknown(format!("{name}: no order of its operations found in {MAX_STEPS} steps"));
             }
             SearchResult::No { stuck } => {
-                let lines: Vec<_> = stuck.iter().map(|&op| describe(judge, records[op], &ops[op].op)).collect();
-                let text = format!("job {job} is not linearizable: whatever the order of its {} operations", ops.len());
+                let describe = |at: usize| format!("{} ({})", judge.line(self.records[at]), self.ops[at].op);
+                let lines: Vec<_> = stuck.into_iter().map(describe).collect();
+                let text =
+                    format!("{name} is not linearizable: whatever the order of its {} operations", self.ops.len());
                 judge.invalid(format!("{text}, nothing explains {}", lines.join(" or ")));
             }
         }
@@ -95,10 +164,6 @@ fn renumber_attempts(ops: &[Concurrent<Action>]) -> Option<Vec<Concurrent<Action
         }
     }
     Some(renumbered)
-}
-
-fn describe(judge: &Judge<'_>, at: RecordIndex, action: &Action) -> String {
-    format!("{} ({action})", judge.line(at))
 }
 
 /// The job that an operation is about, and what the operation means to the model. `None` if it says nothing about a

@@ -26,6 +26,10 @@ pub enum Request {
     Revoke,
     /// Any other RPC; the key is the identity of the caller (`role/id`).
     Call(Call),
+    /// Changes a register; the key is the register (`kind/name`).
+    Write(Change),
+    /// Reads a register; the key is the register.
+    Read,
 }
 
 /// The answer to a request that took effect.
@@ -52,6 +56,10 @@ pub enum Reply {
     Revoke,
     /// The RPC was served.
     Call,
+    /// The value of the register after the change.
+    Write(RegisterValue),
+    /// The value of the register.
+    Read(RegisterValue),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +95,9 @@ pub struct Submit {
     /// A limit that allows one job at a time. Empty if the job names none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub limit: String,
+    /// Whether the job stays out of the queue.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_held: bool,
     /// What the job needs besides one slot.
     #[serde(default, skip_serializing_if = "Capacity::is_zero")]
     pub needs: Capacity,
@@ -243,6 +254,22 @@ pub struct Call {
     pub rpc: String,
 }
 
+/// See [`Request::Write`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Change {
+    Set(u64),
+    /// Adds one to the value.
+    Increment,
+}
+
+/// See [`Reply::Write`] and [`Reply::Read`]. A new register has the value 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RegisterValue {
+    pub value: u64,
+}
+
 impl Request {
     /// The field `f` of a record.
     #[must_use]
@@ -258,6 +285,8 @@ impl Request {
             Self::Enroll(_) => "enroll",
             Self::Revoke => "revoke",
             Self::Call(_) => "call",
+            Self::Write(_) => "write",
+            Self::Read => "read",
         }
     }
 }
@@ -277,6 +306,8 @@ impl Reply {
             Self::Enroll(_) => "enroll",
             Self::Revoke => "revoke",
             Self::Call => "call",
+            Self::Write(_) => "write",
+            Self::Read(_) => "read",
         }
     }
 }

@@ -57,6 +57,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("jam_leader", |world, _| Some(jam(world, leader(world)?))),
     kind("jam_follower", |world, rng| Some(jam(world, follower(world, rng)?))),
     kind("reset_connections", reset),
+    kind("lost_answers", lose_answers),
     kind("unplug_leader", |world, _| Some(unplug(world, leader(world)?))),
     kind("unplug_follower", |world, rng| Some(unplug(world, follower(world, rng)?))),
 ];
@@ -173,9 +174,31 @@ pub(super) fn plug(world: &World, node: usize) {
     world.net.replug(&world.nodes[node]);
 }
 
-/// Cuts the links of a node and restores them, again and again, until the thread is told to end.
+/// Cuts the links of a node and restores them, again and again.
 fn flap(world: &World, node: usize, rng: &mut SmallRng) -> Active {
     let ways = ways(world, &[node], &others(world, node));
+    cut_repeatedly(world, vec![node], ways, rng, || {})
+}
+
+/// Drops the leader's packets to a follower, and then resets their connections, again and again. The leader commits what the
+/// follower has forwarded, but its answers never arrive, so the follower and its clients retry.
+fn lose_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
+    let (leader, follower) = (leader(world)?, follower(world, rng)?);
+    let (from, to) = (world.nodes[leader].clone(), world.nodes[follower].clone());
+    let ways = vec![from.to(&to)];
+
+    // The follower resets the connections, because only its packets arrive.
+    Some(cut_repeatedly(world, vec![leader, follower], ways, rng, move || to.reset_connections(&from)))
+}
+
+/// Starts a thread that cuts links and restores them until it is told to end. It calls `before_restore` at the end of each cut.
+fn cut_repeatedly(
+    world: &World,
+    nodes: Vec<usize>,
+    ways: Vec<Direction>,
+    rng: &mut SmallRng,
+    before_restore: impl Fn() + Send + 'static,
+) -> Active {
     let moments: Vec<Duration> = (0..64).map(|_| moment(rng)).collect();
     let (stop, stopped) = mpsc::channel::<()>();
     let links = world.net.links();
@@ -183,13 +206,15 @@ fn flap(world: &World, node: usize, rng: &mut SmallRng) -> Active {
         for pair in moments.chunks(2).cycle() {
             let faults = links.add_faults(ways.iter().map(|&way| (way, Link::CUT)).collect());
             let over = stopped.recv_timeout(pair[0]) != Err(mpsc::RecvTimeoutError::Timeout);
+            before_restore();
             links.remove_faults(faults);
             if over || stopped.recv_timeout(pair[1]) != Err(mpsc::RecvTimeoutError::Timeout) {
                 return;
             }
         }
     };
+
     let thread = thread::Builder::new().name("flap".to_owned()).spawn(flapping).ok();
-    let fault = of_nodes(world, &[node]);
-    Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Flap(stop, thread)] }
+    let fault = of_nodes(world, &nodes);
+    Active { fault, nodes, agents: Vec::new(), undo: vec![Undo::Flap(stop, thread)] }
 }

@@ -14,7 +14,8 @@ use super::{
     task::Task,
 };
 use crate::workload::{
-    events, identities, jobs, keys, late, long_job, planned, polls, printer, tokens, training, waits, witnessed,
+    events, identities, jobs, keys, late, long_job, planned, polls, printer, registers, tokens, training, waits,
+    witnessed,
 };
 
 /// How long clients go on as before after faults are healed.
@@ -93,6 +94,7 @@ impl Clients {
                     Task::spawn("the submitter of planned jobs", planned::submit(context.clone())),
                     Task::spawn("the owner of the job that prints without end", printer::run(context.clone())),
                     Task::spawn("the owner of the training", trainer),
+                    Task::spawn("the clients of registers", registers::run(context.clone())),
                 ])
                 .collect(),
             witnessed: Task::spawn("the submitter of witnessed jobs", witnessed::submit(context.clone())),

@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -307,6 +307,12 @@ impl RunContext {
     #[must_use]
     pub fn new_client(&self, endpoint: NodeEndpoint) -> Client {
         Client::new(endpoint.address, &self.inner.identity).expect("the identity is usable")
+    }
+
+    /// The directory of the identity that clients use.
+    #[must_use]
+    pub fn identity(&self) -> &Path {
+        &self.inner.identity
     }
 
     /// A client without an identity, for a node.

@@ -81,6 +81,8 @@ pub(super) enum Action {
     Deafen,
     /// Cuts the targets off from each other.
     Separate,
+    /// Cuts what the first target sends to the second, and then resets their connections, again and again.
+    LoseAnswers,
     /// Each of five nodes reaches only its two neighbours.
     Ring,
     /// Two pairs of nodes reach only the fifth.
@@ -126,6 +128,7 @@ pub static KINDS: &[Kind] = &[
     kind("halves", Target::Minority, Action::Isolate),
     kind("all_cut", Target::AllNodes, Action::Separate),
     kind("leader_and_follower_apart", Target::LeaderAndFollower, Action::Separate),
+    Kind { lasts_ms: 5_000..=8_000, weight: 4, ..kind("lost_answers", Target::LeaderAndFollower, Action::LoseAnswers) },
     kind("followers_apart", Target::TwoFollowers, Action::Separate),
     Kind { weight: 8, ..kind("majorities_ring", Target::AllNodes, Action::Ring) },
     Kind { weight: 8, ..kind("bridge", Target::AllNodes, Action::Bridge) },

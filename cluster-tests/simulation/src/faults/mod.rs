@@ -7,6 +7,7 @@ pub mod kinds;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
+    ops::Range,
     time::Duration,
 };
 
@@ -24,7 +25,7 @@ use rand::{
     rngs::SmallRng,
     seq::{IteratorRandom as _, SliceRandom as _},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Code;
 
 use self::kinds::{Action, Kind, Target};
@@ -42,6 +43,8 @@ const LEASE: Duration = Duration::from_secs(5);
 /// The time without faults between two rounds: longer than any bound on time.
 const CALM_PERIOD: Duration = Duration::from_secs(12);
 const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long each cut of `lost_answers` lasts, and the pause after it.
+const FLAP_PERIOD_MS: Range<u64> = 100..2_000;
 const DOCTOR_INTERVAL: Duration = Duration::from_millis(300);
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long the cluster may take to replace a node, while other faults last.
@@ -247,6 +250,7 @@ impl Nemesis<'_> {
             Action::Mute => cut(&one_way(targets, &others), period).await,
             Action::Deafen => cut(&one_way(&others, targets), period).await,
             Action::Separate => cut(&one_way(targets, targets), period).await,
+            Action::LoseAnswers => lose_answers(targets[0], targets[1], period).await,
             Action::Ring => {
                 let apart = |at: usize| both_ways(&[targets[at]], &[targets[(at + 2) % targets.len()]]);
                 cut(&(0..targets.len()).flat_map(apart).collect::<Vec<_>>(), period).await;
@@ -335,4 +339,19 @@ async fn cut(directions: &[Direction], period: Duration) {
     network::cut(directions);
     sleep(period).await;
     network::mend(directions);
+}
+
+/// The leader commits what the follower has forwarded, but its answers never arrive, so the follower and its clients retry.
+async fn lose_answers(leader: Machine, follower: Machine, period: Duration) {
+    let end = Instant::now() + period;
+    let next_change = || end.min(Instant::now() + Duration::from_millis(rand::rng().random_range(FLAP_PERIOD_MS)));
+    let direction = [(leader, follower)];
+
+    while Instant::now() < end {
+        network::cut(&direction);
+        sleep_until(next_change()).await;
+        network::reset(follower, leader);
+        network::mend(&direction);
+        sleep_until(next_change()).await;
+    }
 }

@@ -1,11 +1,11 @@
 //! Turmoil's TCP, with links that can be cut in one direction.
 //!
 //! Turmoil never repeats a lost segment, so a connection would not survive even the shortest of its partitions. Here, a cut holds the
-//! bytes back until it ends, as TCP's retransmissions do.
+//! bytes back until it ends, as TCP's retransmissions do. Only a [`reset`] loses them.
 
 use std::{
     cell::RefCell,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io, mem,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::Pin,
@@ -36,6 +36,8 @@ struct Network {
     /// The readers that wait for the end of a cut.
     waiting: Vec<Waker>,
     listening: BTreeSet<IpAddr>,
+    /// How often a machine has reset its connections with a peer.
+    resets: BTreeMap<(IpAddr, IpAddr), u32>,
 }
 
 thread_local! {
@@ -56,6 +58,15 @@ pub fn mend(directions: &[Direction]) {
         mem::take(&mut network.waiting)
     });
     waiting.into_iter().for_each(Waker::wake);
+}
+
+/// Makes all open connections of `machine` with `peer` fail at their next use. The peer notices when `machine` closes them.
+pub fn reset(machine: Machine, peer: Machine) {
+    NETWORK.with_borrow_mut(|network| *network.resets.entry((machine.ip(), peer.ip())).or_default() += 1);
+}
+
+fn resets(local: IpAddr, peer: IpAddr) -> u32 {
+    NETWORK.with_borrow(|network| network.resets.get(&(local, peer)).copied().unwrap_or(0))
 }
 
 fn is_cut(from: IpAddr, to: IpAddr) -> bool {
@@ -111,16 +122,27 @@ struct Connection {
     stream: TcpStream,
     local: IpAddr,
     peer: IpAddr,
+    /// How many resets there were before this connection was opened.
+    earlier_resets: u32,
 }
 
 impl Connection {
     fn socket(stream: TcpStream) -> io::Result<Socket> {
-        Ok(Box::new(Self { local: stream.local_addr()?.ip(), peer: stream.peer_addr()?.ip(), stream }))
+        let (local, peer) = (stream.local_addr()?.ip(), stream.peer_addr()?.ip());
+        Ok(Box::new(Self { stream, local, peer, earlier_resets: resets(local, peer) }))
+    }
+
+    fn check_reset(&self) -> io::Result<()> {
+        if resets(self.local, self.peer) > self.earlier_resets {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        Ok(())
     }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check_reset()?;
         if is_cut(self.peer, self.local) {
             NETWORK.with_borrow_mut(|network| network.waiting.push(cx.waker().clone()));
             return Poll::Pending;
@@ -131,6 +153,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_reset()?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 

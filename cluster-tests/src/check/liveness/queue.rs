@@ -50,7 +50,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
         .ops()
         .filter_map(|op| match op.request {
             Request::Submit(submit) => {
-                let waits = !submit.after.is_empty() || !submit.limit.is_empty();
+                let waits = submit.is_held || !submit.after.is_empty() || !submit.limit.is_empty();
                 (submit.needs == Capacity::default() && !waits).then_some(op.key)
             }
             _ => None,
