@@ -22,9 +22,12 @@ export function table(label, columns, items, key, cells) {
     const [name, ...kinds] = Array.isArray(column) ? column : column.split(".");
     return { name, props: { class: kinds.join(" "), hidden: kinds.includes("optional") && !rows.some((row) => row[n]) } };
   });
-  return el("div.scroll", el("table", { "aria-label": label },
+  const element = el("table", { "aria-label": label },
     el("thead", el("tr", heads.map(({ name, props }) => el("th", { scope: "col", ...props }, name)))),
-    el("tbody", rows.map((row, at) => el("tr", { key: key ? items[at][key] : at }, row.map((cell, n) => el("td", heads[n].props, cell)))))));
+    el("tbody", rows.map((row, at) => el("tr", { key: key ? items[at][key] : at }, row.map((cell, n) => el("td", heads[n].props, cell))))));
+
+  // The keyboard can scroll a wide table only if something in it takes the focus.
+  return el("div.scroll", { tabindex: element.querySelector("a, button, input") ? null : 0 }, element);
 }
 
 export const actionsColumn = () => [el("span.hidden", "Actions")];
