@@ -22,9 +22,15 @@ export class ApiError extends Error {
   }
 }
 
+/** 32 random hex digits. Pages from another machine have `randomUUID` only over TLS. */
+const randomId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+
 export async function request(method, path, { body, headers, signal } = /** @type {Record<string, any>} */ ({})) {
   const key = session.key();
   const sent = { ...(key && { Authorization: `Bearer ${key}` }), ...(body && { "Content-Type": "application/json" }), ...headers };
+  // A browser or a proxy may send a request again if its connection breaks.
+  if (method !== "GET") sent["Hodei-Request-Id"] = randomId();
+
   let answer;
   try {
     answer = await fetch(BASE + path, { method, headers: sent, signal, cache: "no-store", body: body && JSON.stringify(body) });
@@ -80,8 +86,7 @@ const unanswered = new Map();
 /** Whoever sends the same request again after a lost answer creates nothing twice. @type {Post} */
 export const post = async (path, body = {}) => {
   const same = `${path} ${JSON.stringify(body)}`;
-  // Pages from another machine have `randomUUID` only over TLS.
-  const key = unanswered.get(same) ?? crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const key = unanswered.get(same) ?? randomId();
   unanswered.set(same, key);
   try {
     const answer = await request("POST", path, { body, headers: { "Idempotency-Key": key } });
