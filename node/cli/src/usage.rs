@@ -132,7 +132,7 @@ fn argument_hint(word: &str, text: &str, root: &Command) -> Option<String> {
     if takes_file && has_extension {
         return Some(format!("tip: the file goes after -f, as in `-f {}`", shell_word(word)));
     }
-    text.contains("-- <CMD>").then(|| format!("tip: the job's command goes after --, as in `-- {word}`"))
+    text.contains("-- <CMD>").then(|| format!("tip: the job's command goes after --, as in `-- {word} ARGS…`"))
 }
 
 /// Whether an unexpected argument comes from an unquoted glob: the shell turns `--output-file *.txt` into
@@ -194,8 +194,8 @@ mod tests {
     #[test]
     fn who_knows_another_order_of_words_is_told_ours() {
         for (line, tip) in [
-            ("hodei-node job run echo hi", "tip: the job's command goes after --, as in `-- echo`"),
-            ("hodei-node job submit --name x make", "tip: the job's command goes after --, as in `-- make`"),
+            ("hodei-node job run echo hi", "tip: the job's command goes after --, as in `-- echo ARGS…`"),
+            ("hodei-node job submit --name x make", "tip: the job's command goes after --, as in `-- make ARGS…`"),
             ("hodei-node job submit --timout 3 -- true", "tip: a similar argument exists: '--timeout'"),
             ("hodei-node job submit train.yaml", "tip: the file goes after -f, as in `-f train.yaml`"),
             ("hodei-node pipeline run ci.toml", "tip: the file goes after -f, as in `-f ci.toml`"),
@@ -221,7 +221,7 @@ mod tests {
             ("run: make", "job submit", format!("`hodei-node job submit -f {path}`")),
             ("run: make", "pipeline run", format!("`hodei-node job run -f {path}`")),
             ("jobs: {}", "job run", format!("`hodei-node pipeline run -f {path}`")),
-            ("#!/bin/sh\nmake", "job run", format!("`-- {path}`")),
+            ("#!/bin/sh\nmake", "job run", format!("`-- {path} ARGS…`")),
         ] {
             std::fs::write(&file, content).unwrap();
             let said = failed(&format!("hodei-node {command} {path}")).message;

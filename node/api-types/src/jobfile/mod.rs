@@ -92,7 +92,9 @@ impl JobFileError {
         let Some((unknown, known)) = problem.split_once("`, expected one of ") else { return self };
         let Some(typed) = unknown.strip_prefix("unknown field `") else { return self };
 
-        let hint = suggest::hint(typed, known.split('`').skip(1).step_by(2));
+        // GitHub Actions and GitLab CI call dependencies `needs`.
+        let meant = if typed == "needs" { "depends_on" } else { typed };
+        let hint = suggest::hint(meant, known.split('`').skip(1).step_by(2));
         if hint.is_empty() { self } else { Self::field(field, format!("unknown field `{typed}`{hint}")) }
     }
 }
@@ -345,7 +347,7 @@ pub enum Command {
 
 /// A [`Command`] as it is parsed, before the check that it has exactly one kind.
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, expecting = "shell or script")]
+#[serde(deny_unknown_fields, expecting = "shell or script; for a command line, use the key `run`")]
 struct RawCommand {
     shell: Option<Shell>,
     script: Option<Script>,

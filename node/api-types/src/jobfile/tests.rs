@@ -92,7 +92,7 @@ fn what_is_wrong_is_named_by_its_path() {
         (r#"{"command": {"shel": {"cmd": "x"}}}"#, "command.shel", "expected `shell` or `script`"),
         (r#"{"command": {}}"#, "command", "expected shell or script"),
         ("[command]", "command", "expected shell or script"),
-        (r#"{"command": "x"}"#, "command", "expected shell or script"),
+        (r#"{"command": "x"}"#, "command", "expected shell or script; for a command line, use the key `run`"),
         (
             r#"{"command": {"shell": {"cmd": "x"}, "script": {"content": "x"}}}"#,
             "command",
@@ -249,6 +249,7 @@ fn too_many_toml_values_are_rejected_before_they_are_loaded() {
 #[test]
 fn a_similar_key_replaces_the_list_of_all_keys() {
     let message = |text: &str| parse(text).unwrap_err().with_suggestion().to_string();
+    assert_eq!(message("needs: a"), "needs: unknown field `needs`; did you mean depends_on?");
     assert_eq!(message("env-file: a"), "env-file: unknown field `env-file`; did you mean env_file?");
     assert_eq!(message("retry: {failures: 1}"), "retry.failures: unknown field `failures`; did you mean failure?");
     assert!(message("zzz: 1").starts_with("zzz: unknown field `zzz`, expected one of `name`"));

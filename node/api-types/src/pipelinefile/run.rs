@@ -214,7 +214,15 @@ impl Run {
             source.started = bits(history.len(), |at| has_open_effects[at]);
         }
 
-        let handlers_without_undoes = find_handlers_without_undoes(&plan.jobs, &history, has_rollback_rules);
+        // An undeclared rollback matters only if the retry relies on earlier work.
+        let is_kept_work =
+            |at: usize| verdicts[at] == Verdict::Keep && (history[at].has_run || history[at].has_succeeded);
+        let handlers_without_undoes = if !resumes.is_empty() || (0..history.len()).any(is_kept_work) {
+            find_handlers_without_undoes(&plan.jobs, &history, has_rollback_rules)
+        } else {
+            Vec::new()
+        };
+
         Ok(Self {
             held,
             handlers_without_undoes,

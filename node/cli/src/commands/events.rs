@@ -10,7 +10,7 @@ use hodei_api_types::{
 };
 use hodei_client::resuming::{ResumingStream, StreamItem};
 use hodei_proto::v1::{
-    EventPosition, ExecutionEvent, ExecutionEventStreamRequest, Identity, JobSelector, JobState, Role,
+    EventPosition, ExecutionEvent, ExecutionEventStreamRequest, Identity, JobSelector, JobState, Reason, Role,
 };
 
 use super::{job::reason_text, repeats::RepeatFlags};
@@ -199,13 +199,15 @@ fn text(event: &ExecutionEvent) -> String {
     add("level", number(event.feature_level.into()));
     add("number", number(event.jobs.into()));
 
-    if event.state() != JobState::Unspecified {
-        add("is", json::state(event.state()).to_owned());
-    }
     // If a job is cancelled before its process starts, its attempt ends as `worker_lost`. Hide that misleading reason.
     let is_cancelled = event.state() == JobState::Cancelled;
     let reason = event.reason.as_ref().filter(|reason| !is_cancelled || reason.kind != "worker_lost");
-    add("for", reason.map(reason_text).unwrap_or_default());
+    if event.state() == JobState::Unspecified {
+        add(if output::is_terminal() { "reason:" } else { "for" }, reason.map(reason_text).unwrap_or_default());
+    } else {
+        add("is", state_text(event.state(), reason));
+    }
+
     add("until", output::time_text(event.deadline_ms).unwrap_or_default());
     if let Some(aside) = &event.set_aside {
         add("until", output::time_text(aside.until_ms).unwrap_or_default());
@@ -220,6 +222,24 @@ fn text(event: &ExecutionEvent) -> String {
         add("by", "force".to_owned());
     }
     words.join(", ")
+}
+
+/// A job's state with its reason. A pipe gets the form that scripts match, such as `Failed, for exit code 1`.
+fn state_text(state: JobState, reason: Option<&Reason>) -> String {
+    let state = json::state(state);
+    let text = reason.map(reason_text).unwrap_or_default();
+
+    if text.is_empty() {
+        state.to_owned()
+    } else if !output::is_terminal() {
+        format!("{state}, for {text}")
+    } else if let Some(detail) = text.strip_prefix("skipped") {
+        format!("Skipped{detail}")
+    } else if let Some(detail) = text.strip_prefix(state.to_lowercase().as_str()) {
+        format!("{state}{detail}")
+    } else {
+        format!("{state} ({text})")
+    }
 }
 
 fn job_text(event: &ExecutionEvent) -> String {
@@ -299,5 +319,18 @@ mod tests {
             (&"7.1".into(), &true.into(), &Value::Null)
         );
         assert_eq!(line(&event, Format::Quiet), "7.1");
+    }
+
+    #[test]
+    fn a_terminal_gets_the_end_of_a_job_in_plain_words() {
+        for (state, kind, message, shown, piped) in [
+            (JobState::Succeeded, "exited", "", "Succeeded (exit code 0)", "Succeeded, for exit code 0"),
+            (JobState::Cancelled, "cancelled", "", "Cancelled", "Cancelled, for cancelled"),
+            (JobState::Cancelled, "skipped", "a failed", "Skipped: a failed", "Cancelled, for skipped: a failed"),
+        ] {
+            let reason = Reason { kind: kind.into(), message: message.into(), ..Reason::default() };
+            assert_eq!(output::as_on_terminal(|| state_text(state, Some(&reason))), shown);
+            assert_eq!(state_text(state, Some(&reason)), piped);
+        }
     }
 }

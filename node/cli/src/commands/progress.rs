@@ -31,6 +31,11 @@ where
     }
 }
 
+/// Formats a number of jobs: `1 job` or `3 jobs`.
+pub fn job_count_text(count: usize) -> String {
+    if count == 1 { "1 job".to_owned() } else { format!("{count} jobs") }
+}
+
 /// The number of jobs in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobCounts {
@@ -71,5 +76,10 @@ mod tests {
     fn what_neither_runs_nor_has_ended_waits() {
         let counts = JobCounts { total: 10, ended: 4, running: 2, failed: 1, ..JobCounts::default() };
         assert_eq!(counts.to_string(), "4 of 10 ended, 2 running, 4 waiting, 1 failed");
+    }
+
+    #[test]
+    fn one_job_is_singular() {
+        assert_eq!([0, 1, 2].map(job_count_text), ["0 jobs", "1 job", "2 jobs"]);
     }
 }

@@ -198,6 +198,13 @@ fn a_retry_names_the_failure_handlers_that_ran_without_undoes() {
 }
 
 #[test]
+fn a_retry_that_keeps_no_work_names_no_handler() {
+    let mut case = Case::new("test = {}\nsilent = {depends_on = 'test', if = 'failure'}");
+    case.finish(&["test"]);
+    assert_eq!(case.retry().run.handlers_without_undoes.len(), 0);
+}
+
+#[test]
 fn a_replacement_waits_only_for_a_rollback_and_spares_what_is_due() {
     let jobs = "lint = {}
         test = {}

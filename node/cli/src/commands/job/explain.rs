@@ -10,11 +10,11 @@ use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionRespons
 use hodei_state::limit::EACH_USER;
 use serde::Serialize;
 
-use super::{job_help, selector, show, task_of};
+use super::{dependencies, get::get, job_help, selector, show, task_of};
 use crate::{
     Global,
     exit::CommandResult,
-    output::{self, Output},
+    output::{self, Format, Output},
 };
 
 /// Explain why a job is pending, how each worker fits it and when it should start; or why its worker was chosen.
@@ -45,7 +45,17 @@ impl Args {
             };
         }
 
-        let answer = client.read(&request).await?;
+        let mut answer = client.read(&request).await?;
+        let is_for_people = global.output == Format::Table && output::is_terminal();
+        if is_for_people
+            && answer.blocker == "needs"
+            && answer.note.is_empty()
+            && let Ok(job) = get(&client, &answer.job_id, false).await
+            && let Some(names) = dependencies::unfinished_text(&client, &job, false).await
+        {
+            answer.note = format!("it waits for {names}");
+        }
+
         output::print(global.output, &SchedulingDecision(answer))?;
         Ok(0)
     }

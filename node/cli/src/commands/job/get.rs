@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use hodei_proto::v1::{GetJobRequest, Job};
+use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{ending::has_ended, selection::Jobs, selector, show::JobDetails};
+use super::{dependencies, ending::has_ended, selection::Jobs, selector, show::JobDetails};
 use crate::{
     Global,
     client::Client,
     exit::{CommandResult, Failure, code},
-    output::{self, Format},
+    output::{self, Format, Output},
 };
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -30,6 +31,26 @@ pub struct Args {
     stale: bool,
 }
 
+struct JobAndDependencies {
+    job: JobDetails,
+    /// The names of the unfinished dependencies, which only a terminal shows.
+    dependencies: Option<String>,
+}
+
+impl Output for JobAndDependencies {
+    fn table(&self) -> String {
+        self.job.table_with(self.dependencies.as_deref())
+    }
+
+    fn json(&self) -> impl Serialize {
+        self.job.json()
+    }
+
+    fn quiet(&self) -> String {
+        self.job.quiet()
+    }
+}
+
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
@@ -39,7 +60,12 @@ impl Args {
         let details = |job: String| async move {
             let message =
                 GetJobRequest { job: selector(&job), stale: self.stale, summary, live: summary, brief: false };
-            read(client, &message).await.map(JobDetails)
+            let job = read(client, &message).await?;
+
+            let is_for_people = summary && output::is_terminal();
+            let dependencies =
+                if is_for_people { dependencies::unfinished_text(client, &job, self.stale).await } else { None };
+            Ok::<_, Failure>(JobAndDependencies { job: JobDetails(job), dependencies })
         };
         jobs.run_each(global.output, details).await
     }

@@ -1,9 +1,15 @@
 //! `job list`.
 
+use std::collections::BTreeSet;
+
 use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::{Job, JobState, ListJobsRequest};
 
-use super::{options::Pair, past_time, show::JobList};
+use super::{
+    options::Pair,
+    past_time,
+    show::{JobList, is_skipped},
+};
 use crate::{
     Global,
     client::Client,
@@ -15,6 +21,8 @@ use crate::{
 
 /// The highest limit that a node accepts. A cluster keeps fewer jobs than this.
 const MAX_JOBS: u32 = 1_000_000;
+/// How many jobs are read at once if the client has to filter them.
+const FILTERED_PAGE_SIZE: u32 = 1_000;
 
 /// List jobs, newest first.
 #[derive(Debug, clap::Args)]
@@ -23,8 +31,8 @@ const MAX_JOBS: u32 = 1_000_000;
 )]
 pub struct Args {
     /// Only jobs in this state; may be repeated
-    #[arg(long, value_name = "S", value_delimiter = ',', value_parser = state)]
-    state: Vec<JobState>,
+    #[arg(long, value_name = "S", value_delimiter = ',', value_parser = state_filter)]
+    state: Vec<StateFilter>,
     /// Only jobs whose name matches this pattern, with *, ? and sets of characters in brackets
     #[arg(long, value_name = "GLOB", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
@@ -66,6 +74,37 @@ pub fn state(text: &str) -> Result<JobState, String> {
     }
 }
 
+/// A value of `--state`. Nodes filter only by state, so the client picks out the skipped jobs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StateFilter {
+    State(JobState),
+    Skipped,
+}
+
+impl StateFilter {
+    /// The states in which a matching job can be.
+    fn states(self) -> Vec<JobState> {
+        match self {
+            Self::State(state) => vec![state],
+            Self::Skipped => vec![JobState::Cancelled, JobState::Succeeded],
+        }
+    }
+
+    fn matches(self, job: &Job) -> bool {
+        match self {
+            Self::State(state) => job.state() == state,
+            Self::Skipped => is_skipped(job.reason.as_ref()),
+        }
+    }
+}
+
+fn state_filter(text: &str) -> Result<StateFilter, String> {
+    if text.eq_ignore_ascii_case("skipped") {
+        return Ok(StateFilter::Skipped);
+    }
+    state(text).map(StateFilter::State).map_err(|expected| expected.replace("cancelled", "cancelled, skipped"))
+}
+
 impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
         let limit = self.limit as usize;
@@ -101,14 +140,15 @@ impl Args {
     /// Lists up to one job more than `--limit`, so that the caller can tell whether the list is truncated. Also
     /// returns whether repeats were hidden.
     async fn list(self, client: &Client, format: Format) -> Result<(Vec<Job>, bool), Failure> {
-        let states = self.state.iter().map(|state| (*state).into()).collect();
+        let states: BTreeSet<i32> = self.state.iter().flat_map(|filter| filter.states()).map(i32::from).collect();
+        let is_filtered_here = self.state.contains(&StateFilter::Skipped);
         let limit = self.limit.saturating_add(1).min(MAX_JOBS);
         let is_search = self.name.is_some() || self.since.is_some();
         let hide_repeats = self.repeats.should_hide(client, format).await?;
         let mut message = ListJobsRequest {
-            states,
+            states: states.into_iter().collect(),
             labels: Pair::map(self.label),
-            limit,
+            limit: if is_filtered_here { FILTERED_PAGE_SIZE } else { limit },
             stale: self.stale,
             user: self.user.unwrap_or_default(),
             name_pattern: self.name.unwrap_or_default(),
@@ -135,14 +175,38 @@ impl Args {
             }
 
             has_hidden_repeats |= page.has_hidden_repeats;
-            jobs.extend(page.jobs);
+            let is_wanted = |job: &Job| !is_filtered_here || self.state.iter().any(|filter| filter.matches(job));
+            jobs.extend(page.jobs.into_iter().filter(is_wanted));
             if page.next_page_token.is_empty() || jobs.len() >= limit {
                 jobs.truncate(limit);
                 return Ok((jobs, has_hidden_repeats));
             }
 
             message.page_token = page.next_page_token;
-            message.limit = u32::try_from(limit - jobs.len()).unwrap_or(u32::MAX);
+            if !is_filtered_here {
+                message.limit = u32::try_from(limit - jobs.len()).unwrap_or(u32::MAX);
+            }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_proto::v1::Reason;
+
+    use super::*;
+
+    #[test]
+    fn skipped_selects_a_part_of_cancelled() {
+        let jobs = ["skipped", "cancelled"].map(|kind| Job {
+            state: JobState::Cancelled.into(),
+            reason: Some(Reason { kind: kind.to_owned(), ..Reason::default() }),
+            ..Job::default()
+        });
+        let matches = |text: &str| jobs.each_ref().map(|job| state_filter(text).unwrap().matches(job));
+
+        assert_eq!(matches("Skipped"), [true, false]);
+        assert_eq!(matches("cancelled"), [true, true]);
+        assert!(state_filter("done").unwrap_err().ends_with("cancelled, skipped or timeout"));
     }
 }

@@ -5,6 +5,7 @@ mod attach;
 pub mod cancel;
 mod completeness;
 mod confirmation;
+mod dependencies;
 mod download;
 pub mod ending;
 pub mod exec;

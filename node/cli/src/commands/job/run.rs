@@ -9,7 +9,9 @@ use std::{
 use futures::{FutureExt as _, future::Fuse};
 use hodei_api_types::convert::{files::pattern_warnings, interactive};
 use hodei_common::retry::Backoff;
-use hodei_proto::v1::{Attended, GetSchedulingDecisionRequest, Job, JobSpec, JobState, SubmitJobRequest, TerminalSize};
+use hodei_proto::v1::{
+    Attended, GetSchedulingDecisionRequest, Job, JobSpec, JobState, SubmitJobRequest, TerminalSize, command,
+};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -119,11 +121,15 @@ impl Args {
         let client = global.client()?;
         let digests = uploads.upload(&client, self.fetch.directory(), global.output).await?;
         attach_uploads(&mut request, &digests);
+        let unsent_tip = request.spec.as_ref().and_then(|spec| unsent_program_tip(spec, Path::new(".")));
         let submission = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
         let notes = if global.output == Format::Quiet { Notes::WithoutId } else { Notes::All };
         let Some(job) = OwnJob::submit(&client, submission, None).await? else { return Ok(ending::CANCELLED) };
         let id = job.id.clone();
         let end = job.follow(&client, mode, notes).await?;
+        if let Some(tip) = unsent_tip.filter(|_| end.is_program_missing) {
+            output::note(format_args!("tip: {tip}"));
+        }
 
         // Download the results only if the job has ended.
         if end.state.is_none() {
@@ -132,6 +138,23 @@ impl Args {
         }
         self.fetch.download_after_exit(&client, &Owner::Job(id), end.exit, global.output).await
     }
+}
+
+/// Explains how a job gets its program, if that is a file in `directory` and the job has no files from this machine.
+fn unsent_program_tip(spec: &JobSpec, directory: &Path) -> Option<String> {
+    let command::Kind::Shell(shell) = spec.command.as_ref()?.kind.as_ref()? else { return None };
+    let program = Path::new(&shell.cmd);
+    let has_uploads = spec.files.as_ref().is_some_and(|files| !files.bundles.is_empty());
+    if has_uploads || !spec.working_directory.is_empty() || program.is_absolute() || !directory.join(program).is_file()
+    {
+        return None;
+    }
+
+    let name = show::shell_word(&shell.cmd);
+    let as_path = if shell.cmd.contains('/') { String::new() } else { format!(", and run it as ./{name}") };
+    Some(format!(
+        "{name} was not sent with the job; add --send or --input-file, or --here on a shared file system{as_path}"
+    ))
 }
 
 /// Reads a job file, and rejects the keys whose flags only `job submit` has.
@@ -266,7 +289,7 @@ async fn follow_array(client: &Client, id: &str, is_gang: bool, notes: Notes) ->
     };
 
     if lists_failures(&job, notes) {
-        super::failed_tasks::report(client, &job).await;
+        super::failed_tasks::report(client, &job, None).await;
     }
     Ok(FollowEnd::Ended(Box::new(job)))
 }
@@ -320,11 +343,13 @@ pub struct SessionEnd {
     pub exit: u8,
     /// The job's final state, or `None` if the session ended before the job did.
     state: Option<JobState>,
+    /// Whether the job could not start because its program was not found.
+    is_program_missing: bool,
 }
 
 impl SessionEnd {
     fn early(exit: u8) -> Self {
-        Self { exit, state: None }
+        Self { exit, state: None, is_program_missing: false }
     }
 }
 
@@ -431,7 +456,9 @@ fn report_end(followed: FollowEnd) -> SessionEnd {
     if let Some(reason) = show::end_note(job.reason.as_ref()) {
         output::note(format_args!("hodei: {reason}"));
     }
-    SessionEnd { exit: exit_code(&job), state: Some(job.state()) }
+
+    let is_program_missing = job.reason.as_ref().is_some_and(|reason| reason.cause == "not_found");
+    SessionEnd { exit: exit_code(&job), state: Some(job.state()), is_program_missing }
 }
 
 /// Tries to cancel a submission that a signal has interrupted, and that may or may not have taken effect.
@@ -491,7 +518,7 @@ async fn print_pending_reason(client: &Client, job: &str) {
 
 #[cfg(test)]
 mod tests {
-    use hodei_proto::v1::Reason;
+    use hodei_proto::v1::{Command, Reason, Shell};
 
     use super::*;
 
@@ -502,5 +529,21 @@ mod tests {
         assert!(!lists_failures(&ended("exited"), Notes::Minimal));
         assert!(lists_failures(&ended("worker_lost"), Notes::Minimal));
         assert!(lists_failures(&ended("exited"), Notes::All));
+    }
+
+    #[test]
+    fn a_local_program_that_was_not_sent_gets_a_tip() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("train.sh"), "").unwrap();
+        let spec = |program: &str| {
+            let shell = Shell { cmd: program.to_owned(), args: Vec::new() };
+            JobSpec { command: Some(Command { kind: Some(command::Kind::Shell(shell)) }), ..JobSpec::default() }
+        };
+        let tip = |spec: JobSpec| unsent_program_tip(&spec, directory.path());
+
+        assert!(tip(spec("./train.sh")).unwrap().contains("--send or --input-file, or --here"));
+        assert!(tip(spec("train.sh")).unwrap().ends_with("run it as ./train.sh"));
+        assert_eq!(tip(spec("./other.sh")), None);
+        assert_eq!(tip(JobSpec { working_directory: "/shared".to_owned(), ..spec("./train.sh") }), None);
     }
 }

@@ -13,7 +13,7 @@ use hodei_proto::v1::{Job, JobFiles, JobSpec, JobState, JobSummary, Reason, comm
 use serde::Serialize;
 
 use crate::{
-    commands::transfer::files_text,
+    commands::{progress::job_count_text, transfer::files_text},
     output::{self, Output, is_hidden},
 };
 
@@ -27,9 +27,12 @@ pub struct JobDetails(pub Job);
 
 pub struct JobList(pub Vec<Job>);
 
-impl Output for JobDetails {
-    fn table(&self) -> String {
+impl JobDetails {
+    /// The job's table. `dependencies` names its unfinished dependencies; without it, the table counts them.
+    pub fn table_with(&self, dependencies: Option<&str>) -> String {
         let job = &self.0;
+        let open_count = || (job.open_needs > 0).then(|| job_count_text(job.open_needs as usize));
+        let waits_for = dependencies.map(str::to_owned).or_else(open_count);
         let attempt = if job.attempt == 0 { String::new() } else { job.attempt.to_string() };
         let log = job.attempts.last().and_then(|attempt| attempt.log);
         let log = log.map(|log| format!("{} lines, {} dropped", log.lines, log.dropped));
@@ -60,7 +63,7 @@ impl Output for JobDetails {
             ("tasks", job.array.as_ref().map(|array| super::array::counts(array).to_string()).unwrap_or_default()),
             ("task", job.task.as_ref().map(|task| format!("{} of {}", task.number, task.array_id)).unwrap_or_default()),
             ("entry", entry(job).unwrap_or_default()),
-            ("waits for", if job.open_needs > 0 { format!("{} jobs", job.open_needs) } else { String::new() }),
+            ("waits for", waits_for.unwrap_or_default()),
             ("attempt", attempt),
             ("worker", job.worker_id.clone()),
             ("image", job.spec.as_ref().map(|spec| spec.image.clone()).unwrap_or_default()),
@@ -117,6 +120,12 @@ impl Output for JobDetails {
             ));
         }
         lines.join("\n")
+    }
+}
+
+impl Output for JobDetails {
+    fn table(&self) -> String {
+        self.table_with(None)
     }
 
     fn json(&self) -> impl Serialize {
@@ -300,6 +309,11 @@ fn time(ms: i64) -> String {
 /// The note on how a job ended, to print after its output. `None` if it would add nothing to the exit code.
 pub fn end_note(reason: Option<&Reason>) -> Option<String> {
     reason.filter(|reason| reason.kind != "exited" || !reason.message.is_empty()).map(reason_text)
+}
+
+/// Whether a job with this reason has ended without running, because of its dependencies or its condition.
+pub fn is_skipped(reason: Option<&Reason>) -> bool {
+    reason.is_some_and(|reason| reason.kind == "skipped")
 }
 
 fn command_text(spec: &JobSpec) -> String {

@@ -68,7 +68,8 @@ impl Args {
         let ended = JobList(ended);
         output::print(global.output, &ended)?;
         for job in &ended.0 {
-            failed_tasks::report(&client, job).await;
+            let name = (ended.0.len() > 1).then(|| output::label(&job.name, &job.id));
+            failed_tasks::report(&client, job, name.as_deref()).await;
         }
 
         self.fetch.download_after_exit(&client, &first, exit, global.output).await

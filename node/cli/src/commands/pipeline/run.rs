@@ -38,10 +38,10 @@ use crate::{
             merged::MergedLogs,
             options::Pair,
             run::cancel_interrupted_submission,
-            show::end_note,
+            show::{is_skipped, reason_text},
         },
         notify::{self, NotifyFlag},
-        progress::{self, JobCounts},
+        progress::{self, JobCounts, job_count_text},
         signals::Signals,
         team::flag::TeamFlag,
         transfer::{
@@ -57,7 +57,7 @@ use crate::{
 pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The output of pipelines with more jobs than this is not shown.
 const MAX_FOLLOWED_JOBS: u32 = 10_000;
-/// How many allowed failures are listed by job name at the end of a pipeline.
+/// How many failed jobs, and how many allowed failures, are listed by name at the end of a pipeline.
 const MAX_NAMED_FAILURES: usize = 20;
 const PAGE_SIZE: u32 = 1_000;
 /// How long a pipeline may be blocked by its concurrency limits before the user is told so.
@@ -179,7 +179,7 @@ impl Check {
     pub fn run(self) -> CommandResult {
         let (_, plan) = read_plan(&self.file, &Pair::map(self.param), Verb::Check)?;
         check_images(&plan)?;
-        output::line(&format!("{} jobs", plan.jobs.len()))?;
+        output::line(&job_count_text(plan.jobs.len()))?;
         Ok(0)
     }
 }
@@ -411,17 +411,58 @@ pub(super) async fn wait_for_end(client: &Client, pipeline: &str) -> Result<Stri
 
 /// The job of a pipeline that failed first. Ignores skipped jobs and allowed failures.
 pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Failure> {
-    let is_failure = |state: JobState| matches!(state, JobState::Failed | JobState::Timeout | JobState::Cancelled);
-    let skipped = |job: &PipelineJob| job.reason.as_ref().is_some_and(|reason| reason.kind == "skipped");
     let jobs = all_jobs(client, id).await?;
-    let failed = jobs.iter().filter(|job| is_failure(job.state()) && !skipped(job) && !job.allowed_failure);
+    let Some(first) = failures(&jobs).first().copied() else { return Ok(None) };
+    get(client, &first.id, false).await.map(Some)
+}
+
+/// The jobs that have ended without success, in the order of their ends. Ignores skipped jobs and allowed failures.
+fn failures(jobs: &[PipelineJob]) -> Vec<&PipelineJob> {
+    let is_failure = |job: &&PipelineJob| {
+        matches!(job.state(), JobState::Failed | JobState::Timeout | JobState::Cancelled)
+            && !is_skipped(job.reason.as_ref())
+            && !job.allowed_failure
+    };
+    let mut failed: Vec<_> = jobs.iter().filter(is_failure).collect();
 
     // Prefer a job that has failed to one that was only cancelled, even if the failure came later.
-    let is_only_cancelled =
-        |job: &PipelineJob| job.state() == JobState::Cancelled && job.array.is_none_or(|tasks| tasks.failed == 0);
-    match failed.min_by_key(|job| (is_only_cancelled(job), job.finished_at_ms)) {
-        Some(first) => get(client, &first.id, false).await.map(Some),
-        None => Ok(None),
+    failed.sort_by_key(|job| (is_only_cancelled(job), job.finished_at_ms));
+    failed
+}
+
+fn is_only_cancelled(job: &PipelineJob) -> bool {
+    job.state() == JobState::Cancelled && job.array.is_none_or(|tasks| tasks.failed == 0)
+}
+
+/// Counts the jobs without success, such as `of 4 jobs, 3 failed, 1 skipped`.
+fn result_counts_text(jobs: &[PipelineJob]) -> String {
+    let mut counts = JobCounts::default();
+    for job in failures(jobs) {
+        if is_only_cancelled(job) {
+            counts.cancelled += 1;
+        } else {
+            counts.failed += 1;
+        }
+    }
+
+    let skipped = jobs.iter().filter(|job| is_skipped(job.reason.as_ref())).count();
+    counts.skipped = u32::try_from(skipped).unwrap_or(u32::MAX);
+    format!("of {}, {}", job_count_text(jobs.len()), counts.unsuccessful_text())
+}
+
+/// Names the first failed jobs on stderr, each with its reason and its failed tasks.
+async fn report_failures(client: &Client, failed: &[&PipelineJob]) {
+    for job in failed.iter().take(MAX_NAMED_FAILURES) {
+        // Ignore errors: the pipeline has ended, so an outage must not change the exit code.
+        let details = get(client, &job.id, false).await.unwrap_or_default();
+        failed_tasks::report(client, &details, Some(job.name.as_str())).await;
+
+        let reason = details.reason.as_ref().or(job.reason.as_ref());
+        let reason = reason.map_or_else(|| "did not succeed".to_owned(), reason_text);
+        output::note(format_args!("hodei: job {}: {reason}", job.name));
+    }
+    if failed.len() > MAX_NAMED_FAILURES {
+        output::note(format_args!("hodei: further jobs without success: {}", failed.len() - MAX_NAMED_FAILURES));
     }
 }
 
@@ -437,20 +478,20 @@ async fn report_result(client: &Client, pipeline: &Pipeline) -> CommandResult {
         return Ok(ending::CANCELLED);
     }
 
-    let Some(job) = first_failure(client, id).await? else {
+    let jobs = all_jobs(client, id).await?;
+    let failed = failures(&jobs);
+    let Some(first) = failed.first() else {
         return Ok(if state == PipelineState::Cancelled { ending::CANCELLED } else { code::FAILURE });
     };
+    let job = get(client, &first.id, false).await?;
 
     let suffix = if state == PipelineState::Failed {
         format!("; `hodei-node pipeline retry {id}` reruns the unsuccessful jobs")
     } else {
         String::new()
     };
-    failed_tasks::report(client, &job).await;
-    if let Some(reason) = end_note(job.reason.as_ref()) {
-        output::note(format_args!("hodei: job {}: {reason}", job.name));
-    }
-    output::note(format_args!("hodei: job {} has not succeeded{suffix}", job.name));
+    report_failures(client, &failed).await;
+    output::note(format_args!("hodei: {}{suffix}", result_counts_text(&jobs)));
 
     // A cancelled pipeline can still have the result `failed`. Then exit as for a failure, even if the reported job was
     // only cancelled. Otherwise use the job's exit code, but at least 1, because the pipeline has not succeeded.
@@ -491,4 +532,34 @@ async fn page(client: &Client, pipeline: &str, limit: u32, page_token: String) -
 fn counts(answer: &GetPipelineResponse) -> JobCounts {
     let current = answer.pipeline.clone().unwrap_or_default();
     JobCounts { running: current.jobs_running, ..job_counts(&json::Pipeline::from(&current)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_proto::v1::Reason;
+
+    use super::*;
+
+    #[test]
+    fn all_failures_are_named_and_counted() {
+        let job = |name: &str, state: JobState, kind: &str, finished_at_ms| PipelineJob {
+            name: name.to_owned(),
+            state: state.into(),
+            reason: Some(Reason { kind: kind.to_owned(), ..Reason::default() }),
+            finished_at_ms,
+            ..PipelineJob::default()
+        };
+        let jobs = [
+            job("stopped", JobState::Cancelled, "cancelled", 1),
+            job("slow", JobState::Timeout, "timeout", 3),
+            job("broken", JobState::Failed, "exited", 2),
+            job("later", JobState::Cancelled, "skipped", 2),
+            job("good", JobState::Succeeded, "exited", 1),
+            PipelineJob { allowed_failure: true, ..job("flaky", JobState::Failed, "exited", 1) },
+        ];
+
+        let names: Vec<_> = failures(&jobs).into_iter().map(|job| job.name.as_str()).collect();
+        assert_eq!(names, ["broken", "slow", "stopped"]);
+        assert_eq!(result_counts_text(&jobs), "of 6 jobs, 2 failed, 1 skipped, 1 cancelled");
+    }
 }

@@ -277,11 +277,11 @@ fn check_group(state: &State, caller: Caller, old: &Pipeline) -> Result<(), Stat
 /// Warns about failure handlers that ran, and do not declare in `undoes` which jobs they revert. Such a handler may
 /// have reverted a successful job, which the retry does not repeat.
 fn handler_warnings(run: &Run) -> Vec<String> {
-    let version = if run.plan.version == Version::Second { "" } else { ", and the file `version = 2`" };
+    let version = if run.plan.version == Version::Second { "" } else { " (in a file of version 2)" };
     let warning = |handler| {
         format!(
-            "handler {handler} ran without `undoes`. If it undid a job, only --from or --all repeats that job. For later runs, give it \
-             `undoes = [\"JOB\"]` or `undoes = []`{version}"
+            "handler {handler} ran without `undoes`, and this retry keeps earlier results. If the handler undid a job, repeat that job \
+             with --from or --all. To avoid this warning, list such jobs in `undoes`{version}, or give it an empty list"
         )
     };
     run.handlers_without_undoes.iter().take(MAX_HANDLERS_NAMED).map(warning).collect()
