@@ -66,7 +66,7 @@ impl Spelling {
     }
 
     pub(super) fn has(&self, key: &str) -> bool {
-        self.keys.iter().any(|used| *used == key)
+        self.keys.contains(&key)
     }
 
     pub(super) fn check(&self) -> Result<(), JobFileError> {

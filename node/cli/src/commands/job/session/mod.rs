@@ -40,6 +40,7 @@ impl InputMode {
     pub const NONE: Self = Self { input: false, tty: false };
 }
 
+#[allow(clippy::large_enum_variant, reason = "an action is matched at once, and never stored")]
 pub enum SessionAction {
     /// A message for the job.
     Send(Kind),
