@@ -8,9 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Judge, timeline};
 use crate::history::{Effect, Evidence, Flow, Found, Note, RecordIndex};
 
-/// The position of the first task among the [`jobs`] of a flow.
-pub(super) const JOBS_BEFORE_TASKS: usize = 2;
-
 #[derive(Default)]
 struct Life<'a> {
     submitted: RecordIndex,

@@ -10,7 +10,7 @@
 //! An attempt counts for its own worker, from the log entry after its assignment on. If the attempts of a task are not
 //! recorded, the verdict is unknown. The checker does not count the slots of tasks, because it cannot tell when they became free.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::{
     Judge,
@@ -44,8 +44,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
 
     let tasks = task_attempts(evidence);
-    let mut all_tasks = flows::jobs(evidence).flat_map(|(_, jobs)| jobs.iter().skip(flows::JOBS_BEFORE_TASKS));
-    if let Some(task) = all_tasks.find(|task| !tasks.contains_key(task.as_str())) {
+    if let Some(task) = released_tasks(evidence, &log).find(|task| !tasks.contains_key(task.as_str())) {
         return judge.unknown(format!("the history does not say where task {task} ran"));
     }
     let mut task_attempts: Vec<&AttemptView> = tasks.into_values().flatten().collect();
@@ -92,6 +91,18 @@ fn needs(evidence: &Evidence) -> HashMap<&str, Capacity> {
         _ => None,
     });
     submits.collect()
+}
+
+/// The tasks that can have run within the log of events, because the job before their array has ended there. A run's last
+/// flow begins after the streams have ended.
+fn released_tasks<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> impl Iterator<Item = &'a String> {
+    let ends = log.events.values().filter(|received| received.event.kind == "job_ended");
+    let ended: HashSet<&str> = ends.map(|received| received.job).collect();
+
+    flows::jobs(evidence).flat_map(move |(_, jobs)| match jobs {
+        [before, _after, tasks @ ..] if ended.contains(before.as_str()) => tasks,
+        _ => &[],
+    })
 }
 
 /// The attempts of each task that a client has recorded.

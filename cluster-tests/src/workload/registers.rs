@@ -37,6 +37,8 @@ const MAX_CLIENT_OPERATIONS: usize = wgl::MAX_OPERATIONS / CLIENTS;
 /// The kinds of the registers, in turn. Every second one is a limit, whose writes lose their answers most often: a node forwards
 /// them at once, and the other writes only after a read from the leader.
 const KINDS: [Kind; 6] = [Kind::Timeout, Kind::Limit, Kind::Secret, Kind::Limit, Kind::Member, Kind::Limit];
+/// The client gives half of this to its first try, which so has as much time as the requests of other workloads.
+const OPERATION_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_mul(2);
 /// The pause after each operation.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -70,7 +72,7 @@ fn connect(context: &RunContext, tls: &Arc<ClientConfig>, first: usize) -> Clien
     let first = first % servers.len();
     servers.rotate_left(first);
 
-    Client::new(servers, Arc::clone(tls), REQUEST_TIMEOUT)
+    Client::new(servers, Arc::clone(tls), OPERATION_TIMEOUT)
 }
 
 /// The use of one register by all clients.
