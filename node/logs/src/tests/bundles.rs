@@ -71,7 +71,7 @@ impl Cluster {
     }
 
     fn begin_as(&self, user: u128, node: NodeId, packed: &Packed) -> Upload {
-        let caller = Some(hodei_state::ids::Caller::User(hodei_state::ids::UserId(user)));
+        let caller = Some(Caller::User(hodei_state::ids::UserId(user)));
         let (requests, body) = mpsc::channel(64);
         let answers = self.node(node).upload(
             packed.info,
