@@ -14,6 +14,7 @@ pub mod identity;
 pub mod local_admin;
 pub mod output;
 pub mod renewal;
+mod repeated;
 pub mod typed_id;
 pub mod usage;
 
@@ -93,11 +94,12 @@ impl<C: Subcommand> Cli<C> {
     /// Parses flags and environment. Exits the process if they are invalid.
     #[must_use]
     pub fn read() -> Self {
-        let command = without_empty_variables(help::arrange(Self::command()), is_empty);
+        let mut command = without_empty_variables(help::arrange(Self::command()), is_empty);
         let args = for_clap(&command, expand_slurm_symlink(std::env::args_os().collect()));
 
-        let matches = command.try_get_matches_from(args).unwrap_or_else(|error| Self::exit_with_usage(&error));
+        let matches = command.try_get_matches_from_mut(&args).unwrap_or_else(|error| Self::exit_with_usage(&error));
         let cli = Self::from_arg_matches(&matches).unwrap_or_else(|error| Self::exit_with_usage(&error));
+        output::warn(&repeated::warnings(&command, &matches, &args));
 
         let supports_csv = matches.subcommand_name() == Some("usage")
             || matches.subcommand_matches("job").and_then(clap::ArgMatches::subcommand_name) == Some("tasks");

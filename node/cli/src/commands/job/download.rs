@@ -54,7 +54,9 @@ impl Args {
         let mut availability = downloaded.check_gone(&owner);
         if downloaded.bundles == 0 && downloaded.unfinished == 0 && availability.is_ok() {
             let message = self.files.no_files_message(&owner);
-            return Err(Failure::other(self.files.with_checkpoint_tip(&client, &owner, "download", message).await));
+            return Err(Failure::other(
+                self.files.with_checkpoint_tip(&client, &owner, "hodei-node job download", message).await,
+            ));
         }
 
         if global.output != output::Format::Quiet {
@@ -88,7 +90,7 @@ impl Args {
             output::print_value(global.output, &text, json::DownloadSummary { to, files, bytes }, "")?;
         }
         let Err(failure) = completeness else { return Ok(0) };
-        let message = self.files.with_checkpoint_tip(&client, &owner, "download", failure.message).await;
+        let message = self.files.with_checkpoint_tip(&client, &owner, "hodei-node job download", failure.message).await;
         Err(Failure { message, ..failure })
     }
 

@@ -88,7 +88,7 @@ impl Files {
         }
 
         let job = shell_word(job);
-        format!("{message}\ntip: it has a checkpoint; did you mean `hodei-node job {command} {job} --checkpoint`?")
+        format!("{message}\ntip: it has a checkpoint; did you mean `{command} {job} --checkpoint`?")
     }
 
     /// The message for a job or pipeline that has no files.
@@ -150,13 +150,14 @@ impl Args {
             }
         }
         if let Err(failure) = owner.check_complete(unfinished, &unmatched) {
-            let message = self.files.with_checkpoint_tip(&client, &owner, "files", failure.message).await;
+            let message =
+                self.files.with_checkpoint_tip(&client, &owner, "hodei-node job files", failure.message).await;
             return Err(Failure { message, ..failure });
         }
 
         if is_empty && format == Format::Table {
             let message = self.files.no_files_message(&owner);
-            let message = self.files.with_checkpoint_tip(&client, &owner, "files", message).await;
+            let message = self.files.with_checkpoint_tip(&client, &owner, "hodei-node job files", message).await;
             output::note(format_args!("hodei: {message}"));
         }
         Ok(0)
