@@ -141,7 +141,7 @@ test_shared_memory() {
 END
   for library in "${libraries[@]}"; do
     [[ $library == openmpi* ]] || continue
-    run "srun -N 1 -n 2 -w \$SLURMD_NODENAME sh crash.sh ./reduce-$library; echo left: \$(ls /dev/shm)"
+    run "srun -N 1 -n 2 -w \$SLURMD_NODENAME sh crash.sh ./reduce-$library; echo left: \$(ls /dev/shm | grep _segment)"
     expect_like "the shared memory of $library after a crash" '*_segment*left:' "$(< out)"
   done
 }

@@ -225,8 +225,9 @@ END
   wait_for "the followers of tasks" test -e after0 -a -e after1 -a -e after2
   expect "a dependency on a task" 0 "$(exit_code batch --wait -d "afterok:${job}_1" <<< true)"
   job=$(batch --hold -a 0-2 <<< true)
-  expect_in "a task that has not started" "name its whole array" "$(batch -d "afterok:${job}_1" <<< true 2>&1)"
-  hodei job cancel "$job" > /dev/null
+  batch -d "afterok:${job}_1" <<< 'touch after-waiting' > /dev/null
+  hodei job release "$job" > /dev/null
+  wait_for "the follower of a task that had not started" test -e after-waiting
 }
 
 test_full_disk() {
