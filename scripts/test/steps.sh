@@ -216,7 +216,13 @@ run_portable-spawn() {
   grep -q ' cgroup2 ' /proc/mounts || die "needs cgroup v2"
   run_build-clusters
   [[ ! -e /sys/fs/cgroup/cgroup.controllers ]] || skips+=(--skip with_version_one_each_bound)
-  FAILPOINTS=tune::portable-spawn=return cargo test "${without_clusters[@]}" --test agent -- --include-ignored --test-threads 1 "${skips[@]}"
+
+  export FAILPOINTS=tune::portable-spawn=return
+  if has_nextest; then
+    nextest 'binary(=agent)' --include-ignored
+  else
+    cargo test "${without_clusters[@]}" --test agent -- --include-ignored --test-threads 1 "${skips[@]}"
+  fi
 }
 
 # Together these must reach the counts of a release.
