@@ -12,7 +12,7 @@ import hodei
 
 
 def test_the_default_loads_nothing_of_strict_and_patches_nothing(client, fleet):
-    """An audit hook cannot be listed, but each earlier one is told of a new one."""
+    """An audit hook cannot be listed, but each earlier one is told of a new one. Only a warm process has one, to track its files."""
     hook = "sys.addaudithook(lambda event, _: event == 'sys.addaudithook' and sys.hooks.append(event))"
     write({"site/sitecustomize.py": f"import sys\nsys.hooks = []\n{hook}"})
     write({"model.py": "", "ignored": "", ".gitignore": "ignored"})
@@ -24,12 +24,14 @@ def test_the_default_loads_nothing_of_strict_and_patches_nothing(client, fleet):
             return strict, bool(replaced) or type(os.environ._data) is not dict, bool(sys.hooks)
         cluster, options = hodei.connect(), {"send": ".", "warm": True, "env": {"PYTHONPATH": os.path.abspath("site")}}
         with cluster.executor(initializer=int, **options) as pool:
-            print(pool.submit(look).result(), cluster.map(look, [0], **options)[0], look())
+            print(pool.submit(look).result(), cluster.map(look, [0], **options)[0])
+        print(cluster.map(look, [0], **{**options, "warm": False})[0], look())
         os.remove("ignored")
         print(cluster.map(look, [0], strict=True, **options)[0])
     """
     process = client(code, {**fleet.env, "PYTHONPATH": os.path.abspath("site")})
-    assert process.communicate()[0].splitlines() == [" ".join([str((False,) * 3)] * 3), str((True,) * 3)]
+    warm, untouched, strict = (False, False, True), (False, False, False), (True, True, True)
+    assert process.communicate()[0].splitlines() == [f"{warm} {warm}", f"{untouched} {untouched}", str(strict)]
 
 
 def test_state_variables_and_ignored_files_draw_no_warning(cluster, caplog, monkeypatch, tmp_path):
