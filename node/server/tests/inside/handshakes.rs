@@ -224,7 +224,6 @@ fn certificates_are_renewed_by_age_and_when_dated_ahead() {
 #[test]
 fn certificates_say_who_and_for_how_long() {
     let authority = SigningCa::create(CLUSTER).unwrap();
-    let now = time::OffsetDateTime::now_utc().unix_timestamp();
     for (caller, days) in [
         (Caller::Node(2), 90),
         (Caller::Agent(WorkerId(9)), 90),
@@ -232,6 +231,7 @@ fn certificates_say_who_and_for_how_long() {
         (Caller::Admin(UserId(5)), 365),
     ] {
         let (pem, _) = party(&authority, caller);
+        let now = time::OffsetDateTime::now_utc().unix_timestamp();
         let chain = tls::certificates("test", pem.as_bytes()).unwrap();
         assert_eq!(chain.len(), 2, "the authority comes with it");
         let read = CertifiedIdentity::read(&chain[0]).unwrap();
