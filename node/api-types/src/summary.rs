@@ -11,7 +11,9 @@ use hodei_proto::v1::{self, JobState};
 use hodei_scheduler::{misfit::Misfit, verdict::Shortage, waits::Wait};
 use hodei_state::State;
 
+pub use crate::amounts::{amount_text, size_text};
 use crate::{
+    amounts::tenths,
     convert::{explanation, limits, to_proto},
     internal::constraint_text,
     jobfile::Gpus,
@@ -211,38 +213,6 @@ fn shortage_text(&Shortage { resource, needed, available }: &Shortage) -> String
         _ if available == 0 => format!("it needs {needed_text}, and they have none"),
         _ => format!("it needs {needed_text}, and the largest has {available_text}"),
     }
-}
-
-/// Formats an amount of a resource. `what` is a resource name as in [`Shortage::resource`].
-#[must_use]
-pub fn amount_text(what: &str, amount: u64) -> String {
-    let pluralize =
-        |count: String, noun: &str| if count == "1" { format!("1 {noun}") } else { format!("{count} {noun}s") };
-    match what {
-        "cpu_millis" => pluralize(trim_trailing_zeros(format!("{}.{:03}", amount / 1_000, amount % 1_000)), "core"),
-        "memory_mb" => size_text(amount),
-        "storage_mb" => format!("{} of disk", size_text(amount)),
-        "gpu" => pluralize(amount.to_string(), "GPU"),
-        _ => pluralize(amount.to_string(), "slot"),
-    }
-}
-
-/// Formats a size, such as `512 MiB` or `1.5 GiB`.
-#[must_use]
-pub fn size_text(mib: u64) -> String {
-    if mib < 1_024 { format!("{mib} MiB") } else { format!("{} GiB", trim_trailing_zeros(tenths(mib, 1_024))) }
-}
-
-/// Formats `amount / unit`, rounded to one decimal place.
-fn tenths(amount: u64, unit: u64) -> String {
-    let tenths = amount.saturating_mul(10).saturating_add(unit / 2) / unit;
-    format!("{}.{}", tenths / 10, tenths % 10)
-}
-
-/// Strips trailing zeros from a number, which must have a decimal point.
-fn trim_trailing_zeros(mut number: String) -> String {
-    number.truncate(number.trim_end_matches('0').trim_end_matches('.').len());
-    number
 }
 
 /// A duration with at most two units, as the dashboard writes it (`node/dashboard/page/lib/format.js`).

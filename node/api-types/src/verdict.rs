@@ -3,8 +3,8 @@
 use hodei_proto::v1::{Lack, PoolVerdict, WorkerSetAside, WorkerVerdict};
 
 use crate::{
+    amounts::amount_text,
     internal::{constraint_text, is_internal_constraint},
-    summary::amount_text,
     text::{FormatTime, label},
 };
 
