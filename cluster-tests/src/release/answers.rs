@@ -153,6 +153,7 @@ fn differences(path: &str, released: &Value, now: &Value) -> Vec<String> {
                 match others.get(name) {
                     None => vec![format!("{path} is missing")],
                     Some(_) if VOLATILE.contains(&name.as_str()) => Vec::new(),
+                    Some(other) if name == "drain" && has_become_overdue(field, other) => Vec::new(),
                     Some(other) => differences(&path, field, other),
                 }
             };
@@ -177,6 +178,18 @@ fn differences(path: &str, released: &Value, now: &Value) -> Vec<String> {
     }
 }
 
+/// Whether a drain differs only by its deadline having passed. The clock of the unpacked nodes runs on, so that may
+/// happen during a test.
+fn has_become_overdue(released: &Value, now: &Value) -> bool {
+    if !released["deadline"].is_string() {
+        return false;
+    }
+
+    let mut overdue = released.clone();
+    overdue["requeue"] = json!(true);
+    differences("", &overdue, now).is_empty()
+}
+
 /// The field that identifies a row of a list.
 fn key(row: &Value) -> Option<&Value> {
     ["id", "position"].iter().find_map(|name| row.get(name))
@@ -199,5 +212,16 @@ mod tests {
         ] {
             assert_eq!(differences("x", &released, &now), [told]);
         }
+    }
+
+    #[test]
+    fn only_a_drain_with_a_deadline_may_become_overdue() {
+        let worker = |deadline: Option<&str>, requeue| json!({ "drain": { "deadline": deadline, "requeue": requeue } });
+        let differs = |released, now| !differences("x", &released, &now).is_empty();
+
+        assert!(!differs(worker(Some("noon"), false), worker(Some("noon"), true)));
+        assert!(differs(worker(Some("noon"), true), worker(Some("noon"), false)));
+        assert!(differs(worker(Some("noon"), false), worker(Some("night"), true)));
+        assert!(differs(worker(None, false), worker(None, true)));
     }
 }
