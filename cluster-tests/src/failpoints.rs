@@ -34,6 +34,11 @@ impl Failpoints {
         ]
     }
 
+    /// The one variable that makes a process follow these orders, and changes nothing else.
+    pub fn orders_variable(&self) -> (String, String) {
+        ("FAILPOINTS_FILE".to_owned(), self.orders.display().to_string())
+    }
+
     /// Lets the process end at a failpoint after it has passed it `passages` times from now on.
     ///
     /// # Panics

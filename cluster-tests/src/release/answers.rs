@@ -77,15 +77,8 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
 ///
 /// # Panics
 /// If a command fails.
-pub async fn changed(cluster: &Cluster, released: &[(String, Value)], interrupted: &str) -> Vec<String> {
-    // Most commands are about other jobs. They come last, because the end of the lease changes the answers of the rest.
-    let is_of_other = |command: &str, verb: &str| command.starts_with(verb) && !command.contains(interrupted);
-    let mut released: Vec<_> = released.iter().map(|(command, answer)| (command.clone(), answer.clone())).collect();
-    released.sort_by_key(|(command, answer)| {
-        // The explanation of a waiting job shows the pool, which then provisions a worker.
-        let is_stable = is_of_other(command, "job explain") && answer["standing"] != "pending";
-        (is_of_other(command, "job logs"), is_stable)
-    });
+pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<String> {
+    let mut released = released.to_vec();
     let commands = released.iter().map(|(command, _)| command.clone()).collect();
     let mut now = answer_all(cluster, commands).await;
     for ((command, released), (_, now)) in released.iter_mut().zip(&mut now) {
@@ -122,7 +115,7 @@ async fn await_findings(cluster: &Cluster, released: &Value, findings: &mut Valu
     }
 }
 
-/// Runs several commands at the same time, because the lease of the interrupted job ends soon.
+/// Runs several commands at the same time.
 async fn answer_all(cluster: &Cluster, commands: Vec<String>) -> Vec<(String, Value)> {
     let answer = |command: String| async move {
         let answer = answer(cluster, &command).await;

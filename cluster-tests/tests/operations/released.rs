@@ -4,10 +4,15 @@ use std::{fs, path::Path};
 
 use cluster_tests::{
     Cluster,
+    failpoints::Failpoints,
     release::{self, PASSWORD, Record},
 };
-use futures::future::join_all;
-use tokio::sync::Mutex;
+use futures::{StreamExt as _, stream};
+
+/// The failpoint that keeps leases from expiring.
+const POSTPONE_EXPIRY: &str = "tune::postpone-expiry";
+/// Each test waits half of the time for a lease to expire, so it uses the directories of several releases at once.
+const PARALLEL_CLUSTERS: usize = 3;
 
 #[tokio::test]
 async fn this_build_reads_everything_that_a_released_node_stored() {
@@ -19,21 +24,27 @@ async fn this_build_reads_everything_that_three_released_nodes_stored() {
     use_each("three").await;
 }
 
-/// Each test waits half of the time for a lease to expire, so it uses the directories of all releases at once.
 async fn use_each(name: &str) {
-    let comparing = Mutex::new(());
-    join_all(hodei_released::releases().iter().map(|folder| use_all(folder, name, &comparing))).await;
+    let releases = hodei_released::releases();
+    stream::iter(&releases).for_each_concurrent(PARALLEL_CLUSTERS, |folder| use_all(folder, name)).await;
 }
 
-async fn use_all(folder: &Path, name: &str, comparing: &Mutex<()>) {
-    // The answers hold only until that lease expires, so no other release may slow this part down.
-    let turn = comparing.lock().await;
+async fn use_all(folder: &Path, name: &str) {
     let (mut cluster, record) = release::unpack(folder, name);
+
+    // The recorded answers hold only until the lease of the interrupted job expires.
+    let failpoints = Failpoints::of(cluster.dir(), "nodes");
+    failpoints.arm(POSTPONE_EXPIRY, 0);
+    for node in &mut cluster.nodes {
+        node.env.push(failpoints.orders_variable());
+    }
+
     let alone = release::start_again(&mut cluster, record.nodes).await;
     assert_eq!(alone, record.alone, "index and hash of the state before anything new is written");
-    let changed = release::changed(&cluster, &record.answers, &record.interrupted).await;
+    let changed = release::changed(&cluster, &record.answers).await;
     assert!(changed.is_empty(), "{}: {}", folder.display(), changed.join("\n"));
-    drop(turn);
+
+    failpoints.disarm(POSTPONE_EXPIRY);
     jobs_go_on(&mut cluster, &record).await;
     people_and_tokens_are_known(&mut cluster, &record).await;
 }

@@ -402,7 +402,8 @@ impl Term {
     /// it may have unread heartbeats. Periodically also records outages of secret sources and defects of workers.
     fn check_liveness(&mut self, state: &State, now: Now, at: Instant) -> Vec<Command> {
         let is_behind = at < self.lag.postponed_until();
-        let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(state, now.mono) };
+        let may_expire = at >= self.earliest_expiry(at);
+        let mut commands = if may_expire { self.liveness.expire(state, now.mono) } else { Vec::new() };
 
         if self.silence_check_at <= at {
             if !is_behind {
@@ -415,11 +416,20 @@ impl Term {
         commands
     }
 
+    /// The time before which no lease expires.
+    fn earliest_expiry(&self, at: Instant) -> Instant {
+        // The failpoint lets a test read a stored state for as long as it needs.
+        if hodei_state::armed!("tune::postpone-expiry") {
+            return at + SILENCE_CHECK_INTERVAL;
+        }
+        self.lag.postponed_until()
+    }
+
     /// Sets the timer for the next round. `replan_stamp` is the cluster time at which the scheduler wants to run again.
     /// `now` and `at` are both the start of the current round, on different clocks.
     fn set_round_timer(&mut self, state: &State, replan_stamp: Option<Millis>, now: Now, at: Instant) {
-        let postponed_until = self.lag.postponed_until();
-        let expiry_at = self.liveness.next_deadline(state).map(|mono| self.clock.instant(mono).max(postponed_until));
+        let earliest_expiry = self.earliest_expiry(at);
+        let expiry_at = self.liveness.next_deadline(state).map(|mono| self.clock.instant(mono).max(earliest_expiry));
         let replan_at = replan_stamp.map(|stamp| at + Duration::from_millis(stamp.0.saturating_sub(now.stamp.0)));
         let earliest = [expiry_at, replan_at, Some(self.silence_check_at)].into_iter().flatten().min();
 
