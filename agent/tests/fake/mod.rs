@@ -293,6 +293,7 @@ impl Gateway {
                 self.cluster.notice(|seen| seen.lacks.clone_from(&heartbeat.lacks));
                 self.heartbeat(heartbeat.sequence, &heartbeat.attempts)
             }
+            Said::LogBatch(_) if self.is_replaced() => Vec::new(),
             Said::LogBatch(batch) => self.log(&batch),
             Said::LogResume(resume) => {
                 let key = AttemptKey::from_wire(resume.attempt.as_ref()).unwrap();
@@ -330,6 +331,12 @@ impl Gateway {
             }
             Said::Stats(_) => Vec::new(),
         }
+    }
+
+    /// Whether the agent has opened a newer stream to this node. It sends again what this stream has not delivered.
+    fn is_replaced(&self) -> bool {
+        let seen = self.cluster.seen.lock();
+        seen.stream.as_ref().is_some_and(|(node, newest)| *node == self.index && !newest.same_channel(&self.messages))
     }
 
     fn attach(&self, attach: Attach) -> Vec<Kind> {
