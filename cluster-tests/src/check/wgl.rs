@@ -14,7 +14,8 @@
 //! requested before the earliest answer of an operation that is not yet ordered. The search applies it to a model of
 //! the object and continues from there. It never visits the same pair of ordered operations and model state twice.
 //!
-//! Operations that failed are left out. An operation with an unknown outcome may take effect once, at any time after its
+//! Operations that failed are left out, with one exception: a cancel or a removal that is refused because its object
+//! does not exist counts as a read. An operation with an unknown outcome may take effect once, at any time after its
 //! request, or never.
 //!
 //! The search is limited by a number of steps and not by time, so that the verdict is always the same. If an object
@@ -106,7 +107,7 @@ fn objects<'a, O>(
     let mut objects = BTreeMap::new();
     for op in evidence.ops() {
         let Some((key, meaning)) = interpret(&op) else { continue };
-        let is_answered = op.reply().is_some();
+        let is_answered = !matches!(op.outcome, Outcome::Info);
 
         let object = objects.entry(key).or_insert_with(|| Object { ops: Vec::new(), records: Vec::new() });
         object.ops.push(Concurrent { from: op.from_ns, to: op.to_ns.filter(|_| is_answered), op: meaning });
@@ -170,6 +171,9 @@ fn renumber_attempts(ops: &[Concurrent<Action>]) -> Option<Vec<Concurrent<Action
 /// job.
 fn action<'a>(op: &Op<'a>) -> Option<(&'a str, Action)> {
     let known = match op.outcome {
+        Outcome::Fail(failure) if matches!(op.request, Request::Cancel) && failure.code == "unknown_job" => {
+            return Some((op.key, Action::Read(None)));
+        }
         Outcome::Fail(_) => return None,
         Outcome::Ok(reply) => Some(reply),
         Outcome::Info => None,

@@ -5,7 +5,10 @@
 use std::fmt::{self, Display};
 
 use super::search::Model;
-use crate::history::{Change, Op, Reply, Request};
+use crate::history::{Change, Op, Outcome, Reply, Request};
+
+/// The error codes of a removal that finds nothing to remove. The registers of absent objects have the value 0.
+const ABSENT_CODES: [&str; 3] = ["unknown_secret", "unknown_limit", "unknown_template"];
 
 /// An operation on a register, with its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,8 +33,11 @@ impl Display for Access {
 /// The register that an operation is about, and what the operation means to the model. `None` if it says nothing about a
 /// register.
 pub fn access<'a>(op: &Op<'a>) -> Option<(&'a str, Access)> {
+    if let Outcome::Fail(failure) = op.outcome {
+        return ABSENT_CODES.contains(&failure.code.as_str()).then_some((op.key, Access::Read(0)));
+    }
+
     let access = match (op.request, op.reply()) {
-        _ if op.failed() => return None,
         (Request::Write(Change::Set(value)), _) => Access::Set(*value),
         (Request::Write(Change::Increment), Some(Reply::Write(after))) => Access::Increment(Some(after.value)),
         (Request::Write(Change::Increment), _) => Access::Increment(None),
