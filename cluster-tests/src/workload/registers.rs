@@ -34,9 +34,9 @@ use crate::{
 const CLIENTS: usize = 3;
 /// How many operations each client may have on one register.
 const MAX_CLIENT_OPERATIONS: usize = wgl::MAX_OPERATIONS / CLIENTS;
-/// The kinds of the registers, in turn. Every second one is a limit, whose writes lose their answers most often: a node forwards
-/// them at once, and the other writes only after a read from the leader.
-const KINDS: [Kind; 6] = [Kind::Timeout, Kind::Limit, Kind::Secret, Kind::Limit, Kind::Member, Kind::Limit];
+/// The kinds that take turns. A limit follows each of them, because the writes of limits lose their answers most often: a node
+/// forwards them at once, but most other writes only after a read from the leader.
+const KINDS: [Kind; 6] = [Kind::Timeout, Kind::Secret, Kind::Member, Kind::Priority, Kind::Template, Kind::Paused];
 /// The client gives half of this to its first try, which so has as much time as the requests of other workloads.
 const OPERATION_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_mul(2);
 /// The pause after each operation.
@@ -53,7 +53,11 @@ pub async fn run(context: RunContext) {
     hodei_client::install_crypto();
     let tls = read_identity(context.identity()).expect("the identity is usable");
 
-    for (number, kind) in KINDS.into_iter().cycle().enumerate().take_while(|_| !context.is_quiet()) {
+    // A short run has no time for all kinds, so its seed chooses the first one.
+    let first_kind = context.process().1.random_range(0..KINDS.len());
+    let kinds = KINDS.into_iter().cycle().skip(first_kind).flat_map(|kind| [kind, Kind::Limit]);
+
+    for (number, kind) in kinds.enumerate().take_while(|_| !context.is_quiet()) {
         let new_client = || connect(&context, &tls, number);
         let register = Register::create(&context, kind, new_client).await;
 

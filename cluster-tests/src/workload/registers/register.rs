@@ -1,12 +1,14 @@
 //! Values of the product as registers: the requests that create, write and read each [`Kind`].
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hodei_client::{Client, failure::Failure};
 use hodei_proto::v1::{
-    CancelJobRequest, GetJobRequest, ListLimitsRequest, ListSecretsRequest, ListTeamsRequest, ListUsersRequest,
-    Position, PutLimitRequest, PutSecretRequest, PutTeamRequest, QueueJobRequest, RemoveSecretRequest, Role,
-    SetTeamMemberRequest, SubmitJobRequest, UpdateJobRequest, put_limit_request::Most,
+    CancelJobRequest, GetJobRequest, GetScheduleRequest, JobSpec, ListLimitsRequest, ListSecretsRequest,
+    ListTeamsRequest, ListTemplatesRequest, ListUsersRequest, PauseScheduleRequest, Position, PutLimitRequest,
+    PutScheduleRequest, PutSecretRequest, PutTeamRequest, PutTemplateRequest, QueueJobRequest, RemoveLimitRequest,
+    RemoveSecretRequest, RemoveTemplateRequest, Role, ScheduledWork, SetPriorityRequest, SetTeamMemberRequest,
+    SubmitJobRequest, UpdateJobRequest, put_limit_request::Most,
 };
 use rand::{Rng as _, rngs::SmallRng};
 use tokio::time::sleep;
@@ -19,6 +21,8 @@ use crate::{
 };
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The average length of a month.
+const SECONDS_PER_MONTH: u64 = 2_629_746;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
@@ -26,6 +30,9 @@ pub enum Kind {
     Secret,
     Limit,
     Member,
+    Priority,
+    Template,
+    Paused,
 }
 
 #[derive(Debug)]
@@ -34,17 +41,23 @@ pub enum Register {
     Timeout { job: String },
     /// The version of a secret. A put increments it, and a removal sets it to 0.
     Secret { name: String },
-    /// How many jobs a limit allows at once. No job names the limit.
+    /// How many jobs a limit allows at once. A removal sets it to 0. No job names the limit.
     Limit { name: String },
     /// 1 if a user is a member of a team.
     Member { team: String, user: String },
+    /// The priority of a held job.
+    Priority { job: String },
+    /// The version of a template. A put increments it, and a removal sets it to 0.
+    Template { name: String },
+    /// 1 if a schedule is paused. The schedule is never due during a run.
+    Paused { schedule: String },
 }
 
 /// The value of a register after an operation, and the log position that the answer names.
 type Answer = Result<(u64, Option<Position>), Failure>;
 
 impl Register {
-    /// Creates a register with the value 0. A secret and a limit have that value while they do not exist.
+    /// Creates a register with the value 0. A secret, a limit and a template have that value while they do not exist.
     pub async fn create(context: &RunContext, kind: Kind, new_client: impl Fn() -> Client) -> Self {
         match kind {
             Kind::Timeout => Self::Timeout { job: submit_held_job(context, new_client).await },
@@ -52,12 +65,15 @@ impl Register {
             Kind::Limit => Self::Limit { name: unique_name(context) },
             // Each try has another name, because a try with an unknown outcome could empty the team later.
             Kind::Member => insist(|| create_team(new_client(), unique_name(context))).await,
+            Kind::Priority => Self::Priority { job: submit_held_job(context, new_client).await },
+            Kind::Template => Self::Template { name: unique_name(context) },
+            Kind::Paused => insist(|| create_schedule(new_client(), unique_name(context))).await,
         }
     }
 
     /// Cancels the register's job, if it has one: every job of a run must end.
     pub async fn retire(self, context: &RunContext, new_client: impl Fn() -> Client) {
-        let Self::Timeout { job } = self else { return };
+        let (Self::Timeout { job } | Self::Priority { job }) = self else { return };
         let request = &CancelJobRequest { job: Some(jobs::selector(&job)), reason: String::new() };
 
         let open = context.history().invoke(context.process().0, None, &job, Request::Cancel);
@@ -74,16 +90,20 @@ impl Register {
             Self::Secret { name } => format!("secret/{name}"),
             Self::Limit { name } => format!("limit/{name}"),
             Self::Member { team, .. } => format!("member/{team}"),
+            Self::Priority { job } => format!("priority/{job}"),
+            Self::Template { name } => format!("template/{name}"),
+            Self::Paused { schedule } => format!("paused/{schedule}"),
         }
     }
 
     /// A random change that this register supports. It sets `unique_value` if the register can hold any number.
     pub fn choose_change(&self, unique_value: u64, rng: &mut SmallRng) -> Change {
         match self {
-            Self::Timeout { .. } | Self::Limit { .. } => Change::Set(unique_value),
-            Self::Secret { .. } if rng.random_ratio(1, 3) => Change::Set(0),
-            Self::Secret { .. } => Change::Increment,
-            Self::Member { .. } => Change::Set(rng.random_range(0..=1)),
+            Self::Limit { .. } if rng.random_ratio(1, 8) => Change::Set(0),
+            Self::Timeout { .. } | Self::Priority { .. } | Self::Limit { .. } => Change::Set(unique_value),
+            Self::Secret { .. } | Self::Template { .. } if rng.random_ratio(1, 3) => Change::Set(0),
+            Self::Secret { .. } | Self::Template { .. } => Change::Increment,
+            Self::Member { .. } | Self::Paused { .. } => Change::Set(rng.random_range(0..=1)),
         }
     }
 
@@ -104,12 +124,34 @@ impl Register {
             (Self::Secret { name }, Change::Set(0)) => {
                 Ok((0, client.write(&RemoveSecretRequest { name: name.clone() }).await?.position))
             }
+            (Self::Limit { name }, Change::Set(0)) => {
+                Ok((0, client.write(&RemoveLimitRequest { name: name.clone() }).await?.position))
+            }
             (Self::Limit { name }, Change::Set(value)) => {
                 let most = Some(Most::Running(u32::try_from(value).expect("values are small")));
                 Ok((value, client.write(&PutLimitRequest { name: name.clone(), most, weight: None }).await?.position))
             }
             (Self::Member { team, user }, Change::Set(value @ 0..=1)) => {
                 let request = SetTeamMemberRequest { team: team.clone(), user: user.clone(), member: value == 1 };
+                Ok((value, client.write(&request).await?.position))
+            }
+            (Self::Priority { job }, Change::Set(value)) => {
+                let priority = i32::try_from(value).expect("values are small");
+                let request = SetPriorityRequest { job: Some(jobs::selector(job)), priority };
+                Ok((value, client.write(&request).await?.position))
+            }
+            (Self::Template { name }, Change::Increment) => {
+                // Only a file that differs from the newest version becomes a new version.
+                let file = pipeline_file(&format!("echo {}", Uuid::now_v7()));
+                let answer =
+                    client.write(&PutTemplateRequest { name: name.clone(), file, team: String::new() }).await?;
+                Ok((answer.version.into(), answer.position))
+            }
+            (Self::Template { name }, Change::Set(0)) => {
+                Ok((0, client.write(&RemoveTemplateRequest { name: name.clone() }).await?.position))
+            }
+            (Self::Paused { schedule }, Change::Set(value @ 0..=1)) => {
+                let request = PauseScheduleRequest { name: schedule.clone(), paused: value == 1 };
                 Ok((value, client.write(&request).await?.position))
             }
             _ => unreachable!("{self:?} does not support {change:?}"),
@@ -119,10 +161,8 @@ impl Register {
     pub async fn read(&self, client: &Client) -> Answer {
         match self {
             Self::Timeout { job } => {
-                let request = GetJobRequest { job: Some(jobs::selector(job)), brief: true, ..GetJobRequest::default() };
-                let answer = client.read(&request).await?;
-                let spec = answer.job.and_then(|job| job.spec).unwrap_or_default();
-                Ok((spec.timeout_ms / 1_000, answer.position))
+                let (spec, position) = read_spec(client, job).await?;
+                Ok((spec.timeout_ms / 1_000, position))
             }
             Self::Secret { name } => {
                 let answer = client.read(&ListSecretsRequest {}).await?;
@@ -140,8 +180,31 @@ impl Register {
                     answer.teams.iter().filter(|listed| listed.name == *team).flat_map(|team| &team.members);
                 Ok((members.any(|member| member.id == *user).into(), answer.position))
             }
+            Self::Priority { job } => {
+                let (spec, position) = read_spec(client, job).await?;
+                Ok((spec.priority.cast_unsigned().into(), position))
+            }
+            Self::Template { name } => {
+                let answer = client.read(&ListTemplatesRequest {}).await?;
+                let template = answer.templates.iter().find(|template| template.name == *name);
+                Ok((template.map_or(0, |template| template.version.into()), answer.position))
+            }
+            Self::Paused { schedule } => {
+                let answer = client.read(&GetScheduleRequest { name: schedule.clone() }).await?;
+                Ok((answer.schedule.is_some_and(|schedule| schedule.paused).into(), answer.position))
+            }
         }
     }
+}
+
+async fn read_spec(client: &Client, job: &str) -> Result<(JobSpec, Option<Position>), Failure> {
+    let request = GetJobRequest { job: Some(jobs::selector(job)), brief: true, ..GetJobRequest::default() };
+    let answer = client.read(&request).await?;
+    Ok((answer.job.and_then(|job| job.spec).unwrap_or_default(), answer.position))
+}
+
+fn pipeline_file(script: &str) -> String {
+    format!("name = 'register'\njobs.only.run = '{script}'\n")
 }
 
 fn unique_name(context: &RunContext) -> String {
@@ -170,6 +233,17 @@ async fn create_team(client: Client, team: String) -> Result<Register, Failure> 
 
     client.write(&PutTeamRequest { name: team.clone(), members: Vec::new() }).await?;
     Ok(Register::Member { team, user: admin.id })
+}
+
+/// Creates a schedule that is first due in about half a year.
+async fn create_schedule(client: Client, name: String) -> Result<Register, Failure> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let month = (now.as_secs() / SECONDS_PER_MONTH + 6) % 12 + 1;
+    let cron = format!("0 0 1 {month} *");
+    let work = Some(ScheduledWork { file: pipeline_file("true"), ..ScheduledWork::default() });
+
+    client.write(&PutScheduleRequest { name: name.clone(), cron, work, ..PutScheduleRequest::default() }).await?;
+    Ok(Register::Paused { schedule: name })
 }
 
 /// Repeats a request until it succeeds. Whoever joins the calling task limits how long that may take.
