@@ -33,6 +33,10 @@
 //!
 //! A verdict is valid, unknown or invalid, and only valid passes. A checker that finds nothing to judge is valid,
 //! unless the run requires that checker or one of its promises.
+//!
+//! To add a checker, first write its test histories in `tests/faults/known_bad/NAME`: at least three that it must
+//! reject, each for a different reason, and one that it must accept. Then add it to [`CHECKERS`].
+//! `cargo test --workspace --test clusters checkers::` runs the histories.
 
 pub mod automaton;
 pub mod checkpoints;

@@ -1,7 +1,26 @@
 //! Clients that use a cluster while tests cause faults.
 //!
-//! [`Submitters`] are for tests that only ask whether jobs are lost. The modules have the clients of a whole
-//! [run](crate::run). Each client is a loop that records its requests and their answers.
+//! Each module is one kind of client in a whole [run](crate::run): a loop that records its requests and their answers.
+//! The loops end when the run is *quiet*, which it becomes shortly after its last fault. [`Submitters`] are for tests
+//! that only check that no job is lost.
+//!
+//! | modules | what their clients do |
+//! | --- | --- |
+//! | [`jobs`], [`keys`], [`waits`] | submit, resubmit, read, cancel and wait for jobs |
+//! | [`witnessed`], [`planned`], [`long_job`] | run jobs that record when they run, and read their logs |
+//! | [`registers`] | write and read shared values through different nodes |
+//! | [`tokens`], [`identities`] | race for one-time tokens, and use identities that were removed |
+//! | [`late`] | report the results of lost attempts |
+//! | [`flows`], [`tasks`] | run pipelines that pass files, while an operator rotates keys and takes a backup |
+//! | [`training`], [`printer`] | run a job that saves checkpoints, and one that prints without end |
+//! | [`events`], [`polls`], [`probes`], [`damaged`] | observe the nodes |
+//!
+//! A new workload
+//!
+//! 1. writes a [`Run`] note: its scenario, its seed, the checkers that must have something to judge, and the required
+//!    number of operations and kinds of fault;
+//! 2. records each operation and its answer, with one open operation for each process at a time;
+//! 3. ends with a [`Members`] note that says which nodes should serve, and with a list of jobs from each of them.
 
 pub mod damaged;
 pub mod events;
