@@ -24,10 +24,10 @@ pub fn locate(name: &str) -> PathBuf {
 pub fn find(name: &str) -> Result<PathBuf, String> {
     let dir = env::var_os("HODEI_BIN_DIR").map_or_else(target_dir, PathBuf::from);
     let path = dir.join(name);
-    if path.is_file() { Ok(path) } else { Err(format!("{} is missing: {ADVICE}", path.display())) }
+    if path.is_file() { Ok(path) } else { Err(format!("{} is missing: {BUILD_HINT}", path.display())) }
 }
 
-const ADVICE: &str = "run `cargo build --workspace --bins`, or set HODEI_BIN_DIR";
+const BUILD_HINT: &str = "run `cargo build --workspace --bins`, or set HODEI_BIN_DIR";
 
 /// The path of the binary `name`, which must have been built with failpoints.
 ///
@@ -43,16 +43,16 @@ pub fn with_failpoints(name: &str) -> PathBuf {
 /// # Errors
 /// If the binary is missing or has no failpoints. The text says how to build it.
 pub fn find_with_failpoints(name: &str) -> Result<PathBuf, String> {
-    static KNOWN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    static CHECKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
     let path = find(name)?;
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    if !known.contains(&path) {
+    let mut checked = CHECKED.lock().unwrap_or_else(PoisonError::into_inner);
+    if !checked.contains(&path) {
         let binary = fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         // Only binaries with failpoints contain the name of this variable.
         if memchr::memmem::find(&binary, b"FAILPOINTS_FILE").is_none() {
-            return Err(format!("{} has no failpoints: {ADVICE}", path.display()));
+            return Err(format!("{} has no failpoints: {BUILD_HINT}", path.display()));
         }
-        known.insert(path.clone());
+        checked.insert(path.clone());
     }
     Ok(path)
 }

@@ -296,7 +296,7 @@ impl Reports {
 }
 
 /// How many findings of a checker are shown.
-const SHOWN: usize = 10;
+const MAX_SHOWN_FINDINGS: usize = 10;
 
 impl Display for Reports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -307,11 +307,11 @@ impl Display for Reports {
             writeln!(f, "{}", row.trim_end())?;
             let mut worst_first: Vec<_> = findings.iter().collect();
             worst_first.sort_by_key(|finding| Reverse(finding.verdict));
-            for finding in worst_first.into_iter().take(SHOWN) {
+            for finding in worst_first.into_iter().take(MAX_SHOWN_FINDINGS) {
                 writeln!(f, "    {}: {}", finding.verdict, finding.text)?;
             }
-            if findings.len() > SHOWN {
-                writeln!(f, "    … and {} more", findings.len() - SHOWN)?;
+            if findings.len() > MAX_SHOWN_FINDINGS {
+                writeln!(f, "    … and {} more", findings.len() - MAX_SHOWN_FINDINGS)?;
             }
         }
         write!(f, "{}", self.verdict())
@@ -341,7 +341,8 @@ mod tests {
     fn unknown_findings_hide_no_invalid_one() {
         let finding = |verdict| Finding { verdict, text: "why".to_owned(), is_delay: false };
         let mut reports = check_all(&History::default().evidence().expect("it is a history"));
-        reports.0[0].findings = [Verdict::Unknown; SHOWN].into_iter().chain([Verdict::Invalid]).map(finding).collect();
+        reports.0[0].findings =
+            [Verdict::Unknown; MAX_SHOWN_FINDINGS].into_iter().chain([Verdict::Invalid]).map(finding).collect();
         assert!(reports.to_string().contains("INVALID: why"), "{reports}");
     }
 }

@@ -216,25 +216,25 @@ impl Cli {
 /// A command with a clean environment: without `HODEI_*`, and with a home directory below `dir`.
 #[must_use]
 pub fn clean(binary: &str, dir: &Path) -> Command {
-    alone(&binaries::locate(binary), dir)
+    with_clean_environment(&binaries::locate(binary), dir)
 }
 
 /// Like [`clean`], with the binary in the directory `binaries`.
 #[must_use]
 pub fn clean_from(binary: &str, dir: &Path, binaries: &Path) -> Command {
-    alone(&binaries.join(binary), dir)
+    with_clean_environment(&binaries.join(binary), dir)
 }
 
 /// Like [`clean`], with failpoints if there are any.
 #[must_use]
 pub fn with_failpoints(binary: &str, dir: &Path, failpoints: Option<&Failpoints>) -> Command {
     let Some(failpoints) = failpoints else { return clean(binary, dir) };
-    let mut command = alone(&binaries::with_failpoints(binary), dir);
+    let mut command = with_clean_environment(&binaries::with_failpoints(binary), dir);
     command.envs(failpoints.environment());
     command
 }
 
-fn alone(program: &Path, dir: &Path) -> Command {
+fn with_clean_environment(program: &Path, dir: &Path) -> Command {
     let mut command = Command::new(program);
     for (key, _) in std::env::vars_os() {
         if key.to_string_lossy().starts_with("HODEI_") {

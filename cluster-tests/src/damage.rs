@@ -6,7 +6,7 @@ pub use hodei_damage::How;
 use rand::{Rng as _, rngs::SmallRng};
 
 /// How many places are tried.
-const TRIES: u32 = 100;
+const MAX_TRIES: u32 = 100;
 
 /// Damages a file at a random place in the part that has been written. Returns the place.
 ///
@@ -14,7 +14,7 @@ const TRIES: u32 = 100;
 /// If the file cannot be read or written, or if no attempt changes it.
 pub fn harm(path: &Path, how: How, rng: &mut SmallRng) -> io::Result<u64> {
     let whole = fs::read(path)?;
-    for _ in 0..TRIES {
+    for _ in 0..MAX_TRIES {
         let (mut bytes, at) = (whole.clone(), rng.random_range(0..hodei_damage::written(&whole).max(1)));
         if !bytes.is_empty() {
             how.apply(&mut bytes, at, rng.random_range(0..8));

@@ -45,7 +45,7 @@ pub struct DockerCluster {
 #[derive(Debug)]
 struct Node {
     /// The address at which the node listens; `None`: the default.
-    listens: Option<String>,
+    listen_address: Option<String>,
     data: PathBuf,
     failpoints: Option<Failpoints>,
     starts: u32,
@@ -94,10 +94,10 @@ impl DockerCluster {
                 vec!["join".to_owned(), address(0), "--token".to_owned(), token]
             }
         };
-        let listens = several.then(|| address(index));
+        let listen_address = several.then(|| address(index));
         let orders = self.failpoints.then(|| Failpoints::of(self.dir.path(), &name));
         let data = self.dir.path().join(name);
-        self.nodes.push(Node { listens, data, failpoints: orders, starts: 0, process: None });
+        self.nodes.push(Node { listen_address, data, failpoints: orders, starts: 0, process: None });
         self.serve(usize::from(index), &verb).await;
     }
 
@@ -105,7 +105,7 @@ impl DockerCluster {
         let mut command = self.command(self.failpoints);
         let (dir, node) = (self.dir.path(), &mut self.nodes[node]);
         command.args(arguments).arg("--data-dir").arg(&node.data);
-        if let Some(address) = &node.listens {
+        if let Some(address) = &node.listen_address {
             command.args(["--listen", address, "--http", "off"]);
         }
         command.envs(node.failpoints.iter().flat_map(Failpoints::environment));
@@ -153,8 +153,8 @@ impl DockerCluster {
     /// The index of the node that leads.
     pub async fn leader(&self) -> usize {
         wait::until("a node leads", WAIT_TIMEOUT, || async {
-            let said = self.run(&["cluster", "status", "--output", "json"]);
-            let status: Value = serde_json::from_slice(&said.stdout).ok()?;
+            let output = self.run(&["cluster", "status", "--output", "json"]);
+            let status: Value = serde_json::from_slice(&output.stdout).ok()?;
             usize::try_from(status["leader"].as_u64()?).ok()?.checked_sub(1)
         })
         .await

@@ -26,9 +26,9 @@ impl Failpoints {
     /// segments come every few seconds. Failpoints that are set for this test process apply as well.
     #[must_use]
     pub fn environment(&self) -> [(&'static str, String); 3] {
-        let told = env::var("FAILPOINTS").map(|told| format!("{told};")).unwrap_or_default();
+        let inherited = env::var("FAILPOINTS").map(|inherited| format!("{inherited};")).unwrap_or_default();
         [
-            ("FAILPOINTS", format!("{told}tune::small-logs=return")),
+            ("FAILPOINTS", format!("{inherited}tune::small-logs=return")),
             ("FAILPOINTS_FILE", self.orders.display().to_string()),
             ("FAILPOINTS_ENDED", self.ended.display().to_string()),
         ]
@@ -45,7 +45,7 @@ impl Failpoints {
     /// If the file cannot be written.
     pub fn arm(&self, site: &str, passages: u32) {
         let skip = if passages == 0 { String::new() } else { format!("{passages}*off->") };
-        self.order(&format!("{site}={skip}return\n"));
+        self.write_orders(&format!("{site}={skip}return\n"));
     }
 
     /// Lets the process pass this failpoint again.
@@ -53,11 +53,11 @@ impl Failpoints {
     /// # Panics
     /// If the file cannot be written.
     pub fn disarm(&self, site: &str) {
-        self.order(&format!("{site}=off\n"));
+        self.write_orders(&format!("{site}=off\n"));
     }
 
     /// Replaces the file in one step, because the process may read it at any time.
-    fn order(&self, text: &str) {
+    fn write_orders(&self, text: &str) {
         let new = self.orders.with_extension("new");
         fs::write(&new, text).expect("an order can be written");
         fs::rename(&new, &self.orders).expect("an order can be given");

@@ -77,12 +77,12 @@ impl Controller {
     /// Removes the groups of killed tests, and releases the processes that they have frozen.
     fn sweep(self) {
         let entries = fs::read_dir(self.dir()).into_iter().flatten().filter_map(Result::ok);
-        let is_left = |path: &PathBuf| {
+        let is_abandoned = |path: &PathBuf| {
             let name = path.file_name().and_then(|name| name.to_str()?.strip_prefix(PREFIX));
             let owner = name.and_then(|name| name.split('-').next()?.parse::<u32>().ok());
             owner.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
         };
-        for left in entries.map(|entry| entry.path()).filter(is_left) {
+        for left in entries.map(|entry| entry.path()).filter(is_abandoned) {
             if self == Self::Freezer {
                 let _ = set_frozen(&left, false);
             }
@@ -106,10 +106,10 @@ impl Group {
     /// If the kernel refuses.
     #[must_use]
     pub fn around(process: Pid, controller: Controller, (file, value): (&str, &str)) -> Self {
-        static MADE: AtomicU32 = AtomicU32::new(0);
+        static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
         assert!(controller.is_there(), "the cgroup controller {} is not available", controller.name());
         controller.sweep();
-        let name = format!("{PREFIX}{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
+        let name = format!("{PREFIX}{}-{}", std::process::id(), NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
         let group = Self { controller, at: controller.dir().join(name) };
         fs::create_dir(&group.at).unwrap_or_else(|e| panic!("{}: {e}", group.at.display()));
         for (file, value) in [(file, value), ("cgroup.procs", &process.to_string())] {

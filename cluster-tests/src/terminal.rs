@@ -25,43 +25,43 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Both sides of a pseudo-terminal. Its functions panic if it fails.
 pub struct Terminal {
-    outside: tokio::fs::File,
-    inside: OwnedFd,
+    master: tokio::fs::File,
+    slave: OwnedFd,
 }
 
 impl Terminal {
     #[must_use]
     pub fn open() -> Self {
-        let outside = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a terminal");
-        grantpt(&outside).and_then(|()| unlockpt(&outside)).expect("a new terminal can be unlocked");
-        let name = ptsname(&outside, Vec::new()).expect("a terminal has a name");
-        let inside = open(&name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty());
-        Self { outside: File::from(outside).into(), inside: inside.expect("an unlocked terminal opens") }
+        let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a terminal");
+        grantpt(&master).and_then(|()| unlockpt(&master)).expect("a new terminal can be unlocked");
+        let name = ptsname(&master, Vec::new()).expect("a terminal has a name");
+        let slave = open(&name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty());
+        Self { master: File::from(master).into(), slave: slave.expect("an unlocked terminal opens") }
     }
 
     /// Starts a command that reads from this terminal and writes to it.
     #[must_use]
     pub fn run(&self, command: Command) -> Child {
-        let inside = || Stdio::from(self.inside.try_clone().expect("a free descriptor"));
-        start(command, inside(), inside())
+        let slave = || Stdio::from(self.slave.try_clone().expect("a free descriptor"));
+        start(command, slave(), slave())
     }
 
     /// Changes the size. The terminal controls no session, so the caller must send SIGWINCH.
     pub fn resize(&self, rows: u16, columns: u16) {
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-        tcsetwinsize(&self.inside, size).expect("an open terminal can be resized");
+        tcsetwinsize(&self.slave, size).expect("an open terminal can be resized");
     }
 
     /// Types keys.
     pub async fn press(&mut self, keys: &str) {
-        self.outside.write_all(keys.as_bytes()).await.expect("an open terminal takes keys");
+        self.master.write_all(keys.as_bytes()).await.expect("an open terminal takes keys");
     }
 
     /// Reads until the terminal has shown this text.
     pub async fn until(&mut self, text: &str) {
         let (mut shown, mut buffer) = (String::new(), [0; 4096]);
         while !shown.contains(text) {
-            let len = timeout(WAIT_TIMEOUT, self.outside.read(&mut buffer)).await;
+            let len = timeout(WAIT_TIMEOUT, self.master.read(&mut buffer)).await;
             let len = len.unwrap_or_else(|_| panic!("{text:?} does not come after {shown:?}"));
             shown.push_str(&String::from_utf8_lossy(&buffer[..len.expect("an open terminal can be read")]));
         }

@@ -40,7 +40,7 @@ const BEAT_INTERVAL: Duration = Duration::from_millis(10);
 const WRITE_DURATION: Duration = Duration::from_millis(300);
 const STEP_DURATION: Duration = Duration::from_millis(1_100);
 /// The exit code if another attempt has the lock.
-const REFUSED: u8 = 99;
+const LOCK_TAKEN_EXIT_CODE: u8 = 99;
 
 #[derive(Debug, Parser)]
 #[command(about = "A job that records when it runs")]
@@ -115,15 +115,15 @@ fn attempt(options: &Options, mut witness: Witness) -> anyhow::Result<u8> {
     let lock = File::create(options.dir.join(format!("{}.lock", witness.job)))?;
     let Ok(_lock) = Flock::lock(lock, FlockArg::LockExclusiveNonblock) else {
         witness.mark(MarkKind::Refused)?;
-        return Ok(REFUSED);
+        return Ok(LOCK_TAKEN_EXIT_CODE);
     };
     witness.mark(MarkKind::Start)?;
     let begun = Instant::now();
     // Continue if nobody reads the output any more, as most jobs do that print little.
-    let mut is_heard = true;
+    let mut has_reader = true;
     while begun.elapsed() < Duration::from_millis(options.for_ms) {
         witness.mark(MarkKind::Beat)?;
-        is_heard = is_heard && witness.print(options.lines).is_ok();
+        has_reader = has_reader && witness.print(options.lines).is_ok();
         thread::sleep(BEAT_INTERVAL);
     }
     witness.mark(MarkKind::End)?;

@@ -34,23 +34,23 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     observations.retain(|job, _| !arrays.contains(job));
     for (job, observations) in &observations {
         judge.judged(observations.len());
-        by_log_position(judge, job, observations);
+        check_log_order(judge, job, observations);
     }
-    by_real_time(evidence, judge);
-    by_event_stream(evidence, judge, &arrays);
-    exit_codes(evidence, judge);
-    refused_cancels(evidence, judge, &observations);
-    waiters(evidence, judge, &observations);
+    check_real_time_order(evidence, judge);
+    check_event_steps(evidence, judge, &arrays);
+    check_exit_codes(evidence, judge);
+    check_refused_cancels(evidence, judge, &observations);
+    check_waiters(evidence, judge, &observations);
     if judge.judged > 0 {
         judge.judged_promise("S2");
     }
-    if after_cancel(evidence, judge, &observations) > 0 {
+    if check_accepted_cancels(evidence, judge, &observations) > 0 {
         judge.judged_promise("S8");
     }
 }
 
 /// Compares the observations of a job in the order of their log positions.
-fn by_log_position(judge: &mut Judge<'_>, job: &str, observations: &[Observation]) {
+fn check_log_order(judge: &mut Judge<'_>, job: &str, observations: &[Observation]) {
     for observation in observations.iter().filter(|observation| !observation.status.is_possible()) {
         judge.invalid(format!("{}: job {job} cannot be {}", judge.line(observation.at), observation.status));
     }
@@ -64,20 +64,25 @@ fn by_log_position(judge: &mut Judge<'_>, job: &str, observations: &[Observation
             let text = format!("job {job} is {} and {} at index {}", before.status, after.status, at.0);
             judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
         } else if !transitions::reachable(before.status, after.status) {
-            illegal(judge, job, (before.at, before.status), (after.at, after.status));
+            report_transition(judge, job, (before.at, before.status), (after.at, after.status));
         }
     }
 }
 
 /// Reports a change of status that is not permitted.
-fn illegal(judge: &mut Judge<'_>, job: &str, before: (RecordIndex, JobStatus), after: (RecordIndex, JobStatus)) {
+fn report_transition(
+    judge: &mut Judge<'_>,
+    job: &str,
+    before: (RecordIndex, JobStatus),
+    after: (RecordIndex, JobStatus),
+) {
     let lines = (judge.line(before.0), judge.line(after.0));
     judge.invalid(format!("{}, {}: job {job} went from {} to {}", lines.0, lines.1, before.1, after.1));
 }
 
 /// Compares reads of the newest state: each read with the most advanced state that was answered before the read was
 /// requested.
-fn by_real_time(evidence: &Evidence, judge: &mut Judge<'_>) {
+fn check_real_time_order(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut reads: BTreeMap<&str, Vec<(Op<'_>, JobStatus)>> = BTreeMap::new();
     for op in evidence.ops().filter(|op| observations::is_linearizable(op.request)) {
         if let Some(Reply::Get(job_view)) = op.reply()
@@ -101,14 +106,14 @@ fn by_real_time(evidence: &Evidence, judge: &mut Judge<'_>) {
                 && !transitions::reachable(*before, *status)
             {
                 let at = |op: &Op<'_>| op.returned.unwrap_or(op.invoked);
-                illegal(judge, job, (at(earlier), *before), (at(op), *status));
+                report_transition(judge, job, (at(earlier), *before), (at(op), *status));
             }
         }
     }
 }
 
 /// The exit code of a job that has ended does not change.
-fn exit_codes(evidence: &Evidence, judge: &mut Judge<'_>) {
+fn check_exit_codes(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut first: HashMap<&str, (RecordIndex, Option<i32>)> = HashMap::new();
     for (at, record) in evidence.records() {
         let (Body::Ok(Reply::Get(job_view)) | Body::Note(Note::Watched(job_view))) = &record.body else { continue };
@@ -125,21 +130,23 @@ fn exit_codes(evidence: &Evidence, judge: &mut Judge<'_>) {
 }
 
 /// Each event of a job is the next permitted step after the previous event of the same stream.
-fn by_event_stream(evidence: &Evidence, judge: &mut Judge<'_>, arrays: &HashSet<&str>) {
-    let mut whole: HashMap<u32, bool> = HashMap::new();
+fn check_event_steps(evidence: &Evidence, judge: &mut Judge<'_>, arrays: &HashSet<&str>) {
+    let mut sees_all_steps: HashMap<u32, bool> = HashMap::new();
     let mut last: HashMap<(u32, &str), (RecordIndex, JobStatus)> = HashMap::new();
     for (at, note) in evidence.notes() {
         let record = evidence.record(at);
         match note {
             Note::Subscribe(how) => {
-                whole.insert(record.proc, how.kinds.is_empty() && how.worker.is_none());
+                sees_all_steps.insert(record.proc, how.kinds.is_empty() && how.worker.is_none());
             }
-            Note::Event(event) if whole.get(&record.proc) == Some(&true) && !arrays.contains(record.key.as_str()) => {
+            Note::Event(event)
+                if sees_all_steps.get(&record.proc) == Some(&true) && !arrays.contains(record.key.as_str()) =>
+            {
                 let Some(status) = observations::status_after(event) else { continue };
                 let before = last.insert((record.proc, &record.key), (at, status));
                 match before {
                     Some(before) if !transitions::follows(before.1, status) => {
-                        illegal(judge, &record.key, before, (at, status));
+                        report_transition(judge, &record.key, before, (at, status));
                     }
                     _ => {}
                 }
@@ -150,14 +157,14 @@ fn by_event_stream(evidence: &Evidence, judge: &mut Judge<'_>, arrays: &HashSet<
 }
 
 /// Clients that wait for a job see it only go forward, and are told its end in time.
-fn waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observations<'_>) {
+fn check_waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observations<'_>) {
     let mut last: BTreeMap<(u32, &str), (RecordIndex, JobStatus)> = BTreeMap::new();
     for (at, note) in evidence.notes() {
         let Note::Watched(job_view) = note else { continue };
         let (record, Some(status)) = (evidence.record(at), observations::status_of(job_view)) else { continue };
         match last.insert((record.proc, &record.key), (at, status)) {
             Some(before) if !transitions::reachable(before.1, status) => {
-                illegal(judge, &record.key, before, (at, status));
+                report_transition(judge, &record.key, before, (at, status));
             }
             _ => {}
         }
@@ -201,7 +208,7 @@ fn waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observatio
 
 /// If a cancel was refused because the job had ended, the job ended in the state that the answer named, and no later
 /// read shows the job as live.
-fn refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observations<'_>) {
+fn check_refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observations<'_>) {
     for op in evidence.ops() {
         let (Some(state), Some(reported), Some(to_ns)) = (observations::refused_as_ended(&op), op.returned, op.to_ns)
         else {
@@ -209,8 +216,8 @@ fn refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Ob
         };
         for Observation { at, status, asked_ns, .. } in observations.get(op.key).into_iter().flatten() {
             let later = asked_ns.is_some_and(|asked| to_ns < asked);
-            let otherwise = status.state.is_terminal() && format!("{:?}", status.state) != state;
-            if otherwise || later && !status.state.is_terminal() {
+            let has_other_end = status.state.is_terminal() && format!("{:?}", status.state) != state;
+            if has_other_end || later && !status.state.is_terminal() {
                 let lines = (judge.line(reported), judge.line(*at));
                 let text = format!("job {} was said to have ended as {state}, and is {status}", op.key);
                 judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
@@ -222,7 +229,7 @@ fn refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Ob
 
 /// After the log entry that committed a cancel, a job at most finishes its current attempt, and then is `Cancelled`.
 /// Returns how many cancels were acknowledged.
-fn after_cancel(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observations<'_>) -> usize {
+fn check_accepted_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observations<'_>) -> usize {
     let mut accepted = 0;
     for op in evidence.ops() {
         let (Request::Cancel, Some(Reply::Cancel(_))) = (op.request, op.reply()) else { continue };

@@ -40,7 +40,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         judge.unknown(format!("{ok} operations ended well, the floor is {}", run.least_operations));
     }
     let (faults, unmatched) = timeline::faults(evidence);
-    unexplained_exits(evidence, judge, &faults);
+    check_node_exits(evidence, judge, &faults);
     for at in unmatched {
         judge.unknown(format!("{}: a fault begins twice, or ends without a beginning", judge.line(at)));
     }
@@ -52,13 +52,13 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             judge.invalid(format!("{}: {}", judge.line(at), violation.what));
         }
     }
-    let kinds = kinds(judge, run, &faults);
-    let changes = leaders(evidence, judge, run, &faults);
+    let kinds = check_fault_kinds(judge, run, &faults);
+    let changes = check_leader_faults(evidence, judge, run, &faults);
     judge.remark(format!("ok {ok}, fail {fail}, info {info}; {changes} changes of leader; faults: {kinds}"));
 }
 
 /// Reports nodes that ended without a fault that ends nodes, however fast they came back.
-fn unexplained_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultPeriod<'_>]) {
+fn check_node_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultPeriod<'_>]) {
     // A fault at a failpoint (`area::what`) ends whichever process comes there first.
     let affects =
         |period: &FaultPeriod<'_>, node| period.fault.nodes.contains(&node) || period.fault.kind.contains("::");
@@ -72,7 +72,7 @@ fn unexplained_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[Fault
                 && period.to_ns.is_none_or(|to_ns| to_ns + FAULT_GRACE_PERIOD_NS >= before.t_ns)
         };
         let of_node: Vec<_> = faults.iter().filter(|period| near(period) && affects(period, polled.node)).collect();
-        if of_node.iter().any(|period| may_end(period)) {
+        if of_node.iter().any(|period| may_end_nodes(period)) {
             continue;
         }
         let why =
@@ -83,12 +83,12 @@ fn unexplained_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[Fault
 }
 
 /// Whether a fault may end nodes. Kinds of fault that no longer exist count as such.
-fn may_end(period: &FaultPeriod<'_>) -> bool {
+fn may_end_nodes(period: &FaultPeriod<'_>) -> bool {
     nemesis::kinds().find(|kind| kind.name == period.fault.kind).is_none_or(Kind::ends_nodes)
 }
 
 /// Checks that each planned kind of fault occurred. Returns how often each kind did, as text.
-fn kinds(judge: &mut Judge<'_>, run: &Run, faults: &[FaultPeriod<'_>]) -> String {
+fn check_fault_kinds(judge: &mut Judge<'_>, run: &Run, faults: &[FaultPeriod<'_>]) -> String {
     let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
     for period in faults.iter().filter(|period| !period.missed) {
         *kinds.entry(&period.fault.kind).or_default() += 1;
@@ -104,7 +104,7 @@ fn kinds(judge: &mut Judge<'_>, run: &Run, faults: &[FaultPeriod<'_>]) -> String
 
 /// Checks that a fault hit the leader and that the leader changed, if the run requires it. Returns the number of
 /// changes.
-fn leaders(evidence: &Evidence, judge: &mut Judge<'_>, run: &Run, faults: &[FaultPeriod<'_>]) -> usize {
+fn check_leader_faults(evidence: &Evidence, judge: &mut Judge<'_>, run: &Run, faults: &[FaultPeriod<'_>]) -> usize {
     let leaders = timeline::leaders(evidence);
     let changes = leaders.windows(2).filter(|pair| pair[0].2 != pair[1].2).count();
     if run.changes_leader && changes == 0 {

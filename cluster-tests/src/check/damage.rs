@@ -44,7 +44,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     for injected in open {
         judge.invalid(format!("{}: nobody knows what became of {}", judge.line(injected.at), injected.what()));
     }
-    every_fault_damaged(evidence, judge);
+    check_faults_did_damage(evidence, judge);
     let [repaired, quarantined, exited, silent] = counts;
     if counts != [0; 4] {
         judge.remark(format!("{repaired} repaired, {quarantined} quarantined, {exited} exited, {silent} silent"));
@@ -52,7 +52,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
 }
 
 /// A fault that was to damage files and found none proves nothing.
-fn every_fault_damaged(evidence: &Evidence, judge: &mut Judge<'_>) {
+fn check_faults_did_damage(evidence: &Evidence, judge: &mut Judge<'_>) {
     let damages = |name: &str| nemesis::kinds().any(|kind| kind.class == Class::Damage && kind.name == name);
     let faults = timeline::faults(evidence).0;
     let faults = faults.iter().filter(|period| !period.missed && damages(&period.fault.kind)).count();
@@ -148,16 +148,17 @@ impl NodeObservations {
             }
         }
         // Two nodes are enough for each state: then another node had it, too.
-        let mut having: HashMap<(u64, u32, &str), Vec<u64>> = HashMap::new();
+        let mut nodes_by_state: HashMap<(u64, u32, &str), Vec<u64>> = HashMap::new();
         let polls = || timeline::polls(evidence).filter(|polled| !polled.poll.hash.is_empty());
         for polled in polls() {
-            let nodes = having.entry((polled.poll.applied, polled.poll.feature_level, &polled.poll.hash)).or_default();
+            let nodes =
+                nodes_by_state.entry((polled.poll.applied, polled.poll.feature_level, &polled.poll.hash)).or_default();
             if nodes.len() < 2 && !nodes.contains(&polled.node) {
                 nodes.push(polled.node);
             }
         }
         for polled in polls() {
-            if having[&(polled.poll.applied, polled.poll.feature_level, polled.poll.hash.as_str())].len() > 1 {
+            if nodes_by_state[&(polled.poll.applied, polled.poll.feature_level, polled.poll.hash.as_str())].len() > 1 {
                 seen.agreed.entry(polled.node).or_default().push(polled.t_ns);
             }
         }

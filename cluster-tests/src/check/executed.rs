@@ -21,7 +21,7 @@ use super::{
 use crate::history::{Body, Evidence, JobState, Mark, MarkKind, Note, Op, RecordIndex, Reply, Request, WITNESS_PREFIX};
 
 /// The exit code of a witness that found its lock taken.
-const REFUSED: i32 = 99;
+const LOCK_TAKEN_EXIT_CODE: i32 = 99;
 
 /// An observation of a job that has ended.
 #[derive(Clone, Copy, Debug)]
@@ -37,11 +37,11 @@ type Ends<'a> = BTreeMap<&'a str, Vec<End>>;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let (marks, ends) = (overlap::marks(evidence), ends(evidence));
-    if scheduled(evidence, judge, &marks) > 0 {
+    if check_assignments(evidence, judge, &marks) > 0 {
         judge.judged_promise("S3");
     }
-    outlived(evidence, judge, &marks, &ends);
-    if ended_as_expected(evidence, judge, &marks, &ends) > 0 {
+    check_no_process_outlives(evidence, judge, &marks, &ends);
+    if check_outcomes(evidence, judge, &marks, &ends) > 0 {
         judge.judged_promise("S2");
     }
 }
@@ -65,7 +65,7 @@ fn ends(evidence: &Evidence) -> Ends<'_> {
 }
 
 /// Checks that each attempt ran on the worker to which it was scheduled. Returns the number of attempts.
-fn scheduled(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMap<&str, Marks<'_>>) -> usize {
+fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMap<&str, Marks<'_>>) -> usize {
     let log = EventLog::of(evidence);
     let scheduled = log.events.values().filter(|received| received.event.kind == "job_scheduled");
     let scheduled: HashMap<(&str, u32), &ReceivedEvent<'_>> =
@@ -104,7 +104,12 @@ fn scheduled(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMap<&str, 
 }
 
 /// No process of a job runs after the job's end was observed.
-fn outlived(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMap<&str, Marks<'_>>, ends: &Ends<'_>) {
+fn check_no_process_outlives(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    marks: &BTreeMap<&str, Marks<'_>>,
+    ends: &Ends<'_>,
+) {
     let mut over: HashMap<&str, RecordIndex> =
         ends.iter().filter_map(|(job, ends)| Some((*job, ends.first()?.at))).collect();
     for op in evidence.ops().filter(|op| observations::refused_as_ended(op).is_some()) {
@@ -141,7 +146,7 @@ struct Expected {
 }
 
 /// Checks that each job ended as its process did, and its process as expected. Returns how many jobs have ended.
-fn ended_as_expected(
+fn check_outcomes(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
     marks: &BTreeMap<&str, Marks<'_>>,
@@ -192,7 +197,9 @@ impl End {
                 "and its witness never came to its end".to_owned()
             }
             JobState::Succeeded if self.code.is_none_or(|code| code == Some(0)) => return None,
-            JobState::Failed if wrote(MarkKind::Refused) && self.code.is_none_or(|code| code == Some(REFUSED)) => {
+            JobState::Failed
+                if wrote(MarkKind::Refused) && self.code.is_none_or(|code| code == Some(LOCK_TAKEN_EXIT_CODE)) =>
+            {
                 return None;
             }
             _ => match self.code {

@@ -49,13 +49,13 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     if late == 0 {
         judge.missing("S4", "no result came too late and was refused");
     }
-    let lost = lost(evidence);
+    let lost = lost_attempts(evidence);
     for (job, results) in &results {
         judge.judged(results.len());
-        accepted(evidence, judge, job, results, fences.get(job));
-        accepted_of_lost(evidence, judge, job, results, &lost);
+        check_superseded_results(evidence, judge, job, results, fences.get(job));
+        check_results_of_lost_attempts(evidence, judge, job, results, &lost);
     }
-    exit_codes(evidence, judge, &results);
+    check_exit_codes(evidence, judge, &results);
 }
 
 /// The fences of all attempts. Reports attempts with two fences.
@@ -89,7 +89,7 @@ fn is_late(evidence: &Evidence, op: &Op<'_>, result: &AttemptResult, fences: Opt
 }
 
 /// No result is acknowledged that was first reported after a greater fence was known.
-fn accepted(
+fn check_superseded_results(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
     job: &str,
@@ -121,7 +121,7 @@ fn accepted(
 }
 
 /// The first event that says that an attempt was lost.
-fn lost(evidence: &Evidence) -> HashMap<(&str, u32), RecordIndex> {
+fn lost_attempts(evidence: &Evidence) -> HashMap<(&str, u32), RecordIndex> {
     let mut lost = HashMap::new();
     for (at, note) in evidence.notes() {
         if let Note::Event(event) = note
@@ -134,7 +134,7 @@ fn lost(evidence: &Evidence) -> HashMap<(&str, u32), RecordIndex> {
 }
 
 /// No result is acknowledged that was first reported after its attempt was lost.
-fn accepted_of_lost(
+fn check_results_of_lost_attempts(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
     job: &str,
@@ -155,7 +155,11 @@ fn accepted_of_lost(
 }
 
 /// A job that has ended shows the exit code of a result of its last attempt.
-fn exit_codes(evidence: &Evidence, judge: &mut Judge<'_>, results: &BTreeMap<&str, Vec<(Op<'_>, &AttemptResult)>>) {
+fn check_exit_codes(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    results: &BTreeMap<&str, Vec<(Op<'_>, &AttemptResult)>>,
+) {
     let is_reserved = |op: &Op<'_>| matches!(op.request, Request::Submit(submit) if submit.needs.reserved);
     let reserved: HashSet<&str> = evidence.ops().filter(is_reserved).map(|op| op.key).collect();
     for (at, record) in evidence.records() {

@@ -9,7 +9,7 @@ use super::{Judge, timeline};
 use crate::history::{Effect, Evidence, Flow, Found, Note, RecordIndex};
 
 #[derive(Default)]
-struct Life<'a> {
+struct Pipeline<'a> {
     submitted: RecordIndex,
     asked_ns: u64,
     outputs: usize,
@@ -29,47 +29,47 @@ pub(super) fn jobs(evidence: &Evidence) -> impl Iterator<Item = (&String, &[Stri
 }
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let mut lives: BTreeMap<&str, Life<'_>> = BTreeMap::new();
+    let mut pipelines: BTreeMap<&str, Pipeline<'_>> = BTreeMap::new();
     for (at, note) in evidence.notes() {
         let Note::Flow(step) = note else { continue };
         let (record, line) = (evidence.record(at), judge.line(at));
-        let life = lives.entry(&record.key).or_default();
+        let state = pipelines.entry(&record.key).or_default();
         match step {
             &Flow::Submitted { asked_ns, outputs, is_kept, .. } => {
-                *life = Life { submitted: at, asked_ns, outputs, may_be_removed: !is_kept, ..Life::default() };
+                *state = Pipeline { submitted: at, asked_ns, outputs, may_be_removed: !is_kept, ..Pipeline::default() };
             }
             Flow::TaskEnded { .. } => {}
-            Flow::Released => life.may_be_removed = true,
+            Flow::Released => state.may_be_removed = true,
             Flow::Read { output, expected, found, is_last } => {
                 judge.judged(1);
                 let what = format!("S19: {line}: the {output} of pipeline {}", record.key);
                 match found {
-                    Found::Content(found) if found == expected => drop(life.exact.insert(output)),
+                    Found::Content(found) if found == expected => drop(state.exact.insert(output)),
                     Found::Content(found) => judge.invalid(format!("{what}: {found:?} instead of {expected:?}")),
-                    Found::Removed if !life.may_be_removed => {
+                    Found::Removed if !state.may_be_removed => {
                         judge.invalid(format!("{what}: removed, and not archived"));
                     }
                     Found::Error(why) if *is_last => judge.invalid(format!("{what}: cannot be read: {why}")),
                     Found::Removed | Found::Error(_) => {}
                 }
                 if *is_last {
-                    life.audited.insert(output);
-                } else if life.exact.len() == life.outputs {
-                    life.whole_ns.get_or_insert(record.t_ns);
+                    state.audited.insert(output);
+                } else if state.exact.len() == state.outputs {
+                    state.whole_ns.get_or_insert(record.t_ns);
                 }
             }
         }
     }
-    for (id, life) in lives.iter().filter(|(_, life)| life.audited.len() < life.outputs) {
-        judge.unknown(format!("S19: {}: pipeline {id} was not read whole at the end", judge.line(life.submitted)));
+    for (id, state) in pipelines.iter().filter(|(_, state)| state.audited.len() < state.outputs) {
+        judge.unknown(format!("S19: {}: pipeline {id} was not read whole at the end", judge.line(state.submitted)));
     }
-    if !lives.is_empty() {
+    if !pipelines.is_empty() {
         judge.judged_promise("S19");
     }
-    progress(evidence, judge, &lives);
+    check_progress(evidence, judge, &pipelines);
 }
 
-fn progress(evidence: &Evidence, judge: &mut Judge<'_>, lives: &BTreeMap<&str, Life<'_>>) {
+fn check_progress(evidence: &Evidence, judge: &mut Judge<'_>, pipelines: &BTreeMap<&str, Pipeline<'_>>) {
     let faults = timeline::faults(evidence).0;
     let lasting = faults.iter().filter(|period| period.fault.effect == Effect::Lasting);
     let Some(begun) = lasting.map(|period| period.from_ns).max() else { return };
@@ -78,7 +78,7 @@ fn progress(evidence: &Evidence, judge: &mut Judge<'_>, lives: &BTreeMap<&str, L
     let deaths = deaths.map(|period| (period.from_ns, u64::MAX, "after the leader's death"));
     for (from, to, when) in deaths.chain([(begun, next_fault.unwrap_or(u64::MAX), "under the lasting faults alone")]) {
         judge.judged(1);
-        if !lives.values().any(|life| life.asked_ns > from && life.whole_ns.is_some_and(|whole| whole < to)) {
+        if !pipelines.values().any(|state| state.asked_ns > from && state.whole_ns.is_some_and(|whole| whole < to)) {
             judge.invalid(format!("L9: no pipeline ran {when}, from {from} on"));
         }
     }

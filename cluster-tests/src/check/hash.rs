@@ -14,19 +14,19 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     // For each index and feature level: the first poll of each node.
     let mut hashes: BTreeMap<(u64, u32), Vec<PollRecord<'_>>> = BTreeMap::new();
     for polled in timeline::polls(evidence).filter(|polled| !polled.poll.hash.is_empty()) {
-        let alike = hashes.entry((polled.poll.applied, polled.poll.feature_level)).or_default();
-        judge.judged(usize::from(!alike.is_empty()));
-        if let Some(first) = alike.first().filter(|first| first.poll.hash != polled.poll.hash) {
+        let at_same_index = hashes.entry((polled.poll.applied, polled.poll.feature_level)).or_default();
+        judge.judged(usize::from(!at_same_index.is_empty()));
+        if let Some(first) = at_same_index.first().filter(|first| first.poll.hash != polled.poll.hash) {
             let lines = (judge.line(first.at), judge.line(polled.at));
             let text = format!("nodes {} and {} differ at index {}", first.node, polled.node, polled.poll.applied);
             judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
         }
-        if alike.iter().all(|other| other.node != polled.node) {
-            alike.push(polled);
+        if at_same_index.iter().all(|other| other.node != polled.node) {
+            at_same_index.push(polled);
         }
     }
     let compared: BTreeSet<_> =
-        hashes.values().filter(|alike| alike.len() > 1).flatten().map(|polled| polled.node).collect();
+        hashes.values().filter(|at_same_index| at_same_index.len() > 1).flatten().map(|polled| polled.node).collect();
     let members = timeline::members(evidence).unwrap_or_default();
     if !hashes.is_empty() && members.len() > 1 {
         for node in members.iter().filter(|node| !compared.contains(node)) {

@@ -24,8 +24,8 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         for (op, submit) in submits {
             let key =
                 submit.idempotency_key.as_ref().and_then(|key| by_key.get(&(submit.caller.as_str(), key.as_str())));
-            named_job_was_submitted(judge, op, submit, key.unwrap_or(submits));
-            refusal_has_reason(
+            check_named_job(judge, op, submit, key.unwrap_or(submits));
+            check_refusal(
                 judge,
                 (op, submit),
                 key.into_iter().flatten().chain(submits).map(|(op, submit)| (op, *submit)),
@@ -41,12 +41,12 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let first_seen = first_seen(evidence);
     for (id, submits) in by_id.iter().filter(|(_, submits)| submits.len() > 1) {
         judge.judged(1);
-        same_job(judge, &format!("job {id}"), submits);
+        check_one_job(judge, &format!("job {id}"), submits);
     }
     for ((_, key), submits) in &by_key {
         judge.judged(1);
         let what = format!("key {key}");
-        same_job(judge, &what, submits);
+        check_one_job(judge, &what, submits);
         // A job may exist although the answer to its submission was lost. So all ids of the key are looked up among the
         // jobs that were seen.
         let ids: BTreeSet<_> = submits.iter().map(|(op, _)| op.key).collect();
@@ -64,7 +64,7 @@ fn may_precede(other: &Op<'_>, op: &Op<'_>) -> bool {
 }
 
 /// The job that an answer names was submitted under the same key, with the same payload.
-fn named_job_was_submitted(judge: &mut Judge<'_>, op: &Op<'_>, submit: &Submit, of_key: &[(Op<'_>, &Submit)]) {
+fn check_named_job(judge: &mut Judge<'_>, op: &Op<'_>, submit: &Submit, of_key: &[(Op<'_>, &Submit)]) {
     let Some(Reply::Submit(done)) = op.reply() else { return };
     let mut made = of_key.iter().filter(|(other, _)| other.key == done.job && may_precede(other, op));
     if !made.any(|(_, other)| other.payload == submit.payload) {
@@ -75,7 +75,7 @@ fn named_job_was_submitted(judge: &mut Judge<'_>, op: &Op<'_>, submit: &Submit, 
 }
 
 /// A submission is refused because of its payload only if another payload was submitted before.
-fn refusal_has_reason<'a>(
+fn check_refusal<'a>(
     judge: &mut Judge<'_>,
     (op, submit): (&Op<'_>, &Submit),
     mut others: impl Iterator<Item = (&'a Op<'a>, &'a Submit)>,
@@ -110,9 +110,9 @@ fn first_seen(evidence: &Evidence) -> HashMap<&str, RecordIndex> {
 }
 
 /// All acknowledged submissions name one job with one payload, and at most one of them created the job.
-fn same_job(judge: &mut Judge<'_>, what: &str, submits: &[(Op<'_>, &Submit)]) {
+fn check_one_job(judge: &mut Judge<'_>, what: &str, submits: &[(Op<'_>, &Submit)]) {
     let mut first: Option<(RecordIndex, &Submit, &SubmitReply)> = None;
-    let mut maker: Option<RecordIndex> = None;
+    let mut creator: Option<RecordIndex> = None;
     for (op, submit) in submits {
         let Some(Reply::Submit(done)) = op.reply() else { continue };
         let at = op.returned.unwrap_or(op.invoked);
@@ -125,10 +125,15 @@ fn same_job(judge: &mut Judge<'_>, what: &str, submits: &[(Op<'_>, &Submit)]) {
             judge.invalid(format!("{lines}: {what} was accepted with payloads {} and {}", payloads.0, payloads.1));
         }
         if !done.existing {
-            if let Some(maker) = maker {
-                judge.invalid(format!("{}, {}: {what} made job {} twice", judge.line(maker), judge.line(at), done.job));
+            if let Some(creator) = creator {
+                judge.invalid(format!(
+                    "{}, {}: {what} made job {} twice",
+                    judge.line(creator),
+                    judge.line(at),
+                    done.job
+                ));
             }
-            maker = Some(at);
+            creator = Some(at);
         }
     }
 }

@@ -50,14 +50,14 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             judge.invalid(format!("{}, {}: {text}", at(revoked), at(&op)));
         }
     }
-    refused_as_removed(evidence, judge);
+    check_refusals(evidence, judge);
     let log = EventLog::of(evidence);
-    results(evidence, judge, &log, &removals);
-    removal_events(evidence, judge, &log);
+    check_results(evidence, judge, &log, &removals);
+    check_worker_events(evidence, judge, &log);
 }
 
 /// The result of a job is not accepted from a worker that was removed meanwhile.
-fn results(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, removals: &Removals<'_>) {
+fn check_results(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, removals: &Removals<'_>) {
     let scheduled = log.events.values().filter(|received| received.event.kind == "job_scheduled");
     let workers: HashMap<(&str, u32), &str> =
         scheduled.map(|received| ((received.job, received.event.attempt), received.event.worker.as_str())).collect();
@@ -74,7 +74,7 @@ fn results(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, remov
 }
 
 /// Checks the events about removed and drained workers. Each removal and drain must have been requested before.
-fn removal_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>) {
+fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>) {
     let mut asked: HashMap<(&str, &str), u64> = HashMap::new();
     for op in evidence.ops().filter(|op| !op.failed()) {
         let kind = match op.request {
@@ -117,7 +117,7 @@ fn removal_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>
 }
 
 /// An identity is refused as removed only if its removal was requested and may have taken effect by then.
-fn refused_as_removed(evidence: &Evidence, judge: &mut Judge<'_>) {
+fn check_refusals(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut removed: HashMap<String, u64> = HashMap::new();
     // A node that joins again at its address removes its old member.
     for period in timeline::faults(evidence).0.iter().filter(|period| period.fault.kind == REINSTALL) {
@@ -131,11 +131,11 @@ fn refused_as_removed(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
     for op in evidence.ops() {
         let (Request::Call(call), Outcome::Fail(failure)) = (op.request, op.outcome) else { continue };
-        let says_so =
+        let is_refused_as_removed =
             REVOKED_CODES.contains(&failure.code.as_str()) && failure.message.starts_with(&format!("{} ", op.key));
-        let may_be = removed.get(op.key).is_some_and(|since| op.to_ns.is_none_or(|answered| *since < answered));
-        judge.judged(usize::from(says_so));
-        if says_so && !may_be {
+        let may_be_removed = removed.get(op.key).is_some_and(|since| op.to_ns.is_none_or(|answered| *since < answered));
+        judge.judged(usize::from(is_refused_as_removed));
+        if is_refused_as_removed && !may_be_removed {
             let line = judge.line(op.returned.unwrap_or(op.invoked));
             judge.invalid(format!(
                 "{line}: {} was turned away as void, from {}, and nobody removed it",

@@ -114,18 +114,18 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
 type Check = fn(&Context<'_>, &mut Judge<'_>);
 
 const CHECKS: [(&str, Check); 8] = [
-    ("L1", leader),
-    ("L2", settled::jobs_end),
-    ("L3", settled::same_state),
-    ("L4", majority),
+    ("L1", check_elections),
+    ("L2", settled::check_jobs_end),
+    ("L3", settled::check_recovery),
+    ("L4", check_dead_minorities),
     ("L5", queue::check),
-    ("L6", one_way),
+    ("L6", check_one_way_partitions),
     ("L7", minority::check),
     ("L8", readers::check),
 ];
 
 /// L1.
-fn leader(context: &Context<'_>, judge: &mut Judge<'_>) {
+fn check_elections(context: &Context<'_>, judge: &mut Judge<'_>) {
     for &(healed, until) in context.heals.iter().filter(|(healed, until)| until - healed >= ELECTION_TIMEOUT_NS) {
         if context.members.is_empty() || context.end_ns < healed + ELECTION_TIMEOUT_NS {
             judge.unknown(format!(
@@ -134,14 +134,15 @@ fn leader(context: &Context<'_>, judge: &mut Judge<'_>) {
             continue;
         }
         judge.judged(1);
-        let mut says: HashMap<u64, (u64, u64)> = HashMap::new();
+        let mut leader_by_node: HashMap<u64, (u64, u64)> = HashMap::new();
         let agreed = context.polls_within(healed, u64::MAX).find(|PollRecord { node, poll, .. }| {
             match poll.leader {
-                Some(leader) => says.insert(*node, (poll.term, leader)),
-                None => says.remove(node),
+                Some(leader) => leader_by_node.insert(*node, (poll.term, leader)),
+                None => leader_by_node.remove(node),
             };
-            let own_answer = says.get(node);
-            let agree = says.values().filter(|other| Some(*other) == own_answer && own_answer.is_some()).count();
+            let own_answer = leader_by_node.get(node);
+            let agree =
+                leader_by_node.values().filter(|other| Some(*other) == own_answer && own_answer.is_some()).count();
             agree * 2 > context.members.len()
         });
         let late = agreed.map(|polled| polled.t_ns.saturating_sub(healed + ELECTION_TIMEOUT_NS));
@@ -166,14 +167,14 @@ fn runnable<'a>(evidence: &'a Evidence) -> impl Iterator<Item = (Op<'a>, &'a Sub
 }
 
 /// L4.
-fn majority(context: &Context<'_>, judge: &mut Judge<'_>) {
+fn check_dead_minorities(context: &Context<'_>, judge: &mut Judge<'_>) {
     let dead = context.faults.iter().filter(|period| period.fault.permanent && !period.fault.nodes.is_empty());
     let observations = observations::observations(context.evidence);
-    dead.for_each(|period| schedules_without(context, &observations, period, judge));
+    dead.for_each(|period| check_scheduling_without(context, &observations, period, judge));
 }
 
 /// While some nodes are dead for good, new jobs are scheduled in time.
-fn schedules_without(
+fn check_scheduling_without(
     context: &Context<'_>,
     observations: &Observations<'_>,
     dead: &FaultPeriod<'_>,
@@ -207,7 +208,7 @@ fn schedules_without(
 }
 
 /// L6.
-fn one_way(context: &Context<'_>, judge: &mut Judge<'_>) {
+fn check_one_way_partitions(context: &Context<'_>, judge: &mut Judge<'_>) {
     let leaders = timeline::leaders(context.evidence);
     for period in context.faults.iter().filter(|period| period.fault.effect == Effect::OneWay) {
         judge.judged(1);

@@ -119,7 +119,7 @@ struct Reader {
     ended: bool,
     next: u64,
     /// The reader began in the middle, so the first line numbers are unknown.
-    partial: bool,
+    began_midway: bool,
     /// The next line number of each stream. A stream is absent until its first line.
     lines: HashMap<u32, u64>,
     /// How many lines the reader has received.
@@ -129,7 +129,7 @@ struct Reader {
     /// How many lines are missing, according to the line numbers.
     missing: u64,
     /// Whether there was a gap record with an unknown number of lines.
-    uncounted: bool,
+    has_uncounted_gap: bool,
 }
 
 impl Reader {
@@ -138,7 +138,7 @@ impl Reader {
         let sequence = sequence.max(1);
         let Some(before) = self.last.replace(at) else {
             self.next = sequence;
-            self.partial = sequence > 1;
+            self.began_midway = sequence > 1;
             return None;
         };
         // A reader resumes where it stopped. It has no reason to ask for anything else.
@@ -155,7 +155,7 @@ impl Reader {
         if sequence < next {
             return problem(before, format!("sequence {sequence} again"));
         }
-        if self.uncounted {
+        if self.has_uncounted_gap {
             return problem(before, "it goes on after a gap without a count");
         }
         match &part.part {
@@ -168,7 +168,7 @@ impl Reader {
             }
             Part::Gap { lost: 0 } => {
                 self.next = sequence + 1;
-                self.uncounted = true;
+                self.has_uncounted_gap = true;
                 (skipped > 0).then(|| Problem { before, text: "a gap without a count hides sequences".to_owned() })
             }
             Part::Gap { lost } => {
@@ -192,7 +192,7 @@ impl Reader {
     fn lines(&mut self, before: RecordIndex, stream: u32, first: u64, count: u64) -> Option<Problem> {
         self.seen = self.seen.saturating_add(count);
         let known = self.lines.insert(stream, first.saturating_add(count));
-        let next = known.or((!self.partial).then_some(0))?;
+        let next = known.or((!self.began_midway).then_some(0))?;
         if first < next {
             return problem(before, format!("line {first} of stream {stream} again"));
         }
@@ -208,16 +208,16 @@ impl Reader {
     fn end(&mut self, at: RecordIndex, end: &LogEnd, printed: Option<(u64, RecordIndex)>) -> Option<Problem> {
         let before = self.last.replace(at).unwrap_or(at);
         self.ended = true;
-        if end.complete && self.uncounted {
+        if end.complete && self.has_uncounted_gap {
             return problem(before, "is complete, although nobody knows how much of it is lost");
         }
-        if !end.complete && !end.lost && end.missing.is_empty() && !self.uncounted {
+        if !end.complete && !end.lost && end.missing.is_empty() && !self.has_uncounted_gap {
             return problem(before, "is not complete, although nobody is missing who had it");
         }
         let (printed, witness) = printed?;
         let adds_up = end.complete || end.entries_lost.is_some();
         let lost = self.lost + end.entries_lost.unwrap_or(0);
-        if !adds_up || self.partial || self.seen + lost == printed {
+        if !adds_up || self.began_midway || self.seen + lost == printed {
             return None;
         }
         problem(witness, format!("{printed} lines were printed, {} are there and {lost} told lost", self.seen))

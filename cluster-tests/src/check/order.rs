@@ -15,25 +15,25 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         |op: Op<'_>| op.reply().is_some() && op.position.is_some() && observations::is_linearizable(op.request);
     let ops: Vec<_> = evidence.ops().filter(|op| placed(*op)).collect();
     judge.judged(ops.len());
-    real_time(judge, &ops);
-    terms(evidence, judge);
-    without_a_position(evidence, judge);
-    within_each_node(evidence, judge);
+    check_real_time(judge, &ops);
+    check_terms(evidence, judge);
+    check_positions_are_named(evidence, judge);
+    check_each_node(evidence, judge);
 }
 
 /// Each answer must name its position, or the checker cannot see whether it is new. This holds for whole runs only:
 /// other histories may leave positions out.
-fn without_a_position(evidence: &Evidence, judge: &mut Judge<'_>) {
+fn check_positions_are_named(evidence: &Evidence, judge: &mut Judge<'_>) {
     if !evidence.run().promises.iter().any(|promise| promise == "S7") {
         return;
     }
     for op in evidence.ops().filter(|op| op.position.is_none() && observations::is_linearizable(op.request)) {
-        let tells = match op.reply() {
+        let must_have_position = match op.reply() {
             Some(Reply::Get(view)) => view.state.is_some(),
             Some(Reply::Submit(_) | Reply::List(_) | Reply::Cancel(_) | Reply::RevokeToken | Reply::Revoke) => true,
             _ => false,
         };
-        if tells {
+        if must_have_position {
             judge.judged(1);
             let line = judge.line(op.returned.unwrap_or(op.invoked));
             judge.invalid(format!("{line}: {} was answered without a position", op.request.name()));
@@ -43,7 +43,7 @@ fn without_a_position(evidence: &Evidence, judge: &mut Judge<'_>) {
 
 /// No read of a node, not even a stale one, shows an older state than an earlier read, as long as the node's process
 /// lives.
-fn within_each_node(evidence: &Evidence, judge: &mut Judge<'_>) {
+fn check_each_node(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut starts: HashMap<u64, Vec<(u64, u64)>> = HashMap::new();
     for polled in timeline::polls(evidence) {
         starts.entry(polled.node).or_default().push((polled.t_ns, polled.poll.start));
@@ -79,7 +79,7 @@ fn within_each_node(evidence: &Evidence, judge: &mut Judge<'_>) {
 }
 
 /// Compares each operation with those that were answered before it was requested.
-fn real_time(judge: &mut Judge<'_>, ops: &[Op<'_>]) {
+fn check_real_time(judge: &mut Judge<'_>, ops: &[Op<'_>]) {
     let mut answered: Vec<_> = ops.iter().collect();
     answered.sort_by_key(|op| op.to_ns);
     let mut answered = answered.into_iter().peekable();
@@ -117,7 +117,7 @@ fn report(judge: &mut Judge<'_>, earlier: &Op<'_>, op: &Op<'_>, how: &str) {
 }
 
 /// Compares the terms of all positions, those of stale reads included.
-fn terms(evidence: &Evidence, judge: &mut Judge<'_>) {
+fn check_terms(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut terms: BTreeMap<u64, (u64, RecordIndex)> = BTreeMap::new();
     for (at, record) in evidence.records() {
         if let (Some(term), Some(index)) = (record.term, record.index) {

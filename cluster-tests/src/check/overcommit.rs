@@ -1,12 +1,12 @@
 //! S14: at every position of the log, the attempts of a worker fit its capacity, except those that it gets ahead.
 //!
-//! A worker that has ended `MIN_ENDED` jobs may get up to `AHEAD` more attempts than fit, if all its attempts need the
+//! A worker that has ended `MIN_ENDED_JOBS` jobs may get up to `MAX_AHEAD` more attempts than fit, if all its attempts need the
 //! same resources. The surplus waits in the agent, whose own tests show that it never runs more than fit.
 //!
 //! The checker replays the log of events from its beginning. An attempt holds what its job needs from `job_scheduled`
 //! to `job_requeued` or `job_ended`. If the log of events is not complete, the verdict is unknown.
 //!
-//! Tasks of arrays have no events, but their ends count for `MIN_ENDED`. So clients read and record the attempts of each task.
+//! Tasks of arrays have no events, but their ends count for `MIN_ENDED_JOBS`. So clients read and record the attempts of each task.
 //! An attempt counts for its own worker, from the log entry after its assignment on. If the attempts of a task are not
 //! recorded, the verdict is unknown. The checker does not count the slots of tasks, because it cannot tell when they became free.
 
@@ -20,9 +20,9 @@ use super::{
 use crate::history::{AttemptView, Capacity, Evidence, Flow, Note, RecordIndex, Request};
 
 /// How many attempts a worker may get ahead.
-const AHEAD: u64 = 64;
+const MAX_AHEAD: u64 = 64;
 /// How many jobs a worker must have ended before it gets attempts ahead.
-const MIN_ENDED: usize = 2;
+const MIN_ENDED_JOBS: usize = 2;
 
 /// The attempts of a worker, and the resources that they hold.
 #[derive(Default)]
@@ -149,7 +149,9 @@ impl<'a> Worker<'a> {
     fn may_be_ahead(&self, has: Capacity) -> bool {
         let mut needs = self.attempts.values().map(|(_, need)| need);
         let first = needs.next();
-        self.ended >= MIN_ENDED && self.used.slots <= has.slots + AHEAD && needs.all(|need| Some(need) == first)
+        self.ended >= MIN_ENDED_JOBS
+            && self.used.slots <= has.slots + MAX_AHEAD
+            && needs.all(|need| Some(need) == first)
     }
 
     fn judge(&self, judge: &mut Judge<'_>, worker: &str, has: Capacity, at: RecordIndex) {

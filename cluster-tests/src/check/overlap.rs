@@ -21,7 +21,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let machines = Machines { frozen: timeline::frozen(evidence), wakes: timeline::wakes(evidence) };
     for (job, marks) in marks(evidence) {
         judge.judged(marks.iter().filter(|(_, _, mark)| mark.mark == MarkKind::Start).count());
-        sweep(judge, job, &marks, &machines);
+        check_job(judge, job, &marks, &machines);
     }
 }
 
@@ -50,15 +50,15 @@ impl Machines<'_> {
 }
 
 /// Goes through the marks of a job in the order of time.
-fn sweep(judge: &mut Judge<'_>, job: &str, marks: &Marks<'_>, machines: &Machines<'_>) {
+fn check_job(judge: &mut Judge<'_>, job: &str, marks: &Marks<'_>, machines: &Machines<'_>) {
     // The start of the newest attempt so far, and the attempts that have started and not ended.
     let mut latest: Option<(RecordIndex, u64, &Mark)> = None;
     let mut open: BTreeMap<u32, &Mark> = BTreeMap::new();
     for &(at, t_ns, mark) in marks {
         let line = judge.line(at);
         let attempt = mark.attempt;
-        let began = latest.filter(|(.., latest)| attempt < latest.attempt);
-        if let (Some((start, start_ns, later)), true) = (began, mark.mark != MarkKind::Refused) {
+        let superseded_by = latest.filter(|(.., latest)| attempt < latest.attempt);
+        if let (Some((start, start_ns, later)), true) = (superseded_by, mark.mark != MarkKind::Refused) {
             // A later attempt has started, so every mark of this one is an overlap.
             if mark.mark == MarkKind::Start || !timeline::within(&machines.wakes, &mark.worker, t_ns) {
                 let by = (t_ns - start_ns) / 1_000_000;
@@ -76,7 +76,7 @@ fn sweep(judge: &mut Judge<'_>, job: &str, marks: &Marks<'_>, machines: &Machine
                         lines.0, lines.1, other.attempt
                     ));
                 }
-                if began.is_none() {
+                if superseded_by.is_none() {
                     latest = Some((at, t_ns, mark));
                 }
                 open.insert(attempt, mark);

@@ -22,9 +22,9 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         judge.judged(1);
         let attempt = (received.job, received.event.attempt);
         scheduled.entry(attempt).or_insert(received.event.at);
-        same_worker(judge, &mut workers, attempt, (&received.event.worker, received.at));
+        check_same_worker(judge, &mut workers, attempt, (&received.event.worker, received.at));
     }
-    if reserved(evidence, judge, &log) > 0 {
+    if check_reserved_workers(evidence, judge, &log) > 0 {
         judge.judged_promise("S14");
     }
     let to = log.covered().first().filter(|(from, _)| *from == EventPosition::default()).map(|(_, to)| *to);
@@ -32,11 +32,11 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         let (Body::Ok(Reply::Get(view)) | Body::Note(Note::Watched(view))) = &record.body else { continue };
         judge.judged(view.attempts.len());
         if matches!(record.body, Body::Ok(_)) {
-            lists_all_attempts(judge, at, &record.key, view);
+            check_attempt_list(judge, at, &record.key, view);
         }
         for attempt in &view.attempts {
             let id = (record.key.as_str(), attempt.number);
-            same_worker(judge, &mut workers, id, (&attempt.worker, at));
+            check_same_worker(judge, &mut workers, id, (&attempt.worker, at));
             let Some(index) = record.index.filter(|index| to.is_some_and(|to| (*index, u32::MAX) <= to)) else {
                 continue;
             };
@@ -52,7 +52,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
 }
 
 /// A read lists all attempts of the job.
-fn lists_all_attempts(judge: &mut Judge<'_>, at: RecordIndex, job: &str, view: &JobView) {
+fn check_attempt_list(judge: &mut Judge<'_>, at: RecordIndex, job: &str, view: &JobView) {
     let numbers: Vec<u32> = view.attempts.iter().map(|attempt| attempt.number).collect();
     if view.state.is_some() && !numbers.iter().copied().eq(1..=view.attempt) {
         let text = format!("job {job} stands in attempt {}, and its attempts are {numbers:?}", view.attempt);
@@ -61,7 +61,7 @@ fn lists_all_attempts(judge: &mut Judge<'_>, at: RecordIndex, job: &str, view: &
 }
 
 /// All records name the same worker for an attempt.
-fn same_worker<'a>(
+fn check_same_worker<'a>(
     judge: &mut Judge<'_>,
     workers: &mut Workers<'a>,
     attempt: (&'a str, u32),
@@ -76,7 +76,7 @@ fn same_worker<'a>(
 }
 
 /// Reserved jobs run on reserved workers, and no other jobs do. Returns the number of attempts that were checked.
-fn reserved(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>) -> usize {
+fn check_reserved_workers(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>) -> usize {
     let mut checked = 0;
     let asked = evidence.ops().filter_map(|op| match op.request {
         Request::Submit(submit) => Some((op.key, submit)),

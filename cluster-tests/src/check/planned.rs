@@ -18,7 +18,7 @@ struct RunPeriod {
 }
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let lives = lives(evidence);
+    let periods = run_periods(evidence);
     let submits: BTreeMap<&str, _> = evidence
         .ops()
         .filter_map(|op| match op.request {
@@ -27,9 +27,9 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         })
         .collect();
     for (job, submit) in &submits {
-        let Some(first) = lives.get(job).and_then(|lives| lives.first()) else { continue };
+        let Some(first) = periods.get(job).and_then(|periods| periods.first()) else { continue };
         for earlier in &submit.after {
-            let Some(last) = lives.get(earlier.as_str()).and_then(|lives| lives.last()) else { continue };
+            let Some(last) = periods.get(earlier.as_str()).and_then(|periods| periods.last()) else { continue };
             judge.judged(1);
             if first.from_ns < last.to_ns {
                 let (start, end, by) = (judge.line(first.start), judge.line(last.last), last.to_ns - first.from_ns);
@@ -41,41 +41,41 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
     let mut limits: BTreeMap<&str, Vec<(&str, RunPeriod)>> = BTreeMap::new();
     for (job, submit) in submits.iter().filter(|(_, submit)| !submit.limit.is_empty()) {
-        let of_job = lives.get(job).into_iter().flatten().map(|life| (*job, *life));
+        let of_job = periods.get(job).into_iter().flatten().map(|period| (*job, *period));
         limits.entry(&submit.limit).or_default().extend(of_job);
     }
-    for (limit, mut lives) in limits {
-        lives.sort_by_key(|(_, life)| life.from_ns);
-        judge.judged(lives.len());
+    for (limit, mut periods) in limits {
+        periods.sort_by_key(|(_, period)| period.from_ns);
+        judge.judged(periods.len());
         let mut longest: Option<(&str, RunPeriod)> = None;
-        for (job, life) in lives {
+        for (job, period) in periods {
             if let Some((other, before)) =
-                longest.filter(|(other, before)| *other != job && life.from_ns < before.to_ns)
+                longest.filter(|(other, before)| *other != job && period.from_ns < before.to_ns)
             {
-                let (start, end) = (judge.line(life.start), judge.line(before.last));
+                let (start, end) = (judge.line(period.start), judge.line(before.last));
                 judge.invalid(format!("{start}, {end}: jobs {other} and {job} of limit {limit} ran at the same time"));
             }
-            longest = longest.filter(|(_, before)| before.to_ns >= life.to_ns).or(Some((job, life)));
+            longest = longest.filter(|(_, before)| before.to_ns >= period.to_ns).or(Some((job, period)));
         }
     }
 }
 
 /// The attempts of each job that had a process, in the order of time.
-fn lives(evidence: &Evidence) -> HashMap<&str, Vec<RunPeriod>> {
+fn run_periods(evidence: &Evidence) -> HashMap<&str, Vec<RunPeriod>> {
     let wakes = timeline::wakes(evidence);
     let of_job = |(job, marks): (_, overlap::Marks<'_>)| {
-        let mut lives: BTreeMap<u32, RunPeriod> = BTreeMap::new();
+        let mut periods: BTreeMap<u32, RunPeriod> = BTreeMap::new();
         for (at, t_ns, mark) in marks {
             if mark.mark == MarkKind::Start {
-                lives.insert(mark.attempt, RunPeriod { start: at, from_ns: t_ns, last: at, to_ns: t_ns });
-            } else if let Some(life) = lives.get_mut(&mark.attempt)
+                periods.insert(mark.attempt, RunPeriod { start: at, from_ns: t_ns, last: at, to_ns: t_ns });
+            } else if let Some(period) = periods.get_mut(&mark.attempt)
                 && mark.mark != MarkKind::Refused
                 && !timeline::within(&wakes, &mark.worker, t_ns)
             {
-                (life.last, life.to_ns) = (at, t_ns);
+                (period.last, period.to_ns) = (at, t_ns);
             }
         }
-        (job, lives.into_values().collect())
+        (job, periods.into_values().collect())
     };
     overlap::marks(evidence).into_iter().map(of_job).collect()
 }

@@ -21,15 +21,15 @@ const MAX_TERM_STEP: u64 = 6;
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let polls: Vec<_> = timeline::polls(evidence).collect();
     judge.judged(polls.len());
-    election_safety(judge, &polls);
-    log_matching(evidence, judge, &polls);
-    leader_completeness(judge, &polls);
-    monotonic(judge, &polls);
-    term_jumps(judge, &polls);
+    check_election_safety(judge, &polls);
+    check_log_matching(evidence, judge, &polls);
+    check_leader_completeness(judge, &polls);
+    check_monotonicity(judge, &polls);
+    check_term_jumps(judge, &polls);
 }
 
 /// A new term needs an election, and an election needs the consent of a majority.
-fn term_jumps(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
+fn check_term_jumps(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let led = polls.iter().filter(|polled| polled.poll.leader.is_some());
     let mut terms: Vec<(u64, RecordIndex)> = led.map(|polled| (polled.poll.term, polled.at)).collect();
     terms.sort_unstable();
@@ -43,7 +43,7 @@ fn term_jumps(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
 }
 
 /// Each term has one leader.
-fn election_safety(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
+fn check_election_safety(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut leaders: HashMap<u64, (u64, RecordIndex)> = HashMap::new();
     for PollRecord { at, poll, .. } in polls {
         let Some(leader) = poll.leader else { continue };
@@ -56,7 +56,7 @@ fn election_safety(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
 }
 
 /// Each committed index has one entry, and clients are told committed positions only.
-fn log_matching(evidence: &Evidence, judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
+fn check_log_matching(evidence: &Evidence, judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut terms: BTreeMap<u64, (u64, RecordIndex)> = BTreeMap::new();
     for PollRecord { at, node, poll, .. } in polls {
         let applied = poll.applied_term.map(|term| (term, poll.applied));
@@ -94,7 +94,7 @@ fn log_matching(evidence: &Evidence, judge: &mut Judge<'_>, polls: &[PollRecord<
 }
 
 /// When a leader is first polled in its term, its log has everything that was seen to be committed before.
-fn leader_completeness(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
+fn check_leader_completeness(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut committed: Option<((u64, u64), RecordIndex)> = None;
     let mut newest_term = 0;
     for PollRecord { at, node, poll, .. } in polls {
@@ -116,20 +116,20 @@ fn leader_completeness(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
 }
 
 /// A node keeps its term over restarts. It learns anew what is committed and applied.
-fn monotonic(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
+fn check_monotonicity(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut last: HashMap<u64, &PollRecord<'_>> = HashMap::new();
     for polled in polls {
         let Some(before) = last.insert(polled.node, polled) else { continue };
         let (old, new) = (before.poll, polled.poll);
-        let same = old.start == new.start;
+        let is_same_process = old.start == new.start;
         let index = |id: Option<(u64, u64)>| id.map_or(0, |(_, index)| index);
         // A follower may know that an entry is committed shortly before its log has the entry.
         let held = index(old.committed).min(index(old.last_log));
         for (what, back) in [
             ("term", new.term < old.term),
-            ("commit index", same && new.committed.is_some() && index(new.committed) < index(old.committed)),
-            ("log behind a commit", same && new.last_log.is_some() && index(new.last_log) < held),
-            ("applied index", same && new.applied < old.applied),
+            ("commit index", is_same_process && new.committed.is_some() && index(new.committed) < index(old.committed)),
+            ("log behind a commit", is_same_process && new.last_log.is_some() && index(new.last_log) < held),
+            ("applied index", is_same_process && new.applied < old.applied),
         ] {
             if back {
                 let lines = (judge.line(before.at), judge.line(polled.at));

@@ -18,16 +18,16 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let submits: Vec<_> = ops.iter().filter(|op| matches!(op.request, Request::Submit(_))).collect();
     let lists: Vec<_> = ops.iter().filter_map(list).collect();
     judge.judged(submits.len());
-    lost(evidence, judge, &submits, &lists);
+    check_acknowledged_jobs(evidence, judge, &submits, &lists);
     let of_flows: HashSet<&str> =
         flows::jobs(evidence).flat_map(|(array, jobs)| jobs.iter().chain([array])).map(String::as_str).collect();
-    forgotten(evidence, judge, &submits, &lists, &of_flows);
-    refused_jobs(evidence, judge, &submits, &lists);
-    unsubmitted_jobs(judge, &submits, &lists, &of_flows);
-    seen_too_early(evidence, judge, &submits);
-    refused_cancels(evidence, judge, &ops);
+    check_seen_jobs(evidence, judge, &submits, &lists, &of_flows);
+    check_refused_submissions(evidence, judge, &submits, &lists);
+    check_unsubmitted_jobs(judge, &submits, &lists, &of_flows);
+    check_first_sightings(evidence, judge, &submits);
+    check_refused_cancels(evidence, judge, &ops);
     if !submits.is_empty() {
-        final_lists(evidence, judge, &submits, &lists);
+        check_final_lists(evidence, judge, &submits, &lists);
         judge.judged_promise("S1");
     }
     if ops.iter().any(|op| op.failed() && matches!(op.request, Request::Submit(_) | Request::Cancel)) {
@@ -57,7 +57,7 @@ fn last_permitted_loss(evidence: &Evidence) -> u64 {
 }
 
 /// A job that a client has seen is in every list that is requested later.
-fn forgotten(
+fn check_seen_jobs(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
     submits: &[&Op<'_>],
@@ -65,42 +65,42 @@ fn forgotten(
     of_flows: &HashSet<&str>,
 ) {
     let last_permitted_loss = last_permitted_loss(evidence);
-    let wanted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
+    let submitted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
     let mut seen: BTreeMap<&str, RecordIndex> = BTreeMap::new();
-    let mut strange: BTreeSet<&str> = BTreeSet::new();
+    let mut unsubmitted: BTreeSet<&str> = BTreeSet::new();
     let asked: HashMap<RecordIndex, &List<'_>> = lists.iter().map(|list| (list.0.invoked, list)).collect();
     let answered: HashMap<RecordIndex, &List<'_>> =
         lists.iter().filter_map(|list| Some((list.0.returned?, list))).collect();
     for (at, record) in evidence.records().filter(|(_, record)| record.t_ns >= last_permitted_loss) {
         if let Some(job) = observations::exists(record).filter(|job| !of_flows.contains(job)) {
-            if !wanted.contains(job) && !submits.is_empty() && strange.insert(job) {
+            if !submitted.contains(job) && !submits.is_empty() && unsubmitted.insert(job) {
                 judge.invalid(format!("{}: there is job {job}, which nobody submitted", judge.line(at)));
             }
             seen.entry(job).or_insert(at);
         }
-        if let Some((_, held, _)) = answered.get(&at) {
-            held.difference(of_flows).for_each(|job| _ = seen.entry(job).or_insert(at));
+        if let Some((_, listed_jobs, _)) = answered.get(&at) {
+            listed_jobs.difference(of_flows).for_each(|job| _ = seen.entry(job).or_insert(at));
         }
-        let Some((list, held, _)) = asked.get(&at) else { continue };
-        for (job, first) in seen.iter().filter(|(job, _)| !held.contains(*job)) {
+        let Some((list, listed_jobs, _)) = asked.get(&at) else { continue };
+        for (job, first) in seen.iter().filter(|(job, _)| !listed_jobs.contains(*job)) {
             let lines = (judge.line(*first), judge.line(list.returned.unwrap_or(at)));
-            let node = node(list);
+            let node = node_name(list);
             judge.invalid(format!("{}: job {job} was seen, and {}: {node} has forgotten it", lines.0, lines.1));
         }
     }
 }
 
 /// An acknowledged job is in every list that is requested later.
-fn lost(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
+fn check_acknowledged_jobs(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
     let last_permitted_loss = last_permitted_loss(evidence);
-    for (list, held, len) in lists {
-        let (line, node) = (judge.line(list.returned.unwrap_or(list.invoked)), node(list));
-        if held.len() != *len {
+    for (list, listed_jobs, len) in lists {
+        let (line, node) = (judge.line(list.returned.unwrap_or(list.invoked)), node_name(list));
+        if listed_jobs.len() != *len {
             judge.invalid(format!("{line}: {node} lists a job twice"));
         }
         for submit in submits.iter().filter(|op| op.precedes(list) && op.to_ns >= Some(last_permitted_loss)) {
             let Some(Reply::Submit(done)) = submit.reply() else { continue };
-            if !held.contains(done.job.as_str()) {
+            if !listed_jobs.contains(done.job.as_str()) {
                 let acknowledgement = judge.line(submit.returned.unwrap_or(submit.invoked));
                 judge.invalid(format!(
                     "{acknowledgement}: job {} was acknowledged, and {line}: {node} has lost it",
@@ -112,7 +112,7 @@ fn lost(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: 
 }
 
 /// Reports jobs that exist although all their submissions failed.
-fn refused_jobs(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
+fn check_refused_submissions(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
     let mut refused: BTreeMap<&str, &Op<'_>> = BTreeMap::new();
     for submit in submits.iter().filter(|op| op.failed()) {
         refused.entry(submit.key).or_insert(submit);
@@ -123,8 +123,9 @@ fn refused_jobs(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>],
     if refused.is_empty() {
         return;
     }
-    let listed =
-        lists.iter().flat_map(|(op, held, _)| held.iter().map(|&job| (job, op.returned.unwrap_or(op.invoked))));
+    let listed = lists
+        .iter()
+        .flat_map(|(op, listed_jobs, _)| listed_jobs.iter().map(|&job| (job, op.returned.unwrap_or(op.invoked))));
     let seen = evidence.records().filter_map(|(at, record)| Some((observations::exists(record)?, at)));
     let mut present: BTreeMap<&str, usize> = BTreeMap::new();
     for (job, at) in listed.chain(seen).filter(|(job, _)| refused.contains_key(job)) {
@@ -138,14 +139,14 @@ fn refused_jobs(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>],
 }
 
 /// Reports listed jobs that were never submitted.
-fn unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>], of_flows: &HashSet<&str>) {
-    let wanted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
+fn check_unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>], of_flows: &HashSet<&str>) {
+    let submitted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
     let mut reported: BTreeSet<&str> = BTreeSet::new();
-    for (list, held, _) in lists {
-        for job in held.difference(of_flows).filter(|job| !wanted.contains(*job)) {
+    for (list, listed_jobs, _) in lists {
+        for job in listed_jobs.difference(of_flows).filter(|job| !submitted.contains(*job)) {
             if reported.insert(job) {
                 let line = judge.line(list.returned.unwrap_or(list.invoked));
-                judge.invalid(format!("{line}: {} lists job {job}, which nobody submitted", node(list)));
+                judge.invalid(format!("{line}: {} lists job {job}, which nobody submitted", node_name(list)));
             }
         }
     }
@@ -153,7 +154,7 @@ fn unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_
 
 /// Reports jobs that were seen when all submissions so far had failed. An answer that says "existing" is no evidence
 /// for this, because the client's own request may have been sent twice.
-fn seen_too_early(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>]) {
+fn check_first_sightings(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>]) {
     let mut of_job: HashMap<&str, Vec<&Op<'_>>> = HashMap::new();
     for submit in submits {
         of_job.entry(submit.key).or_default().push(submit);
@@ -163,7 +164,7 @@ fn seen_too_early(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>
         let Some(job) = observations::exists(record).filter(|job| seen.insert(job)) else { continue };
         let ops = of_job.get(job).map(Vec::as_slice).unwrap_or_default();
         let mut earlier = ops.iter().filter(|op| op.from_ns < record.t_ns).peekable();
-        // If no submission ever succeeded, `refused_jobs` reports the job.
+        // If no submission ever succeeded, `check_refused_submissions` reports the job.
         if earlier.peek().is_some() && earlier.all(|op| op.failed()) && !ops.iter().all(|op| op.failed()) {
             judge.invalid(format!("{}: job {job} was there, and every submission before had failed", judge.line(at)));
         }
@@ -171,7 +172,7 @@ fn seen_too_early(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>
 }
 
 /// Reports jobs that are cancelled although all their cancels failed.
-fn refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, ops: &[Op<'_>]) {
+fn check_refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, ops: &[Op<'_>]) {
     let mut refused: BTreeMap<&str, Option<&Op<'_>>> = BTreeMap::new();
     for op in ops.iter().filter(|op| matches!(op.request, Request::Cancel)) {
         let only_failures = refused.entry(op.key).or_insert(Some(op));
@@ -200,7 +201,7 @@ fn refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, ops: &[Op<'_>]) {
 }
 
 /// Each member has given a list after the last submission.
-fn final_lists(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
+fn check_final_lists(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
     let last = submits.iter().filter_map(|op| op.to_ns).max().unwrap_or(0);
     let members = evidence.notes().rev().find_map(|(_, note)| match note {
         Note::Cluster(members) => Some(&members.nodes),
@@ -222,6 +223,6 @@ fn final_lists(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], 
 }
 
 /// The name of the asked node. Only a damaged node is asked without its id being known.
-fn node(op: &Op<'_>) -> String {
+fn node_name(op: &Op<'_>) -> String {
     op.node.map_or_else(|| "a damaged node".to_owned(), |node| format!("node {node}"))
 }

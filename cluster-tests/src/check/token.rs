@@ -13,7 +13,7 @@ use super::{Judge, timeline};
 use crate::history::{Enroll, EnrollReply, Evidence, Fault, Note, Op, Outcome, Reply, Request};
 
 /// Error codes of nodes that cannot decide about an enrolment.
-const UNDECIDED: [&str; 2] = ["no_quorum", "not_ready"];
+const UNAVAILABLE_CODES: [&str; 2] = ["no_quorum", "not_ready"];
 
 /// How far the cluster's time may be behind while all clocks are right. A new leader asks other nodes for the time.
 const MAX_CLOCK_LAG_NS: u64 = 1_000_000_000;
@@ -55,14 +55,14 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let clocks = Clocks::of(evidence);
     for (id, token) in &tokens {
         judge.judged(token.enrolments.len());
-        parties(judge, id, token);
-        failures(judge, id, token, &clocks);
+        check_uses(judge, id, token);
+        check_failed_requests(judge, id, token, &clocks);
         for (op, enroll) in &token.enrolments {
-            repetition(judge, id, token, op, enroll);
-            expired(judge, (id, token), op, enroll, &clocks);
+            check_repetition(judge, id, token, op, enroll);
+            check_expiry(judge, (id, token), op, enroll, &clocks);
         }
     }
-    let let_in = tokens.values().flat_map(|token| &token.enrolments).filter(|(op, _)| let_in(op).is_some()).count();
+    let let_in = tokens.values().flat_map(|token| &token.enrolments).filter(|(op, _)| admission(op).is_some()).count();
     let raced = tokens.values().filter(|token| is_race(&token.enrolments)).count();
     let across = raced_across_cuts(evidence);
     judge.remark(format!(
@@ -74,8 +74,8 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     if raced == 0 {
         judge.missing("S6", "no two parties wanted one token at once");
     }
-    separate_identities(judge, &tokens);
-    unexplained_revocations(evidence, judge, &tokens);
+    check_separate_identities(judge, &tokens);
+    check_revocation_events(evidence, judge, &tokens);
 }
 
 /// The wall clocks of the nodes. A new leader continues with the time of the last log entry or with the lower median of
@@ -118,17 +118,18 @@ impl Clocks {
 }
 
 /// A token that has expired admits nobody new.
-fn expired(judge: &mut Judge<'_>, (id, token): (&str, &Token<'_>), op: &Op<'_>, asked: &Enroll, clocks: &Clocks) {
+fn check_expiry(judge: &mut Judge<'_>, (id, token): (&str, &Token<'_>), op: &Op<'_>, asked: &Enroll, clocks: &Clocks) {
     let made_ns = token.made.iter().filter(|made| made.reply().is_some()).filter_map(|made| made.to_ns).min();
-    let (Some(made_ns), Some(ttl_ns), Some(to_ns), Some(_)) = (made_ns, token.ttl_ns, op.to_ns, let_in(op)) else {
+    let (Some(made_ns), Some(ttl_ns), Some(to_ns), Some(_)) = (made_ns, token.ttl_ns, op.to_ns, admission(op)) else {
         return;
     };
-    let over_ns = made_ns.saturating_add(ttl_ns).saturating_add(MAX_CLOCK_LAG_NS);
+    let expired_ns = made_ns.saturating_add(ttl_ns).saturating_add(MAX_CLOCK_LAG_NS);
     let mut same = token.enrolments.iter().filter(|(_, other)| other.nonce == asked.nonce);
     // A party whose first answer was lost may have been admitted in time.
-    let is_again =
-        same.any(|(other, as_who)| other.from_ns < over_ns && !other.failed() && as_who.public_key == asked.public_key);
-    if op.from_ns >= over_ns && !is_again && to_ns < clocks.back_ns {
+    let is_repetition = same.any(|(other, earlier)| {
+        other.from_ns < expired_ns && !other.failed() && earlier.public_key == asked.public_key
+    });
+    if op.from_ns >= expired_ns && !is_repetition && to_ns < clocks.back_ns {
         let text = format!("token {id} let somebody in who asked when it was too old");
         judge.invalid(format!("{}: {text}", at(judge, op)));
     }
@@ -170,11 +171,11 @@ pub fn raced_across_cuts(evidence: &Evidence) -> usize {
 }
 
 /// Two tokens do not give out the same identity.
-fn separate_identities(judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>) {
+fn check_separate_identities(judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>) {
     let mut of: BTreeMap<&str, (&str, String)> = BTreeMap::new();
     for (id, token) in tokens {
         for (op, _) in &token.enrolments {
-            let Some(EnrollReply { identity }) = let_in(op) else { continue };
+            let Some(EnrollReply { identity }) = admission(op) else { continue };
             let line = at(judge, op);
             let (other, before) = of.entry(identity).or_insert_with(|| (id, line.clone()));
             if other != id {
@@ -186,9 +187,9 @@ fn separate_identities(judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>
 }
 
 /// Events do not show more revoked tokens than revocations that may have taken effect.
-fn unexplained_revocations(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>) {
-    let by_us = tokens.values().filter(|token| !token.revocations.is_empty()).count();
-    let may_be = tokens.values().filter(|token| token.revocations.iter().any(|op| !op.failed())).count();
+fn check_revocation_events(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>) {
+    let requested = tokens.values().filter(|token| !token.revocations.is_empty()).count();
+    let possible = tokens.values().filter(|token| token.revocations.iter().any(|op| !op.failed())).count();
     let revoked: BTreeSet<_> = evidence
         .notes()
         .filter_map(|(_, note)| match note {
@@ -196,22 +197,23 @@ fn unexplained_revocations(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &
             _ => None,
         })
         .collect();
-    if by_us > may_be && revoked.len() > may_be {
-        let text = format!("{} tokens were told to be void, and all but {may_be} revocations failed", revoked.len());
+    if requested > possible && revoked.len() > possible {
+        let text = format!("{} tokens were told to be void, and all but {possible} revocations failed", revoked.len());
         judge.invalid(text);
     }
 }
 
 /// A request that certainly failed has no effect on its token.
-fn failures(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, clocks: &Clocks) {
+fn check_failed_requests(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, clocks: &Clocks) {
     let made_ns = token.made.iter().map(|made| made.from_ns).min().unwrap_or_default();
-    let ages_ns = token.ttl_ns.map_or(u64::MAX, |ttl| made_ns.saturating_add(ttl).saturating_sub(MAX_CLOCK_LAG_NS));
+    let earliest_expiry_ns =
+        token.ttl_ns.map_or(u64::MAX, |ttl| made_ns.saturating_add(ttl).saturating_sub(MAX_CLOCK_LAG_NS));
     // When the cluster's time has stood still, it catches up by as much later. Only short-lived tokens can then expire
     // too early.
-    let is_brief = token.ttl_ns.is_some_and(|ttl| ttl < MAX_CLOCK_STALL_NS);
+    let is_short_lived = token.ttl_ns.is_some_and(|ttl| ttl < MAX_CLOCK_STALL_NS);
     let never_made = token.made.first().filter(|_| token.made.iter().all(Op::failed));
     for (op, _) in &token.enrolments {
-        if let (Some(made), Some(_)) = (never_made, let_in(op)) {
+        if let (Some(made), Some(_)) = (never_made, admission(op)) {
             let lines = (at(judge, made), at(judge, op));
             judge.invalid(format!("{}, {}: token {id} was not made, and let somebody in", lines.0, lines.1));
         }
@@ -219,7 +221,7 @@ fn failures(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, clocks: &Clocks)
         let before = |other: &Op<'_>| !other.failed() && Some(other.from_ns) < op.to_ns;
         let is_known = token.made.iter().any(|made| made.reply().is_some() && made.precedes(op));
         let is_fresh = op.to_ns.is_some_and(|to| {
-            to < ages_ns && !clocks.may_have_jumped(made_ns, to) && (!is_brief || to < clocks.back_ns)
+            to < earliest_expiry_ns && !clocks.may_have_jumped(made_ns, to) && (!is_short_lived || to < clocks.back_ns)
         });
         if !refused || !is_known || !is_fresh || token.revocations.iter().any(before) {
             continue;
@@ -239,7 +241,7 @@ fn at(judge: &Judge<'_>, op: &Op<'_>) -> String {
 }
 
 /// The identity that an enrolment gave out, if it succeeded.
-fn let_in<'a>(op: &Op<'a>) -> Option<&'a EnrollReply> {
+fn admission<'a>(op: &Op<'a>) -> Option<&'a EnrollReply> {
     match op.reply() {
         Some(Reply::Enroll(enrolled)) => Some(enrolled),
         _ => None,
@@ -247,11 +249,11 @@ fn let_in<'a>(op: &Op<'a>) -> Option<&'a EnrollReply> {
 }
 
 /// A token admits no more parties than it has uses, and each gets an identity of its own.
-fn parties(judge: &mut Judge<'_>, id: &str, token: &Token<'_>) {
+fn check_uses(judge: &mut Judge<'_>, id: &str, token: &Token<'_>) {
     let mut identities: BTreeMap<&str, (&Op<'_>, &Enroll)> = BTreeMap::new();
     let mut parties = BTreeSet::new();
     for (op, enroll) in &token.enrolments {
-        let Some(EnrollReply { identity }) = let_in(op) else { continue };
+        let Some(EnrollReply { identity }) = admission(op) else { continue };
         parties.insert((&enroll.nonce, &enroll.public_key));
         let (before, other) = *identities.entry(identity).or_insert((op, enroll));
         if (&other.nonce, &other.public_key) != (&enroll.nonce, &enroll.public_key) {
@@ -267,10 +269,10 @@ fn parties(judge: &mut Judge<'_>, id: &str, token: &Token<'_>) {
 }
 
 /// Compares an enrolment with an earlier one of the same nonce, and with the token's revocation.
-fn repetition(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<'_>, enroll: &Enroll) {
+fn check_repetition(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<'_>, enroll: &Enroll) {
     let mut same = token.enrolments.iter().filter(|(_, other)| other.nonce == enroll.nonce);
-    let Some((first, other)) = same.find(|(first, _)| let_in(first).is_some() && first.precedes(op)) else {
-        if let (Some(revoked), Some(_)) = (&token.revoked, let_in(op))
+    let Some((first, other)) = same.find(|(first, _)| admission(first).is_some() && first.precedes(op)) else {
+        if let (Some(revoked), Some(_)) = (&token.revoked, admission(op))
             && revoked.precedes(op)
             // A party whose first answer was lost may have been admitted before the revocation.
             && !token.enrolments.iter().any(|(other, asked)| {
@@ -283,7 +285,7 @@ fn repetition(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<'_>, e
         return;
     };
     let lines = format!("{}, {}", at(judge, first), at(judge, op));
-    let (Some(before), now) = (let_in(first), let_in(op)) else { return };
+    let (Some(before), now) = (admission(first), admission(op)) else { return };
     match op.outcome {
         Outcome::Ok(_) if other.public_key != enroll.public_key => {
             judge.invalid(format!("{lines}: token {id} accepted nonce {} with another key", enroll.nonce));
@@ -291,7 +293,9 @@ fn repetition(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<'_>, e
         Outcome::Ok(_) if now != Some(before) => {
             judge.invalid(format!("{lines}: token {id} and nonce {} made two parties", enroll.nonce));
         }
-        Outcome::Fail(failure) if !UNDECIDED.contains(&&*failure.code) && other.public_key == enroll.public_key => {
+        Outcome::Fail(failure)
+            if !UNAVAILABLE_CODES.contains(&&*failure.code) && other.public_key == enroll.public_key =>
+        {
             judge.invalid(format!("{lines}: token {id} refused nonce {}, which it had let in", enroll.nonce));
         }
         _ => {}

@@ -48,8 +48,8 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         .map(|(position, _)| *position);
     for subscription in &log.subscriptions {
         judge.judged(subscription.events.len());
-        same_events(judge, &log, subscription);
-        in_order(judge, subscription);
+        check_same_events(judge, &log, subscription);
+        check_order(judge, subscription);
         // A stream about one job is compared with the events of this job only. This keeps many such streams cheap.
         let events = match &subscription.filter.job {
             Some(job) => by_job.get(job.as_str()).unwrap_or(&none),
@@ -57,7 +57,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         };
         // If the stream was resumed later, the next subscription delivers the rest.
         let is_last = last.get(&evidence.record(subscription.at).proc) == Some(&subscription.at);
-        complete(
+        check_complete(
             judge,
             events,
             subscription,
@@ -70,17 +70,17 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     if let Some((_, to)) = covered.last_mut() {
         *to = (*to).max((index, u32::MAX));
     }
-    submissions(evidence, judge, &log, &covered);
+    check_submissions(evidence, judge, &log, &covered);
     // Streams may have missed what happened before they began. So these checks need streams from the first event on.
     if let Some((_, to)) = covered.first().filter(|(from, _)| *from == EventPosition::default()) {
-        reads(evidence, judge, &by_job, *to);
-        removals(evidence, judge, &log, *to);
-        cancels(evidence, judge, &by_job, (*to, over));
+        check_reads(evidence, judge, &by_job, *to);
+        check_removals(evidence, judge, &log, *to);
+        check_cancels(evidence, judge, &by_job, (*to, over));
     }
 }
 
 /// All streams deliver the same event at a position.
-fn same_events(judge: &mut Judge<'_>, log: &EventLog<'_>, subscription: &Subscription<'_>) {
+fn check_same_events(judge: &mut Judge<'_>, log: &EventLog<'_>, subscription: &Subscription<'_>) {
     for received in &subscription.events {
         let first = &log.events[&received.event.at];
         if (first.job, first.event) != (received.job, received.event) {
@@ -92,7 +92,7 @@ fn same_events(judge: &mut Judge<'_>, log: &EventLog<'_>, subscription: &Subscri
 }
 
 /// Events arrive in order and once each, and only if they match the filter.
-fn in_order(judge: &mut Judge<'_>, subscription: &Subscription<'_>) {
+fn check_order(judge: &mut Judge<'_>, subscription: &Subscription<'_>) {
     let mut last = (subscription.after, subscription.at);
     for received in &subscription.events {
         let Event { at, kind, .. } = received.event;
@@ -114,7 +114,7 @@ fn in_order(judge: &mut Judge<'_>, subscription: &Subscription<'_>) {
 }
 
 /// The stream has delivered all matching events after its beginning and up to `through`.
-fn complete(judge: &mut Judge<'_>, events: &Events<'_>, subscription: &Subscription<'_>, through: EventPosition) {
+fn check_complete(judge: &mut Judge<'_>, events: &Events<'_>, subscription: &Subscription<'_>, through: EventPosition) {
     if subscription.after >= through {
         return;
     }
@@ -129,7 +129,7 @@ fn complete(judge: &mut Judge<'_>, events: &Events<'_>, subscription: &Subscript
 }
 
 /// Each acknowledged submission has an event, if a stream covers its position.
-fn submissions(
+fn check_submissions(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
     log: &EventLog<'_>,
@@ -137,10 +137,10 @@ fn submissions(
 ) {
     for op in evidence.ops() {
         let (Some(Reply::Submit(done)), Some((_, index))) = (op.reply(), op.position) else { continue };
-        let looked_at = covered.iter().any(|(from, to)| from.0 < index && (index, u32::MAX) <= *to);
+        let is_covered = covered.iter().any(|(from, to)| from.0 < index && (index, u32::MAX) <= *to);
         let mut of_entry = log.events.range((index, 0)..=(index, u32::MAX)).map(|(_, received)| received);
         let received = of_entry.any(|received| received.job == done.job && received.event.kind == "job_submitted");
-        if looked_at && !received && !done.existing {
+        if is_covered && !received && !done.existing {
             let at = judge.line(op.returned.unwrap_or(op.invoked));
             judge.invalid(format!("{at}: job {} was submitted at {index}, and no stream tells it", done.job));
         }
@@ -148,7 +148,7 @@ fn submissions(
 }
 
 /// Each state that a read shows is explained by events, if streams cover the position of the read.
-fn reads(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str, Events<'_>>, to: EventPosition) {
+fn check_reads(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str, Events<'_>>, to: EventPosition) {
     let mut missed: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (at, record) in evidence.records() {
         let (Body::Ok(Reply::Get(view)), Some(index)) = (&record.body, record.index) else { continue };
@@ -175,7 +175,7 @@ fn reads(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str, Even
 }
 
 /// Each acknowledged removal of a worker has an event.
-fn removals(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, to: EventPosition) {
+fn check_removals(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, to: EventPosition) {
     let removed = log.events.values().filter(|received| received.event.kind == "worker_removed");
     let removed: HashMap<&str, EventPosition> =
         removed.map(|received| (received.event.worker.as_str(), received.event.at)).collect();
@@ -190,7 +190,7 @@ fn removals(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, to: 
 }
 
 /// Each acknowledged cancel has an event, and so has the end of a job that a refused cancel names.
-fn cancels(
+fn check_cancels(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
     by_job: &HashMap<&str, Events<'_>>,
@@ -222,11 +222,11 @@ fn matches(filter: &Subscribe, received: &ReceivedEvent<'_>) -> bool {
     let of_worker = filter.worker.as_deref().is_none_or(|worker| worker == received.event.worker);
     of_job
         && of_worker
-        && (filter.kinds.is_empty() || filter.kinds.iter().any(|kind| is_of(&received.event.kind, kind)))
+        && (filter.kinds.is_empty() || filter.kinds.iter().any(|kind| is_kind_or_group(&received.event.kind, kind)))
 }
 
 /// Whether a kind of event is the wanted one or belongs to the wanted group.
-fn is_of(kind: &str, wanted: &str) -> bool {
+fn is_kind_or_group(kind: &str, wanted: &str) -> bool {
     kind == wanted || group(kind) == wanted
 }
 

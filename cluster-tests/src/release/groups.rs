@@ -34,9 +34,9 @@ async fn workers_of_a_pool(cluster: &Cluster) {
         cli.ok(&["provider", "add", provider, "--kind", "process", "--node", "1"]).await;
     }
     cli.ok(&["provider", "disable", "spare"]).await;
-    let looks = ["--cpu", "0.5", "--memory", "64MiB", "--label", "tier=build", "--allow-image", "debian:*"];
+    let worker_options = ["--cpu", "0.5", "--memory", "64MiB", "--label", "tier=build", "--allow-image", "debian:*"];
     let pool = ["pool", "set", "builders", "--provider", "machine,spare", "--max", "2"];
-    cli.ok(&[&pool[..], &looks].concat()).await;
+    cli.ok(&[&pool[..], &worker_options].concat()).await;
     let job = cluster.submit(&["--name", "in-pool", "--pool", "builders"], &["echo", "made"]).await;
     cluster.wait_state(&job, "Succeeded").await;
     wait::until_true("the worker is gone", WAIT_TIMEOUT, || async {

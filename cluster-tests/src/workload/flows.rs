@@ -27,7 +27,7 @@ use crate::{
     schedule::Plan,
 };
 
-const FILE: &str = r#"
+const PIPELINE_FILE: &str = r#"
 name = "flow"
 params.word = {type = "string"}
 defaults.env.WORD = "${params.word}"
@@ -51,9 +51,9 @@ outputs = "all"
 "#;
 const SECRET: &str = "correct horse";
 /// The word of the schedule's flows.
-const SCHEDULED: u64 = 0;
+const SCHEDULED_WORD: u64 = 0;
 /// The word of the flow that ends under the shortest retention.
-const LAST: u64 = 1;
+const LAST_WORD: u64 = 1;
 /// What is read of each flow.
 const OUTPUTS: [&str; 6] =
     ["state", "files of gather", "files of each", "files of make", "log of make", "log of task 2"];
@@ -125,9 +125,9 @@ impl Flows {
             // Shorter than the faults of agents.
             file.push_str("defaults.lost_after = '5s'");
         }
-        fs::write(dir.join("flow.toml"), file + FILE).expect("a file can be written");
+        fs::write(dir.join("flow.toml"), file + PIPELINE_FILE).expect("a file can be written");
         flows.cli.run_with_input(&["secret", "put", "token"], Some(SECRET)).await.expect(0);
-        let put = format!("schedule put flows --overlap allow {} --cron", flows.arguments(SCHEDULED));
+        let put = format!("schedule put flows --overlap allow {} --cron", flows.arguments(SCHEDULED_WORD));
         flows.cli.ok(&put.split(' ').chain(["* * * * *"]).collect::<Vec<_>>()).await;
         Arc::new(flows)
     }
@@ -147,7 +147,7 @@ impl Flows {
         let (proc, _) = self.context.process();
         for number in (u64::from(proc)..).take_while(|_| !self.context.is_quiet()) {
             let (word, asked_ns) =
-                (if number % 3 == 0 { SCHEDULED } else { u64::from(proc) * 10_000 + number }, now_ns());
+                (if number % 3 == 0 { SCHEDULED_WORD } else { u64::from(proc) * 10_000 + number }, now_ns());
             let Some(id) = self.start(proc, word).await else { return };
             if self.read_all(proc, &id, word, || self.context.is_quiet(), false).await {
                 let mut known = self.known();
@@ -160,7 +160,7 @@ impl Flows {
             } else {
                 self.known().settled.push(id);
             }
-            self.rest().await;
+            self.pause().await;
         }
     }
 
@@ -168,57 +168,64 @@ impl Flows {
     async fn start(&self, proc: u32, word: u64) -> Option<String> {
         let asked_ns = now_ns();
         let command = match word {
-            SCHEDULED => "schedule run flows -o quiet".to_owned(),
+            SCHEDULED_WORD => "schedule run flows -o quiet".to_owned(),
             _ => format!("pipeline submit --idempotency-key {word} -o quiet {}", self.arguments(word)),
         };
-        self.insist(&command).await.inspect(|id| self.acknowledged(proc, id, word, asked_ns))
+        self.call_until_ok(&command).await.inspect(|id| self.record_submission(proc, id, word, asked_ns))
     }
 
     /// Does what an operator does now and then, each thing until it succeeds. Under lasting faults, it ends when retention has removed
     /// a flow.
     pub async fn operate(self: Arc<Self>) {
         for command in ["ca add", "ca use 2", "secret rotate-key", "backup now"] {
-            self.rest().await;
-            self.insist(command).await;
+            self.pause().await;
+            self.call_until_ok(command).await;
         }
         if self.plan.lasting.is_empty() {
             return;
         }
         // With little space, only the lack of it removes jobs.
-        self.insist(&format!("cluster retention --age {}", if self.plan.has_little_space() { "1h" } else { "15s" }))
-            .await;
+        self.call_until_ok(&format!(
+            "cluster retention --age {}",
+            if self.plan.has_little_space() { "1h" } else { "15s" }
+        ))
+        .await;
         while !self.context.is_quiet() {
-            if self.listed().await.is_ok_and(|listed| self.known().settled.iter().any(|id| !listed.contains(id))) {
+            if self
+                .list_pipelines()
+                .await
+                .is_ok_and(|listed| self.known().settled.iter().any(|id| !listed.contains(id)))
+            {
                 return;
             }
             sleep(LIST_INTERVAL).await;
         }
     }
 
-    async fn rest(&self) {
+    async fn pause(&self) {
         let until = Instant::now() + if self.plan.lasting.is_empty() { SHARED_INTERVAL } else { RETRY_DELAY };
         while Instant::now() < until && !self.context.is_quiet() {
             sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn listed(&self) -> Result<String, String> {
+    async fn list_pipelines(&self) -> Result<String, String> {
         self.call("pipeline list --limit 1000 -o quiet").await
     }
 
     /// A run that is due already still starts.
     pub async fn pause_schedule(&self) {
-        self.insist("schedule pause flows").await;
+        self.call_until_ok("schedule pause flows").await;
     }
 
     /// Records the flows that the schedule has started by itself or whose answer was lost.
     pub async fn record_scheduled(&self) {
-        let Some(schedule) = self.insist("schedule get flows -o json").await else { return };
+        let Some(schedule) = self.call_until_ok("schedule get flows -o json").await else { return };
         let schedule = json(&schedule).inspect_err(|why| self.context.violation(format!("the schedule: {why}")));
         for run in schedule.unwrap_or_default()["runs"].as_array().into_iter().flatten() {
             match run["id"].as_str().filter(|_| run["result"] == "pipeline") {
                 Some(id) if self.known().words.contains_key(id) => {}
-                Some(id) => self.acknowledged(DRIVER, id, SCHEDULED, 0),
+                Some(id) => self.record_submission(DRIVER, id, SCHEDULED_WORD, 0),
                 None if run["result"] == "missed" && self.plan.needs_clocks() => {}
                 None => self.context.violation(format!("a run of the schedule has not started: {run}")),
             }
@@ -249,17 +256,17 @@ impl Flows {
     /// is due before the archive has it.
     pub async fn expire(&self) {
         let earlier = self.known().words.clone();
-        self.insist("cluster retention --age 1s --count 1").await;
+        self.call_until_ok("cluster retention --age 1s --count 1").await;
         let last = async {
-            let id = self.start(DRIVER, LAST).await;
-            self.read_removed(id.map(|id| (id, LAST)).into_iter().collect()).await;
+            let id = self.start(DRIVER, LAST_WORD).await;
+            self.read_removed(id.map(|id| (id, LAST_WORD)).into_iter().collect()).await;
         };
         tokio::join!(self.read_removed(earlier), last);
     }
 
     async fn read_removed(&self, words: BTreeMap<String, u64>) {
         let by = Instant::now() + REMOVAL_TIMEOUT;
-        while !self.listed().await.is_ok_and(|listed| words.keys().all(|id| !listed.contains(id))) {
+        while !self.list_pipelines().await.is_ok_and(|listed| words.keys().all(|id| !listed.contains(id))) {
             if Instant::now() > by {
                 self.context.violation(format!("retention has not removed all of {:?}", words.keys()));
                 break;
@@ -277,7 +284,7 @@ impl Flows {
         stream::iter(words).for_each_concurrent(4, read).await;
     }
 
-    fn acknowledged(&self, proc: u32, id: &str, word: u64, asked_ns: u64) {
+    fn record_submission(&self, proc: u32, id: &str, word: u64, asked_ns: u64) {
         let (outputs, is_kept) = (OUTPUTS.len(), self.plan.has_archive() || self.plan.lasting.is_empty());
         let array = job_of(id, "each");
         let jobs =
@@ -323,7 +330,7 @@ impl Flows {
     /// What an output must be, and what it is.
     async fn read(&self, id: &str, word: u64, output: &str) -> (String, Result<String, String>) {
         let job = |name| job_of(id, name);
-        let made = [self.sent(word), SECRET.into()].concat();
+        let made = [self.input_bytes(word), SECRET.into()].concat();
         let parts = [1, 2, 3].map(|task| (format!("{task}/part"), [&made[..], &[b'0' + task]].concat()));
         let (name, files): (_, BTreeMap<_, _>) = match output {
             "state" => {
@@ -348,7 +355,7 @@ impl Flows {
     }
 
     /// The file that goes into a flow.
-    fn sent(&self, word: u64) -> Vec<u8> {
+    fn input_bytes(&self, word: u64) -> Vec<u8> {
         let mut bytes = vec![0; if self.plan.has_little_space() { 128 << 10 } else { 16 << 10 }];
         SmallRng::seed_from_u64(word).fill_bytes(&mut bytes);
         bytes
@@ -358,13 +365,13 @@ impl Flows {
     fn arguments(&self, word: u64) -> String {
         let dir = self.dir.join(word.to_string());
         fs::create_dir_all(&dir)
-            .and_then(|()| fs::write(dir.join("sent"), self.sent(word)))
+            .and_then(|()| fs::write(dir.join("sent"), self.input_bytes(word)))
             .expect("a file can be written");
         format!("-f flow.toml --param word={word} --input-file {word}/sent")
     }
 
     /// Repeats a command until it succeeds. If it never does, that is a violation.
-    async fn insist(&self, command: &str) -> Option<String> {
+    async fn call_until_ok(&self, command: &str) -> Option<String> {
         let mut quiet_since = None;
         loop {
             let why = match self.call(command).await {

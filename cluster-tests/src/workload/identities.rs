@@ -27,9 +27,9 @@ use crate::{
 /// The pause between two agents.
 const ENROLL_INTERVAL: Duration = Duration::from_millis(3_000);
 /// How often a client asks until it has an answer.
-const REPEATS: u32 = 3;
+const MAX_TRIES: u32 = 3;
 /// How many of the removed agents try again at the end, at each node.
-const LATE: usize = 3;
+const RETURNING_AGENTS: usize = 3;
 
 /// A request that an agent may send, and that must be refused after the agent's removal.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ enum AgentRequest {
 /// The requests that an agent sends before its removal.
 const BEFORE_REMOVAL: [AgentRequest; 3] = [AgentRequest::Register, AgentRequest::RegisterAnew, AgentRequest::Drain];
 /// All requests.
-const ALL: [AgentRequest; 6] = [
+const ALL_REQUESTS: [AgentRequest; 6] = [
     AgentRequest::Register,
     AgentRequest::RegisterAnew,
     AgentRequest::Drain,
@@ -88,16 +88,18 @@ pub async fn enroll_and_remove(context: RunContext) -> Vec<Agent> {
             // The agent sends a request while it is being removed.
             let busy = agent.call(&context, proc, context.any_node(&mut rng), AgentRequest::Register);
             let mut choices = SmallRng::from_rng(&mut rng);
-            let (gone, ()) = tokio::join!(remove(&context, remover, &key, &mut choices), busy);
-            if gone {
+            let (is_removed, ()) = tokio::join!(remove(&context, remover, &key, &mut choices), busy);
+            if is_removed {
                 for endpoint in context.endpoints() {
-                    agent.call(&context, proc, endpoint, ALL[rng.random_range(0..ALL.len())]).await;
+                    agent.call(&context, proc, endpoint, ALL_REQUESTS[rng.random_range(0..ALL_REQUESTS.len())]).await;
                 }
                 removed.push(agent);
             }
         }
         if let Some(before) = (!removed.is_empty()).then(|| rng.random_range(0..removed.len())) {
-            removed[before].call(&context, proc, context.any_node(&mut rng), ALL[rng.random_range(0..ALL.len())]).await;
+            removed[before]
+                .call(&context, proc, context.any_node(&mut rng), ALL_REQUESTS[rng.random_range(0..ALL_REQUESTS.len())])
+                .await;
         }
         RunContext::pause(&mut rng, ENROLL_INTERVAL).await;
     }
@@ -106,9 +108,9 @@ pub async fn enroll_and_remove(context: RunContext) -> Vec<Agent> {
 
 /// The agents that were removed last send every request to every node once more.
 pub async fn try_again(context: &RunContext, proc: u32, removed: &mut [Agent]) {
-    for agent in removed.iter_mut().rev().take(LATE) {
+    for agent in removed.iter_mut().rev().take(RETURNING_AGENTS) {
         for (endpoint, wanted) in
-            context.endpoints().into_iter().flat_map(|endpoint| ALL.map(|wanted| (endpoint, wanted)))
+            context.endpoints().into_iter().flat_map(|endpoint| ALL_REQUESTS.map(|wanted| (endpoint, wanted)))
         {
             agent.call(context, proc, endpoint, wanted).await;
         }
@@ -135,7 +137,7 @@ pub(super) async fn enroll_agent(context: &RunContext, proc: u32, rng: &mut Smal
     let wanted = NewToken { role: Role::Agent, uses: 2, ttl: tokens::LONG_TTL };
     let token = tokens::create(context, proc, context.any_node(rng), wanted, rng).await.ok()?;
     let party = Party::new(rng);
-    for _ in 0..REPEATS {
+    for _ in 0..MAX_TRIES {
         if let Ok(done) = tokens::enroll(context, proc, context.any_node(rng), &token, &party).await {
             return Some(Agent {
                 key: tokens::identity(&done),
@@ -153,7 +155,7 @@ pub(super) async fn enroll_agent(context: &RunContext, proc: u32, rng: &mut Smal
 
 /// Removes an agent, as an administrator. Returns whether the removal was acknowledged.
 pub(super) async fn remove(context: &RunContext, proc: u32, key: &str, rng: &mut SmallRng) -> bool {
-    for _ in 0..REPEATS {
+    for _ in 0..MAX_TRIES {
         let endpoint = context.any_node(rng);
         let open = context.history().invoke(proc, endpoint.id, key, Request::Revoke);
         let worker_id = key.rsplit('/').next().unwrap_or_default().to_owned();
@@ -186,7 +188,7 @@ impl Agent {
         endpoint: NodeEndpoint,
         wish: RegisterRequest,
     ) -> Result<(), Status> {
-        let call = Call { rpc: rpc(AgentRequest::Register).to_owned() };
+        let call = Call { rpc: rpc_name(AgentRequest::Register).to_owned() };
         let open = context.history().invoke(proc, endpoint.id, &self.key, Request::Call(call));
         let answer =
             within(self.client_at(endpoint).register(RunContext::ask(wish))).await.map(tonic::Response::into_inner);
@@ -195,8 +197,12 @@ impl Agent {
     }
 
     async fn call(&mut self, context: &RunContext, proc: u32, endpoint: NodeEndpoint, wanted: AgentRequest) {
-        let open =
-            context.history().invoke(proc, endpoint.id, &self.key, Request::Call(Call { rpc: rpc(wanted).to_owned() }));
+        let open = context.history().invoke(
+            proc,
+            endpoint.id,
+            &self.key,
+            Request::Call(Call { rpc: rpc_name(wanted).to_owned() }),
+        );
         let mut client = self.client_at(endpoint);
         let answer = match wanted {
             AgentRequest::Register => {
@@ -235,15 +241,15 @@ impl Agent {
     /// A client with the agent's identity. Its connection stays open after the agent's removal.
     pub(super) fn client_at(&mut self, endpoint: NodeEndpoint) -> WorkerAgentServiceClient<Channel> {
         let Self { ca, certificate, party, .. } = self;
-        let made = || {
+        let connect = || {
             Client::with_identity(endpoint.address, &*ca, &*certificate, &party.key)
                 .expect("what was given is an identity")
         };
-        WorkerAgentServiceClient::new(self.connections.entry(endpoint.address).or_insert_with(made).channel())
+        WorkerAgentServiceClient::new(self.connections.entry(endpoint.address).or_insert_with(connect).channel())
     }
 }
 
-fn rpc(wanted: AgentRequest) -> &'static str {
+fn rpc_name(wanted: AgentRequest) -> &'static str {
     match wanted {
         AgentRequest::Register | AgentRequest::RegisterAnew => "WorkerAgentService/Register",
         AgentRequest::Drain => "WorkerAgentService/UpdateWorkerStatus",

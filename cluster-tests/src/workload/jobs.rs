@@ -21,12 +21,12 @@ use crate::{
 /// The pause between two jobs of a client.
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a client submits a job until it has an answer.
-const REPEATS: u32 = 3;
+const MAX_TRIES: u32 = 3;
 /// How often a client reads its own job at most. With the reads of other clients, a job must stay below the number of
 /// operations that the checker `wgl` can judge.
-const READS: u32 = 6;
+const MAX_READS: u32 = 6;
 /// How many attempts faults may cost a job. No job of a run may fail because of faults.
-const ATTEMPTS: u32 = 100;
+const MAX_LOST_ATTEMPTS: u32 = 100;
 
 /// A job that does nothing, and that faults cannot make fail.
 #[must_use]
@@ -39,7 +39,7 @@ pub fn nothing() -> JobSpec {
 #[must_use]
 pub fn patient(spec: JobSpec) -> JobSpec {
     let retry = wire::Retry {
-        infrastructure: Some(ATTEMPTS),
+        infrastructure: Some(MAX_LOST_ATTEMPTS),
         backoff_initial_ms: 100,
         backoff_max_ms: 1_000,
         ..wire::Retry::default()
@@ -72,7 +72,7 @@ impl Submitter<'_> {
     /// was accepted.
     async fn submit(&self, rng: &mut SmallRng, id: &str, key: Option<&str>) -> bool {
         let mut accepted = false;
-        for _ in 0..REPEATS {
+        for _ in 0..MAX_TRIES {
             let endpoint = self.context.any_node(rng);
             match queue(self.context, self.proc, endpoint, id, key, nothing(), ("true", Some(0))).await {
                 Ok(_) if accepted || !rng.random_bool(0.1) => return true,
@@ -86,7 +86,7 @@ impl Submitter<'_> {
     /// Reads a job several times, and sometimes cancels it.
     async fn read(&self, rng: &mut SmallRng, id: &str) {
         let cancels = rng.random_bool(0.15);
-        for read in 0..rng.random_range(0..READS) {
+        for read in 0..rng.random_range(0..MAX_READS) {
             let endpoint = self.context.any_node(rng);
             if cancels && read == 1 {
                 let _ = cancel(self.context, self.proc, endpoint, id).await;

@@ -12,13 +12,13 @@ use crate::{client::shell, run::context::RunContext};
 
 const RACE_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How often a client submits at most, until it has an answer and does not want to ask again.
-const REPEATS: u32 = 3;
+const MAX_TRIES: u32 = 3;
 /// The same if all clients use one id. A submission without an answer stays open, and the checker `wgl` can judge only
 /// a few open operations on one job.
-const REPEATS_BY_ID: u32 = 2;
+const MAX_TRIES_WITH_SHARED_ID: u32 = 2;
 
 /// What all clients of a race have in common.
-enum Name {
+enum SharedName {
     /// The idempotency key. Each client uses another id.
     Key(String),
     /// The id of the job. There is no idempotency key.
@@ -32,7 +32,11 @@ pub async fn race(context: RunContext) {
     while !context.is_quiet() {
         races += 1;
         let by_id = rng.random_bool(0.3);
-        let name = if by_id { Name::Id(Uuid::now_v7().to_string()) } else { Name::Key(format!("race-{proc}-{races}")) };
+        let name = if by_id {
+            SharedName::Id(Uuid::now_v7().to_string())
+        } else {
+            SharedName::Key(format!("race-{proc}-{races}"))
+        };
         // With more clients at once, the checker `wgl` could not judge the job.
         let parties = rng.random_range(2..=3);
         join_all((0..parties).map(|_| party(&context, &name))).await;
@@ -41,15 +45,15 @@ pub async fn race(context: RunContext) {
 }
 
 /// Submits until there is an answer, and sometimes again. Every node must give the same answer.
-async fn party(context: &RunContext, name: &Name) {
+async fn party(context: &RunContext, name: &SharedName) {
     let (proc, mut rng) = context.process();
     let payload = if rng.random_bool(0.3) { "another" } else { "one" };
     let own = Uuid::now_v7().to_string();
-    let (id, key, repeats) = match name {
-        Name::Key(key) => (&own, Some(key.as_str()), REPEATS),
-        Name::Id(id) => (id, None, REPEATS_BY_ID),
+    let (id, key, max_tries) = match name {
+        SharedName::Key(key) => (&own, Some(key.as_str()), MAX_TRIES),
+        SharedName::Id(id) => (id, None, MAX_TRIES_WITH_SHARED_ID),
     };
-    for _ in 0..repeats {
+    for _ in 0..max_tries {
         let (endpoint, spec) = (context.any_node(&mut rng), patient(shell("true", &[payload])));
         let answered = jobs::queue(context, proc, endpoint, id, key, spec, (payload, Some(0))).await.is_ok();
         if answered && rng.random_bool(0.7) {

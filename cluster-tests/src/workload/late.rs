@@ -32,11 +32,11 @@ use crate::{
 };
 
 /// How long the last rounds may take: the sum of the limits below, for each round that may still begin.
-pub const LAST_ROUNDS_TIMEOUT: Duration = Duration::from_secs(90 * (1 + FURTHER as u64));
+pub const LAST_ROUNDS_TIMEOUT: Duration = Duration::from_secs(90 * (1 + MAX_EXTRA_ROUNDS as u64));
 /// The label of the agents of a round. Its value is the name of the round.
-const LABEL: &str = "label.round";
+const ROUND_LABEL: &str = "label.round";
 /// How many jobs a round has.
-const JOBS: usize = 3;
+const JOBS_PER_ROUND: usize = 3;
 /// How long the first agent may take to get the jobs.
 const ASSIGN_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long it may take until the leases of the jobs have expired and the second agent has them.
@@ -49,46 +49,46 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 /// How long a node may leave heartbeats unanswered before an agent tries another node.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How often the cancel of a job is tried that no agent will run.
-const CANCELS: u32 = 4;
+const MAX_CANCEL_TRIES: u32 = 4;
 /// The first pause between two such cancels. Each further pause is twice as long.
 const FIRST_CANCEL_BACKOFF: Duration = Duration::from_secs(2);
 /// How many rounds may follow after clients must begin nothing new, if no result was refused as late before.
-const FURTHER: u32 = 2;
+const MAX_EXTRA_ROUNDS: u32 = 2;
 /// How often the first agent reports its lost attempts.
-const TIMES: u32 = 2;
+const LATE_REPORTS: u32 = 2;
 /// The exit code that the second agent reports.
-const RIGHT: i32 = 0;
+const CURRENT_EXIT_CODE: i32 = 0;
 /// The exit code that the first agent reports, too late.
-const WRONG: i32 = 3;
+const LATE_EXIT_CODE: i32 = 3;
 
 /// A constraint that keeps a job away from the agents of this module.
 #[must_use]
 pub fn avoid_manual_agents() -> Constraint {
-    Constraint { attribute: LABEL.to_owned(), operator: "not_exists".to_owned(), value: String::new() }
+    Constraint { attribute: ROUND_LABEL.to_owned(), operator: "not_exists".to_owned(), value: String::new() }
 }
 
 /// Runs one round after the other, until clients must begin nothing new and a late result was refused. Gives up after
-/// `FURTHER` more rounds.
+/// `MAX_EXTRA_ROUNDS` more rounds.
 pub async fn report(context: RunContext) {
     let (proc, mut rng) = context.process();
-    let (mut was_late, mut further) = (false, 0);
+    let (mut was_late, mut extra_rounds) = (false, 0);
     let mut uncancelled = Vec::new();
-    while !context.is_quiet() || !was_late && further < FURTHER {
-        further += u32::from(context.is_quiet());
+    while !context.is_quiet() || !was_late && extra_rounds < MAX_EXTRA_ROUNDS {
+        extra_rounds += u32::from(context.is_quiet());
         let name = Uuid::now_v7().to_string();
         let first = ManualAgent::new(&context, proc, &name, &mut rng).await;
         let second = ManualAgent::new(&context, proc, &name, &mut rng).await;
         if let (Some(mut first), Some(mut second)) = (first, second) {
             let (is_late, left) = round(&context, proc, &mut rng, &name, [&mut first, &mut second]).await;
             was_late |= is_late;
-            uncancelled.extend(give_up(&context, proc, &mut rng, left).await);
+            uncancelled.extend(cancel_leftovers(&context, proc, &mut rng, left).await);
             for manual_agent in [first, second] {
                 identities::remove(&context, proc, manual_agent.agent.key(), &mut rng).await;
             }
         }
         RunContext::pause(&mut rng, RETRY_DELAY).await;
     }
-    give_up(&context, proc, &mut rng, uncancelled).await;
+    cancel_leftovers(&context, proc, &mut rng, uncancelled).await;
 }
 
 /// Runs a round. Returns whether a late result was refused, and the jobs that may not have ended.
@@ -102,7 +102,7 @@ async fn round(
     let submitting = async {
         let mut rng = SmallRng::from_rng(rng);
         let mut ids = Vec::new();
-        for _ in 0..JOBS {
+        for _ in 0..JOBS_PER_ROUND {
             let id = Uuid::now_v7().to_string();
             let _ = submit(context, proc, context.any_node(&mut rng), &id, name).await;
             ids.push(id);
@@ -110,13 +110,15 @@ async fn round(
         ids
     };
     let begun = Instant::now();
-    let (ids, connection) =
-        tokio::join!(submitting, first.hold(context, begun + ASSIGN_TIMEOUT, |held| held.len() == JOBS));
+    let (ids, connection) = tokio::join!(
+        submitting,
+        first.acquire_attempts(context, begun + ASSIGN_TIMEOUT, |held| held.len() == JOBS_PER_ROUND)
+    );
     // Closes the stream: the first agent falls silent.
     drop(connection);
     let late = std::mem::take(&mut first.held);
     let has = |held: &[AttemptRef]| late.iter().all(|old| held.iter().any(|new| is_newer(new, old)));
-    let connection = second.hold(context, Instant::now() + REASSIGN_TIMEOUT, has).await;
+    let connection = second.acquire_attempts(context, Instant::now() + REASSIGN_TIMEOUT, has).await;
     // The checker counts a result as late only if the history has shown the new fence before.
     let mut are_fences_shown = true;
     for attempt in &late {
@@ -124,7 +126,7 @@ async fn round(
     }
     let mut was_late = false;
     if !late.is_empty() && connection.is_some() {
-        (was_late, ()) = tokio::join!(first.repeat(context, &late), second.finish(context, connection));
+        (was_late, ()) = tokio::join!(first.report_lost_attempts(context, &late), second.finish(context, connection));
     }
     let mut left = Vec::new();
     for id in ids {
@@ -147,7 +149,7 @@ async fn submit(
     id: &str,
     name: &str,
 ) -> Result<String, Status> {
-    let constraint = Constraint { attribute: LABEL.to_owned(), operator: "=".to_owned(), value: name.to_owned() };
+    let constraint = Constraint { attribute: ROUND_LABEL.to_owned(), operator: "=".to_owned(), value: name.to_owned() };
     let spec = JobSpec { constraints: vec![constraint], ..jobs::nothing() };
     let needs = Capacity { reserved: true, ..Capacity::default() };
     jobs::queue_as(context, proc, endpoint, id, spec, Submit { payload: name.to_owned(), needs, ..Submit::default() })
@@ -156,8 +158,8 @@ async fn submit(
 
 /// Cancels jobs that no agent will run, and returns those for which that has failed. It does not try often, because
 /// the checker `wgl` can judge only a few operations with unknown outcomes on one job.
-async fn give_up(context: &RunContext, proc: u32, rng: &mut SmallRng, mut left: Vec<String>) -> Vec<String> {
-    for time in 0..CANCELS {
+async fn cancel_leftovers(context: &RunContext, proc: u32, rng: &mut SmallRng, mut left: Vec<String>) -> Vec<String> {
+    for time in 0..MAX_CANCEL_TRIES {
         for id in std::mem::take(&mut left) {
             match jobs::cancel(context, proc, context.any_node(rng), &id).await {
                 Err(status) if status.code() != Code::NotFound => left.push(id),
@@ -206,11 +208,12 @@ impl ManualAgent {
     async fn new(context: &RunContext, proc: u32, name: &str, rng: &mut SmallRng) -> Option<Self> {
         let mut agent = identities::enroll_agent(context, proc, rng).await?;
         let session = Uuid::now_v7().to_string();
-        let slots = Capacity { slots: JOBS as u64, cpu_millis: u64::MAX, memory_mb: u64::MAX, reserved: true };
+        let slots =
+            Capacity { slots: JOBS_PER_ROUND as u64, cpu_millis: u64::MAX, memory_mb: u64::MAX, reserved: true };
         context.history().note(proc, agent.id(), Note::Worker(slots));
         let registration = RegisterRequest {
             session_id: session.clone(),
-            capacity: Some(wire::Capacity { slots: JOBS as u32, ..wire::Capacity::default() }),
+            capacity: Some(wire::Capacity { slots: JOBS_PER_ROUND as u32, ..wire::Capacity::default() }),
             labels: [("round".to_owned(), name.to_owned())].into(),
             ..RegisterRequest::default()
         };
@@ -224,7 +227,7 @@ impl ManualAgent {
     }
 
     /// Opens streams to one node after the other until the agent has enough attempts. Returns the open stream.
-    async fn hold(
+    async fn acquire_attempts(
         &mut self,
         context: &RunContext,
         by: Instant,
@@ -249,18 +252,18 @@ impl ManualAgent {
 
     /// Reports attempts that the agent has lost, several times and each time on a new stream. Returns whether a report
     /// was refused.
-    async fn repeat(&mut self, context: &RunContext, late: &[AttemptRef]) -> bool {
+    async fn report_lost_attempts(&mut self, context: &RunContext, late: &[AttemptRef]) -> bool {
         let by = Instant::now() + REPORT_TIMEOUT;
         let mut was_refused = false;
-        for time in 0..TIMES {
+        for time in 0..LATE_REPORTS {
             if time > 0 && context.is_quiet() && was_refused {
                 break;
             }
             sleep(Duration::from_millis(self.rng.random_range(0..600))).await;
             let Ok(Ok(mut connection)) = timeout_at(by, self.attach(context)).await else { continue };
             for attempt in late {
-                match self.report(context, &mut connection, attempt, WRONG).await {
-                    Ok(counts) => was_refused |= !counts,
+                match self.report(context, &mut connection, attempt, LATE_EXIT_CODE).await {
+                    Ok(is_accepted) => was_refused |= !is_accepted,
                     Err(_) => break,
                 }
             }
@@ -280,7 +283,7 @@ impl ManualAgent {
                 connection = timeout_at(by, self.attach(context)).await.ok().and_then(Result::ok);
                 continue;
             };
-            if self.report(context, &mut on, &attempt, RIGHT).await.is_ok() {
+            if self.report(context, &mut on, &attempt, CURRENT_EXIT_CODE).await.is_ok() {
                 self.held.retain(|held| *held != attempt);
                 connection = Some(on);
             }
@@ -369,7 +372,7 @@ impl ManualAgent {
     ) -> Result<bool, Status> {
         let asked = AttemptResult { attempt: attempt.attempt, fence: attempt.fence, exit_code: Some(exit_code) };
         let open = context.history().invoke(self.proc, connection.endpoint.id, &attempt.job_id, Request::Result(asked));
-        match self.tell(connection, attempt, exit_code).await {
+        match self.send_result(connection, attempt, exit_code).await {
             Ok(None) => {
                 open.ok(Reply::Result, None);
                 Ok(true)
@@ -389,7 +392,7 @@ impl ManualAgent {
     /// Sends a report. Returns the reason if the cluster refuses it. In both cases the node confirms afterwards that
     /// the attempt has ended. This waits for the confirmation, so that the whole cluster decides, and not only the
     /// node, which may know of the refusal earlier.
-    async fn tell(
+    async fn send_result(
         &mut self,
         connection: &mut Connection,
         attempt: &AttemptRef,

@@ -18,7 +18,7 @@ const GROUP_INTERVAL: Duration = Duration::from_millis(3_000);
 /// Nobody sets this limit, so it allows one job at a time.
 const LIMIT: &str = "one";
 /// How long a job runs, in milliseconds.
-const RUNS: std::ops::Range<u64> = 100..700;
+const RUN_TIME_MS: std::ops::Range<u64> = 100..700;
 
 /// Submits groups of jobs until clients must begin nothing new: two that share a limit, and one that needs both.
 pub async fn submit(context: RunContext) {
@@ -27,10 +27,10 @@ pub async fn submit(context: RunContext) {
         let mut after = Vec::new();
         for _ in 0..2 {
             let limited = Submit { limit: LIMIT.to_owned(), ..Submit::default() };
-            after.extend(submit_one(&context, proc, rng.random_range(RUNS), limited).await);
+            after.extend(submit_one(&context, proc, rng.random_range(RUN_TIME_MS), limited).await);
         }
         if !after.is_empty() {
-            submit_one(&context, proc, rng.random_range(RUNS), Submit { after, ..Submit::default() }).await;
+            submit_one(&context, proc, rng.random_range(RUN_TIME_MS), Submit { after, ..Submit::default() }).await;
         }
         RunContext::pause(&mut rng, GROUP_INTERVAL).await;
     }

@@ -20,7 +20,7 @@ use crate::{
 
 const TOKEN_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How often a party asks until it has an answer.
-const REPEATS: u32 = 3;
+const MAX_TRIES: u32 = 3;
 /// How long most tokens are valid: longer than a run, and shorter than most jumps of a clock.
 pub(super) const LONG_TTL: Duration = Duration::from_secs(900);
 /// How long a token is valid that is to expire during the run.
@@ -28,7 +28,7 @@ const SHORT_TTL: Duration = Duration::from_secs(4);
 /// After how long such a token has certainly expired. The clocks of leaders may differ a little.
 const EXPIRY_DELAY: Duration = Duration::from_secs(6);
 /// How many tokens are kept for later.
-const KEPT: usize = 3;
+const SAVED_TOKENS: usize = 3;
 
 /// A party that wants to enroll, with its key.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ pub async fn race(context: RunContext) {
                 .iter()
                 .zip(procs)
                 .zip(seeds)
-                .map(|((party, proc), rng)| enter(&context, proc, &token, party, None, rng));
+                .map(|((party, proc), rng)| enroll_with_retries(&context, proc, &token, party, None, rng));
             join_all(entering).await;
             if ttl == SHORT_TTL {
                 sleep_until(made + EXPIRY_DELAY).await;
@@ -112,16 +112,16 @@ pub async fn race(context: RunContext) {
                 let _ = enroll(&context, proc, context.any_node(&mut rng), &token, &Party::new(&mut rng)).await;
             }
         }
-        keep(&context, proc, &mut kept, &mut rng).await;
+        use_aged_token(&context, proc, &mut kept, &mut rng).await;
         RunContext::pause(&mut rng, TOKEN_INTERVAL).await;
     }
 }
 
 /// Makes one more token for later, and uses the oldest one. No clock that has jumped meanwhile may have made it expire.
-async fn keep(context: &RunContext, proc: u32, kept: &mut VecDeque<Token>, rng: &mut SmallRng) {
+async fn use_aged_token(context: &RunContext, proc: u32, kept: &mut VecDeque<Token>, rng: &mut SmallRng) {
     let wanted = NewToken { role: Role::User, uses: 1, ttl: LONG_TTL };
     kept.extend(create(context, proc, context.any_node(rng), wanted, rng).await.ok());
-    if kept.len() > KEPT
+    if kept.len() > SAVED_TOKENS
         && let Some(token) = kept.pop_front()
     {
         let _ = enroll(context, proc, context.any_node(rng), &token, &Party::new(rng)).await;
@@ -141,14 +141,14 @@ pub async fn race_across_cuts(context: RunContext) {
                 let seeds: Vec<SmallRng> = parties.iter().map(|_| rand::SeedableRng::from_rng(&mut rng)).collect();
                 let entering = parties.iter().zip(&sides).zip(procs).zip(seeds);
                 let entering = entering.map(|(((party, side), proc), rng)| {
-                    enter(&context, proc, &token, party, Some(side.as_slice()), rng)
+                    enroll_with_retries(&context, proc, &token, party, Some(side.as_slice()), rng)
                 });
                 join_all(entering).await;
             }
             (Some(_), None) => {}
             (None, token) => {
                 kept.extend(token);
-                if kept.len() < KEPT {
+                if kept.len() < SAVED_TOKENS {
                     kept.extend(create(&context, proc, context.any_node(&mut rng), wanted, &mut rng).await.ok());
                 }
             }
@@ -159,7 +159,7 @@ pub async fn race_across_cuts(context: RunContext) {
 
 /// Enrolls a party until there is an answer, and sometimes once more. Each try goes to any node, or to any of the nodes
 /// in `side`.
-async fn enter(
+async fn enroll_with_retries(
     context: &RunContext,
     proc: u32,
     token: &Token,
@@ -167,7 +167,7 @@ async fn enter(
     side: Option<&[NodeEndpoint]>,
     mut rng: SmallRng,
 ) {
-    for _ in 0..REPEATS {
+    for _ in 0..MAX_TRIES {
         let of_side = side.and_then(|endpoints| endpoints.choose(&mut rng)).copied();
         let endpoint = of_side.unwrap_or_else(|| context.any_node(&mut rng));
         let answer = enroll(context, proc, endpoint, token, party).await;
@@ -201,7 +201,7 @@ pub(super) async fn create(
     let mut client = context.client(endpoint, proc).cluster();
     let answer = within(client.create_token(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |_| (Reply::CreateToken, None));
-    answer.map(|made| Token { text: format!("hodei1.{}.{}.{}", named(role), made.ca_hash, base32(&secret)), id })
+    answer.map(|made| Token { text: format!("hodei1.{}.{}.{}", role_name(role), made.ca_hash, base32(&secret)), id })
 }
 
 async fn revoke(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id: &str) {
@@ -229,11 +229,11 @@ pub(super) async fn enroll(
 
 /// The identity that was given out: `role/id`.
 pub(super) fn identity(done: &EnrollResponse) -> String {
-    done.identity.as_ref().map(|of| format!("{}/{}", named(of.role()), of.id)).unwrap_or_default()
+    done.identity.as_ref().map(|of| format!("{}/{}", role_name(of.role()), of.id)).unwrap_or_default()
 }
 
 /// The name of a role in tokens and identities. The protocol's name has a prefix and capital letters.
-fn named(role: Role) -> String {
+fn role_name(role: Role) -> String {
     role.as_str_name().trim_start_matches("ROLE_").to_lowercase()
 }
 

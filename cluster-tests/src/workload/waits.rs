@@ -46,9 +46,9 @@ async fn watch(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id: &str
     let silent = |_| Status::deadline_exceeded("the stream is silent");
     let mut stream =
         tokio::time::timeout(IDLE_TIMEOUT, client.watch_jobs(request)).await.map_err(silent)??.into_inner();
-    while let Some(told) = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await.map_err(silent)?? {
-        let Some(job) = &told.job else { continue };
-        let (view, position) = (jobs::view(job), told.position);
+    while let Some(message) = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await.map_err(silent)?? {
+        let Some(job) = &message.job else { continue };
+        let (view, position) = (jobs::view(job), message.position);
         let is_over = view.state.is_some_and(JobState::is_terminal);
         context.history().push(|t_ns| Record {
             node: endpoint.id,

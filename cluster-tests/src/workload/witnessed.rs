@@ -31,37 +31,37 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for a reader of a single attempt. A node takes three seconds to report that parts of a log are missing,
 /// because it waits for the nodes that may have them.
 const ATTEMPT_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a job runs, in milliseconds: usually, and one time in [`LONG`]. Readers of long jobs see the leader change.
-const RUNS: [std::ops::Range<u64>; 2] = [300..5_000, 8_000..18_000];
-/// See [`RUNS`].
-const LONG: u32 = 4;
+/// How long a job runs, in milliseconds: usually, and one time in [`LONG_ONE_IN`]. Readers of long jobs see the leader change.
+const RUN_TIMES_MS: [std::ops::Range<u64>; 2] = [300..5_000, 8_000..18_000];
+/// See [`RUN_TIMES_MS`].
+const LONG_ONE_IN: u32 = 4;
 /// One job in this many is warm. These are all alike, so that they can share processes. They must follow each other
 /// closely, because other jobs soon take the slot of an idle process.
-const WARM: u32 = 2;
+const WARM_ONE_IN: u32 = 2;
 const WARM_RUN_MS: u64 = 2_500;
 /// One job in this many is cancelled. Until the first cancel is acknowledged, every job is, so that even a run with
 /// long outages has one.
-const CANCELLED: u32 = 5;
+const CANCELLED_ONE_IN: u32 = 5;
 /// How long after its submission a job is cancelled at most, in milliseconds.
 const MAX_CANCEL_DELAY_MS: u64 = 2_000;
 /// How often a cancel is tried.
-const CANCELS: u32 = 3;
+const MAX_CANCEL_TRIES: u32 = 3;
 /// One job in this many needs two fifths of a worker's CPU or memory besides its slot, so that not only slots run out.
-const NEEDY: u32 = 4;
+const LARGE_ONE_IN: u32 = 4;
 /// One job in this many runs as the child of a shell. The kernel does not end it when another process dies.
-const CHILDREN: u32 = 2;
+const SHELL_CHILD_ONE_IN: u32 = 2;
 /// One job in this many prints nothing, so that it goes on when nobody takes its output.
-const SILENT: u32 = 4;
+const SILENT_ONE_IN: u32 = 4;
 /// How many lines the other jobs print at each beat.
-const LINES: u64 = 3;
+const LINES_PER_BEAT: u64 = 3;
 /// One log in this many has a slow reader, too.
-const SLOW: u32 = 3;
+const SLOW_READER_ONE_IN: u32 = 3;
 /// How long readers may go on after the last job was submitted: longer than jobs may.
 pub const READERS_END_TIMEOUT: Duration = Duration::from_secs(70);
 /// How long it may take to read a whole log from one node.
 const FULL_READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a reader tries to read a whole log from one node.
-const TRIES: u32 = 3;
+const MAX_READ_TRIES: u32 = 3;
 
 /// Submits one job after the other, with readers for each, until clients must begin nothing new. Then waits for the
 /// readers, and records those that do not end. Returns the accepted jobs.
@@ -76,16 +76,16 @@ pub async fn submit(context: RunContext) -> Vec<String> {
     let mut of: HashMap<task::Id, String> = HashMap::new();
     while !context.is_quiet() {
         let id = Uuid::now_v7().to_string();
-        let runs = RUNS[usize::from(rng.random_ratio(1, LONG))].clone();
-        let is_warm = rng.random_ratio(1, WARM);
+        let runs = RUN_TIMES_MS[usize::from(rng.random_ratio(1, LONG_ONE_IN))].clone();
+        let is_warm = rng.random_ratio(1, WARM_ONE_IN);
         let run_ms = if is_warm { WARM_RUN_MS } else { rng.random_range(runs) };
-        let lines = if !is_warm && rng.random_ratio(1, SILENT) { 0 } else { LINES };
+        let lines = if !is_warm && rng.random_ratio(1, SILENT_ONE_IN) { 0 } else { LINES_PER_BEAT };
         let [run, lines] = [run_ms, lines].map(|number| number.to_string());
         let args = [dir, "--for-ms", &run, "--lines", &lines];
         let needs = if is_warm { Capacity::default() } else { needs(&context, &mut rng) };
         let Capacity { cpu_millis, memory_mb, .. } = needs;
         let resources = Some(Resources { cpu_millis, memory_mb, ..Resources::default() });
-        let command = if !is_warm && rng.random_ratio(1, CHILDREN) {
+        let command = if !is_warm && rng.random_ratio(1, SHELL_CHILD_ONE_IN) {
             shell("/bin/sh", &[&["-c", r#""$0" "$@" & wait $!"#, program], &args[..]].concat())
         } else {
             shell(program, &args)
@@ -95,11 +95,11 @@ pub async fn submit(context: RunContext) -> Vec<String> {
         let (endpoint, payload) = (context.any_node(&mut rng), format!("{WITNESS_PREFIX}{run_ms}"));
         let asked = Submit { payload, run_ms: Some(run_ms), needs, ..Submit::default() };
         if jobs::queue_as(&context, proc, endpoint, &id, spec, asked).await.is_ok() {
-            let slow = rng.random_ratio(1, SLOW).then_some(Pace::Slow);
+            let slow = rng.random_ratio(1, SLOW_READER_ONE_IN).then_some(Pace::Slow);
             for pace in [Pace::Steady].into_iter().chain(slow) {
                 of.insert(readers.spawn(read(context.clone(), id.clone(), pace)).id(), id.clone());
             }
-            if rng.random_ratio(1, CANCELLED) || !context.has_cancelled() {
+            if rng.random_ratio(1, CANCELLED_ONE_IN) || !context.has_cancelled() {
                 readers.spawn(cancel(context.clone(), id.clone()));
             }
             accepted.push(id);
@@ -122,7 +122,7 @@ pub async fn submit(context: RunContext) -> Vec<String> {
 fn needs(context: &RunContext, rng: &mut SmallRng) -> Capacity {
     let share = |all: u64| all * 2 / 5;
     let offered = context.offered();
-    match (rng.random_ratio(1, NEEDY), rng.random()) {
+    match (rng.random_ratio(1, LARGE_ONE_IN), rng.random()) {
         (false, _) => Capacity::default(),
         (true, false) => Capacity { cpu_millis: share(offered.cpu_millis), ..Capacity::default() },
         (true, true) => Capacity { memory_mb: share(offered.memory_mb), ..Capacity::default() },
@@ -133,7 +133,7 @@ fn needs(context: &RunContext, rng: &mut SmallRng) -> Capacity {
 async fn cancel(context: RunContext, job: String) {
     let (proc, mut rng) = context.process();
     sleep(Duration::from_millis(rng.random_range(0..MAX_CANCEL_DELAY_MS))).await;
-    for _ in 0..CANCELS {
+    for _ in 0..MAX_CANCEL_TRIES {
         if jobs::cancel(&context, proc, context.any_node(&mut rng), &job).await.is_ok() {
             context.record_cancel();
             return;
@@ -145,8 +145,8 @@ async fn cancel(context: RunContext, job: String) {
 /// Reads a job's log until the job has ended. If a node fails, continues at another node from the same place.
 pub async fn read(context: RunContext, job: String, pace: Pace) {
     let (proc, mut rng) = context.process();
-    let rests = SmallRng::from_rng(&mut rng);
-    let mut reader = Reader { context: &context, proc, job, attempts: BTreeMap::new(), current: 1, pace, rests };
+    let pause_rng = SmallRng::from_rng(&mut rng);
+    let mut reader = Reader { context: &context, proc, job, attempts: BTreeMap::new(), current: 1, pace, pause_rng };
     let mut failed = None;
     // A job that no agent can run any more never ends, so the reader ends with the run. What the job has printed is
     // read at the end of the run.
@@ -162,12 +162,13 @@ pub async fn read(context: RunContext, job: String, pace: Pace) {
 
 /// Reads the whole log of each attempt from one node, and records whether that worked.
 pub async fn read_at(context: &RunContext, endpoint: NodeEndpoint, job: &str, attempts: u32) {
-    let (proc, rests) = context.process();
+    let (proc, pause_rng) = context.process();
     let pace = Pace::Steady;
-    let mut reader = Reader { context, proc, job: job.to_owned(), attempts: BTreeMap::new(), current: 1, pace, rests };
+    let mut reader =
+        Reader { context, proc, job: job.to_owned(), attempts: BTreeMap::new(), current: 1, pace, pause_rng };
     for attempt in 1..=attempts {
         reader.current = attempt;
-        let read = timeout(FULL_READ_TIMEOUT, reader.whole(endpoint)).await;
+        let read = timeout(FULL_READ_TIMEOUT, reader.read_attempt(endpoint)).await;
         let failure = read.unwrap_or_else(|_| Err(Status::deadline_exceeded("it takes too long"))).err();
         let failure = failure.map(|status| format!("{:?}: {}", status.code(), status.message()));
         reader.note(endpoint, &Note::LogRead(LogRead { attempt, failure }));
@@ -183,7 +184,7 @@ struct Reader<'a> {
     /// The attempt that is being read.
     current: u32,
     pace: Pace,
-    rests: SmallRng,
+    pause_rng: SmallRng,
 }
 
 impl Reader<'_> {
@@ -193,9 +194,9 @@ impl Reader<'_> {
     }
 
     /// Reads the current attempt to its end. If the stream breaks, continues from the same place.
-    async fn whole(&mut self, endpoint: NodeEndpoint) -> Result<(), Status> {
+    async fn read_attempt(&mut self, endpoint: NodeEndpoint) -> Result<(), Status> {
         let mut failure = Status::unavailable("the stream broke off");
-        for _ in 0..TRIES {
+        for _ in 0..MAX_READ_TRIES {
             match self.follow(endpoint, false).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
@@ -217,7 +218,7 @@ impl Reader<'_> {
         let mut client = self.context.client(endpoint, proc).logs();
         let answer = timeout(IDLE_TIMEOUT, client.subscribe_logs(request)).await;
         let stream = answer.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
-        let ended = self.take(endpoint, stream, !follow).await;
+        let ended = self.record_stream(endpoint, stream, !follow).await;
         for number in self.attempts.keys().copied().collect::<Vec<_>>() {
             self.flush(endpoint, number);
         }
@@ -225,22 +226,22 @@ impl Reader<'_> {
     }
 
     /// Records everything that a stream delivers. With `one`, ends at the end of the attempt.
-    async fn take(
+    async fn record_stream(
         &mut self,
         endpoint: NodeEndpoint,
         mut stream: Streaming<LogEvent>,
-        one: bool,
+        is_single_attempt: bool,
     ) -> Result<bool, Status> {
         // A silent stream may be dead, or its job may be waiting. The caller opens a new one in both cases.
         loop {
-            self.context.rest(&mut self.rests, self.pace).await;
-            let silence = if one { ATTEMPT_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-            let Ok(event) = timeout(silence, stream.message()).await else { return Ok(false) };
+            self.context.rest(&mut self.pause_rng, self.pace).await;
+            let idle_timeout = if is_single_attempt { ATTEMPT_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+            let Ok(event) = timeout(idle_timeout, stream.message()).await else { return Ok(false) };
             match event?.and_then(|event| event.kind) {
                 Some(Kind::Batch(batch)) => self.batch(endpoint, &batch),
                 Some(Kind::AttemptEnd(end)) => {
                     let number = end.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
-                    self.enter(endpoint, number);
+                    self.advance_to(endpoint, number);
                     self.flush(endpoint, number);
                     let missing = end.missing_holders.iter().filter_map(|id| id.parse().ok()).collect();
                     let lost = end.log.is_none();
@@ -249,7 +250,7 @@ impl Reader<'_> {
                     let end = LogEnd { attempt: number, complete, lost, missing, gone, entries_lost };
                     self.note(endpoint, &Note::LogEnd(end));
                     self.current = number + 1;
-                    if one {
+                    if is_single_attempt {
                         return Ok(true);
                     }
                 }
@@ -262,7 +263,7 @@ impl Reader<'_> {
 
     fn batch(&mut self, endpoint: NodeEndpoint, batch: &LogBatch) {
         let number = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
-        self.enter(endpoint, number);
+        self.advance_to(endpoint, number);
         let mut parts = Vec::new();
         let (next, builder) = self.attempt(number);
         let mut at = 0;
@@ -271,7 +272,7 @@ impl Reader<'_> {
             at += len as usize;
             let sequence = batch.first_sequence + i as u64;
             let entry = match kind {
-                GAP => Entry::Gap(gap(bytes)),
+                GAP => Entry::Gap(lost_lines(bytes)),
                 stream => Entry::Line(stream, bytes),
             };
             parts.extend(builder.push(sequence, &entry));
@@ -282,7 +283,7 @@ impl Reader<'_> {
     }
 
     /// Notes that the stream has gone on to a further attempt, which the reader has not asked for.
-    fn enter(&mut self, endpoint: NodeEndpoint, number: u32) {
+    fn advance_to(&mut self, endpoint: NodeEndpoint, number: u32) {
         if number > self.current {
             self.current = number;
             self.begin(endpoint, number, 1);
@@ -308,6 +309,6 @@ impl Reader<'_> {
 }
 
 /// How many lines a gap record stands for. 0 if that is unknown.
-fn gap(bytes: &[u8]) -> u64 {
+fn lost_lines(bytes: &[u8]) -> u64 {
     bytes.try_into().map_or(0, u64::from_le_bytes)
 }

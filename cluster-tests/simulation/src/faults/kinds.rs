@@ -6,9 +6,9 @@ use crate::plan::{Plan, Workload};
 
 const BRIEF: RangeInclusive<u64> = 1_000..=8_000;
 /// Longer than the seven seconds after which attempts count as lost.
-const LEASES_END: RangeInclusive<u64> = 8_000..=11_000;
+const OUTLASTS_LEASES: RangeInclusive<u64> = 8_000..=11_000;
 /// Longer than the minute for which nodes wait for the rest of a log, or keep a bundle that the state does not name.
-const PATIENCE_ENDS: RangeInclusive<u64> = 62_000..=70_000;
+const OUTLASTS_UPLOAD_TIMEOUTS: RangeInclusive<u64> = 62_000..=70_000;
 /// Long enough for the bound of L4.
 const LONG: RangeInclusive<u64> = 13_000..=16_000;
 
@@ -132,7 +132,11 @@ pub static KINDS: &[Kind] = &[
     kind("followers_apart", Target::TwoFollowers, Action::Separate),
     Kind { weight: 8, ..kind("majorities_ring", Target::AllNodes, Action::Ring) },
     Kind { weight: 8, ..kind("bridge", Target::AllNodes, Action::Bridge) },
-    Kind { lasts_ms: PATIENCE_ENDS, weight: 1, ..kind("follower_long_away", Target::Follower, Action::Isolate) },
+    Kind {
+        lasts_ms: OUTLASTS_UPLOAD_TIMEOUTS,
+        weight: 1,
+        ..kind("follower_long_away", Target::Follower, Action::Isolate)
+    },
     alone("leader_mute", Target::Leader, Action::Mute),
     alone("leader_deaf", Target::Leader, Action::Deafen),
     alone("follower_mute", Target::Follower, Action::Mute),
@@ -144,12 +148,12 @@ pub static KINDS: &[Kind] = &[
     kind("clock_of_follower", Target::Follower, Action::StepClock),
     kind("clocks_apart", Target::AllNodes, Action::StepClock),
     Kind { lasts_ms: 0..=0, weight: 4, ..kind("clocks_corrected", Target::Nobody, Action::CorrectClocks) },
-    Kind { lasts_ms: LEASES_END, ..kind("agent_cut", Target::Agent, Action::Isolate) },
-    Kind { lasts_ms: LEASES_END, ..kind("agent_mute", Target::Agent, Action::Mute) },
-    Kind { lasts_ms: LEASES_END, ..kind("agent_deaf", Target::Agent, Action::Deafen) },
-    Kind { lasts_ms: LEASES_END, ..kind("agents_with_minority", Target::LeaderAndAgent, Action::Isolate) },
-    Kind { lasts_ms: LEASES_END, ..kind("agents_with_follower", Target::FollowerAndAgent, Action::Isolate) },
-    Kind { lasts_ms: PATIENCE_ENDS, weight: 1, ..kind("agent_long_away", Target::Agent, Action::Isolate) },
+    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agent_cut", Target::Agent, Action::Isolate) },
+    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agent_mute", Target::Agent, Action::Mute) },
+    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agent_deaf", Target::Agent, Action::Deafen) },
+    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agents_with_minority", Target::LeaderAndAgent, Action::Isolate) },
+    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agents_with_follower", Target::FollowerAndAgent, Action::Isolate) },
+    Kind { lasts_ms: OUTLASTS_UPLOAD_TIMEOUTS, weight: 1, ..kind("agent_long_away", Target::Agent, Action::Isolate) },
     kind("agent_and_leader_apart", Target::LeaderAndAgent, Action::Separate),
     kind("agent_and_follower_apart", Target::FollowerAndAgent, Action::Separate),
     erasing("wiped_disk", Action::Replace),

@@ -87,7 +87,7 @@ impl Nemesis<'_> {
     async fn wait_for_disk(&self) -> Vec<Machine> {
         loop {
             let before = self.erased.get();
-            let is_safe = before == 0 || self.is_doctor_content().await && self.erased.get() == before;
+            let is_safe = before == 0 || self.is_doctor_clean().await && self.erased.get() == before;
             if is_safe && let Some(targets) = self.choose(Target::AnyNode) {
                 self.erased.set(before + 1);
                 return targets;
@@ -96,7 +96,7 @@ impl Nemesis<'_> {
         }
     }
 
-    async fn is_doctor_content(&self) -> bool {
+    async fn is_doctor_clean(&self) -> bool {
         let endpoint = self.world.endpoint(rand::rng().random_range(0..self.world.nodes.len()));
         let mut client = self.world.context.client(endpoint, DRIVER).cluster();
         let Ok(answer) = within(client.list_findings(RunContext::ask(ListFindingsRequest {}))).await else {
@@ -168,9 +168,9 @@ impl Nemesis<'_> {
             Some(vec![node, Machine::Agent(*agents.iter().find(is_there).or(agents.first())?)])
         };
         let count = self.world.nodes.len();
-        let leader_and = |extensions: usize| {
+        let leader_and = |further: usize| {
             let all_are_free = followers.len() + 1 == count;
-            Some([&[leader.filter(|_| all_are_free)?], &followers[..extensions]].concat())
+            Some([&[leader.filter(|_| all_are_free)?], &followers[..further]].concat())
         };
         match target {
             Target::Leader => Some(vec![leader?]),

@@ -45,12 +45,12 @@ pub struct Condition {
 
 thread_local! {
     static CONDITIONS: RefCell<BTreeMap<Machine, Condition>> = RefCell::default();
-    static STALLS: Cell<u32> = const { Cell::new(u32::MAX) };
+    static STALL_ONE_IN: Cell<u32> = const { Cell::new(u32::MAX) };
 }
 
 /// Replaces the clocks, the network and the threads of the process. One access to a disk in `stalls` stalls.
-pub fn install(stalls: u32) {
-    STALLS.set(stalls);
+pub fn install(stall_one_in: u32) {
+    STALL_ONE_IN.set(stall_one_in);
     clock::set(0);
     clock::skew_by(|| current().map_or(0, |(_, condition)| condition.skew_ms));
     hodei_common::net::replace(network::connect);
@@ -64,7 +64,7 @@ fn current() -> Option<(Machine, Condition)> {
 
 /// How long the next access to the disk of the current machine takes.
 pub fn disk_delay() -> Duration {
-    let usual = if rand::rng().random_ratio(1, STALLS.get()) { MAX_STALL_MS } else { 1 };
+    let usual = if rand::rng().random_ratio(1, STALL_ONE_IN.get()) { MAX_STALL_MS } else { 1 };
     let longest = usual + current().map_or(0, |(_, condition)| condition.disk_delay_ms);
     Duration::from_millis(rand::rng().random_range(0..=longest))
 }

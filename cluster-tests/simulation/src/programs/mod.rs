@@ -113,7 +113,7 @@ impl Attempt {
             self.process.exit(Outputs::WithResult(small));
             self.process.upload_wanted().await;
         }
-        self.insist(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
+        self.retry_transfer(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
         self.process.exit(Outputs::Uploaded(packed.bundle.digest));
     }
 
@@ -182,7 +182,8 @@ impl Attempt {
 
     /// See [`crate::workload::flows`].
     async fn step_of_flow(&self, step: &str) -> Packed {
-        let inputs = self.insist(async |channel| files::download(channel, Of::Attempt(self.id.clone())).await).await;
+        let inputs =
+            self.retry_transfer(async |channel| files::download(channel, Of::Attempt(self.id.clone())).await).await;
         let task = self.variable("HODEI_TASK_ID");
         self.process.print(1, format!("{} {task}", self.variable("WORD")).trim_end());
         if step == "share" {
@@ -190,11 +191,12 @@ impl Attempt {
         }
         sleep(STEP_DURATION).await;
         let content = match step {
-            "made" => {
-                [named(&inputs, "sent"), self.process.run.secrets.iter().flat_map(|it| it.value.bytes()).collect()]
-            }
-            "all" => [named(&inputs, "part"), named(&inputs, "share")],
-            _ => [named(&inputs, "made"), task.into()],
+            "made" => [
+                contents_named(&inputs, "sent"),
+                self.process.run.secrets.iter().flat_map(|it| it.value.bytes()).collect(),
+            ],
+            "all" => [contents_named(&inputs, "part"), contents_named(&inputs, "share")],
+            _ => [contents_named(&inputs, "made"), task.into()],
         };
         files::pack(step, content.concat())
     }
@@ -215,7 +217,7 @@ impl Attempt {
     }
 
     /// Repeats a transfer at the worker's node until it succeeds.
-    async fn insist<T>(&self, transfer: impl AsyncFn(Channel) -> Result<T, Status>) -> T {
+    async fn retry_transfer<T>(&self, transfer: impl AsyncFn(Channel) -> Result<T, Status>) -> T {
         loop {
             let gateway = self.process.gateway.borrow().clone();
             if let Some(channel) = gateway {
@@ -238,6 +240,6 @@ fn option(arguments: &[String], name: &str) -> Option<u64> {
 }
 
 /// The contents of all files with this name, in the order of their folders.
-fn named(files: &Files, name: &str) -> Vec<u8> {
+fn contents_named(files: &Files, name: &str) -> Vec<u8> {
     files.iter().filter(|(path, _)| path.ends_with(name)).flat_map(|(_, content)| content.clone()).collect()
 }

@@ -33,15 +33,16 @@ impl Attempt {
         let context = &self.programs.context;
 
         let offered = &self.process.run.resume_from;
-        let found =
-            self.insist(async |channel| training::download(channel, offered, Some(self.id.clone())).await).await;
+        let found = self
+            .retry_transfer(async |channel| training::download(channel, offered, Some(self.id.clone())).await)
+            .await;
         note(context, &job, Training::Resumed { attempt, found });
 
         for step in 1..u32::MAX {
             let version = Version { attempt, step };
             note(context, &job, Training::Written(version));
             let packed = files::pack(training::FILE, training::encode(&job, version));
-            self.insist(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
+            self.retry_transfer(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
 
             let (done, finished) = oneshot::channel();
             let save = Save {

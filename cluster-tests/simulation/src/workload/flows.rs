@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 use uuid::Uuid;
 
-use super::{RETRY_DELAY, any_client, insist, is_removed};
+use super::{RETRY_DELAY, any_client, is_removed, retry_until_ok};
 use crate::{
     files::{self, Files},
     plan::{Plan, Workload},
@@ -58,7 +58,7 @@ jobs.all = {run = "all", outputs = "all", inputs = ["part", "share"]}
 "#;
 const SECRET: &str = "correct horse";
 /// The sizes of the files that go into flows. A flow's word is a number, which decides its file.
-const SENT_BYTES: [usize; 4] = [100, 2_000, 3_000, 70_000];
+const INPUT_SIZES: [usize; 4] = [100, 2_000, 3_000, 70_000];
 /// What is read of each flow.
 const OUTPUTS: [Output; 6] = [
     Output::State,
@@ -69,8 +69,8 @@ const OUTPUTS: [Output; 6] = [
     Output::Log("part", Some(2)),
 ];
 /// One flow in so many is cancelled, and one in so many removed.
-const CANCELLED: u32 = 6;
-const REMOVED: u32 = 5;
+const CANCELLED_ONE_IN: u32 = 6;
+const REMOVED_ONE_IN: u32 = 5;
 const REREAD_INTERVAL: Duration = Duration::from_millis(600);
 const FLOW_INTERVAL: Duration = Duration::from_millis(600);
 const LOG_TIMEOUT: Duration = Duration::from_secs(8);
@@ -106,7 +106,7 @@ impl Flows {
             &PutSecretRequest { id: Uuid::now_v7().to_string(), name: "token".to_owned(), value: SECRET.into() };
         let put =
             |client: Client| async move { SecretServiceClient::new(client.channel()).put_secret(secret.clone()).await };
-        insist(context, put).await;
+        retry_until_ok(context, put).await;
         Arc::new(Self {
             context: context.clone(),
             has_gang: plan.workload == Workload::Batch,
@@ -128,10 +128,10 @@ impl Flows {
     pub async fn submit(self: Arc<Self>) {
         let (_, mut rng) = self.context.process();
         while !self.context.is_quiet() {
-            let words = if rng.random() { SENT_BYTES.len() } else { 1_000_000 };
+            let words = if rng.random() { INPUT_SIZES.len() } else { 1_000_000 };
             let (word, asked_ns) = (rng.random_range(0..words), now_ns());
             let id = self.start(word).await;
-            if self.has_gang && rng.random_ratio(1, CANCELLED) {
+            if self.has_gang && rng.random_ratio(1, CANCELLED_ONE_IN) {
                 RunContext::pause(&mut rng, FLOW_INTERVAL).await;
                 self.cancel(&id).await;
                 continue;
@@ -150,7 +150,7 @@ impl Flows {
                 tasks::record(&self.context, &id, job_of(&id, "part")).await;
             }
             self.words().insert(id.clone(), word);
-            if rng.random_ratio(1, REMOVED) {
+            if rng.random_ratio(1, REMOVED_ONE_IN) {
                 self.note(&id, Flow::Released);
                 let request = RunContext::ask(RemovePipelineRequest { id, from_archive: false });
                 let _ = within(pipelines(&any_client(&self.context)).remove_pipeline(request)).await;
@@ -160,8 +160,8 @@ impl Flows {
     }
 
     async fn start(&self, word: usize) -> String {
-        let packed = &files::pack("sent", sent(word));
-        insist(&self.context, |client| files::upload(client.channel(), packed, None)).await;
+        let packed = &files::pack("sent", input_bytes(word));
+        retry_until_ok(&self.context, |client| files::upload(client.channel(), packed, None)).await;
         let avoided = late::avoid_manual_agents();
         let constraint = format!("{{attribute = '{}', operator = '{}'}}", avoided.attribute, avoided.operator);
         let end = if self.has_gang { END_WITH_GANG } else { END_WITHOUT_GANG };
@@ -183,7 +183,7 @@ impl Flows {
                 answer => answer.map(drop),
             }
         };
-        insist(&self.context, run).await;
+        retry_until_ok(&self.context, run).await;
         request.id.clone()
     }
 
@@ -203,7 +203,7 @@ impl Flows {
                 Err(status) => Err(status),
             }
         };
-        insist(&self.context, has_ended).await;
+        retry_until_ok(&self.context, has_ended).await;
     }
 
     /// Reads outputs of earlier flows at random nodes, until clients must begin nothing new.
@@ -228,7 +228,7 @@ impl Flows {
         let by = Instant::now() + REMOVAL_TIMEOUT;
         let list =
             |client: Client| async move { pipelines(&client).list_pipelines(ListPipelinesRequest::default()).await };
-        while !insist(&self.context, list).await.into_inner().pipelines.is_empty() {
+        while !retry_until_ok(&self.context, list).await.into_inner().pipelines.is_empty() {
             if Instant::now() > by {
                 return self.context.violation("retention has not removed all pipelines".to_owned());
             }
@@ -298,7 +298,7 @@ impl Flows {
     }
 
     fn expected(&self, word: usize, output: Output) -> String {
-        let made = [sent(word), SECRET.into()].concat();
+        let made = [input_bytes(word), SECRET.into()].concat();
         let of_task = |task: u8| [&made[..], &[b'0' + task]].concat();
         match output {
             Output::State => "Succeeded".to_owned(),
@@ -322,8 +322,8 @@ fn job_of(pipeline: &str, name: &str) -> JobId {
     planned_job_id(pipeline.parse().expect("it is the id of a pipeline"), name)
 }
 
-fn sent(word: usize) -> Vec<u8> {
-    let mut bytes = vec![0; SENT_BYTES[word % SENT_BYTES.len()]];
+fn input_bytes(word: usize) -> Vec<u8> {
+    let mut bytes = vec![0; INPUT_SIZES[word % INPUT_SIZES.len()]];
     SmallRng::seed_from_u64(word as u64).fill_bytes(&mut bytes);
     bytes
 }

@@ -127,7 +127,8 @@ fn note_inventory(world: &World, live: Vec<String>, busy: bool) {
 
 async fn set_retention(context: &RunContext, age_ms: u64) {
     let request = SetRetentionRequest { age_ms: Some(age_ms), count: None };
-    insist(context, |client| async move { client.cluster().set_retention(RunContext::ask(request)).await }).await;
+    retry_until_ok(context, |client| async move { client.cluster().set_retention(RunContext::ask(request)).await })
+        .await;
 }
 
 /// A client of a random node.
@@ -137,7 +138,7 @@ fn any_client(context: &RunContext) -> cluster_tests::Client {
 }
 
 /// Repeats a request at random nodes until it succeeds. Whoever joins the calling task limits how long that may take.
-async fn insist<T, F>(context: &RunContext, request: impl Fn(cluster_tests::Client) -> F) -> T
+async fn retry_until_ok<T, F>(context: &RunContext, request: impl Fn(cluster_tests::Client) -> F) -> T
 where
     F: Future<Output = Result<T, Status>>,
 {

@@ -30,7 +30,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
                 && period.from_ns < op.from_ns
                 && op.from_ns.saturating_add(within + DEADLINE_MARGIN_NS) < to_ns
         };
-        served(context, period, judge);
+        check_nothing_is_served(context, period, judge);
         for op in context.evidence.ops().filter(asked) {
             any = true;
             judge.judged(1);
@@ -41,7 +41,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
                     took.map(|took| took - within),
                     format!("L7: {line}: {} on a node without a majority was not answered in time", op.request.name()),
                 );
-            } else if !is_clear(context, &op) && !was_unplugged(context, &op) && !was_delayed(context, &op) {
+            } else if !is_clear_answer(context, &op) && !was_unplugged(context, &op) && !was_delayed(context, &op) {
                 judge.invalid(format!(
                     "L7: {line}: {} on a node without a majority got no clear error",
                     op.request.name()
@@ -55,7 +55,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
 }
 
 /// The node answers no request that needs a majority.
-fn served(context: &Context<'_>, cut_off: &FaultPeriod<'_>, judge: &mut Judge<'_>) {
+fn check_nothing_is_served(context: &Context<'_>, cut_off: &FaultPeriod<'_>, judge: &mut Judge<'_>) {
     let until = cut_off.to_ns.unwrap_or(u64::MAX);
     let within = |op: &Op<'_>| {
         cut_off.from_ns + FAULT_MARGIN_NS < op.from_ns
@@ -99,8 +99,8 @@ fn was_delayed(context: &Context<'_>, op: &Op<'_>) -> bool {
 }
 
 /// Whether the answer is an error of the product, whose codes are in lower case. Errors of the transport are not clear.
-/// [`served`] judges answers that are not errors.
-fn is_clear(context: &Context<'_>, op: &Op<'_>) -> bool {
+/// [`check_nothing_is_served`] judges answers that are not errors.
+fn is_clear_answer(context: &Context<'_>, op: &Op<'_>) -> bool {
     if matches!(op.outcome, Outcome::Ok(_)) {
         return true;
     }

@@ -41,11 +41,11 @@ struct Queue<'a> {
     /// The arrays that have not ended: the job that each waits for until that has ended, and the number of its tasks.
     arrays: HashMap<&'a str, (Option<&'a str>, u64)>,
     /// Since when tasks cannot hold all free slots.
-    spare: Option<u64>,
+    spare_since: Option<u64>,
 }
 
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
-    let small: HashSet<&str> = context
+    let slot_only_jobs: HashSet<&str> = context
         .evidence
         .ops()
         .filter_map(|op| match op.request {
@@ -59,7 +59,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
     let queue = replay(context, |queue, received, clock| {
         // The state before this event has lasted until now.
         check_waiting_time(context, judge, queue, clock);
-        if received.event.kind == "job_submitted" && small.contains(received.job) {
+        if received.event.kind == "job_submitted" && slot_only_jobs.contains(received.job) {
             queue.waiting.insert(received.job, (clock, received.at));
         }
         judge.judged(usize::from(received.event.kind == "job_scheduled"));
@@ -70,7 +70,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
 }
 
 /// The times (from, to) at which all workers were connected and had no free slot. Jobs have to wait then.
-pub(super) fn full(context: &Context<'_>) -> Vec<(u64, u64)> {
+pub(super) fn full_periods(context: &Context<'_>) -> Vec<(u64, u64)> {
     let (mut full, mut since) = (Vec::new(), 0);
     let queue = replay(context, |queue, _, clock| {
         if queue.is_full() {
@@ -126,7 +126,8 @@ fn arrays<'a>(context: &Context<'a>) -> HashMap<&'a str, (Option<&'a str>, u64)>
 /// Reports the job that has waited longest, if a slot was free for more than a second meanwhile.
 fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queue<'_>, now: u64) {
     let longest = queue.waiting.iter().min_by_key(|(_, since)| **since);
-    let (Some((job, (waits, at))), Some(free), Some(spare)) = (longest, queue.free.values().min(), queue.spare) else {
+    let (Some((job, (waits, at))), Some(free), Some(spare)) = (longest, queue.free.values().min(), queue.spare_since)
+    else {
         return;
     };
     let (from, at) = (spare.max(*waits.max(free)), *at);
@@ -195,7 +196,7 @@ impl<'a> Queue<'a> {
         let free: Vec<&str> = self.slots.iter().filter(is_free).map(|(worker, _)| *worker).collect();
         let slots = free.iter().map(|worker| self.slots[worker] - self.held.get(worker).map_or(0, HashSet::len) as u64);
         let tasks = self.arrays.values().filter(|(before, _)| before.is_none()).map(|(_, tasks)| tasks);
-        self.spare = (slots.sum::<u64>() > tasks.sum()).then(|| self.spare.unwrap_or(now));
+        self.spare_since = (slots.sum::<u64>() > tasks.sum()).then(|| self.spare_since.unwrap_or(now));
         self.free.retain(|worker, _| free.contains(worker));
         free.into_iter().for_each(|worker| _ = self.free.entry(worker).or_insert(now));
     }

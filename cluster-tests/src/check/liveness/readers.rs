@@ -26,14 +26,14 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
     let mut ended: HashSet<(u32, &str)> = HashSet::new();
     let mut slow: HashSet<(u32, &str)> = HashSet::new();
     // When each reader turned to a node that was cut off.
-    let mut misled: BTreeMap<(u32, &str), Vec<u64>> = BTreeMap::new();
+    let mut cut_off_visits: BTreeMap<(u32, &str), Vec<u64>> = BTreeMap::new();
     for (at, note) in context.evidence.notes() {
         let record = context.evidence.record(at);
         let reader = (record.proc, record.key.as_str());
         match note {
             Note::LogFrom(from) if from.slow => drop(slow.insert(reader)),
             Note::LogFrom(_) if record.node.is_some_and(|node| is_cut_off(context, node, record.t_ns)) => {
-                misled.entry(reader).or_default().push(record.t_ns);
+                cut_off_visits.entry(reader).or_default().push(record.t_ns);
             }
             Note::Log(_) => readers.entry(reader).or_default().push((record.t_ns, at)),
             Note::LogEnd(_) => {
@@ -58,8 +58,9 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
             if before + RESUME_TIMEOUT_NS < change || (next == got.len() && ended.contains(reader)) {
                 continue;
             }
-            let is_misled = |t_ns: &u64| change < *t_ns && *t_ns <= change + RESUME_TIMEOUT_NS;
-            if !log_grows(context, marks, change) || misled.get(reader).into_iter().flatten().any(is_misled) {
+            let is_soon_after = |t_ns: &u64| change < *t_ns && *t_ns <= change + RESUME_TIMEOUT_NS;
+            if !log_grows(context, marks, change) || cut_off_visits.get(reader).into_iter().flatten().any(is_soon_after)
+            {
                 continue;
             }
             judge.judged(1);

@@ -16,18 +16,18 @@ use crate::{
 };
 
 /// L2, after the last fault.
-pub(super) fn jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
+pub(super) fn check_jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
     let healed = context.healed();
     if healed.is_none() && !context.faults.is_empty() {
         return;
     }
     let observations = observations::observations(context.evidence);
-    let full = queue::full(context);
-    all_ended(context, &observations, judge);
-    jobs_end_between_faults(context, &observations, &full, judge);
+    let full = queue::full_periods(context);
+    check_all_ended(context, &observations, judge);
+    check_jobs_end_between_faults(context, &observations, &full, judge);
     for (op, submit, acknowledged) in runnable(context.evidence) {
         let from = acknowledged.max(healed.unwrap_or(0));
-        let waits = had_to_wait(context, &observations, &full, op.key, from);
+        let waits = time_without_free_slot(context, &observations, &full, op.key, from);
         let deadline = from + waits + SETTLE_TIMEOUT_NS + submit.run_ms.unwrap_or(0) * 1_000_000;
         let line = judge.line(op.invoked);
         let ended =
@@ -53,7 +53,7 @@ pub(super) fn jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
 
 /// How long a job waited for its first attempt after `from` because all slots were taken. If another job holds a slot
 /// too long, that job is reported itself.
-fn had_to_wait(
+fn time_without_free_slot(
     context: &Context<'_>,
     observations: &Observations<'_>,
     full: &[(u64, u64)],
@@ -67,7 +67,7 @@ fn had_to_wait(
 }
 
 /// L2, for jobs that had enough time before the next fault.
-fn jobs_end_between_faults(
+fn check_jobs_end_between_faults(
     context: &Context<'_>,
     observations: &Observations<'_>,
     full: &[(u64, u64)],
@@ -76,7 +76,7 @@ fn jobs_end_between_faults(
     for (op, submit, acknowledged) in runnable(context.evidence) {
         let by = |healed: u64| {
             let from = acknowledged.max(healed);
-            from + had_to_wait(context, observations, full, op.key, from)
+            from + time_without_free_slot(context, observations, full, op.key, from)
                 + SETTLE_TIMEOUT_NS
                 + submit.run_ms.unwrap_or(0) * 1_000_000
         };
@@ -94,7 +94,7 @@ fn jobs_end_between_faults(
 
 /// L2: when the run has settled, all jobs have ended, also those whose submission was never answered or whose worker is
 /// gone.
-fn all_ended(context: &Context<'_>, observations: &Observations<'_>, judge: &mut Judge<'_>) {
+fn check_all_ended(context: &Context<'_>, observations: &Observations<'_>, judge: &mut Judge<'_>) {
     let is_last = |note: &Note| matches!(note, Note::Inventory(inventory) if !inventory.busy);
     let settled = context.evidence.notes().find(|(_, note)| is_last(note));
     let Some((settled, _)) = settled else { return };
@@ -110,20 +110,20 @@ fn all_ended(context: &Context<'_>, observations: &Observations<'_>, judge: &mut
 }
 
 /// L3.
-pub(super) fn same_state(context: &Context<'_>, judge: &mut Judge<'_>) {
+pub(super) fn check_recovery(context: &Context<'_>, judge: &mut Judge<'_>) {
     let Some(healed) = context.healed() else { return };
     let by = healed + SETTLE_TIMEOUT_NS;
     judge.judged(1);
-    let mut having: BTreeMap<(u64, u32, &str), HashSet<u64>> = BTreeMap::new();
+    let mut nodes_by_state: BTreeMap<(u64, u32, &str), HashSet<u64>> = BTreeMap::new();
     let mut polled = false;
     for PollRecord { node, poll, .. } in context.polls_within(healed, by).filter(|polled| !polled.poll.hash.is_empty())
     {
         polled = true;
-        having.entry((poll.applied, poll.feature_level, &poll.hash)).or_default().insert(*node);
+        nodes_by_state.entry((poll.applied, poll.feature_level, &poll.hash)).or_default().insert(*node);
     }
     if !polled {
         judge.unknown(format!("L3: no poll shows a node's state within 10 s after faults were healed at {healed}"));
-    } else if !having.values().any(|nodes| context.members.iter().all(|node| nodes.contains(node))) {
+    } else if !nodes_by_state.values().any(|nodes| context.members.iter().all(|node| nodes.contains(node))) {
         judge.invalid(format!("L3: 10 s after faults were healed at {healed} the nodes never had one state"));
     }
     let until = context.evidence.run().deadline_ms * 1_000_000;
@@ -134,13 +134,19 @@ pub(super) fn same_state(context: &Context<'_>, judge: &mut Judge<'_>) {
         let asked_by = healed + if is_last { SETTLE_TIMEOUT_NS } else { SETTLE_TIMEOUT_NS.saturating_sub(until) };
         // By then, a node that got a new id is recorded as a member under that id.
         for &node in timeline::members_at(context.evidence, healed + SETTLE_TIMEOUT_NS).unwrap_or_default() {
-            served(context, judge, node, (healed, asked_by), is_last);
+            check_node_serves(context, judge, node, (healed, asked_by), is_last);
         }
     }
 }
 
 /// A new write and a new read succeed on a node, if a client tried them in time.
-fn served(context: &Context<'_>, judge: &mut Judge<'_>, node: u64, (healed, asked_by): (u64, u64), is_last: bool) {
+fn check_node_serves(
+    context: &Context<'_>,
+    judge: &mut Judge<'_>,
+    node: u64,
+    (healed, asked_by): (u64, u64),
+    is_last: bool,
+) {
     let bound = healed + SETTLE_TIMEOUT_NS;
     let here = |op: &Op<'_>| op.node == Some(node) && healed <= op.from_ns;
     let is_write = |op: &Op<'_>| matches!(op.request, Request::Submit(_));

@@ -46,7 +46,7 @@ struct DepartedNode {
 pub(super) struct Attempts<'a> {
     lifetimes: HashMap<AttemptId<'a>, Lifetime<'a>>,
     faults: Vec<FaultPeriod<'a>>,
-    gone: BTreeMap<u64, DepartedNode>,
+    departed: BTreeMap<u64, DepartedNode>,
     events: EventFacts<'a>,
 }
 
@@ -66,18 +66,18 @@ impl<'a> Attempts<'a> {
     pub(super) fn of(evidence: &'a Evidence) -> Self {
         let log = EventLog::of(evidence);
         let faults = timeline::faults(evidence).0;
-        let gone = gone(evidence, &faults);
-        Self { lifetimes: lifetimes(evidence, &log), gone, faults, events: EventFacts::of(evidence, &log) }
+        let departed = departed_nodes(evidence, &faults);
+        Self { lifetimes: lifetimes(evidence, &log), departed, faults, events: EventFacts::of(evidence, &log) }
     }
 
     /// Whether the node was a member and is not a member at the end. Readers may still have asked it.
     pub(super) fn has_left(&self, node: u64) -> bool {
-        self.gone.contains_key(&node)
+        self.departed.contains_key(&node)
     }
 
     /// Whether such a node may have left by a certain time.
     pub(super) fn may_have_left(&self, node: u64, by_ns: u64) -> bool {
-        self.gone.get(&node).is_some_and(|gone| gone.from_ns <= by_ns)
+        self.departed.get(&node).is_some_and(|gone| gone.from_ns <= by_ns)
     }
 
     /// Whether an unknown number of lines may be lost by a certain time. This takes the death of the attempt's watchdog
@@ -114,7 +114,7 @@ impl<'a> Attempts<'a> {
         }
         let lifetime = self.lifetimes.get(&attempt);
         let from_ns = lifetime.map_or(0, |lifetime| lifetime.from_ns.saturating_sub(RECOVERY_TIMEOUT_NS));
-        let mut gone = self.gone.iter().filter(|(_, gone)| gone.may_have(lifetime, by_ns));
+        let mut gone = self.departed.iter().filter(|(_, gone)| gone.may_have_taken_lines(lifetime, by_ns));
         let Some((node, first)) = gone.next() else { return false };
         let made_it_leave = |period: &FaultPeriod<'_>| period.from_ns == first.from_ns && period.fault.nodes == [*node];
         let is_another = |period: &FaultPeriod<'_>| !made_it_leave(period) && overlaps(period, from_ns, by_ns);
@@ -135,7 +135,8 @@ impl<'a> Attempts<'a> {
             named().any(|node| *node == missing || Some(*node) == asked)
         };
         let from = from.saturating_sub(RECOVERY_TIMEOUT_NS);
-        let gone = self.gone.get(&missing).is_some_and(|gone| gone.may_have(self.lifetimes.get(&attempt), to));
+        let gone =
+            self.departed.get(&missing).is_some_and(|gone| gone.may_have_taken_lines(self.lifetimes.get(&attempt), to));
         gone || self.faults.iter().any(|period| names(period) && overlaps(period, from, to))
     }
 
@@ -146,7 +147,7 @@ impl<'a> Attempts<'a> {
         let loses_unsynced =
             |period: &FaultPeriod<'_>| LOSES_UNSYNCED.iter().any(|kind| period.fault.kind.starts_with(kind));
         self.faults.iter().any(|period| loses_unsynced(period) && overlaps(period, from, by_ns))
-            || self.gone.values().any(|gone| gone.may_have(lifetime, by_ns))
+            || self.departed.values().any(|gone| gone.may_have_taken_lines(lifetime, by_ns))
     }
 
     /// Whether an event says that the attempt was scheduled. `None` if the events do not cover that time.
@@ -180,13 +181,13 @@ fn overlaps(period: &FaultPeriod<'_>, from_ns: u64, to_ns: u64) -> bool {
 
 impl DepartedNode {
     /// Whether the node may have taken with it what it held of the attempt's log.
-    fn may_have(&self, lifetime: Option<&Lifetime<'_>>, by_ns: u64) -> bool {
+    fn may_have_taken_lines(&self, lifetime: Option<&Lifetime<'_>>, by_ns: u64) -> bool {
         self.from_ns <= by_ns && lifetime.is_none_or(|lifetime| lifetime.from_ns <= self.left_ns)
     }
 }
 
 /// The nodes that were members and are not members at the end.
-fn gone(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u64, DepartedNode> {
+fn departed_nodes(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u64, DepartedNode> {
     let members: BTreeSet<u64> = timeline::members(evidence).unwrap_or_default().iter().copied().collect();
     let mut last: BTreeMap<u64, Option<u64>> = BTreeMap::new();
     for (at, note) in evidence.notes() {

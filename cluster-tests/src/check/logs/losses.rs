@@ -44,7 +44,7 @@ pub(super) struct Losses<'a> {
     asked: HashMap<u32, ReaderRequest>,
     /// For each attempt and node: the sequence number from which on the node reported the rest as gone for good, and
     /// the record of that report.
-    told_gone: HashMap<(AttemptId<'a>, u64), (RecordIndex, u64)>,
+    reported_gone_from: HashMap<(AttemptId<'a>, u64), (RecordIndex, u64)>,
     /// The greatest next sequence number that any reader had reached, each time it grew.
     reached: HashMap<AttemptId<'a>, Vec<(RecordIndex, u64)>>,
 }
@@ -58,15 +58,15 @@ struct ReaderRequest {
 
 impl<'a> Losses<'a> {
     pub(super) fn of(evidence: &'a Evidence) -> Self {
-        let over: Option<Vec<u64>> = timeline::faults(evidence).0.iter().map(|period| period.to_ns).collect();
+        let fault_ends: Option<Vec<u64>> = timeline::faults(evidence).0.iter().map(|period| period.to_ns).collect();
         let mut losses = Self {
             began: HashMap::new(),
             printed: HashMap::new(),
             succeeded: HashMap::new(),
             attempts: Attempts::of(evidence),
-            settled: over.map(|times| times.into_iter().max().unwrap_or(0) + SETTLE_TIMEOUT_NS),
+            settled: fault_ends.map(|times| times.into_iter().max().unwrap_or(0) + SETTLE_TIMEOUT_NS),
             asked: HashMap::new(),
-            told_gone: HashMap::new(),
+            reported_gone_from: HashMap::new(),
             reached: HashMap::new(),
         };
         losses.witnesses(evidence);
@@ -111,14 +111,14 @@ impl<'a> Losses<'a> {
     /// A node reports that everything from the sequence number `next` on is gone for good.
     pub(super) fn reported_gone(&mut self, at: RecordIndex, attempt: AttemptId<'a>, node: Option<u64>, next: u64) {
         if let Some(node) = node {
-            self.told_gone.entry((attempt, node)).or_insert((at, next));
+            self.reported_gone_from.entry((attempt, node)).or_insert((at, next));
         }
     }
 
     /// A node does not deliver what it has reported as gone for good.
     pub(super) fn check_reported_gone(&self, attempt: AttemptId<'a>, record: &Record, next: u64) -> Option<Problem> {
         let node = self.asked.get(&record.proc)?.node?;
-        let &(told, from) = self.told_gone.get(&(attempt, node))?;
+        let &(told, from) = self.reported_gone_from.get(&(attempt, node))?;
         (next > from).then(|| Problem {
             before: told,
             text: format!("node {node} told what follows {} to be gone for good, and gives it", from.saturating_sub(1)),
@@ -245,7 +245,7 @@ impl<'a> Losses<'a> {
     fn check_witness(&self, attempt: AttemptId<'_>, record: &Record, end: &LogEnd, reader: &Reader) -> Option<Problem> {
         let &(printed, beat) = self.printed.get(&attempt)?;
         let (seen, lost) = (reader.seen, reader.lost);
-        let is_whole = end.complete && !end.lost && !reader.partial;
+        let is_whole = end.complete && !end.lost && !reader.began_midway;
         if !is_whole || seen + lost >= printed || self.attempts.may_lose_lines(attempt, record.t_ns) {
             return None;
         }
@@ -271,11 +271,11 @@ pub(super) fn check_readers(
     readers: &BTreeMap<(u32, AttemptId<'_>), Reader>,
 ) {
     let ended = ended(evidence);
-    let over = evidence.end_ns();
+    let end_of_history = evidence.end_ns();
     for ((reader, (job, attempt)), state) in readers.iter().filter(|(_, state)| !state.ended) {
         let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
         // A reader may have asked for an attempt after the last one. There is none, so its log has no end.
-        if *attempt <= attempts && end_ns + READ_TIMEOUT_NS < over {
+        if *attempt <= attempts && end_ns + READ_TIMEOUT_NS < end_of_history {
             let line = state.last.map(|at| judge.line(at)).unwrap_or_default();
             let text = format!("reader {reader} never came to the end of attempt {attempt} of job {job}");
             judge.invalid(format!("{line}: {text}, which has ended"));
@@ -287,7 +287,10 @@ pub(super) fn check_readers(
     let followers: BTreeSet<(u32, &str)> = readers.keys().map(|(reader, (job, _))| (*reader, *job)).collect();
     for (reader, job) in followers.into_iter().filter(|(reader, _)| !single.contains(reader)) {
         let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
-        if attempts > 0 && end_ns + READ_TIMEOUT_NS < over && !readers.contains_key(&(reader, (job, attempts))) {
+        if attempts > 0
+            && end_ns + READ_TIMEOUT_NS < end_of_history
+            && !readers.contains_key(&(reader, (job, attempts)))
+        {
             judge.invalid(format!("reader {reader} of job {job}, which has ended, never came to attempt {attempts}"));
         }
     }

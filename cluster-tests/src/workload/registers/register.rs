@@ -64,10 +64,10 @@ impl Register {
             Kind::Secret => Self::Secret { name: unique_name(context) },
             Kind::Limit => Self::Limit { name: unique_name(context) },
             // Each try has another name, because a try with an unknown outcome could empty the team later.
-            Kind::Member => insist(|| create_team(new_client(), unique_name(context))).await,
+            Kind::Member => retry_until_ok(|| create_team(new_client(), unique_name(context))).await,
             Kind::Priority => Self::Priority { job: submit_held_job(context, new_client).await },
             Kind::Template => Self::Template { name: unique_name(context) },
-            Kind::Paused => insist(|| create_schedule(new_client(), unique_name(context))).await,
+            Kind::Paused => retry_until_ok(|| create_schedule(new_client(), unique_name(context))).await,
         }
     }
 
@@ -78,7 +78,7 @@ impl Register {
 
         let open = context.history().invoke(context.process().0, None, &job, Request::Cancel);
         let cancel = |client: Client| async move { client.write(request).await };
-        let answer = insist(|| cancel(new_client())).await;
+        let answer = retry_until_ok(|| cancel(new_client())).await;
         let state = jobs::state(answer.state).unwrap_or(JobState::Pending);
         open.ok(Reply::Cancel(CancelAccepted { state }), answer.position);
     }
@@ -220,7 +220,7 @@ async fn submit_held_job(context: &RunContext, new_client: impl Fn() -> Client) 
 
     let open = context.history().invoke(context.process().0, None, &id, Request::Submit(asked));
     let submit = |client: Client| async move { client.write(request).await };
-    let answer = insist(|| submit(new_client())).await;
+    let answer = retry_until_ok(|| submit(new_client())).await;
     open.ok(Reply::Submit(SubmitReply { job: answer.id, existing: answer.existing }), answer.position);
     id
 }
@@ -247,7 +247,7 @@ async fn create_schedule(client: Client, name: String) -> Result<Register, Failu
 }
 
 /// Repeats a request until it succeeds. Whoever joins the calling task limits how long that may take.
-async fn insist<T, F: Future<Output = Result<T, Failure>>>(request: impl Fn() -> F) -> T {
+async fn retry_until_ok<T, F: Future<Output = Result<T, Failure>>>(request: impl Fn() -> F) -> T {
     loop {
         match request().await {
             Ok(answer) => return answer,
