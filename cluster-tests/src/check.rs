@@ -74,7 +74,7 @@ use std::{
 };
 
 use crate::{
-    history::{Evidence, Malformed, RecordIndex},
+    history::{Evidence, Malformed, Op, RecordIndex},
     timing,
 };
 
@@ -183,8 +183,19 @@ impl Judge<'_> {
         self.judged_promises.push(name);
     }
 
+    /// Names a record in a finding.
     fn line(&self, at: RecordIndex) -> String {
         self.evidence.line(at)
+    }
+
+    /// Names the two records that contradict each other.
+    fn lines(&self, first: RecordIndex, second: RecordIndex) -> String {
+        format!("{}, {}", self.line(first), self.line(second))
+    }
+
+    /// Names the answer of an operation, or its request if there is no answer.
+    fn answer_line(&self, op: &Op<'_>) -> String {
+        self.line(op.last_record())
     }
 }
 
@@ -207,6 +218,7 @@ impl Checker {
         if judge.judged == 0 && evidence.run().requires.iter().any(|name| name == self.name) {
             judge.unknown("the run requires this checker, and the history has nothing for it to judge");
         }
+
         let Judge { judged, findings, remark, mut judged_promises, .. } = judge;
         if judged > 0 && judged_promises.is_empty() {
             judged_promises = self.promises.split(' ').collect();
@@ -305,6 +317,7 @@ impl Display for Reports {
             let Report { name, promises, judged, findings, remark, .. } = report;
             let row = format!("{name:<12} {promises:<8} {:<8} {judged:>8}  {remark}", report.verdict());
             writeln!(f, "{}", row.trim_end())?;
+
             let mut worst_first: Vec<_> = findings.iter().collect();
             worst_first.sort_by_key(|finding| Reverse(finding.verdict));
             for finding in worst_first.into_iter().take(MAX_SHOWN_FINDINGS) {

@@ -32,6 +32,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     // An array has no attempts of its own.
     let arrays: HashSet<&str> = flows::jobs(evidence).map(|(array, _)| array.as_str()).collect();
     observations.retain(|job, _| !arrays.contains(job));
+
     for (job, observations) in &observations {
         judge.judged(observations.len());
         check_log_order(judge, job, observations);
@@ -41,6 +42,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     check_exit_codes(evidence, judge);
     check_refused_cancels(evidence, judge, &observations);
     check_waiters(evidence, judge, &observations);
+
     if judge.judged > 0 {
         judge.judged_promise("S2");
     }
@@ -54,15 +56,16 @@ fn check_log_order(judge: &mut Judge<'_>, job: &str, observations: &[Observation
     for observation in observations.iter().filter(|observation| !observation.status.is_possible()) {
         judge.invalid(format!("{}: job {job} cannot be {}", judge.line(observation.at), observation.status));
     }
+
     let mut placed: Vec<_> =
         observations.iter().filter_map(|observation| Some((observation.position?, observation))).collect();
     placed.sort_by_key(|(position, _)| *position);
     for pair in placed.windows(2) {
         let [(at, before), (then, after)] = [pair[0], pair[1]];
         if at == then && before.status != after.status {
-            let lines = (judge.line(before.at), judge.line(after.at));
+            let lines = judge.lines(before.at, after.at);
             let text = format!("job {job} is {} and {} at index {}", before.status, after.status, at.0);
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.invalid(format!("{lines}: {text}"));
         } else if !transitions::reachable(before.status, after.status) {
             report_transition(judge, job, (before.at, before.status), (after.at, after.status));
         }
@@ -76,8 +79,8 @@ fn report_transition(
     before: (RecordIndex, JobStatus),
     after: (RecordIndex, JobStatus),
 ) {
-    let lines = (judge.line(before.0), judge.line(after.0));
-    judge.invalid(format!("{}, {}: job {job} went from {} to {}", lines.0, lines.1, before.1, after.1));
+    let lines = judge.lines(before.0, after.0);
+    judge.invalid(format!("{lines}: job {job} went from {} to {}", before.1, after.1));
 }
 
 /// Compares reads of the newest state: each read with the most advanced state that was answered before the read was
@@ -91,22 +94,24 @@ fn check_real_time_order(evidence: &Evidence, judge: &mut Judge<'_>) {
             reads.entry(op.key).or_default().push((op, status));
         }
     }
+
     for (job, reads) in reads {
         let mut answered: Vec<_> = reads.iter().collect();
         answered.sort_by_key(|(op, _)| op.to_ns);
         let mut answered = answered.into_iter().peekable();
         let mut furthest: Option<&(Op<'_>, JobStatus)> = None;
+
         for (op, status) in &reads {
             while let Some(earlier) = answered.next_if(|(earlier, _)| earlier.precedes(op)) {
                 if furthest.is_none_or(|(_, status)| status.progress() < earlier.1.progress()) {
                     furthest = Some(earlier);
                 }
             }
+
             if let Some((earlier, before)) = furthest
                 && !transitions::reachable(*before, *status)
             {
-                let at = |op: &Op<'_>| op.returned.unwrap_or(op.invoked);
-                report_transition(judge, job, (at(earlier), *before), (at(op), *status));
+                report_transition(judge, job, (earlier.last_record(), *before), (op.last_record(), *status));
             }
         }
     }
@@ -120,11 +125,12 @@ fn check_exit_codes(evidence: &Evidence, judge: &mut Judge<'_>) {
         if !job_view.state.is_some_and(JobState::is_terminal) {
             continue;
         }
+
         let (before, known) = *first.entry(&record.key).or_insert((at, job_view.exit_code));
         if known != job_view.exit_code {
-            let lines = (judge.line(before), judge.line(at));
+            let lines = judge.lines(before, at);
             let text = format!("job {} ended with exit code {known:?}, and with {:?}", record.key, job_view.exit_code);
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.invalid(format!("{lines}: {text}"));
         }
     }
 }
@@ -143,12 +149,10 @@ fn check_event_steps(evidence: &Evidence, judge: &mut Judge<'_>, arrays: &HashSe
                 if sees_all_steps.get(&record.proc) == Some(&true) && !arrays.contains(record.key.as_str()) =>
             {
                 let Some(status) = observations::status_after(event) else { continue };
-                let before = last.insert((record.proc, &record.key), (at, status));
-                match before {
-                    Some(before) if !transitions::follows(before.1, status) => {
-                        report_transition(judge, &record.key, before, (at, status));
-                    }
-                    _ => {}
+                if let Some(before) = last.insert((record.proc, &record.key), (at, status))
+                    && !transitions::follows(before.1, status)
+                {
+                    report_transition(judge, &record.key, before, (at, status));
                 }
             }
             _ => {}
@@ -156,52 +160,78 @@ fn check_event_steps(evidence: &Evidence, judge: &mut Judge<'_>, arrays: &HashSe
     }
 }
 
+/// The last message that each waiting client got about each job.
+type LastMessages<'a> = BTreeMap<(u32, &'a str), (RecordIndex, JobStatus)>;
+
 /// Clients that wait for a job see it only go forward, and are told its end in time.
 fn check_waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observations<'_>) {
-    let mut last: BTreeMap<(u32, &str), (RecordIndex, JobStatus)> = BTreeMap::new();
+    let mut last = LastMessages::new();
     for (at, note) in evidence.notes() {
         let Note::Watched(job_view) = note else { continue };
-        let (record, Some(status)) = (evidence.record(at), observations::status_of(job_view)) else { continue };
-        match last.insert((record.proc, &record.key), (at, status)) {
-            Some(before) if !transitions::reachable(before.1, status) => {
-                report_transition(judge, &record.key, before, (at, status));
-            }
-            _ => {}
+        let Some(status) = observations::status_of(job_view) else { continue };
+        let record = evidence.record(at);
+        if let Some(before) = last.insert((record.proc, &record.key), (at, status))
+            && !transitions::reachable(before.1, status)
+        {
+            report_transition(judge, &record.key, before, (at, status));
         }
     }
-    if !last.values().any(|(_, status)| status.state.is_terminal()) {
+
+    let (finished, waiting): (LastMessages<'_>, LastMessages<'_>) =
+        last.into_iter().partition(|(_, (_, status))| status.state.is_terminal());
+    if finished.is_empty() {
         judge.missing("S2", "nobody who waited for a job was told its end");
     }
-    let faults = timeline::faults(evidence).0;
-    let is_without_faults = |from_ns: u64, to_ns: u64| {
-        !faults
+    check_end_reported_promptly(evidence, judge, observations, &finished);
+    check_end_reported_at_all(evidence, judge, observations, &waiting);
+}
+
+/// Without faults, a waiting client learns of a job's end soon after any other client does.
+fn check_end_reported_promptly(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    observations: &Observations<'_>,
+    finished: &LastMessages<'_>,
+) {
+    let (faults, _) = timeline::faults(evidence);
+    let is_disturbed = |from_ns: u64, to_ns: u64| {
+        faults
             .iter()
             .any(|fault| fault.from_ns <= to_ns && fault.to_ns.is_none_or(|end| from_ns <= end + FAULT_FREE_PERIOD_NS))
     };
-    for ((proc, job), (at, _)) in last.iter().filter(|(_, (_, status))| status.state.is_terminal()) {
-        let is_end = |observation: &&Observation| {
-            observation.status.state.is_terminal() && evidence.record(observation.at).proc != *proc
+
+    for (&(proc, job), &(at, _)) in finished {
+        let is_end_seen_by_another = |observation: &&Observation| {
+            observation.status.state.is_terminal() && evidence.record(observation.at).proc != proc
         };
-        let Some(end) = observations.get(job).into_iter().flatten().find(is_end) else { continue };
-        let (ended, reported) = (evidence.record(end.at).t_ns, evidence.record(*at).t_ns);
-        if ended + FAULT_FREE_REPORT_TIMEOUT_NS < reported && is_without_faults(ended, reported) {
-            let lines = (judge.line(end.at), judge.line(*at));
-            let text =
-                format!("job {job} had ended for {} ms when who waits for it was told", (reported - ended) / 1_000_000);
-            judge.late(
-                Some(reported - ended - FAULT_FREE_REPORT_TIMEOUT_NS),
-                format!("{}, {}: {text}", lines.0, lines.1),
-            );
+        let Some(end) = observations.get(job).into_iter().flatten().find(is_end_seen_by_another) else { continue };
+
+        let (ended_ns, reported_ns) = (evidence.record(end.at).t_ns, evidence.record(at).t_ns);
+        let deadline_ns = ended_ns + FAULT_FREE_REPORT_TIMEOUT_NS;
+        if deadline_ns < reported_ns && !is_disturbed(ended_ns, reported_ns) {
+            let lines = judge.lines(end.at, at);
+            let delay_ms = (reported_ns - ended_ns) / 1_000_000;
+            let text = format!("{lines}: job {job} had ended for {delay_ms} ms when who waits for it was told");
+            judge.late(Some(reported_ns - deadline_ns), text);
         }
     }
-    let over = evidence.end_ns();
-    for ((_, job), (at, status)) in last.into_iter().filter(|(_, (_, status))| !status.state.is_terminal()) {
-        let end =
-            observations.get(job).into_iter().flatten().find(|observation| observation.status.state.is_terminal());
-        if let Some(end) = end.filter(|end| evidence.record(end.at).t_ns + END_REPORT_TIMEOUT_NS < over) {
-            let lines = (judge.line(at), judge.line(end.at));
+}
+
+/// No client still waits for a job that ended long before the history does.
+fn check_end_reported_at_all(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    observations: &Observations<'_>,
+    waiting: &LastMessages<'_>,
+) {
+    let history_end_ns = evidence.end_ns();
+    for (&(_, job), &(at, status)) in waiting {
+        if let Some(end) = observations::first_end(observations, job)
+            && evidence.record(end.at).t_ns + END_REPORT_TIMEOUT_NS < history_end_ns
+        {
+            let lines = judge.lines(at, end.at);
             let text = format!("job {job} has ended, and the last that was told to who waits for it is {status}");
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.invalid(format!("{lines}: {text}"));
         }
     }
 }
@@ -214,13 +244,14 @@ fn check_refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observation
         else {
             continue;
         };
+
         for Observation { at, status, asked_ns, .. } in observations.get(op.key).into_iter().flatten() {
             let later = asked_ns.is_some_and(|asked| to_ns < asked);
             let has_other_end = status.state.is_terminal() && format!("{:?}", status.state) != state;
             if has_other_end || later && !status.state.is_terminal() {
-                let lines = (judge.line(reported), judge.line(*at));
+                let lines = judge.lines(reported, *at);
                 let text = format!("job {} was said to have ended as {state}, and is {status}", op.key);
-                judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+                judge.invalid(format!("{lines}: {text}"));
                 break;
             }
         }
@@ -234,7 +265,8 @@ fn check_accepted_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observatio
     for op in evidence.ops() {
         let (Request::Cancel, Some(Reply::Cancel(_))) = (op.request, op.reply()) else { continue };
         accepted += 1;
-        let line = judge.line(op.returned.unwrap_or(op.invoked));
+        let line = judge.answer_line(&op);
+
         let mut attempt: Option<u32> = None;
         let observations = observations.get(op.key).into_iter().flatten();
         for observation in observations {
@@ -250,6 +282,7 @@ fn check_accepted_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observatio
                 _ if later && *attempt.get_or_insert(status.attempt) != status.attempt => "has another attempt",
                 _ => continue,
             };
+
             let seen = judge.line(at);
             judge.invalid(format!(
                 "{line}: the cancel of job {} was acknowledged, and {seen}: it {why}: {status}",

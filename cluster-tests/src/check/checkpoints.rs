@@ -27,6 +27,7 @@ struct Resume {
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut jobs: BTreeMap<&str, Job> = BTreeMap::new();
     let mut rejected = 0;
+
     for (at, note) in evidence.notes() {
         let Note::Training(step) = note else { continue };
         let job = jobs.entry(&evidence.record(at).key).or_default();
@@ -80,7 +81,7 @@ impl Job {
         if let Some((&newest, &recorded_at)) = newest
             && found < Some(newest)
         {
-            let lines = format!("{}, {}", judge.line(recorded_at), judge.line(at));
+            let lines = judge.lines(recorded_at, at);
             judge.invalid(format!("{lines}: a user reads {} after {}", describe(found), describe(Some(newest))));
         }
 
@@ -94,7 +95,7 @@ impl Job {
             let newest = self.recorded.iter().rfind(|(version, _)| version.attempt < attempt);
             let Some((&missed, &recorded_at)) = newest.filter(|(version, _)| from < Some(**version)) else { continue };
 
-            let lines = format!("{}, {}", judge.line(at), judge.line(recorded_at));
+            let lines = judge.lines(at, recorded_at);
             let resumed = format!("attempt {attempt} resumes from {}", describe(from));
             let when = if recorded_at < at { "was recorded before" } else { "is recorded afterwards" };
             judge.invalid(format!("{lines}: {resumed}, but {} {when}", describe(Some(missed))));

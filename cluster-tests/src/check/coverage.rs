@@ -27,18 +27,20 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     for name in run.requires.iter().filter(|name| CHECKERS.iter().all(|checker| checker.name != name.as_str())) {
         judge.unknown(format!("the run requires {name}, and there is no such checker"));
     }
-    let [mut ok, mut fail, mut info] = [0; 3];
+
+    let (mut ok, mut fail, mut info) = (0, 0, 0);
     for op in evidence.ops() {
-        *match op.outcome {
-            Outcome::Ok(_) => &mut ok,
-            Outcome::Fail(_) => &mut fail,
-            Outcome::Info => &mut info,
-        } += 1;
+        match op.outcome {
+            Outcome::Ok(_) => ok += 1,
+            Outcome::Fail(_) => fail += 1,
+            Outcome::Info => info += 1,
+        }
     }
     judge.judged(ok);
     if ok < run.least_operations {
         judge.unknown(format!("{ok} operations ended well, the floor is {}", run.least_operations));
     }
+
     let (faults, unmatched) = timeline::faults(evidence);
     check_node_exits(evidence, judge, &faults);
     for at in unmatched {
@@ -47,11 +49,13 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     for period in faults.iter().filter(|period| period.to_ns.is_none() && !period.fault.permanent) {
         judge.unknown(format!("{}: {} was never healed", judge.line(period.at), period.fault.kind));
     }
+
     for (at, note) in evidence.notes() {
         if let Note::Violation(violation) = note {
             judge.invalid(format!("{}: {}", judge.line(at), violation.what));
         }
     }
+
     let kinds = check_fault_kinds(judge, run, &faults);
     let changes = check_leader_faults(evidence, judge, run, &faults);
     judge.remark(format!("ok {ok}, fail {fail}, info {info}; {changes} changes of leader; faults: {kinds}"));
@@ -62,23 +66,27 @@ fn check_node_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultP
     // A fault at a failpoint (`area::what`) ends whichever process comes there first.
     let affects =
         |period: &FaultPeriod<'_>, node| period.fault.nodes.contains(&node) || period.fault.kind.contains("::");
+
     let mut last: HashMap<u64, PollRecord<'_>> = HashMap::new();
     for polled in timeline::polls(evidence) {
         let Some(before) = last.insert(polled.node, polled).filter(|last| last.poll.start != polled.poll.start) else {
             continue;
         };
-        let near = |period: &FaultPeriod<'_>| {
+
+        let is_recent = |period: &FaultPeriod<'_>| {
             period.from_ns <= polled.t_ns
                 && period.to_ns.is_none_or(|to_ns| to_ns + FAULT_GRACE_PERIOD_NS >= before.t_ns)
         };
-        let of_node: Vec<_> = faults.iter().filter(|period| near(period) && affects(period, polled.node)).collect();
+        let of_node: Vec<_> =
+            faults.iter().filter(|period| is_recent(period) && affects(period, polled.node)).collect();
         if of_node.iter().any(|period| may_end_nodes(period)) {
             continue;
         }
+
         let why =
             of_node.first().map_or_else(String::new, |fault| format!(" in {}, which nodes survive", fault.fault.kind));
-        let lines = (judge.line(before.at), judge.line(polled.at));
-        judge.invalid(format!("{}, {}: node {} ended by itself{why}", lines.0, lines.1, polled.node));
+        let lines = judge.lines(before.at, polled.at);
+        judge.invalid(format!("{lines}: node {} ended by itself{why}", polled.node));
     }
 }
 
@@ -96,6 +104,7 @@ fn check_fault_kinds(judge: &mut Judge<'_>, run: &Run, faults: &[FaultPeriod<'_>
     for kind in run.least_faults.iter().filter(|kind| !kinds.contains_key(kind.as_str())) {
         judge.unknown(format!("there was no {kind}"));
     }
+
     if kinds.is_empty() {
         return "none".to_owned();
     }
@@ -110,6 +119,7 @@ fn check_leader_faults(evidence: &Evidence, judge: &mut Judge<'_>, run: &Run, fa
     if run.changes_leader && changes == 0 {
         judge.unknown("the leader never changed");
     }
+
     let hit = |period: &FaultPeriod<'_>| {
         let known = leaders.iter().filter(|(t_ns, ..)| *t_ns <= period.from_ns).max_by_key(|(_, term, _)| *term);
         let targets: HashSet<_> = period.fault.nodes.iter().collect();

@@ -9,7 +9,7 @@
 //! In a whole run, a client must also have read the newest state from the damaged node before the driver knew the
 //! node's id again. Other checkers (S1, S7) judge whether the answer was right.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::{Judge, observations, timeline};
 use crate::{
@@ -21,6 +21,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let seen = NodeObservations::of(evidence);
     let mut open: HashMap<&str, InjectedDamage<'_>> = HashMap::new();
     let mut counts = [0_usize; 4];
+
     for (at, note) in evidence.notes() {
         let record = evidence.record(at);
         match note {
@@ -39,12 +40,14 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             _ => {}
         }
     }
+
     let mut open: Vec<_> = open.into_values().collect();
     open.sort_by_key(|injected| injected.at);
     for injected in open {
         judge.invalid(format!("{}: nobody knows what became of {}", judge.line(injected.at), injected.what()));
     }
     check_faults_did_damage(evidence, judge);
+
     let [repaired, quarantined, exited, silent] = counts;
     if counts != [0; 4] {
         judge.remark(format!("{repaired} repaired, {quarantined} quarantined, {exited} exited, {silent} silent"));
@@ -76,7 +79,7 @@ impl InjectedDamage<'_> {
     }
 
     fn judge(&self, judge: &mut Judge<'_>, seen: &NodeObservations, at: RecordIndex, t_ns: u64, end: &DamageEnd) {
-        let (lines, what) = (format!("{}, {}", judge.line(self.at), judge.line(at)), self.what());
+        let (lines, what) = (judge.lines(self.at, at), self.what());
         let wrong = match end.class {
             DamageClass::Silent => "went unnoticed".to_owned(),
             DamageClass::Exited if matches!(end.exit_code, None | Some(0)) => {
@@ -126,43 +129,49 @@ impl NodeObservations {
     fn of(evidence: &Evidence) -> Self {
         let is_run = evidence.run().promises.iter().any(|promise| promise == "S16");
         let mut seen = Self { is_run, ..Self::default() };
+        seen.add_answers(evidence);
+        seen.add_damage_and_members(evidence);
+        seen.add_agreements(evidence);
+        seen
+    }
+
+    fn add_answers(&mut self, evidence: &Evidence) {
         for op in evidence.ops().filter(|op| op.reply().is_some() && observations::is_linearizable(op.request)) {
-            let at = op.returned.unwrap_or(op.invoked);
             match op.node {
-                Some(node) => seen.served.entry(node).or_default().push((op.from_ns, at)),
+                Some(node) => self.served.entry(node).or_default().push((op.from_ns, op.last_record())),
                 // Only a read of jobs counts. The clients of registers name no node either, because they may try several.
-                None if matches!(op.request, Request::Get(_) | Request::List(_)) => seen.unidentified.push(op.from_ns),
+                None if matches!(op.request, Request::Get(_) | Request::List(_)) => self.unidentified.push(op.from_ns),
                 None => {}
             }
         }
+    }
+
+    fn add_damage_and_members(&mut self, evidence: &Evidence) {
         for (at, note) in evidence.notes() {
             let record = evidence.record(at);
             match note {
-                Note::Damage(_) => seen.damaged.entry(record.node.unwrap_or(0)).or_default().push(record.t_ns),
+                Note::Damage(_) => self.damaged.entry(record.node.unwrap_or(0)).or_default().push(record.t_ns),
                 Note::Cluster(members) => {
                     for &node in &members.nodes {
-                        seen.member.entry(node).or_default().push(record.t_ns);
+                        self.member.entry(node).or_default().push(record.t_ns);
                     }
                 }
                 _ => {}
             }
         }
-        // Two nodes are enough for each state: then another node had it, too.
-        let mut nodes_by_state: HashMap<(u64, u32, &str), Vec<u64>> = HashMap::new();
+    }
+
+    fn add_agreements(&mut self, evidence: &Evidence) {
         let polls = || timeline::polls(evidence).filter(|polled| !polled.poll.hash.is_empty());
+
+        let mut nodes_by_state: HashMap<_, HashSet<u64>> = HashMap::new();
         for polled in polls() {
-            let nodes =
-                nodes_by_state.entry((polled.poll.applied, polled.poll.feature_level, &polled.poll.hash)).or_default();
-            if nodes.len() < 2 && !nodes.contains(&polled.node) {
-                nodes.push(polled.node);
-            }
+            nodes_by_state.entry(polled.state()).or_default().insert(polled.node);
         }
-        for polled in polls() {
-            if nodes_by_state[&(polled.poll.applied, polled.poll.feature_level, polled.poll.hash.as_str())].len() > 1 {
-                seen.agreed.entry(polled.node).or_default().push(polled.t_ns);
-            }
+
+        for polled in polls().filter(|polled| nodes_by_state[&polled.state()].len() > 1) {
+            self.agreed.entry(polled.node).or_default().push(polled.t_ns);
         }
-        seen
     }
 
     /// Whether the node had the same state as another one after this damage and before its next damage.

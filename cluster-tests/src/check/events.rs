@@ -33,7 +33,28 @@ pub struct Subscription<'a> {
     pub late: Vec<(RecordIndex, RecordIndex)>,
 }
 
-impl Subscription<'_> {
+impl<'a> Subscription<'a> {
+    fn new(at: RecordIndex, filter: &'a Subscribe) -> Self {
+        let after = filter.after.unwrap_or_default();
+        Self { at, filter, after, through: after, events: Vec::new(), progress: None, late: Vec::new() }
+    }
+
+    fn add_event(&mut self, received: ReceivedEvent<'a>) {
+        self.events.push(received);
+        self.through = self.through.max(received.event.at);
+        if let Some((claim, complete_through)) = self.progress
+            && received.event.at <= complete_through
+        {
+            self.late.push((claim, received.at));
+        }
+    }
+
+    fn add_progress(&mut self, at: RecordIndex, position: EventPosition) {
+        self.through = self.through.max(position);
+        let furthest = self.progress.map_or(position, |(_, earlier)| earlier.max(position));
+        self.progress = Some((at, furthest));
+    }
+
     pub fn is_unfiltered(&self) -> bool {
         self.filter.job.is_none() && self.filter.worker.is_none() && self.filter.kinds.is_empty()
     }
@@ -52,41 +73,22 @@ pub struct EventLog<'a> {
 impl<'a> EventLog<'a> {
     pub fn of(evidence: &'a Evidence) -> Self {
         let mut log = Self::default();
-        let mut current: HashMap<u32, usize> = HashMap::new();
+        // For each process: the index of its open subscription.
+        let mut open: HashMap<u32, usize> = HashMap::new();
+
         for (at, note) in evidence.notes() {
             let record = evidence.record(at);
-            let open = current.get(&record.proc).copied();
-            match (note, open) {
+            match (note, open.get(&record.proc).copied()) {
                 (Note::Subscribe(filter), _) => {
-                    current.insert(record.proc, log.subscriptions.len());
-                    let after = filter.after.unwrap_or_default();
-                    let (events, late) = (Vec::new(), Vec::new());
-                    log.subscriptions.push(Subscription {
-                        at,
-                        filter,
-                        after,
-                        through: after,
-                        events,
-                        progress: None,
-                        late,
-                    });
+                    open.insert(record.proc, log.subscriptions.len());
+                    log.subscriptions.push(Subscription::new(at, filter));
                 }
-                (Note::Event(event), Some(subscription)) => {
+                (Note::Event(event), Some(index)) => {
                     let received = ReceivedEvent { at, job: &record.key, event };
-                    let subscription = &mut log.subscriptions[subscription];
-                    subscription.events.push(received);
-                    subscription.through = subscription.through.max(event.at);
-                    subscription
-                        .late
-                        .extend(subscription.progress.filter(|(_, to)| event.at <= *to).map(|(said, _)| (said, at)));
+                    log.subscriptions[index].add_event(received);
                     log.events.entry(event.at).or_insert(received);
                 }
-                (Note::Through(through), Some(subscription)) => {
-                    let subscription = &mut log.subscriptions[subscription];
-                    subscription.through = subscription.through.max(through.at);
-                    subscription.progress =
-                        Some((at, subscription.progress.map_or(through.at, |(_, to)| to.max(through.at))));
-                }
+                (Note::Through(through), Some(index)) => log.subscriptions[index].add_progress(at, through.at),
                 (Note::Event(_) | Note::Through(_), None) => log.orphans.push(at),
                 _ => {}
             }
@@ -99,6 +101,7 @@ impl<'a> EventLog<'a> {
         let whole = self.subscriptions.iter().filter(|subscription| subscription.is_unfiltered());
         let mut ranges: Vec<_> = whole.map(|subscription| (subscription.after, subscription.through)).collect();
         ranges.sort_unstable();
+
         let mut joined: Vec<(EventPosition, EventPosition)> = Vec::new();
         for (from, to) in ranges {
             match joined.last_mut() {

@@ -18,7 +18,7 @@ use super::{
     timeline,
     transitions::JobStatus,
 };
-use crate::history::{Body, Evidence, JobState, Mark, MarkKind, Note, Op, RecordIndex, Reply, Request, WITNESS_PREFIX};
+use crate::history::{Body, Evidence, JobState, Mark, MarkKind, Note, RecordIndex, Reply, Request, WITNESS_PREFIX};
 
 /// The exit code of a witness that found its lock taken.
 const LOCK_TAKEN_EXIT_CODE: i32 = 99;
@@ -70,13 +70,15 @@ fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMa
     let scheduled = log.events.values().filter(|received| received.event.kind == "job_scheduled");
     let scheduled: HashMap<(&str, u32), &ReceivedEvent<'_>> =
         scheduled.map(|received| ((received.job, received.event.attempt), received)).collect();
-    let over = evidence.end_ns();
+
+    let history_end_ns = evidence.end_ns();
     let covered = log.covered();
     // Streams stay open until the history ends, so the event must have arrived by then.
     let must_be_received = |t_ns: u64, mark: &Mark| match covered[..] {
-        [((0, 0), to)] => (mark.fence, u32::MAX) <= to || t_ns.saturating_add(MAX_STREAM_LAG_NS) <= over,
+        [((0, 0), to)] => (mark.fence, u32::MAX) <= to || t_ns.saturating_add(MAX_STREAM_LAG_NS) <= history_end_ns,
         _ => false,
     };
+
     let mut judged = 0;
     for (job, marks) in marks {
         for &(at, t_ns, mark) in marks {
@@ -110,28 +112,30 @@ fn check_no_process_outlives(
     marks: &BTreeMap<&str, Marks<'_>>,
     ends: &Ends<'_>,
 ) {
-    let mut over: HashMap<&str, RecordIndex> =
+    let mut first_ends: HashMap<&str, RecordIndex> =
         ends.iter().filter_map(|(job, ends)| Some((*job, ends.first()?.at))).collect();
     for op in evidence.ops().filter(|op| observations::refused_as_ended(op).is_some()) {
         if let Some(answered) = op.returned {
-            let first = over.entry(op.key).or_insert(answered);
+            let first = first_ends.entry(op.key).or_insert(answered);
             *first = answered.min(*first);
         }
     }
+
     let wakes = timeline::wakes(evidence);
     for (job, marks) in marks {
-        let Some(&end) = over.get(job) else { continue };
+        let Some(&end) = first_ends.get(job) else { continue };
         let end_ns = evidence.record(end).t_ns;
+
         let mut late: BTreeMap<u32, (RecordIndex, u64)> = BTreeMap::new();
         for (at, t_ns, mark) in marks.iter().filter(|(_, t_ns, _)| *t_ns > end_ns) {
             if !timeline::within(&wakes, &mark.worker, *t_ns) {
                 late.insert(mark.attempt, (*at, *t_ns));
             }
         }
+
         for (attempt, (at, t_ns)) in late {
-            let (lines, by) = ((judge.line(end), judge.line(at)), (t_ns - end_ns) / 1_000_000);
-            let text = format!("attempt {attempt} of job {job} ran {by} ms after the job had ended");
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            let (lines, late_ms) = (judge.lines(end, at), (t_ns - end_ns) / 1_000_000);
+            judge.invalid(format!("{lines}: attempt {attempt} of job {job} ran {late_ms} ms after the job had ended"));
         }
     }
 }
@@ -152,29 +156,20 @@ fn check_outcomes(
     marks: &BTreeMap<&str, Marks<'_>>,
     ends: &Ends<'_>,
 ) -> usize {
-    let mut expected: BTreeMap<&str, Expected> = BTreeMap::new();
-    let mut cancels: HashMap<&str, u64> = HashMap::new();
-    for Op { key, request, from_ns, .. } in evidence.ops().filter(|op| !op.failed()) {
-        match request {
-            Request::Submit(submit) => {
-                let (run, witnessed) = (submit.run_ms.is_some(), submit.payload.starts_with(WITNESS_PREFIX));
-                let job = expected.entry(key).or_insert(Expected { ends: run, witnessed });
-                *job = Expected { ends: job.ends && run, witnessed: job.witnessed && witnessed };
-            }
-            Request::Cancel => {
-                cancels.entry(key).or_insert(from_ns);
-            }
-            _ => {}
-        }
+    let mut first_cancels: HashMap<&str, u64> = HashMap::new();
+    for op in evidence.ops().filter(|op| matches!(op.request, Request::Cancel) && !op.failed()) {
+        first_cancels.entry(op.key).or_insert(op.from_ns);
     }
+
     let mut judged = 0;
-    for (job, expected) in expected {
+    for (job, expected) in expectations(evidence) {
         let Some(ends) = ends.get(job) else { continue };
         judged += 1;
         let marks: &[(RecordIndex, u64, &Mark)] = marks.get(job).map_or(&[], Vec::as_slice);
+
         let mut reported: BTreeSet<String> = BTreeSet::new();
         for end in ends {
-            let cancelled = cancels.get(job).is_some_and(|asked| *asked < evidence.record(end.at).t_ns);
+            let cancelled = first_cancels.get(job).is_some_and(|asked| *asked < evidence.record(end.at).t_ns);
             let wrote = |kind| marks.iter().any(|(.., mark)| (mark.attempt, mark.mark) == (end.status.attempt, kind));
             if let Some(text) = end.problem(expected, cancelled, wrote)
                 && reported.insert(text.clone())
@@ -185,6 +180,19 @@ fn check_outcomes(
     }
     judge.judged(judged);
     judged
+}
+
+/// What each job was submitted to do. If a job was submitted several times, only what all submissions share counts.
+fn expectations(evidence: &Evidence) -> BTreeMap<&str, Expected> {
+    let mut jobs: BTreeMap<&str, Expected> = BTreeMap::new();
+    for op in evidence.ops().filter(|op| !op.failed()) {
+        if let Request::Submit(submit) = op.request {
+            let job = jobs.entry(op.key).or_insert(Expected { ends: true, witnessed: true });
+            job.ends &= submit.run_ms.is_some();
+            job.witnessed &= submit.payload.starts_with(WITNESS_PREFIX);
+        }
+    }
+    jobs
 }
 
 impl End {

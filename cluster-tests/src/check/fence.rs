@@ -10,45 +10,29 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::Judge;
-use crate::history::{
-    AttemptResult, AttemptView, Body, Evidence, JobView, Note, Op, Outcome, RecordIndex, Reply, Request,
-};
+use crate::history::{AttemptResult, AttemptView, Body, Evidence, JobView, Note, Op, RecordIndex, Reply, Request};
 
 /// The fence of each attempt of a job, and the record that first named it.
 type Fences = BTreeMap<u32, (u64, RecordIndex)>;
+
+/// The results that agents reported for a job, in the order of their requests.
+type Results<'a> = Vec<(Op<'a>, &'a AttemptResult)>;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let fences = fences(evidence, judge);
     for (job, fences) in &fences {
         judge.judged(fences.len());
-        for ((one, (fence, at)), (two, (next, then))) in fences.iter().zip(fences.iter().skip(1)) {
-            if next <= fence {
-                let lines = (judge.line(*at), judge.line(*then));
-                let text = format!("attempt {two} of job {job} has fence {next}, attempt {one} has {fence}");
-                judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
-            }
-        }
+        check_fences_grow(judge, job, fences);
     }
-    let mut results: BTreeMap<&str, Vec<(Op<'_>, &AttemptResult)>> = BTreeMap::new();
+
+    let mut results: BTreeMap<&str, Results<'_>> = BTreeMap::new();
     for op in evidence.ops() {
-        if let Request::Result(attempted) = op.request {
-            results.entry(op.key).or_default().push((op, attempted));
+        if let Request::Result(result) = op.request {
+            results.entry(op.key).or_default().push((op, result));
         }
     }
-    let refused = results.values().flatten().filter(|(op, _)| matches!(op.outcome, Outcome::Fail(_))).count();
-    let of_job = |(job, results): (&&str, &Vec<(Op<'_>, &AttemptResult)>)| {
-        results.iter().filter(|(op, result)| is_late(evidence, op, result, fences.get(*job))).count()
-    };
-    let late: usize = results.iter().map(of_job).sum();
-    if !results.is_empty() {
-        let reported: usize = results.values().map(Vec::len).sum();
-        judge.remark(format!(
-            "results reported: {reported}, refused: {refused}, refused because they were late: {late}"
-        ));
-    }
-    if late == 0 {
-        judge.missing("S4", "no result came too late and was refused");
-    }
+    summarize(evidence, judge, &results, &fences);
+
     let lost = lost_attempts(evidence);
     for (job, results) in &results {
         judge.judged(results.len());
@@ -56,6 +40,39 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         check_results_of_lost_attempts(evidence, judge, job, results, &lost);
     }
     check_exit_codes(evidence, judge, &results);
+}
+
+fn check_fences_grow(judge: &mut Judge<'_>, job: &str, fences: &Fences) {
+    for ((attempt, (fence, at)), (next_attempt, (next_fence, next_at))) in fences.iter().zip(fences.iter().skip(1)) {
+        if next_fence <= fence {
+            let lines = judge.lines(*at, *next_at);
+            let text =
+                format!("attempt {next_attempt} of job {job} has fence {next_fence}, attempt {attempt} has {fence}");
+            judge.invalid(format!("{lines}: {text}"));
+        }
+    }
+}
+
+/// Counts the results. A run in which none came too late has not tested S4.
+fn summarize(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    results: &BTreeMap<&str, Results<'_>>,
+    fences: &BTreeMap<&str, Fences>,
+) {
+    let all = || results.values().flatten();
+    let reported = all().count();
+    let refused = all().filter(|(op, _)| op.failed()).count();
+    let late = all().filter(|(op, result)| is_late(evidence, op, result, fences.get(op.key))).count();
+
+    if reported > 0 {
+        judge.remark(format!(
+            "results reported: {reported}, refused: {refused}, refused because they were late: {late}"
+        ));
+    }
+    if late == 0 {
+        judge.missing("S4", "no result came too late and was refused");
+    }
 }
 
 /// The fences of all attempts. Reports attempts with two fences.
@@ -70,12 +87,13 @@ fn fences<'a>(evidence: &'a Evidence, judge: &mut Judge<'_>) -> BTreeMap<&'a str
             Body::Note(Note::Witness(mark)) => named.push((mark.attempt, mark.fence)),
             _ => {}
         }
+
         for (attempt, fence) in named {
             let (known, first) = *jobs.entry(&record.key).or_default().entry(attempt).or_insert((fence, at));
             if known != fence {
-                let lines = (judge.line(first), judge.line(at));
+                let lines = judge.lines(first, at);
                 let text = format!("attempt {attempt} of job {} has fences {known} and {fence}", record.key);
-                judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+                judge.invalid(format!("{lines}: {text}"));
             }
         }
     }
@@ -101,12 +119,14 @@ fn check_superseded_results(
     let mut greatest: Option<(u64, RecordIndex)> = None;
     let mut granted: Vec<_> = fences.into_iter().flat_map(BTreeMap::values).collect();
     granted.sort_by_key(|(_, at)| *at);
+
     for (op, AttemptResult { attempt, fence, .. }) in results {
         let first = *reported.entry(*fence).or_insert(op.from_ns);
         if op.reply().is_none() {
             continue;
         }
-        let line = judge.line(op.returned.unwrap_or(op.invoked));
+
+        let line = judge.answer_line(op);
         let newer = granted.iter().find(|(other, at)| other > fence && evidence.record(*at).t_ns < first);
         let after = greatest.filter(|&(other, at)| other > *fence && evidence.record(at).t_ns < first);
         if let Some((other, at)) = newer.map(|newer| **newer).or(after) {
@@ -114,8 +134,9 @@ fn check_superseded_results(
             let text = format!("the result of attempt {attempt} of job {job} under fence {fence} was accepted");
             judge.invalid(format!("{at}, {line}: {text} although fence {other} was out"));
         }
+
         if greatest.is_none_or(|(other, _)| other < *fence) {
-            greatest = Some((*fence, op.returned.unwrap_or(op.invoked)));
+            greatest = Some((*fence, op.last_record()));
         }
     }
 }
@@ -146,42 +167,39 @@ fn check_results_of_lost_attempts(
         let first = *reported.entry(*attempt).or_insert(op.from_ns);
         let since = lost.get(&(job, *attempt)).filter(|at| evidence.record(**at).t_ns < first);
         if let (Some(since), Some(_)) = (since, op.reply()) {
-            let lines = (judge.line(*since), judge.line(op.returned.unwrap_or(op.invoked)));
+            let lines = judge.lines(*since, op.last_record());
             let text =
                 format!("the result of attempt {attempt} of job {job} was accepted although the attempt was lost");
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.invalid(format!("{lines}: {text}"));
         }
     }
 }
 
 /// A job that has ended shows the exit code of a result of its last attempt.
-fn check_exit_codes(
-    evidence: &Evidence,
-    judge: &mut Judge<'_>,
-    results: &BTreeMap<&str, Vec<(Op<'_>, &AttemptResult)>>,
-) {
+fn check_exit_codes(evidence: &Evidence, judge: &mut Judge<'_>, results: &BTreeMap<&str, Results<'_>>) {
     let is_reserved = |op: &Op<'_>| matches!(op.request, Request::Submit(submit) if submit.needs.reserved);
     let reserved: HashSet<&str> = evidence.ops().filter(is_reserved).map(|op| op.key).collect();
+
     for (at, record) in evidence.records() {
         let (Body::Ok(Reply::Get(view)) | Body::Note(Note::Watched(view))) = &record.body else { continue };
         let JobView { state: Some(state), attempt, exit_code: Some(code), .. } = view else { continue };
-        let of_job = results.get(record.key.as_str());
-        let reports = of_job.into_iter().flatten();
-        let reports = reports.filter(|(op, reported)| reported.attempt == *attempt && op.from_ns < record.t_ns);
-        let (refused, reports): (Vec<_>, Vec<_>) = reports.partition(|(op, _)| op.failed());
-        let codes_of = |reports: &[&(Op<'_>, &AttemptResult)]| -> Vec<i32> {
-            reports.iter().filter_map(|(_, reported)| reported.exit_code).collect()
-        };
-        let codes = codes_of(&reports);
-        if reports.is_empty() && state.is_terminal() && codes_of(&refused).contains(code) {
-            let text = format!("job {} ended with exit code {code} in attempt {attempt}", record.key);
-            judge.invalid(format!("{}: {text}, whose results were all refused", judge.line(at)));
-        } else if state.is_terminal()
-            && (!codes.is_empty() || reserved.contains(record.key.as_str()))
-            && !codes.contains(code)
-        {
-            let text = format!("job {} ended with exit code {code} in attempt {attempt}", record.key);
-            judge.invalid(format!("{}: {text}, whose results say {codes:?}", judge.line(at)));
+        if !state.is_terminal() {
+            continue;
+        }
+
+        // The results of the last attempt that were sent before this read was answered.
+        let job = record.key.as_str();
+        let sent = results.get(job).into_iter().flatten();
+        let sent = sent.filter(|(op, result)| result.attempt == *attempt && op.from_ns < record.t_ns);
+        let (refused, not_refused): (Vec<_>, Vec<_>) = sent.partition(|(op, _)| op.failed());
+        let codes: Vec<i32> = not_refused.iter().filter_map(|(_, result)| result.exit_code).collect();
+        let is_refused_code = refused.iter().any(|(_, result)| result.exit_code == Some(*code));
+
+        let finding = format!("{}: job {job} ended with exit code {code} in attempt {attempt}", judge.line(at));
+        if not_refused.is_empty() && is_refused_code {
+            judge.invalid(format!("{finding}, whose results were all refused"));
+        } else if (!codes.is_empty() || reserved.contains(job)) && !codes.contains(code) {
+            judge.invalid(format!("{finding}, whose results say {codes:?}"));
         }
     }
 }

@@ -32,36 +32,41 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut pipelines: BTreeMap<&str, Pipeline<'_>> = BTreeMap::new();
     for (at, note) in evidence.notes() {
         let Note::Flow(step) = note else { continue };
-        let (record, line) = (evidence.record(at), judge.line(at));
-        let state = pipelines.entry(&record.key).or_default();
+        let record = evidence.record(at);
+        let pipeline = pipelines.entry(&record.key).or_default();
         match step {
             &Flow::Submitted { asked_ns, outputs, is_kept, .. } => {
-                *state = Pipeline { submitted: at, asked_ns, outputs, may_be_removed: !is_kept, ..Pipeline::default() };
+                *pipeline =
+                    Pipeline { submitted: at, asked_ns, outputs, may_be_removed: !is_kept, ..Pipeline::default() };
             }
             Flow::TaskEnded { .. } => {}
-            Flow::Released => state.may_be_removed = true,
+            Flow::Released => pipeline.may_be_removed = true,
             Flow::Read { output, expected, found, is_last } => {
                 judge.judged(1);
-                let what = format!("S19: {line}: the {output} of pipeline {}", record.key);
+                let what = format!("S19: {}: the {output} of pipeline {}", judge.line(at), record.key);
                 match found {
-                    Found::Content(found) if found == expected => drop(state.exact.insert(output)),
+                    Found::Content(found) if found == expected => {
+                        pipeline.exact.insert(output);
+                    }
                     Found::Content(found) => judge.invalid(format!("{what}: {found:?} instead of {expected:?}")),
-                    Found::Removed if !state.may_be_removed => {
+                    Found::Removed if !pipeline.may_be_removed => {
                         judge.invalid(format!("{what}: removed, and not archived"));
                     }
                     Found::Error(why) if *is_last => judge.invalid(format!("{what}: cannot be read: {why}")),
                     Found::Removed | Found::Error(_) => {}
                 }
+
                 if *is_last {
-                    state.audited.insert(output);
-                } else if state.exact.len() == state.outputs {
-                    state.whole_ns.get_or_insert(record.t_ns);
+                    pipeline.audited.insert(output);
+                } else if pipeline.exact.len() == pipeline.outputs {
+                    pipeline.whole_ns.get_or_insert(record.t_ns);
                 }
             }
         }
     }
-    for (id, state) in pipelines.iter().filter(|(_, state)| state.audited.len() < state.outputs) {
-        judge.unknown(format!("S19: {}: pipeline {id} was not read whole at the end", judge.line(state.submitted)));
+
+    for (id, pipeline) in pipelines.iter().filter(|(_, pipeline)| pipeline.audited.len() < pipeline.outputs) {
+        judge.unknown(format!("S19: {}: pipeline {id} was not read whole at the end", judge.line(pipeline.submitted)));
     }
     if !pipelines.is_empty() {
         judge.judged_promise("S19");
@@ -73,12 +78,19 @@ fn check_progress(evidence: &Evidence, judge: &mut Judge<'_>, pipelines: &BTreeM
     let faults = timeline::faults(evidence).0;
     let lasting = faults.iter().filter(|period| period.fault.effect == Effect::Lasting);
     let Some(begun) = lasting.map(|period| period.from_ns).max() else { return };
-    let next_fault = faults.iter().map(|period| period.from_ns).filter(|from| *from > begun).min();
+
+    // The periods in which a whole pipeline must run.
     let deaths = faults.iter().filter(|period| period.fault.kind == "kill_leader");
-    let deaths = deaths.map(|period| (period.from_ns, u64::MAX, "after the leader's death"));
-    for (from, to, when) in deaths.chain([(begun, next_fault.unwrap_or(u64::MAX), "under the lasting faults alone")]) {
+    let mut periods: Vec<_> = deaths.map(|period| (period.from_ns, u64::MAX, "after the leader's death")).collect();
+    let next_fault = faults.iter().map(|period| period.from_ns).filter(|from| *from > begun).min();
+    periods.push((begun, next_fault.unwrap_or(u64::MAX), "under the lasting faults alone"));
+
+    for (from, to, when) in periods {
         judge.judged(1);
-        if !pipelines.values().any(|state| state.asked_ns > from && state.whole_ns.is_some_and(|whole| whole < to)) {
+        if !pipelines
+            .values()
+            .any(|pipeline| pipeline.asked_ns > from && pipeline.whole_ns.is_some_and(|whole| whole < to))
+        {
             judge.invalid(format!("L9: no pipeline ran {when}, from {from} on"));
         }
     }

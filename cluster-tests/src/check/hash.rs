@@ -17,14 +17,15 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         let at_same_index = hashes.entry((polled.poll.applied, polled.poll.feature_level)).or_default();
         judge.judged(usize::from(!at_same_index.is_empty()));
         if let Some(first) = at_same_index.first().filter(|first| first.poll.hash != polled.poll.hash) {
-            let lines = (judge.line(first.at), judge.line(polled.at));
+            let lines = judge.lines(first.at, polled.at);
             let text = format!("nodes {} and {} differ at index {}", first.node, polled.node, polled.poll.applied);
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.invalid(format!("{lines}: {text}"));
         }
         if at_same_index.iter().all(|other| other.node != polled.node) {
             at_same_index.push(polled);
         }
     }
+
     let compared: BTreeSet<_> =
         hashes.values().filter(|at_same_index| at_same_index.len() > 1).flatten().map(|polled| polled.node).collect();
     let members = timeline::members(evidence).unwrap_or_default();

@@ -10,9 +10,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::{Judge, observations};
 use crate::history::{Body, Evidence, Op, Outcome, RecordIndex, Reply, Request, Submit, SubmitReply};
 
+/// Submissions in the order of their requests.
+type Submissions<'a> = Vec<(Op<'a>, &'a Submit)>;
+
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let mut by_key: BTreeMap<(&str, &str), Vec<(Op<'_>, &Submit)>> = BTreeMap::new();
-    let mut by_id: BTreeMap<&str, Vec<(Op<'_>, &Submit)>> = BTreeMap::new();
+    let mut by_key: BTreeMap<(&str, &str), Submissions<'_>> = BTreeMap::new();
+    let mut by_id: BTreeMap<&str, Submissions<'_>> = BTreeMap::new();
     for op in evidence.ops() {
         let Request::Submit(submit) = op.request else { continue };
         by_id.entry(op.key).or_default().push((op, submit));
@@ -20,41 +23,47 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             by_key.entry((&submit.caller, key)).or_default().push((op, submit));
         }
     }
-    for (id, submits) in &by_id {
-        for (op, submit) in submits {
-            let key =
-                submit.idempotency_key.as_ref().and_then(|key| by_key.get(&(submit.caller.as_str(), key.as_str())));
-            check_named_job(judge, op, submit, key.unwrap_or(submits));
-            check_refusal(
-                judge,
-                (op, submit),
-                key.into_iter().flatten().chain(submits).map(|(op, submit)| (op, *submit)),
-                id,
-            );
+
+    for same_id in by_id.values() {
+        for (op, submit) in same_id {
+            let same_key = submit.idempotency_key.as_deref().and_then(|key| by_key.get(&(submit.caller.as_str(), key)));
+            check_named_job(judge, op, submit, same_key.unwrap_or(same_id));
+            check_refusal(judge, op, submit, same_key.into_iter().flatten().chain(same_id));
         }
     }
+
     let raced = by_id.values().chain(by_key.values()).filter(|submits| is_race(submits)).count();
     judge.remark(format!("keys and ids that several clients used at the same time: {raced}"));
     if raced == 0 {
         judge.missing("S5", "no two parties asked for one key or id at once");
     }
-    let first_seen = first_seen(evidence);
+
     for (id, submits) in by_id.iter().filter(|(_, submits)| submits.len() > 1) {
         judge.judged(1);
         check_one_job(judge, &format!("job {id}"), submits);
     }
+
+    let first_seen = first_seen(evidence);
     for ((_, key), submits) in &by_key {
         judge.judged(1);
-        let what = format!("key {key}");
-        check_one_job(judge, &what, submits);
-        // A job may exist although the answer to its submission was lost. So all ids of the key are looked up among the
-        // jobs that were seen.
-        let ids: BTreeSet<_> = submits.iter().map(|(op, _)| op.key).collect();
-        let made: Vec<_> = ids.into_iter().filter_map(|id| Some((id, *first_seen.get(id)?))).collect();
-        if let [(one, at), (two, then), ..] = made[..] {
-            let lines = (judge.line(at), judge.line(then));
-            judge.invalid(format!("{}, {}: {what} made jobs {one} and {two}", lines.0, lines.1));
-        }
+        check_one_job(judge, &format!("key {key}"), submits);
+        check_no_second_job(judge, key, submits, &first_seen);
+    }
+}
+
+/// Of all ids that were submitted under a key, at most one is ever seen as a job. This also finds a job whose
+/// submission was never answered.
+fn check_no_second_job(
+    judge: &mut Judge<'_>,
+    key: &str,
+    submits: &[(Op<'_>, &Submit)],
+    first_seen: &HashMap<&str, RecordIndex>,
+) {
+    let ids: BTreeSet<_> = submits.iter().map(|(op, _)| op.key).collect();
+    let existing: Vec<_> = ids.into_iter().filter_map(|id| Some((id, *first_seen.get(id)?))).collect();
+    if let [(first, first_at), (second, second_at), ..] = existing[..] {
+        let lines = judge.lines(first_at, second_at);
+        judge.invalid(format!("{lines}: key {key} made jobs {first} and {second}"));
     }
 }
 
@@ -68,7 +77,7 @@ fn check_named_job(judge: &mut Judge<'_>, op: &Op<'_>, submit: &Submit, of_key: 
     let Some(Reply::Submit(done)) = op.reply() else { return };
     let mut made = of_key.iter().filter(|(other, _)| other.key == done.job && may_precede(other, op));
     if !made.any(|(_, other)| other.payload == submit.payload) {
-        let at = judge.line(op.returned.unwrap_or(op.invoked));
+        let at = judge.answer_line(op);
         let text = format!("job {} is told job {}, which nobody submitted under its key", op.key, done.job);
         judge.invalid(format!("{at}: {text} with its payload"));
     }
@@ -77,13 +86,13 @@ fn check_named_job(judge: &mut Judge<'_>, op: &Op<'_>, submit: &Submit, of_key: 
 /// A submission is refused because of its payload only if another payload was submitted before.
 fn check_refusal<'a>(
     judge: &mut Judge<'_>,
-    (op, submit): (&Op<'_>, &Submit),
-    mut others: impl Iterator<Item = (&'a Op<'a>, &'a Submit)>,
-    id: &str,
+    op: &Op<'_>,
+    submit: &Submit,
+    mut others: impl Iterator<Item = &'a (Op<'a>, &'a Submit)>,
 ) {
     let refused = matches!(op.outcome, Outcome::Fail(failure) if failure.code == "payload_mismatch");
     if refused && !others.any(|(other, asked)| asked.payload != submit.payload && may_precede(other, op)) {
-        let at = judge.line(op.returned.unwrap_or(op.invoked));
+        let (at, id) = (judge.answer_line(op), op.key);
         judge.invalid(format!("{at}: job {id} is refused for another payload, and nobody submitted another one"));
     }
 }
@@ -113,17 +122,20 @@ fn first_seen(evidence: &Evidence) -> HashMap<&str, RecordIndex> {
 fn check_one_job(judge: &mut Judge<'_>, what: &str, submits: &[(Op<'_>, &Submit)]) {
     let mut first: Option<(RecordIndex, &Submit, &SubmitReply)> = None;
     let mut creator: Option<RecordIndex> = None;
+
     for (op, submit) in submits {
         let Some(Reply::Submit(done)) = op.reply() else { continue };
-        let at = op.returned.unwrap_or(op.invoked);
+        let at = op.last_record();
+
         let (before, first, named) = *first.get_or_insert((at, submit, done));
-        let lines = format!("{}, {}", judge.line(before), judge.line(at));
+        let lines = judge.lines(before, at);
         if named.job != done.job {
             judge.invalid(format!("{lines}: {what} names jobs {} and {}", named.job, done.job));
         } else if first.payload != submit.payload {
             let payloads = (&first.payload, &submit.payload);
             judge.invalid(format!("{lines}: {what} was accepted with payloads {} and {}", payloads.0, payloads.1));
         }
+
         if !done.existing {
             if let Some(creator) = creator {
                 judge.invalid(format!(

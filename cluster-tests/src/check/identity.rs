@@ -28,32 +28,40 @@ const DRAIN: &str = "WorkerAgentService/UpdateWorkerStatus";
 type Removals<'a> = HashMap<&'a str, Op<'a>>;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let mut removals = Removals::new();
-    for op in evidence.ops() {
-        if let (Request::Revoke, Some(Reply::Revoke)) = (op.request, op.reply()) {
-            // The operation that was acknowledged first counts.
-            let first = removals.entry(op.key).or_insert(op);
-            if op.to_ns < first.to_ns {
-                *first = op;
-            }
-        }
-    }
+    let removals = first_removals(evidence);
     judge.judged(removals.len());
-    for op in evidence.ops() {
-        let Request::Call(call) = op.request else { continue };
-        if let (Some(revoked), Some(_)) = (removals.get(op.key), op.reply())
-            && revoked.precedes(&op)
-        {
-            let at = |op: &Op<'_>| judge.line(op.returned.unwrap_or(op.invoked));
-            let node = op.node.map_or_else(String::new, |node| format!(" by node {node}"));
-            let text = format!("{} was void, and its {} was served{node}", op.key, call.rpc);
-            judge.invalid(format!("{}, {}: {text}", at(revoked), at(&op)));
-        }
-    }
+    check_calls(evidence, judge, &removals);
     check_refusals(evidence, judge);
+
     let log = EventLog::of(evidence);
     check_results(evidence, judge, &log, &removals);
     check_worker_events(evidence, judge, &log);
+}
+
+/// The removal of each identity that was acknowledged first.
+fn first_removals(evidence: &Evidence) -> Removals<'_> {
+    let mut removals = Removals::new();
+    for op in evidence.ops().filter(|op| matches!(op.reply(), Some(Reply::Revoke))) {
+        let first = removals.entry(op.key).or_insert(op);
+        if op.to_ns < first.to_ns {
+            *first = op;
+        }
+    }
+    removals
+}
+
+/// No call is served that was sent after the removal of its caller was acknowledged.
+fn check_calls(evidence: &Evidence, judge: &mut Judge<'_>, removals: &Removals<'_>) {
+    for op in evidence.ops().filter(|op| op.reply().is_some()) {
+        if let Request::Call(call) = op.request
+            && let Some(removal) = removals.get(op.key)
+            && removal.precedes(&op)
+        {
+            let lines = judge.lines(removal.last_record(), op.last_record());
+            let node = op.node.map_or_else(String::new, |node| format!(" by node {node}"));
+            judge.invalid(format!("{lines}: {} was void, and its {} was served{node}", op.key, call.rpc));
+        }
+    }
 }
 
 /// The result of a job is not accepted from a worker that was removed meanwhile.
@@ -61,33 +69,24 @@ fn check_results(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>,
     let scheduled = log.events.values().filter(|received| received.event.kind == "job_scheduled");
     let workers: HashMap<(&str, u32), &str> =
         scheduled.map(|received| ((received.job, received.event.attempt), received.event.worker.as_str())).collect();
+
     for op in evidence.ops() {
         let (Request::Result(result), Some(_)) = (op.request, op.reply()) else { continue };
         let worker = workers.get(&(op.key, result.attempt)).map(|worker| format!("agent/{worker}"));
         let revoked = worker.as_deref().and_then(|worker| removals.get(worker));
         if let Some(revoked) = revoked.filter(|revoked| revoked.precedes(&op)) {
-            let at = |op: &Op<'_>| judge.line(op.returned.unwrap_or(op.invoked));
-            let text = format!("{} was void, and its result of job {} was accepted", revoked.key, op.key);
-            judge.invalid(format!("{}, {}: {text}", at(revoked), at(&op)));
+            let lines = judge.lines(revoked.last_record(), op.last_record());
+            judge.invalid(format!("{lines}: {} was void, and its result of job {} was accepted", revoked.key, op.key));
         }
     }
 }
 
 /// Checks the events about removed and drained workers. Each removal and drain must have been requested before.
 fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>) {
-    let mut asked: HashMap<(&str, &str), u64> = HashMap::new();
-    for op in evidence.ops().filter(|op| !op.failed()) {
-        let kind = match op.request {
-            Request::Revoke => "worker_removed",
-            Request::Call(call) if call.rpc == DRAIN => "worker_drained",
-            _ => continue,
-        };
-        if let Some(worker) = op.key.strip_prefix("agent/") {
-            asked.entry((worker, kind)).or_insert(op.from_ns);
-        }
-    }
+    let asked = first_worker_requests(evidence);
     let mut removed: HashMap<&str, RecordIndex> = HashMap::new();
     let mut drained: HashMap<&str, RecordIndex> = HashMap::new();
+
     for &ReceivedEvent { at, job, event } in log.events.values() {
         let (worker, kind, line) = (event.worker.as_str(), event.kind.as_str(), judge.line(at));
         let scheduled = kind == "job_scheduled";
@@ -99,6 +98,7 @@ fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLo
             let since = judge.line(*since);
             judge.invalid(format!("{since}, {line}: worker {worker} was drained, and got job {job}"));
         }
+
         match kind {
             "worker_removed" => removed.insert(worker, at),
             "worker_drained" => drained.insert(worker, at),
@@ -107,6 +107,7 @@ fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLo
             "worker_undrained" | "worker_registered" => drained.remove(worker),
             _ => None,
         };
+
         if ["worker_removed", "worker_drained"].contains(&kind) {
             judge.judged(1);
             if asked.get(&(worker, kind)).is_none_or(|asked| evidence.record(at).t_ns < *asked) {
@@ -114,6 +115,22 @@ fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLo
             }
         }
     }
+}
+
+/// When the removal or the drain of each worker was first requested, by the worker and the kind of the resulting event.
+fn first_worker_requests(evidence: &Evidence) -> HashMap<(&str, &str), u64> {
+    let mut requests = HashMap::new();
+    for op in evidence.ops().filter(|op| !op.failed()) {
+        let kind = match op.request {
+            Request::Revoke => "worker_removed",
+            Request::Call(call) if call.rpc == DRAIN => "worker_drained",
+            _ => continue,
+        };
+        if let Some(worker) = op.key.strip_prefix("agent/") {
+            requests.entry((worker, kind)).or_insert(op.from_ns);
+        }
+    }
+    requests
 }
 
 /// An identity is refused as removed only if its removal was requested and may have taken effect by then.
@@ -129,14 +146,16 @@ fn check_refusals(evidence: &Evidence, judge: &mut Judge<'_>) {
             *since = op.from_ns.min(*since);
         }
     }
+
     for op in evidence.ops() {
         let (Request::Call(call), Outcome::Fail(failure)) = (op.request, op.outcome) else { continue };
         let is_refused_as_removed =
             REVOKED_CODES.contains(&failure.code.as_str()) && failure.message.starts_with(&format!("{} ", op.key));
         let may_be_removed = removed.get(op.key).is_some_and(|since| op.to_ns.is_none_or(|answered| *since < answered));
+
         judge.judged(usize::from(is_refused_as_removed));
         if is_refused_as_removed && !may_be_removed {
-            let line = judge.line(op.returned.unwrap_or(op.invoked));
+            let line = judge.answer_line(&op);
             judge.invalid(format!(
                 "{line}: {} was turned away as void, from {}, and nobody removed it",
                 op.key, call.rpc

@@ -26,7 +26,7 @@ use super::{
     observations::{self, Observations},
     timeline::{self, FaultPeriod, PollRecord},
 };
-use crate::history::{Effect, Evidence, JobState, Op, Reply, Request, Submit};
+use crate::history::{Effect, Evidence, Op, Reply, Request, Submit};
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 /// The bound of L1.
@@ -82,8 +82,10 @@ fn heals(faults: &[FaultPeriod<'_>]) -> Vec<(u64, u64)> {
         edges.push((period.from_ns, isize::from(is_open)));
         edges.extend(period.to_ns.map(|to| (to, -1)));
     }
+
     // At equal times, beginnings come before ends: the ending fault is then not the last one.
     edges.sort_unstable_by_key(|&(t_ns, change)| (t_ns, -change));
+
     let (mut open, mut heals): (isize, Vec<(u64, u64)>) = (0, Vec::new());
     for (t_ns, change) in edges {
         open += change;
@@ -133,27 +135,35 @@ fn check_elections(context: &Context<'_>, judge: &mut Judge<'_>) {
             ));
             continue;
         }
+
         judge.judged(1);
-        let mut leader_by_node: HashMap<u64, (u64, u64)> = HashMap::new();
-        let agreed = context.polls_within(healed, u64::MAX).find(|PollRecord { node, poll, .. }| {
-            match poll.leader {
-                Some(leader) => leader_by_node.insert(*node, (poll.term, leader)),
-                None => leader_by_node.remove(node),
-            };
-            let own_answer = leader_by_node.get(node);
-            let agree =
-                leader_by_node.values().filter(|other| Some(*other) == own_answer && own_answer.is_some()).count();
-            agree * 2 > context.members.len()
-        });
-        let late = agreed.map(|polled| polled.t_ns.saturating_sub(healed + ELECTION_TIMEOUT_NS));
-        if late != Some(0) {
+        let late_ns =
+            first_agreed_leader(context, healed).map(|t_ns| t_ns.saturating_sub(healed + ELECTION_TIMEOUT_NS));
+        if late_ns != Some(0) {
             let until = if until == u64::MAX { "nothing happened since".to_owned() } else { format!("until {until}") };
-            judge.late(
-                late,
-                format!("L1: 3 s after faults were healed at {healed} no majority names a leader ({until})"),
-            );
+            let text = format!("L1: 3 s after faults were healed at {healed} no majority names a leader ({until})");
+            judge.late(late_ns, text);
         }
     }
+}
+
+/// The first time from `from_ns` on at which the newest polls of a majority name the same leader in the same term.
+fn first_agreed_leader(context: &Context<'_>, from_ns: u64) -> Option<u64> {
+    let mut leader_by_node: HashMap<u64, (u64, u64)> = HashMap::new();
+    for polled in context.polls_within(from_ns, u64::MAX) {
+        let Some(leader) = polled.poll.leader else {
+            leader_by_node.remove(&polled.node);
+            continue;
+        };
+
+        let answer = (polled.poll.term, leader);
+        leader_by_node.insert(polled.node, answer);
+        let agreeing = leader_by_node.values().filter(|other| **other == answer).count();
+        if agreeing * 2 > context.members.len() {
+            return Some(polled.t_ns);
+        }
+    }
+    None
 }
 
 /// Acknowledged jobs that end by themselves, with the times of their acknowledgements.
@@ -170,7 +180,9 @@ fn runnable<'a>(evidence: &'a Evidence) -> impl Iterator<Item = (Op<'a>, &'a Sub
 fn check_dead_minorities(context: &Context<'_>, judge: &mut Judge<'_>) {
     let dead = context.faults.iter().filter(|period| period.fault.permanent && !period.fault.nodes.is_empty());
     let observations = observations::observations(context.evidence);
-    dead.for_each(|period| check_scheduling_without(context, &observations, period, judge));
+    for period in dead {
+        check_scheduling_without(context, &observations, period, judge);
+    }
 }
 
 /// While some nodes are dead for good, new jobs are scheduled in time.
@@ -190,11 +202,12 @@ fn check_scheduling_without(
         if dead.to_ns.is_some_and(|to| to < by) {
             continue;
         }
-        let mut of_job = observations.get(op.key).into_iter().flatten();
-        let placed = of_job.find(|observation| observation.status.state != JobState::Pending);
+
+        let placed = observations::first_not_pending(observations, op.key);
         if placed.is_none() && context.end_ns < by {
             continue;
         }
+
         any = true;
         judge.judged(1);
         if placed.is_none_or(|observation| context.evidence.record(observation.at).t_ns > by) {
@@ -202,6 +215,7 @@ fn check_scheduling_without(
             judge.invalid(format!("L4: {line}, {}: with a minority dead, {text}", judge.line(op.invoked)));
         }
     }
+
     if !any {
         judge.unknown(format!("L4: {line}: no job was submitted after a minority had died"));
     }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use self::losses::Losses;
 use super::{Judge, timeline};
-use crate::history::{Evidence, LogEnd, LogPart, MarkKind, Note, Part, RecordIndex};
+use crate::history::{Evidence, LogEnd, LogFrom, LogPart, MarkKind, Note, Part, RecordIndex};
 
 /// Greater sequence numbers are refused, which limits the memory for comparing readers.
 const MAX_SEQUENCE: u64 = 1 << 24;
@@ -30,63 +30,95 @@ const MAX_SEQUENCE: u64 = 1 << 24;
 type AttemptId<'a> = (&'a str, u32);
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let printed = printed(evidence);
-    let mut losses = Losses::of(evidence);
-    let mut readers: BTreeMap<(u32, AttemptId<'_>), Reader> = BTreeMap::new();
-    let mut contents: HashMap<AttemptId<'_>, Contents> = HashMap::new();
-    let mut complete: BTreeSet<u64> = BTreeSet::new();
+    let mut replay = Replay::new(evidence);
     for (at, note) in evidence.notes() {
-        let record = evidence.record(at);
-        let of = |attempt: u32| (record.proc, (record.key.as_str(), attempt));
-        let problem = match note {
-            Note::LogFrom(from) => {
-                losses.reader_asks(record, from);
-                readers.entry(of(from.attempt)).or_default().from(at, from.sequence)
-            }
-            Note::Log(part) => {
-                judge.judged(1);
-                let differs = contents.entry((&record.key, part.attempt)).or_default().put(at, part);
-                let reader = readers.entry(of(part.attempt)).or_default();
-                let problem = reader.part(at, part).or(differs);
-                let attempt = (record.key.as_str(), part.attempt);
-                losses.reader_reaches(at, attempt, reader.next);
-                let returned = || losses.check_reported_gone(attempt, record, reader.next);
-                problem.or_else(|| losses.check_part(at, record, part)).or_else(returned)
-            }
-            Note::LogEnd(end) => {
-                judge.judged(1);
-                let printed = printed.get(&(record.key.as_str(), end.attempt)).copied();
-                let reader = readers.entry(of(end.attempt)).or_default();
-                let problem = reader.end(at, end, printed).or_else(|| losses.check_end(evidence, at, end, reader));
-                if end.complete && problem.is_none() {
-                    complete.extend(record.node);
-                }
-                // The log of a lost attempt is never final: its agent may return.
-                if end.gone && !end.lost {
-                    losses.reported_gone(at, (&record.key, end.attempt), record.node, reader.next);
-                }
-                problem
-            }
+        let (attempt, problem) = match note {
+            Note::LogFrom(from) => (from.attempt, replay.request(at, from)),
+            Note::Log(part) => (part.attempt, replay.part(at, part)),
+            Note::LogEnd(end) => (end.attempt, replay.end(at, end)),
             _ => continue,
         };
+        if !matches!(note, Note::LogFrom(_)) {
+            judge.judged(1);
+        }
+
         if let Some(Problem { before, text }) = problem {
-            let attempt = match note {
-                Note::LogFrom(from) => from.attempt,
-                Note::Log(part) => part.attempt,
-                Note::LogEnd(end) => end.attempt,
-                _ => continue,
-            };
-            let lines =
-                if before == at { judge.line(at) } else { format!("{}, {}", judge.line(before), judge.line(at)) };
-            judge.invalid(format!("{lines}: log of attempt {attempt} of job {}: {text}", record.key));
+            let lines = if before == at { judge.line(at) } else { judge.lines(before, at) };
+            judge.invalid(format!("{lines}: log of attempt {attempt} of job {}: {text}", evidence.record(at).key));
         }
     }
-    losses::check_readers(evidence, judge, &readers);
-    losses::check_whole_logs(evidence, judge, &readers);
-    if !readers.is_empty() {
-        for node in timeline::members(evidence).unwrap_or_default().iter().filter(|node| !complete.contains(node)) {
+
+    losses::check_readers(evidence, judge, &replay.readers);
+    losses::check_whole_logs(evidence, judge, &replay.readers);
+
+    if !replay.readers.is_empty() {
+        let members = timeline::members(evidence).unwrap_or_default();
+        for node in members.iter().filter(|node| !replay.nodes_with_complete_log.contains(node)) {
             judge.unknown(format!("node {node} never gave a whole log"));
         }
+    }
+}
+
+/// Follows all readers through the history. Each method takes the next note of a reader, and returns what is wrong with it.
+struct Replay<'a> {
+    evidence: &'a Evidence,
+    printed: HashMap<AttemptId<'a>, (u64, RecordIndex)>,
+    losses: Losses<'a>,
+    /// By the process that reads, and the attempt.
+    readers: BTreeMap<(u32, AttemptId<'a>), Reader>,
+    contents: HashMap<AttemptId<'a>, Contents>,
+    nodes_with_complete_log: BTreeSet<u64>,
+}
+
+impl<'a> Replay<'a> {
+    fn new(evidence: &'a Evidence) -> Self {
+        Self {
+            evidence,
+            printed: printed(evidence),
+            losses: Losses::of(evidence),
+            readers: BTreeMap::new(),
+            contents: HashMap::new(),
+            nodes_with_complete_log: BTreeSet::new(),
+        }
+    }
+
+    fn request(&mut self, at: RecordIndex, from: &LogFrom) -> Option<Problem> {
+        let record = self.evidence.record(at);
+        self.losses.reader_asks(record, from);
+        self.readers.entry((record.proc, (&record.key, from.attempt))).or_default().from(at, from.sequence)
+    }
+
+    fn part(&mut self, at: RecordIndex, part: &LogPart) -> Option<Problem> {
+        let record = self.evidence.record(at);
+        let attempt = (record.key.as_str(), part.attempt);
+        let reader = self.readers.entry((record.proc, attempt)).or_default();
+
+        let differs_from_others = self.contents.entry(attempt).or_default().put(at, part);
+        let breaks_sequence = reader.part(at, part);
+        self.losses.reader_reaches(at, attempt, reader.next);
+
+        breaks_sequence
+            .or(differs_from_others)
+            .or_else(|| self.losses.check_part(at, record, part))
+            .or_else(|| self.losses.check_reported_gone(attempt, record, reader.next))
+    }
+
+    fn end(&mut self, at: RecordIndex, end: &LogEnd) -> Option<Problem> {
+        let record = self.evidence.record(at);
+        let attempt = (record.key.as_str(), end.attempt);
+        let reader = self.readers.entry((record.proc, attempt)).or_default();
+
+        let printed = self.printed.get(&attempt).copied();
+        let problem = reader.end(at, end, printed).or_else(|| self.losses.check_end(self.evidence, at, end, reader));
+        if end.complete && problem.is_none() {
+            self.nodes_with_complete_log.extend(record.node);
+        }
+
+        // The log of a lost attempt is never final: its agent may return.
+        if end.gone && !end.lost {
+            self.losses.reported_gone(at, attempt, record.node, reader.next);
+        }
+        problem
     }
 }
 
@@ -158,6 +190,7 @@ impl Reader {
         if self.has_uncounted_gap {
             return problem(before, "it goes on after a gap without a count");
         }
+
         match &part.part {
             Part::Lines { stream, first, count } => {
                 self.next = sequence.saturating_add(*count);
@@ -196,6 +229,7 @@ impl Reader {
         if first < next {
             return problem(before, format!("line {first} of stream {stream} again"));
         }
+
         self.missing = self.missing.saturating_add(first - next);
         if self.missing > self.lost {
             let text = format!("lines {next} to {} of stream {stream} are missing", first - 1);
@@ -214,6 +248,7 @@ impl Reader {
         if !end.complete && !end.lost && end.missing.is_empty() && !self.has_uncounted_gap {
             return problem(before, "is not complete, although nobody is missing who had it");
         }
+
         let (printed, witness) = printed?;
         let adds_up = end.complete || end.entries_lost.is_some();
         let lost = self.lost + end.entries_lost.unwrap_or(0);
@@ -246,6 +281,7 @@ impl Contents {
         if part.sequence.saturating_add(count) > MAX_SEQUENCE {
             return problem(at, format!("sequence {} is too large", part.sequence));
         }
+
         for i in 0..count {
             let place = usize::try_from(part.sequence + i).unwrap_or(0);
             if self.lines.len() <= place {

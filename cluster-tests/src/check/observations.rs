@@ -27,6 +27,7 @@ pub type Observations<'a> = BTreeMap<&'a str, Vec<Observation>>;
 pub fn observations(evidence: &Evidence) -> Observations<'_> {
     let reads = evidence.ops().filter(|op| is_linearizable(op.request));
     let asked: HashMap<RecordIndex, u64> = reads.filter_map(|op| Some((op.returned?, op.from_ns))).collect();
+
     let mut jobs: BTreeMap<&str, Vec<Observation>> = BTreeMap::new();
     for (at, record) in evidence.records() {
         let seen = match &record.body {
@@ -36,6 +37,7 @@ pub fn observations(evidence: &Evidence) -> Observations<'_> {
             Body::Note(Note::Event(event)) => status_after(event).map(|status| (status, Some(event.at))),
             _ => None,
         };
+
         if let Some((status, position)) = seen {
             jobs.entry(&record.key).or_default().push(Observation {
                 at,
@@ -46,6 +48,16 @@ pub fn observations(evidence: &Evidence) -> Observations<'_> {
         }
     }
     jobs
+}
+
+/// The first observation in which a job has ended.
+pub fn first_end<'a>(observations: &'a Observations<'_>, job: &str) -> Option<&'a Observation> {
+    observations.get(job)?.iter().find(|observation| observation.status.state.is_terminal())
+}
+
+/// The first observation in which a job is no longer pending.
+pub fn first_not_pending<'a>(observations: &'a Observations<'_>, job: &str) -> Option<&'a Observation> {
+    observations.get(job)?.iter().find(|observation| observation.status.state != JobState::Pending)
 }
 
 /// The status that a read shows, if the job exists.

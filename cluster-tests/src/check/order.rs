@@ -7,7 +7,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Judge, observations, timeline};
+use super::{
+    Judge, observations,
+    timeline::{self, PollRecord},
+};
 use crate::history::{Evidence, Op, RecordIndex, Reply};
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
@@ -15,6 +18,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         |op: Op<'_>| op.reply().is_some() && op.position.is_some() && observations::is_linearizable(op.request);
     let ops: Vec<_> = evidence.ops().filter(|op| placed(*op)).collect();
     judge.judged(ops.len());
+
     check_real_time(judge, &ops);
     check_terms(evidence, judge);
     check_positions_are_named(evidence, judge);
@@ -27,6 +31,7 @@ fn check_positions_are_named(evidence: &Evidence, judge: &mut Judge<'_>) {
     if !evidence.run().promises.iter().any(|promise| promise == "S7") {
         return;
     }
+
     for op in evidence.ops().filter(|op| op.position.is_none() && observations::is_linearizable(op.request)) {
         let must_have_position = match op.reply() {
             Some(Reply::Get(view)) => view.state.is_some(),
@@ -35,7 +40,7 @@ fn check_positions_are_named(evidence: &Evidence, judge: &mut Judge<'_>) {
         };
         if must_have_position {
             judge.judged(1);
-            let line = judge.line(op.returned.unwrap_or(op.invoked));
+            let line = judge.answer_line(&op);
             judge.invalid(format!("{line}: {} was answered without a position", op.request.name()));
         }
     }
@@ -44,10 +49,11 @@ fn check_positions_are_named(evidence: &Evidence, judge: &mut Judge<'_>) {
 /// No read of a node, not even a stale one, shows an older state than an earlier read, as long as the node's process
 /// lives.
 fn check_each_node(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let mut starts: HashMap<u64, Vec<(u64, u64)>> = HashMap::new();
+    let mut polls: HashMap<u64, Vec<PollRecord<'_>>> = HashMap::new();
     for polled in timeline::polls(evidence) {
-        starts.entry(polled.node).or_default().push((polled.t_ns, polled.poll.start));
+        polls.entry(polled.node).or_default().push(polled);
     }
+
     let mut reads: BTreeMap<u64, Vec<Op<'_>>> = BTreeMap::new();
     for op in evidence.ops().filter(|op| op.position.is_some() && matches!(op.reply(), Some(Reply::Get(_)))) {
         // Reads of a node with an unknown id cannot be compared.
@@ -55,27 +61,41 @@ fn check_each_node(evidence: &Evidence, judge: &mut Judge<'_>) {
             reads.entry(node).or_default().push(op);
         }
     }
+
     for (node, reads) in reads {
-        let none = Vec::new();
-        let starts = starts.get(&node).unwrap_or(&none);
-        let start = |at: usize| starts.get(at).map(|(_, start)| *start);
-        let after = |t_ns: u64| starts.partition_point(|(at, _)| *at < t_ns);
-        let mut answered: Vec<_> = reads.iter().collect();
-        answered.sort_by_key(|op| op.to_ns);
-        let mut answered = answered.into_iter().peekable();
-        let mut newest: Option<&Op<'_>> = None;
-        for op in &reads {
-            while let Some(earlier) = answered.next_if(|earlier| earlier.precedes(op)) {
-                newest = newest.filter(|newest| newest.position >= earlier.position).or(Some(earlier));
-            }
-            judge.judged(usize::from(!observations::is_linearizable(op.request)));
-            let Some(earlier) = newest.filter(|newest| op.position < newest.position) else { continue };
-            let before = after(earlier.to_ns.unwrap_or(0)).checked_sub(1).and_then(start);
-            if before.is_some() && before == start(after(op.to_ns.unwrap_or(u64::MAX))) {
-                report(judge, earlier, op, "on the same node before");
+        check_reads_of_node(judge, &reads, polls.get(&node).map(Vec::as_slice).unwrap_or_default());
+    }
+}
+
+fn check_reads_of_node(judge: &mut Judge<'_>, reads: &[Op<'_>], polls: &[PollRecord<'_>]) {
+    let mut answered: Vec<_> = reads.iter().collect();
+    answered.sort_by_key(|op| op.to_ns);
+    let mut answered = answered.into_iter().peekable();
+
+    // Among the reads answered so far: the one with the latest position.
+    let mut newest: Option<&Op<'_>> = None;
+    for op in reads {
+        while let Some(earlier) = answered.next_if(|earlier| earlier.precedes(op)) {
+            if newest.is_none_or(|newest| newest.position < earlier.position) {
+                newest = Some(earlier);
             }
         }
+
+        judge.judged(usize::from(!observations::is_linearizable(op.request)));
+        if let Some(earlier) = newest
+            && op.position < earlier.position
+            && is_same_process(polls, earlier.to_ns.unwrap_or(0), op.to_ns.unwrap_or(u64::MAX))
+        {
+            report(judge, earlier, op, "on the same node before");
+        }
     }
+}
+
+/// Whether the polls of a node just before `from_ns` and just after `to_ns` show that it was not restarted.
+fn is_same_process(polls: &[PollRecord<'_>], from_ns: u64, to_ns: u64) -> bool {
+    let before = polls.iter().rfind(|polled| polled.t_ns < from_ns);
+    let after = polls.iter().find(|polled| polled.t_ns >= to_ns);
+    before.zip(after).is_some_and(|(before, after)| before.poll.start == after.poll.start)
 }
 
 /// Compares each operation with those that were answered before it was requested.
@@ -83,6 +103,7 @@ fn check_real_time(judge: &mut Judge<'_>, ops: &[Op<'_>]) {
     let mut answered: Vec<_> = ops.iter().collect();
     answered.sort_by_key(|op| op.to_ns);
     let mut answered = answered.into_iter().peekable();
+
     // Among the operations answered so far: the one with the latest position, and the latest one that created a job.
     let (mut seen, mut written): (Option<&Op<'_>>, Option<&Op<'_>>) = (None, None);
     for op in ops {
@@ -94,6 +115,7 @@ fn check_real_time(judge: &mut Judge<'_>, ops: &[Op<'_>]) {
                 written = Some(earlier);
             }
         }
+
         if let Some(earlier) = seen.filter(|earlier| op.position < earlier.position) {
             report(judge, earlier, op, "before");
         } else if let Some(earlier) = written.filter(|earlier| creates_job(op) && op.position == earlier.position) {
@@ -109,11 +131,11 @@ fn creates_job(op: &Op<'_>) -> bool {
 
 /// Reports an operation whose position does not fit that of an earlier one.
 fn report(judge: &mut Judge<'_>, earlier: &Op<'_>, op: &Op<'_>, how: &str) {
-    let at = |op: &Op<'_>| judge.line(op.returned.unwrap_or(op.invoked));
+    let lines = judge.lines(earlier.last_record(), op.last_record());
     let position = |op: &Op<'_>| op.position.map_or_else(String::new, |(term, index)| format!("{term}.{index}"));
     let (name, key) = (op.request.name(), op.key);
     let text = format!("{name} {key:?} was answered at {}, {how} {}", position(op), position(earlier));
-    judge.invalid(format!("{}, {}: {text}, which was answered before it was asked", at(earlier), at(op)));
+    judge.invalid(format!("{lines}: {text}, which was answered before it was asked"));
 }
 
 /// Compares the terms of all positions, those of stale reads included.
@@ -123,16 +145,17 @@ fn check_terms(evidence: &Evidence, judge: &mut Judge<'_>) {
         if let (Some(term), Some(index)) = (record.term, record.index) {
             let (known, first) = *terms.entry(index).or_insert((term, at));
             if known != term {
-                let lines = (judge.line(first), judge.line(at));
-                judge.invalid(format!("{}, {}: index {index} has terms {known} and {term}", lines.0, lines.1));
+                let lines = judge.lines(first, at);
+                judge.invalid(format!("{lines}: index {index} has terms {known} and {term}"));
             }
         }
     }
+
     for ((index, (term, at)), (next, (later, then))) in terms.iter().zip(terms.iter().skip(1)) {
         if later < term {
-            let lines = (judge.line(*at), judge.line(*then));
+            let lines = judge.lines(*at, *then);
             let text = format!("index {next} has term {later}, index {index} had {term}");
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.invalid(format!("{lines}: {text}"));
         }
     }
 }

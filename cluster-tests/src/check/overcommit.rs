@@ -50,11 +50,17 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut task_attempts: Vec<&AttemptView> = tasks.into_values().flatten().collect();
     task_attempts.sort_by_key(|attempt| attempt.fence);
     judge.remark(format!("attempts of tasks: {}", task_attempts.len()));
-    let mut task_attempts = task_attempts.into_iter().peekable();
 
+    replay(evidence, judge, &log, task_attempts);
+}
+
+/// Replays the events, and checks the load of a worker whenever it gets an attempt. `task_attempts` is sorted by fence.
+fn replay(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, task_attempts: Vec<&AttemptView>) {
+    let mut task_attempts = task_attempts.into_iter().peekable();
     let needs = needs(evidence);
     let has = capacities(evidence);
     let mut workers: HashMap<&str, Worker<'_>> = HashMap::new();
+
     for received in log.events.values() {
         let ReceivedEvent { at, job, event } = *received;
         while let Some(attempt) = task_attempts.next_if(|attempt| attempt.fence < event.at.0) {

@@ -43,6 +43,15 @@ struct Machines<'a> {
 }
 
 impl Machines<'_> {
+    /// Whether a mark that was written after the start of a later attempt breaks the rule.
+    fn shows_overlap(&self, mark: &Mark, t_ns: u64) -> bool {
+        match mark.mark {
+            MarkKind::Start => true,
+            MarkKind::Beat | MarkKind::End => !timeline::within(&self.wakes, &mark.worker, t_ns),
+            MarkKind::Refused => false,
+        }
+    }
+
     /// Whether an attempt on this worker may still hold its lock, because the machine is frozen or has just woken up.
     fn may_hold(&self, worker: &str, t_ns: u64) -> bool {
         timeline::within(&self.frozen, worker, t_ns) || timeline::within(&self.wakes, worker, t_ns)
@@ -54,27 +63,22 @@ fn check_job(judge: &mut Judge<'_>, job: &str, marks: &Marks<'_>, machines: &Mac
     // The start of the newest attempt so far, and the attempts that have started and not ended.
     let mut latest: Option<(RecordIndex, u64, &Mark)> = None;
     let mut open: BTreeMap<u32, &Mark> = BTreeMap::new();
+
     for &(at, t_ns, mark) in marks {
-        let line = judge.line(at);
         let attempt = mark.attempt;
         let superseded_by = latest.filter(|(.., latest)| attempt < latest.attempt);
-        if let (Some((start, start_ns, later)), true) = (superseded_by, mark.mark != MarkKind::Refused) {
-            // A later attempt has started, so every mark of this one is an overlap.
-            if mark.mark == MarkKind::Start || !timeline::within(&machines.wakes, &mark.worker, t_ns) {
-                let by = (t_ns - start_ns) / 1_000_000;
-                let start = judge.line(start);
-                let text = format!("lives {by} ms after attempt {} began", later.attempt);
-                judge.invalid(format!("{start}, {line}: attempt {attempt} of job {job} {text}"));
-            }
+        if let Some((start, start_ns, later)) = superseded_by
+            && machines.shows_overlap(mark, t_ns)
+        {
+            let overlap_ms = (t_ns - start_ns) / 1_000_000;
+            let text = format!("lives {overlap_ms} ms after attempt {} began", later.attempt);
+            judge.invalid(format!("{}: attempt {attempt} of job {job} {text}", judge.lines(start, at)));
         }
+
         match mark.mark {
             MarkKind::Start => {
-                if let Some((before, _, other)) = latest.filter(|(.., latest)| latest.attempt == attempt) {
-                    let lines = (judge.line(before), &line);
-                    judge.invalid(format!(
-                        "{}, {}: attempt {} of job {job} began twice",
-                        lines.0, lines.1, other.attempt
-                    ));
+                if let Some((before, ..)) = latest.filter(|(.., latest)| latest.attempt == attempt) {
+                    judge.invalid(format!("{}: attempt {attempt} of job {job} began twice", judge.lines(before, at)));
                 }
                 if superseded_by.is_none() {
                     latest = Some((at, t_ns, mark));
@@ -88,7 +92,7 @@ fn check_job(judge: &mut Judge<'_>, job: &str, marks: &Marks<'_>, machines: &Mac
                 let holder =
                     open.values().find(|other| other.attempt != attempt && machines.may_hold(&other.worker, t_ns));
                 if holder.is_none() {
-                    judge.invalid(format!("{line}: attempt {attempt} of job {job} found the lock taken"));
+                    judge.invalid(format!("{}: attempt {attempt} of job {job} found the lock taken", judge.line(at)));
                 }
             }
             MarkKind::Beat => {}

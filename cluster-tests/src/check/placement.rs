@@ -24,28 +24,33 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         scheduled.entry(attempt).or_insert(received.event.at);
         check_same_worker(judge, &mut workers, attempt, (&received.event.worker, received.at));
     }
+
     if check_reserved_workers(evidence, judge, &log) > 0 {
         judge.judged_promise("S14");
     }
-    let to = log.covered().first().filter(|(from, _)| *from == EventPosition::default()).map(|(_, to)| *to);
+
+    // The position up to which the log of events is known from its beginning.
+    let known_through = log.covered().first().filter(|(from, _)| *from == EventPosition::default()).map(|(_, to)| *to);
     for (at, record) in evidence.records() {
         let (Body::Ok(Reply::Get(view)) | Body::Note(Note::Watched(view))) = &record.body else { continue };
         judge.judged(view.attempts.len());
         if matches!(record.body, Body::Ok(_)) {
             check_attempt_list(judge, at, &record.key, view);
         }
+
         for attempt in &view.attempts {
             let id = (record.key.as_str(), attempt.number);
             check_same_worker(judge, &mut workers, id, (&attempt.worker, at));
-            let Some(index) = record.index.filter(|index| to.is_some_and(|to| (*index, u32::MAX) <= to)) else {
-                continue;
-            };
-            if scheduled.get(&id).is_none_or(|position| position.0 > index) {
+            if let Some(index) = record.index
+                && known_through.is_some_and(|through| (index, u32::MAX) <= through)
+                && scheduled.get(&id).is_none_or(|position| position.0 > index)
+            {
                 let text = format!("attempt {} of job {} is there at {index}", id.1, id.0);
                 judge.invalid(format!("{}: {text}, and no stream tells that it was scheduled", judge.line(at)));
             }
         }
     }
+
     if judge.judged > 0 {
         judge.judged_promise("S7");
     }
@@ -83,17 +88,20 @@ fn check_reserved_workers(evidence: &Evidence, judge: &mut Judge<'_>, log: &Even
         _ => None,
     });
     let asked: HashMap<&str, &Submit> = asked.collect();
+
     let workers = evidence.notes().filter_map(|(at, note)| match note {
         Note::Worker(capacity) => Some((evidence.record(at).key.as_str(), capacity.reserved)),
         _ => None,
     });
     let workers: HashMap<&str, bool> = workers.collect();
+
     // A reserved worker is made for jobs with one payload.
     let mut made_for: BTreeMap<&str, (&str, RecordIndex)> = BTreeMap::new();
     for received in log.events.values().filter(|received| received.event.kind == "job_scheduled") {
         let worker = received.event.worker.as_str();
         let (Some(submit), Some(&is_reserved)) = (asked.get(received.job), workers.get(worker)) else { continue };
         checked += 1;
+
         let line = judge.line(received.at);
         if submit.needs.reserved != is_reserved {
             let [job, has] =

@@ -19,43 +19,63 @@ struct RunPeriod {
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let periods = run_periods(evidence);
-    let submits: BTreeMap<&str, _> = evidence
-        .ops()
-        .filter_map(|op| match op.request {
-            Request::Submit(submit) => Some((op.key, submit)),
-            _ => None,
-        })
-        .collect();
-    for (job, submit) in &submits {
-        let Some(first) = periods.get(job).and_then(|periods| periods.first()) else { continue };
-        for earlier in &submit.after {
-            let Some(last) = periods.get(earlier.as_str()).and_then(|periods| periods.last()) else { continue };
-            judge.judged(1);
-            if first.from_ns < last.to_ns {
-                let (start, end, by) = (judge.line(first.start), judge.line(last.last), last.to_ns - first.from_ns);
-                let text =
-                    format!("job {job} began {} ms before the end of job {earlier}, which it needs", by / 1_000_000);
-                judge.invalid(format!("{start}, {end}: {text}"));
-            }
+    let mut submits = BTreeMap::new();
+    for op in evidence.ops() {
+        if let Request::Submit(submit) = op.request {
+            submits.insert(op.key, submit);
         }
     }
-    let mut limits: BTreeMap<&str, Vec<(&str, RunPeriod)>> = BTreeMap::new();
-    for (job, submit) in submits.iter().filter(|(_, submit)| !submit.limit.is_empty()) {
-        let of_job = periods.get(job).into_iter().flatten().map(|period| (*job, *period));
-        limits.entry(&submit.limit).or_default().extend(of_job);
+
+    let mut by_limit: BTreeMap<&str, Vec<(&str, RunPeriod)>> = BTreeMap::new();
+    for (job, submit) in submits {
+        check_dependencies(judge, job, &submit.after, &periods);
+        if !submit.limit.is_empty() {
+            let of_job = periods.get(job).into_iter().flatten().map(|period| (job, *period));
+            by_limit.entry(&submit.limit).or_default().extend(of_job);
+        }
     }
-    for (limit, mut periods) in limits {
-        periods.sort_by_key(|(_, period)| period.from_ns);
-        judge.judged(periods.len());
-        let mut longest: Option<(&str, RunPeriod)> = None;
-        for (job, period) in periods {
-            if let Some((other, before)) =
-                longest.filter(|(other, before)| *other != job && period.from_ns < before.to_ns)
-            {
-                let (start, end) = (judge.line(period.start), judge.line(before.last));
-                judge.invalid(format!("{start}, {end}: jobs {other} and {job} of limit {limit} ran at the same time"));
-            }
-            longest = longest.filter(|(_, before)| before.to_ns >= period.to_ns).or(Some((job, period)));
+
+    for (limit, periods) in by_limit {
+        check_limit(judge, limit, periods);
+    }
+}
+
+/// The first attempt of a job starts after the last attempt of each dependency has ended.
+fn check_dependencies(
+    judge: &mut Judge<'_>,
+    job: &str,
+    dependencies: &[String],
+    periods: &HashMap<&str, Vec<RunPeriod>>,
+) {
+    let Some(first) = periods.get(job).and_then(|periods| periods.first()) else { return };
+    for dependency in dependencies {
+        let Some(last) = periods.get(dependency.as_str()).and_then(|periods| periods.last()) else { continue };
+        judge.judged(1);
+        if first.from_ns < last.to_ns {
+            let early_ms = (last.to_ns - first.from_ns) / 1_000_000;
+            let text = format!("job {job} began {early_ms} ms before the end of job {dependency}, which it needs");
+            judge.invalid(format!("{}: {text}", judge.lines(first.start, last.last)));
+        }
+    }
+}
+
+/// No two jobs of a limit run at the same time.
+fn check_limit(judge: &mut Judge<'_>, limit: &str, mut periods: Vec<(&str, RunPeriod)>) {
+    periods.sort_by_key(|(_, period)| period.from_ns);
+    judge.judged(periods.len());
+
+    // Of the attempts that have started so far: the one that ends last.
+    let mut last_to_end: Option<(&str, RunPeriod)> = None;
+    for (job, period) in periods {
+        if let Some((other, earlier)) = last_to_end
+            && other != job
+            && period.from_ns < earlier.to_ns
+        {
+            let lines = judge.lines(period.start, earlier.last);
+            judge.invalid(format!("{lines}: jobs {other} and {job} of limit {limit} ran at the same time"));
+        }
+        if last_to_end.is_none_or(|(_, earlier)| earlier.to_ns < period.to_ns) {
+            last_to_end = Some((job, period));
         }
     }
 }

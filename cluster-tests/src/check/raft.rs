@@ -21,6 +21,7 @@ const MAX_TERM_STEP: u64 = 6;
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let polls: Vec<_> = timeline::polls(evidence).collect();
     judge.judged(polls.len());
+
     check_election_safety(judge, &polls);
     check_log_matching(evidence, judge, &polls);
     check_leader_completeness(judge, &polls);
@@ -34,10 +35,11 @@ fn check_term_jumps(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut terms: Vec<(u64, RecordIndex)> = led.map(|polled| (polled.poll.term, polled.at)).collect();
     terms.sort_unstable();
     terms.dedup_by_key(|(term, _)| *term);
+
     for (&(before, first), &(term, at)) in terms.iter().zip(terms.iter().skip(1)) {
         if term - before > MAX_TERM_STEP {
-            let lines = (judge.line(first), judge.line(at));
-            judge.invalid(format!("{}, {}: from term {before} the next one with a leader is {term}", lines.0, lines.1));
+            let lines = judge.lines(first, at);
+            judge.invalid(format!("{lines}: from term {before} the next one with a leader is {term}"));
         }
     }
 }
@@ -49,8 +51,8 @@ fn check_election_safety(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
         let Some(leader) = poll.leader else { continue };
         let (known, first) = *leaders.entry(poll.term).or_insert((leader, *at));
         if known != leader {
-            let lines = (judge.line(first), judge.line(*at));
-            judge.invalid(format!("{}, {}: term {} has leaders {known} and {leader}", lines.0, lines.1, poll.term));
+            let lines = judge.lines(first, *at);
+            judge.invalid(format!("{lines}: term {} has leaders {known} and {leader}", poll.term));
         }
     }
 }
@@ -63,17 +65,29 @@ fn check_log_matching(evidence: &Evidence, judge: &mut Judge<'_>, polls: &[PollR
         for (term, index) in poll.committed.into_iter().chain(applied) {
             let (known, first) = *terms.entry(index).or_insert((term, *at));
             if known != term {
-                let lines = (judge.line(first), judge.line(*at));
+                let lines = judge.lines(first, *at);
                 let text = format!("the committed entry {index} has term {term} on node {node}, and {known}");
-                judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+                judge.invalid(format!("{lines}: {text}"));
             }
         }
         if poll.committed.is_some_and(|(_, index)| poll.applied > index) {
             judge.invalid(format!("{}: node {node} has applied more than is committed", judge.line(*at)));
         }
     }
-    let committed = polls.iter().filter_map(|polled| polled.poll.committed).map(|(_, index)| index).max();
-    let Some(committed) = committed else { return };
+
+    let last_committed = polls.iter().filter_map(|polled| polled.poll.committed).map(|(_, index)| index).max();
+    if let Some(last_committed) = last_committed {
+        check_client_positions(evidence, judge, &terms, last_committed);
+    }
+}
+
+/// Each position that a client is told is committed, and has the term that polls show for its index.
+fn check_client_positions(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    terms: &BTreeMap<u64, (u64, RecordIndex)>,
+    committed: u64,
+) {
     for (at, record) in evidence.records() {
         let (index, term) = match (&record.body, record.index) {
             (Body::Ok(_) | Body::Note(Note::Watched(_)), Some(index)) => (index, record.term),
@@ -81,14 +95,15 @@ fn check_log_matching(evidence: &Evidence, judge: &mut Judge<'_>, polls: &[PollR
             (Body::Note(Note::Through(through)), _) => (through.at.0, None),
             _ => continue,
         };
+
         if index > committed {
             judge.invalid(format!("{}: {index} was told, and {committed} is all that is committed", judge.line(at)));
         }
         if let (Some(term), Some((known, first))) = (term, terms.get(&index))
             && term != *known
         {
-            let lines = (judge.line(*first), judge.line(at));
-            judge.invalid(format!("{}, {}: {index} was told with term {term}, not {known}", lines.0, lines.1));
+            let lines = judge.lines(*first, at);
+            judge.invalid(format!("{lines}: {index} was told with term {term}, not {known}"));
         }
     }
 }
@@ -104,11 +119,12 @@ fn check_leader_completeness(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
         {
             newest_term = poll.term;
             if let Some(((term, index), first)) = committed.filter(|(id, _)| last.1 < id.1 && id.0 < poll.term) {
-                let lines = (judge.line(first), judge.line(*at));
+                let lines = judge.lines(first, *at);
                 let text = format!("node {node} leads term {} with a log that ends at {}", poll.term, last.1);
-                judge.invalid(format!("{}, {}: {text}; {index} of term {term} was committed", lines.0, lines.1));
+                judge.invalid(format!("{lines}: {text}; {index} of term {term} was committed"));
             }
         }
+
         if let Some(id) = poll.committed.filter(|id| committed.is_none_or(|(known, _)| known.1 < id.1)) {
             committed = Some((id, *at));
         }
@@ -125,15 +141,16 @@ fn check_monotonicity(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
         let index = |id: Option<(u64, u64)>| id.map_or(0, |(_, index)| index);
         // A follower may know that an entry is committed shortly before its log has the entry.
         let held = index(old.committed).min(index(old.last_log));
-        for (what, back) in [
+
+        for (what, goes_back) in [
             ("term", new.term < old.term),
             ("commit index", is_same_process && new.committed.is_some() && index(new.committed) < index(old.committed)),
             ("log behind a commit", is_same_process && new.last_log.is_some() && index(new.last_log) < held),
             ("applied index", is_same_process && new.applied < old.applied),
         ] {
-            if back {
-                let lines = (judge.line(before.at), judge.line(polled.at));
-                judge.invalid(format!("{}, {}: the {what} of node {} goes back", lines.0, lines.1, polled.node));
+            if goes_back {
+                let lines = judge.lines(before.at, polled.at);
+                judge.invalid(format!("{lines}: the {what} of node {} goes back", polled.node));
             }
         }
     }

@@ -17,15 +17,17 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let ops: Vec<_> = evidence.ops().collect();
     let submits: Vec<_> = ops.iter().filter(|op| matches!(op.request, Request::Submit(_))).collect();
     let lists: Vec<_> = ops.iter().filter_map(list).collect();
-    judge.judged(submits.len());
-    check_acknowledged_jobs(evidence, judge, &submits, &lists);
     let of_flows: HashSet<&str> =
         flows::jobs(evidence).flat_map(|(array, jobs)| jobs.iter().chain([array])).map(String::as_str).collect();
+    judge.judged(submits.len());
+
+    check_acknowledged_jobs(evidence, judge, &submits, &lists);
     check_seen_jobs(evidence, judge, &submits, &lists, &of_flows);
     check_refused_submissions(evidence, judge, &submits, &lists);
     check_unsubmitted_jobs(judge, &submits, &lists, &of_flows);
     check_first_sightings(evidence, judge, &submits);
     check_refused_cancels(evidence, judge, &ops);
+
     if !submits.is_empty() {
         check_final_lists(evidence, judge, &submits, &lists);
         judge.judged_promise("S1");
@@ -66,26 +68,31 @@ fn check_seen_jobs(
 ) {
     let last_permitted_loss = last_permitted_loss(evidence);
     let submitted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
-    let mut seen: BTreeMap<&str, RecordIndex> = BTreeMap::new();
-    let mut unsubmitted: BTreeSet<&str> = BTreeSet::new();
-    let asked: HashMap<RecordIndex, &List<'_>> = lists.iter().map(|list| (list.0.invoked, list)).collect();
-    let answered: HashMap<RecordIndex, &List<'_>> =
+    let lists_by_request: HashMap<RecordIndex, &List<'_>> = lists.iter().map(|list| (list.0.invoked, list)).collect();
+    let lists_by_answer: HashMap<RecordIndex, &List<'_>> =
         lists.iter().filter_map(|list| Some((list.0.returned?, list))).collect();
+
+    let mut first_seen: BTreeMap<&str, RecordIndex> = BTreeMap::new();
+    let mut unsubmitted: BTreeSet<&str> = BTreeSet::new();
     for (at, record) in evidence.records().filter(|(_, record)| record.t_ns >= last_permitted_loss) {
+        // A record shows a job either by itself or in a list.
         if let Some(job) = observations::exists(record).filter(|job| !of_flows.contains(job)) {
             if !submitted.contains(job) && !submits.is_empty() && unsubmitted.insert(job) {
                 judge.invalid(format!("{}: there is job {job}, which nobody submitted", judge.line(at)));
             }
-            seen.entry(job).or_insert(at);
+            first_seen.entry(job).or_insert(at);
         }
-        if let Some((_, listed_jobs, _)) = answered.get(&at) {
-            listed_jobs.difference(of_flows).for_each(|job| _ = seen.entry(job).or_insert(at));
+        if let Some((_, listed_jobs, _)) = lists_by_answer.get(&at) {
+            for job in listed_jobs.difference(of_flows) {
+                first_seen.entry(job).or_insert(at);
+            }
         }
-        let Some((list, listed_jobs, _)) = asked.get(&at) else { continue };
-        for (job, first) in seen.iter().filter(|(job, _)| !listed_jobs.contains(*job)) {
-            let lines = (judge.line(*first), judge.line(list.returned.unwrap_or(at)));
-            let node = node_name(list);
-            judge.invalid(format!("{}: job {job} was seen, and {}: {node} has forgotten it", lines.0, lines.1));
+
+        // A list that is requested now must have all jobs that were seen so far.
+        let Some((list, listed_jobs, _)) = lists_by_request.get(&at) else { continue };
+        for (job, seen_at) in first_seen.iter().filter(|(job, _)| !listed_jobs.contains(*job)) {
+            let (seen, answer, node) = (judge.line(*seen_at), judge.answer_line(list), node_name(list));
+            judge.invalid(format!("{seen}: job {job} was seen, and {answer}: {node} has forgotten it"));
         }
     }
 }
@@ -94,14 +101,15 @@ fn check_seen_jobs(
 fn check_acknowledged_jobs(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
     let last_permitted_loss = last_permitted_loss(evidence);
     for (list, listed_jobs, len) in lists {
-        let (line, node) = (judge.line(list.returned.unwrap_or(list.invoked)), node_name(list));
+        let (line, node) = (judge.answer_line(list), node_name(list));
         if listed_jobs.len() != *len {
             judge.invalid(format!("{line}: {node} lists a job twice"));
         }
+
         for submit in submits.iter().filter(|op| op.precedes(list) && op.to_ns >= Some(last_permitted_loss)) {
             let Some(Reply::Submit(done)) = submit.reply() else { continue };
             if !listed_jobs.contains(done.job.as_str()) {
-                let acknowledgement = judge.line(submit.returned.unwrap_or(submit.invoked));
+                let acknowledgement = judge.answer_line(submit);
                 judge.invalid(format!(
                     "{acknowledgement}: job {} was acknowledged, and {line}: {node} has lost it",
                     done.job
@@ -113,26 +121,17 @@ fn check_acknowledged_jobs(evidence: &Evidence, judge: &mut Judge<'_>, submits: 
 
 /// Reports jobs that exist although all their submissions failed.
 fn check_refused_submissions(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
-    let mut refused: BTreeMap<&str, &Op<'_>> = BTreeMap::new();
-    for submit in submits.iter().filter(|op| op.failed()) {
-        refused.entry(submit.key).or_insert(submit);
-    }
-    for submit in submits.iter().filter(|op| !op.failed()) {
-        refused.remove(submit.key);
-    }
-    if refused.is_empty() {
-        return;
-    }
-    let listed = lists
-        .iter()
-        .flat_map(|(op, listed_jobs, _)| listed_jobs.iter().map(|&job| (job, op.returned.unwrap_or(op.invoked))));
+    let refused = only_refused(submits);
+
+    let listed = lists.iter().flat_map(|(op, listed_jobs, _)| listed_jobs.iter().map(|&job| (job, op.last_record())));
     let seen = evidence.records().filter_map(|(at, record)| Some((observations::exists(record)?, at)));
     let mut present: BTreeMap<&str, usize> = BTreeMap::new();
     for (job, at) in listed.chain(seen).filter(|(job, _)| refused.contains_key(job)) {
         present.entry(job).or_insert(at);
     }
+
     for (job, at) in present {
-        let refusal = judge.line(refused[job].returned.unwrap_or(refused[job].invoked));
+        let refusal = judge.answer_line(refused[job]);
         let text = format!("{refusal}: the submission of job {job} failed, and {}: there it is", judge.line(at));
         judge.invalid(text);
     }
@@ -145,7 +144,7 @@ fn check_unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[L
     for (list, listed_jobs, _) in lists {
         for job in listed_jobs.difference(of_flows).filter(|job| !submitted.contains(*job)) {
             if reported.insert(job) {
-                let line = judge.line(list.returned.unwrap_or(list.invoked));
+                let line = judge.answer_line(list);
                 judge.invalid(format!("{line}: {} lists job {job}, which nobody submitted", node_name(list)));
             }
         }
@@ -159,6 +158,7 @@ fn check_first_sightings(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[
     for submit in submits {
         of_job.entry(submit.key).or_default().push(submit);
     }
+
     let mut seen: HashSet<&str> = HashSet::new();
     for (at, record) in evidence.records() {
         let Some(job) = observations::exists(record).filter(|job| seen.insert(job)) else { continue };
@@ -173,31 +173,28 @@ fn check_first_sightings(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[
 
 /// Reports jobs that are cancelled although all their cancels failed.
 fn check_refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, ops: &[Op<'_>]) {
-    let mut refused: BTreeMap<&str, Option<&Op<'_>>> = BTreeMap::new();
-    for op in ops.iter().filter(|op| matches!(op.request, Request::Cancel)) {
-        let only_failures = refused.entry(op.key).or_insert(Some(op));
-        if !op.failed() {
-            *only_failures = None;
-        }
-    }
-    refused.retain(|_, op| op.is_some());
-    if refused.is_empty() {
-        return;
-    }
+    let cancels: Vec<_> = ops.iter().filter(|op| matches!(op.request, Request::Cancel)).collect();
     let observations = observations::observations(evidence);
-    for (job, op) in refused {
-        let seen = observations
-            .get(job)
-            .into_iter()
-            .flatten()
-            .find(|observation| observation.status.state == JobState::Cancelled);
-        if let (Some(seen), Some(op)) = (seen, op) {
-            let refusal = judge.line(op.returned.unwrap_or(op.invoked));
-            let text =
-                format!("{refusal}: the cancel of job {job} failed, and {}: it is cancelled", judge.line(seen.at));
-            judge.invalid(text);
+
+    for (job, cancel) in only_refused(&cancels) {
+        let mut of_job = observations.get(job).into_iter().flatten();
+        if let Some(seen) = of_job.find(|observation| observation.status.state == JobState::Cancelled) {
+            let (refusal, seen) = (judge.answer_line(cancel), judge.line(seen.at));
+            judge.invalid(format!("{refusal}: the cancel of job {job} failed, and {seen}: it is cancelled"));
         }
     }
+}
+
+/// The jobs for which all of these operations failed, each with its first operation.
+fn only_refused<'a>(ops: &[&'a Op<'a>]) -> BTreeMap<&'a str, &'a Op<'a>> {
+    let mut refused = BTreeMap::new();
+    for &op in ops {
+        refused.entry(op.key).or_insert(op);
+    }
+    for op in ops.iter().filter(|op| !op.failed()) {
+        refused.remove(op.key);
+    }
+    refused
 }
 
 /// Each member has given a list after the last submission.
@@ -211,11 +208,13 @@ fn check_final_lists(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<
         judge.unknown("nobody says which nodes there are");
         return;
     };
+
     let mut latest: HashMap<u64, u64> = HashMap::new();
     for (node, from_ns) in lists.iter().filter_map(|(op, ..)| Some((op.node?, op.from_ns))) {
         let at = latest.entry(node).or_default();
         *at = from_ns.max(*at);
     }
+
     let silent: BTreeSet<_> = members.iter().filter(|node| latest.get(node).is_none_or(|&at| at < last)).collect();
     for node in silent {
         judge.unknown(format!("node {node} was not asked for its list after the last submission"));

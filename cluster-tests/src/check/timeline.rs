@@ -26,6 +26,7 @@ pub fn faults(evidence: &Evidence) -> (Vec<FaultPeriod<'_>>, Vec<RecordIndex>) {
     let mut periods: Vec<FaultPeriod<'_>> = Vec::new();
     let mut open: HashMap<&str, usize> = HashMap::new();
     let mut unmatched = Vec::new();
+
     for (at, note) in evidence.notes() {
         let Note::Fault(fault) = note else { continue };
         let record = evidence.record(at);
@@ -73,6 +74,7 @@ pub fn wakes(evidence: &Evidence) -> HashMap<&str, Vec<(u64, u64)>> {
             }
         }
     }
+
     for (worker, periods) in &mut wakes {
         for (number, (from, to)) in periods.iter_mut().enumerate() {
             *from = woken.get(&(*worker, number)).copied().unwrap_or(*to);
@@ -94,6 +96,13 @@ pub struct PollRecord<'a> {
     pub t_ns: u64,
     pub node: u64,
     pub poll: &'a Poll,
+}
+
+impl<'a> PollRecord<'a> {
+    /// Identifies the state that the node reports: its applied index, feature level and hash.
+    pub fn state(&self) -> (u64, u32, &'a str) {
+        (self.poll.applied, self.poll.feature_level, &self.poll.hash)
+    }
 }
 
 /// All polls in the order of time.

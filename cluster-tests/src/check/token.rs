@@ -34,6 +34,25 @@ struct Token<'a> {
 }
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
+    let tokens = tokens(evidence);
+    let clocks = Clocks::of(evidence);
+    for (id, token) in &tokens {
+        judge.judged(token.enrolments.len());
+        check_uses(judge, id, token);
+        check_failed_requests(judge, id, token, &clocks);
+        for (op, enroll) in &token.enrolments {
+            check_repetition(judge, id, token, op, enroll);
+            check_expiry(judge, (id, token), op, enroll, &clocks);
+        }
+    }
+
+    summarize(evidence, judge, &tokens);
+    check_separate_identities(judge, &tokens);
+    check_revocation_events(evidence, judge, &tokens);
+}
+
+/// Groups the operations on tokens by the token's id.
+fn tokens(evidence: &Evidence) -> BTreeMap<&str, Token<'_>> {
     let mut tokens: BTreeMap<&str, Token<'_>> = BTreeMap::new();
     for op in evidence.ops() {
         match op.request {
@@ -52,30 +71,25 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             _ => {}
         }
     }
-    let clocks = Clocks::of(evidence);
-    for (id, token) in &tokens {
-        judge.judged(token.enrolments.len());
-        check_uses(judge, id, token);
-        check_failed_requests(judge, id, token, &clocks);
-        for (op, enroll) in &token.enrolments {
-            check_repetition(judge, id, token, op, enroll);
-            check_expiry(judge, (id, token), op, enroll, &clocks);
-        }
-    }
-    let let_in = tokens.values().flat_map(|token| &token.enrolments).filter(|(op, _)| admission(op).is_some()).count();
+    tokens
+}
+
+/// Counts admissions and races. A run that lacks either has not tested S6.
+fn summarize(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>) {
+    let admitted =
+        tokens.values().flat_map(|token| &token.enrolments).filter(|(op, _)| admission(op).is_some()).count();
     let raced = tokens.values().filter(|token| is_race(&token.enrolments)).count();
     let across = raced_across_cuts(evidence);
     judge.remark(format!(
-        "admitted: {let_in}, tokens that several parties raced for: {raced}, on both sides of a cut: {across}"
+        "admitted: {admitted}, tokens that several parties raced for: {raced}, on both sides of a cut: {across}"
     ));
-    if let_in == 0 {
+
+    if admitted == 0 {
         judge.missing("S6", "nobody was let in");
     }
     if raced == 0 {
         judge.missing("S6", "no two parties wanted one token at once");
     }
-    check_separate_identities(judge, &tokens);
-    check_revocation_events(evidence, judge, &tokens);
 }
 
 /// The wall clocks of the nodes. A new leader continues with the time of the last log entry or with the lower median of
@@ -92,21 +106,26 @@ impl Clocks {
     fn of(evidence: &Evidence) -> Self {
         let faults = timeline::faults(evidence).0;
         let clock_faults: Vec<_> = faults.iter().filter(|period| period.fault.kind.starts_with("clock")).collect();
-        let back =
+        let first_step_back =
             clock_faults.iter().filter(|jump| !jump.fault.kind.ends_with("_ahead")).map(|jump| jump.from_ns).min();
+
         // A fault may be recorded shortly before or after it happens.
         let end = |jump: &timeline::FaultPeriod<'_>| {
             jump.to_ns.map_or(u64::MAX, |to_ns| to_ns.saturating_add(MAX_CLOCK_LAG_NS))
         };
         let time_jump = |at_ns: u64| {
-            let there = || clock_faults.iter().filter(move |jump| jump.from_ns <= at_ns && at_ns < end(jump));
-            let wrong: BTreeSet<u64> = there().flat_map(|jump| jump.fault.nodes.iter().copied()).collect();
+            let active = || clock_faults.iter().filter(move |jump| jump.from_ns <= at_ns && at_ns < end(jump));
+            let wrong: BTreeSet<u64> = active().flat_map(|jump| jump.fault.nodes.iter().copied()).collect();
+            let to_ns = active().map(|jump| end(jump)).max().unwrap_or(u64::MAX);
+
+            // So many wrong clocks can move the lower median of a majority.
             let majority = timeline::members_at(evidence, at_ns).unwrap_or_default().len() / 2 + 1;
-            let to_ns = there().map(|jump| end(jump)).max().unwrap_or(u64::MAX);
-            (wrong.len() >= majority - (majority - 1) / 2).then_some((at_ns.saturating_sub(MAX_CLOCK_LAG_NS), to_ns))
+            let enough = majority - (majority - 1) / 2;
+            (wrong.len() >= enough).then_some((at_ns.saturating_sub(MAX_CLOCK_LAG_NS), to_ns))
         };
+
         Self {
-            back_ns: back.map_or(u64::MAX, |at_ns| at_ns.saturating_sub(MAX_CLOCK_LAG_NS)),
+            back_ns: first_step_back.map_or(u64::MAX, |at_ns| at_ns.saturating_sub(MAX_CLOCK_LAG_NS)),
             jumps: clock_faults.iter().filter_map(|jump| time_jump(jump.from_ns)).collect(),
         }
     }
@@ -123,15 +142,17 @@ fn check_expiry(judge: &mut Judge<'_>, (id, token): (&str, &Token<'_>), op: &Op<
     let (Some(made_ns), Some(ttl_ns), Some(to_ns), Some(_)) = (made_ns, token.ttl_ns, op.to_ns, admission(op)) else {
         return;
     };
+
     let expired_ns = made_ns.saturating_add(ttl_ns).saturating_add(MAX_CLOCK_LAG_NS);
     let mut same = token.enrolments.iter().filter(|(_, other)| other.nonce == asked.nonce);
     // A party whose first answer was lost may have been admitted in time.
     let is_repetition = same.any(|(other, earlier)| {
         other.from_ns < expired_ns && !other.failed() && earlier.public_key == asked.public_key
     });
+
     if op.from_ns >= expired_ns && !is_repetition && to_ns < clocks.back_ns {
         let text = format!("token {id} let somebody in who asked when it was too old");
-        judge.invalid(format!("{}: {text}", at(judge, op)));
+        judge.invalid(format!("{}: {text}", judge.answer_line(op)));
     }
 }
 
@@ -154,20 +175,15 @@ pub fn raced_across_cuts(evidence: &Evidence) -> usize {
     // If a fault leaves a minority without affecting it, it has killed the other nodes, and there is no cut.
     let is_cut = |fault: &Fault| fault.minority.iter().all(|node| fault.nodes.contains(node));
     let cuts: Vec<_> = timeline::faults(evidence).0.into_iter().filter(|cut| is_cut(cut.fault)).collect();
-    let mut tokens: BTreeMap<&str, Vec<(Op<'_>, &Enroll)>> = BTreeMap::new();
-    for op in evidence.ops() {
-        if let Request::Enroll(enroll) = op.request {
-            tokens.entry(op.key).or_default().push((op, enroll));
-        }
-    }
-    let parted = |cut: &timeline::FaultPeriod<'_>, pair: &[&Op<'_>; 2]| {
+
+    let is_across = |cut: &timeline::FaultPeriod<'_>, pair: &[&Op<'_>; 2]| {
         let during = |op: &&Op<'_>| cut.from_ns <= op.from_ns && cut.to_ns.is_none_or(|to_ns| op.from_ns < to_ns);
         let [one, other] = pair.map(|op| op.node.is_some_and(|node| cut.fault.minority.contains(&node)));
         one != other && pair.iter().all(during)
     };
-    let is_parted =
-        |enrolments: &[(Op<'_>, &Enroll)]| pairs(enrolments).any(|pair| cuts.iter().any(|cut| parted(cut, &pair)));
-    tokens.values().filter(|enrolments| is_parted(enrolments)).count()
+    let has_race_across =
+        |enrolments: &[(Op<'_>, &Enroll)]| pairs(enrolments).any(|pair| cuts.iter().any(|cut| is_across(cut, &pair)));
+    tokens(evidence).values().filter(|token| has_race_across(&token.enrolments)).count()
 }
 
 /// Two tokens do not give out the same identity.
@@ -176,7 +192,7 @@ fn check_separate_identities(judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Toke
     for (id, token) in tokens {
         for (op, _) in &token.enrolments {
             let Some(EnrollReply { identity }) = admission(op) else { continue };
-            let line = at(judge, op);
+            let line = judge.answer_line(op);
             let (other, before) = of.entry(identity).or_insert_with(|| (id, line.clone()));
             if other != id {
                 let text = format!("{before}, {line}: tokens {other} and {id} made one party {identity}");
@@ -197,6 +213,7 @@ fn check_revocation_events(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &
             _ => None,
         })
         .collect();
+
     if requested > possible && revoked.len() > possible {
         let text = format!("{} tokens were told to be void, and all but {possible} revocations failed", revoked.len());
         judge.invalid(text);
@@ -205,39 +222,54 @@ fn check_revocation_events(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &
 
 /// A request that certainly failed has no effect on its token.
 fn check_failed_requests(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, clocks: &Clocks) {
-    let made_ns = token.made.iter().map(|made| made.from_ns).min().unwrap_or_default();
-    let earliest_expiry_ns =
-        token.ttl_ns.map_or(u64::MAX, |ttl| made_ns.saturating_add(ttl).saturating_sub(MAX_CLOCK_LAG_NS));
-    // When the cluster's time has stood still, it catches up by as much later. Only short-lived tokens can then expire
-    // too early.
-    let is_short_lived = token.ttl_ns.is_some_and(|ttl| ttl < MAX_CLOCK_STALL_NS);
     let never_made = token.made.first().filter(|_| token.made.iter().all(Op::failed));
     for (op, _) in &token.enrolments {
-        if let (Some(made), Some(_)) = (never_made, admission(op)) {
-            let lines = (at(judge, made), at(judge, op));
-            judge.invalid(format!("{}, {}: token {id} was not made, and let somebody in", lines.0, lines.1));
+        if let Some(made) = never_made
+            && admission(op).is_some()
+        {
+            let lines = judge.lines(made.last_record(), op.last_record());
+            judge.invalid(format!("{lines}: token {id} was not made, and let somebody in"));
         }
-        let refused = matches!(op.outcome, Outcome::Fail(failure) if failure.code == "token_refused");
-        let before = |other: &Op<'_>| !other.failed() && Some(other.from_ns) < op.to_ns;
-        let is_known = token.made.iter().any(|made| made.reply().is_some() && made.precedes(op));
-        let is_fresh = op.to_ns.is_some_and(|to| {
-            to < earliest_expiry_ns && !clocks.may_have_jumped(made_ns, to) && (!is_short_lived || to < clocks.back_ns)
-        });
-        if !refused || !is_known || !is_fresh || token.revocations.iter().any(before) {
-            continue;
-        }
-        let users = token.enrolments.iter().filter(|(other, _)| before(other));
-        let used: BTreeSet<_> = users.map(|(_, asked)| &asked.nonce).collect();
-        let uses = token.uses.unwrap_or(1) as usize;
-        if used.len() < uses {
-            let text = format!("token {id} of {uses} uses refused somebody, and {} at most had used it", used.len());
-            judge.invalid(format!("{}: {text}", at(judge, op)));
+
+        let is_refused = matches!(op.outcome, Outcome::Fail(failure) if failure.code == "token_refused");
+        if is_refused && is_certainly_valid(token, op, clocks) {
+            check_used_up(judge, id, token, op);
         }
     }
 }
 
-fn at(judge: &Judge<'_>, op: &Op<'_>) -> String {
-    judge.line(op.returned.unwrap_or(op.invoked))
+/// Whether the token existed before `op` was sent, and had neither expired nor been revoked when `op` was answered.
+fn is_certainly_valid(token: &Token<'_>, op: &Op<'_>, clocks: &Clocks) -> bool {
+    let Some(answered_ns) = op.to_ns else { return false };
+    let exists = token.made.iter().any(|made| made.reply().is_some() && made.precedes(op));
+    let may_be_revoked = token.revocations.iter().any(|revocation| may_precede(revocation, op));
+
+    let made_ns = token.made.iter().map(|made| made.from_ns).min().unwrap_or_default();
+    let earliest_expiry_ns =
+        token.ttl_ns.map_or(u64::MAX, |ttl| made_ns.saturating_add(ttl).saturating_sub(MAX_CLOCK_LAG_NS));
+    // After the cluster's time has stood still, it catches up. That can end only a short-lived token too early.
+    let is_short_lived = token.ttl_ns.is_some_and(|ttl| ttl < MAX_CLOCK_STALL_NS);
+    let may_have_expired = answered_ns >= earliest_expiry_ns
+        || clocks.may_have_jumped(made_ns, answered_ns)
+        || is_short_lived && answered_ns >= clocks.back_ns;
+
+    exists && !may_be_revoked && !may_have_expired
+}
+
+/// A valid token refuses a party only if enough enrolments may have used it up.
+fn check_used_up(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, refusal: &Op<'_>) {
+    let earlier = token.enrolments.iter().filter(|(other, _)| may_precede(other, refusal));
+    let nonces: BTreeSet<_> = earlier.map(|(_, enroll)| &enroll.nonce).collect();
+    let uses = token.uses.unwrap_or(1) as usize;
+    if nonces.len() < uses {
+        let text = format!("token {id} of {uses} uses refused somebody, and {} at most had used it", nonces.len());
+        judge.invalid(format!("{}: {text}", judge.answer_line(refusal)));
+    }
+}
+
+/// Whether `other` may have taken effect before `op` was answered.
+fn may_precede(other: &Op<'_>, op: &Op<'_>) -> bool {
+    !other.failed() && op.to_ns.is_some_and(|to_ns| other.from_ns < to_ns)
 }
 
 /// The identity that an enrolment gave out, if it succeeded.
@@ -257,40 +289,44 @@ fn check_uses(judge: &mut Judge<'_>, id: &str, token: &Token<'_>) {
         parties.insert((&enroll.nonce, &enroll.public_key));
         let (before, other) = *identities.entry(identity).or_insert((op, enroll));
         if (&other.nonce, &other.public_key) != (&enroll.nonce, &enroll.public_key) {
-            let lines = (at(judge, before), at(judge, op));
-            judge.invalid(format!("{}, {}: token {id} made two parties {identity}", lines.0, lines.1));
+            let lines = judge.lines(before.last_record(), op.last_record());
+            judge.invalid(format!("{lines}: token {id} made two parties {identity}"));
         }
     }
+
     let uses = token.uses.unwrap_or(1) as usize;
     if parties.len() > uses {
-        let lines: Vec<_> = identities.values().map(|(op, _)| at(judge, op)).collect();
+        let lines: Vec<_> = identities.values().map(|(op, _)| judge.answer_line(op)).collect();
         judge.invalid(format!("{}: token {id} of {uses} uses let in {} parties", lines.join(", "), parties.len()));
     }
 }
 
-/// Compares an enrolment with an earlier one of the same nonce, and with the token's revocation.
+/// A revoked token admits no new party.
+fn check_revocation(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<'_>, enroll: &Enroll) {
+    let Some(revoked) = token.revoked.as_ref().filter(|revoked| revoked.precedes(op)) else { return };
+
+    // A party whose first answer was lost may have been admitted before the revocation.
+    let is_repetition =
+        token.enrolments.iter().any(|(other, earlier)| earlier.nonce == enroll.nonce && may_precede(other, revoked));
+    if admission(op).is_some() && !is_repetition {
+        let lines = judge.lines(revoked.last_record(), op.last_record());
+        judge.invalid(format!("{lines}: token {id} let somebody in after it was revoked"));
+    }
+}
+
+/// A party that was admitted before gets the same identity again. For any other party, the revocation counts.
 fn check_repetition(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<'_>, enroll: &Enroll) {
-    let mut same = token.enrolments.iter().filter(|(_, other)| other.nonce == enroll.nonce);
-    let Some((first, other)) = same.find(|(first, _)| admission(first).is_some() && first.precedes(op)) else {
-        if let (Some(revoked), Some(_)) = (&token.revoked, admission(op))
-            && revoked.precedes(op)
-            // A party whose first answer was lost may have been admitted before the revocation.
-            && !token.enrolments.iter().any(|(other, asked)| {
-                asked.nonce == enroll.nonce && !other.failed() && Some(other.from_ns) < revoked.to_ns
-            })
-        {
-            let lines = (at(judge, revoked), at(judge, op));
-            judge.invalid(format!("{}, {}: token {id} let somebody in after it was revoked", lines.0, lines.1));
-        }
-        return;
+    let mut same_nonce = token.enrolments.iter().filter(|(_, other)| other.nonce == enroll.nonce);
+    let Some((first, other)) = same_nonce.find(|(first, _)| admission(first).is_some() && first.precedes(op)) else {
+        return check_revocation(judge, id, token, op, enroll);
     };
-    let lines = format!("{}, {}", at(judge, first), at(judge, op));
-    let (Some(before), now) = (admission(first), admission(op)) else { return };
+
+    let lines = judge.lines(first.last_record(), op.last_record());
     match op.outcome {
         Outcome::Ok(_) if other.public_key != enroll.public_key => {
             judge.invalid(format!("{lines}: token {id} accepted nonce {} with another key", enroll.nonce));
         }
-        Outcome::Ok(_) if now != Some(before) => {
+        Outcome::Ok(_) if admission(op) != admission(first) => {
             judge.invalid(format!("{lines}: token {id} and nonce {} made two parties", enroll.nonce));
         }
         Outcome::Fail(failure)

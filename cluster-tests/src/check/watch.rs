@@ -22,7 +22,7 @@ use super::{
     events::{EventLog, MAX_STREAM_LAG_NS, ReceivedEvent, Subscription},
     observations,
 };
-use crate::history::{Body, Event, EventPosition, Evidence, JobState, JobView, Reply, Request, Subscribe};
+use crate::history::{Body, Event, EventPosition, Evidence, JobState, JobView, RecordIndex, Reply, Request, Subscribe};
 
 type Events<'a> = BTreeMap<EventPosition, ReceivedEvent<'a>>;
 
@@ -31,51 +31,72 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     for at in &log.orphans {
         judge.unknown(format!("{}: an event of a stream that never began", judge.line(*at)));
     }
+
     let mut by_job: HashMap<&str, Events<'_>> = HashMap::new();
     for (position, received) in &log.events {
         by_job.entry(received.job).or_default().insert(*position, *received);
     }
-    let none = BTreeMap::new();
-    let last: HashMap<u32, _> =
-        log.subscriptions.iter().map(|subscription| (evidence.record(subscription.at).proc, subscription.at)).collect();
-    let over = evidence.end_ns();
-    let in_time = |t_ns: u64| t_ns.saturating_add(MAX_STREAM_LAG_NS) <= over;
-    let received = log
-        .events
-        .iter()
-        .rev()
-        .find(|(_, received)| in_time(evidence.record(received.at).t_ns))
-        .map(|(position, _)| *position);
+
+    check_streams(evidence, judge, &log, &by_job);
+    check_operations(evidence, judge, &log, &by_job);
+}
+
+/// Whether streams had enough time to deliver an event that was known at `t_ns`.
+fn is_due(t_ns: u64, history_end_ns: u64) -> bool {
+    t_ns.saturating_add(MAX_STREAM_LAG_NS) <= history_end_ns
+}
+
+/// Compares each stream with the events that all streams have delivered.
+fn check_streams(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, by_job: &HashMap<&str, Events<'_>>) {
+    let end_ns = evidence.end_ns();
+    let last_due = log.events.iter().rfind(|(_, received)| is_due(evidence.record(received.at).t_ns, end_ns));
+    let last_due = last_due.map(|(position, _)| *position).unwrap_or_default();
+
+    let process = |subscription: &Subscription<'_>| evidence.record(subscription.at).proc;
+    let last_subscriptions: HashMap<u32, RecordIndex> =
+        log.subscriptions.iter().map(|subscription| (process(subscription), subscription.at)).collect();
+
+    let no_events = Events::new();
     for subscription in &log.subscriptions {
         judge.judged(subscription.events.len());
-        check_same_events(judge, &log, subscription);
+        check_same_events(judge, log, subscription);
         check_order(judge, subscription);
+
         // A stream about one job is compared with the events of this job only. This keeps many such streams cheap.
         let events = match &subscription.filter.job {
-            Some(job) => by_job.get(job.as_str()).unwrap_or(&none),
+            Some(job) => by_job.get(job.as_str()).unwrap_or(&no_events),
             None => &log.events,
         };
         // If the stream was resumed later, the next subscription delivers the rest.
-        let is_last = last.get(&evidence.record(subscription.at).proc) == Some(&subscription.at);
-        check_complete(
-            judge,
-            events,
-            subscription,
-            subscription.through.max(received.filter(|_| is_last).unwrap_or_default()),
-        );
+        let was_resumed = last_subscriptions[&process(subscription)] != subscription.at;
+        let through = if was_resumed { subscription.through } else { subscription.through.max(last_due) };
+        check_complete(judge, events, subscription, through);
     }
-    let known = evidence.ops().filter(|op| op.to_ns.is_some_and(in_time) && op.reply().is_some());
-    let index = known.filter_map(|op| op.position).map(|(_, index)| index).max().unwrap_or(0);
+}
+
+/// Compares the events with the answers to operations. This finds an event that every stream has missed.
+fn check_operations(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    log: &EventLog<'_>,
+    by_job: &HashMap<&str, Events<'_>>,
+) {
+    let end_ns = evidence.end_ns();
+    let due = evidence.ops().filter(|op| op.reply().is_some() && op.to_ns.is_some_and(|t_ns| is_due(t_ns, end_ns)));
+    let last_due_index = due.filter_map(|op| op.position).map(|(_, index)| index).max().unwrap_or(0);
+
+    // Streams stay open, so they must cover every position that was acknowledged early enough.
     let mut covered = log.covered();
     if let Some((_, to)) = covered.last_mut() {
-        *to = (*to).max((index, u32::MAX));
+        *to = (*to).max((last_due_index, u32::MAX));
     }
-    check_submissions(evidence, judge, &log, &covered);
+    check_submissions(evidence, judge, log, &covered);
+
     // Streams may have missed what happened before they began. So these checks need streams from the first event on.
     if let Some((_, to)) = covered.first().filter(|(from, _)| *from == EventPosition::default()) {
-        check_reads(evidence, judge, &by_job, *to);
-        check_removals(evidence, judge, &log, *to);
-        check_cancels(evidence, judge, &by_job, (*to, over));
+        check_reads(evidence, judge, by_job, *to);
+        check_removals(evidence, judge, log, *to);
+        check_cancels(evidence, judge, by_job, *to);
     }
 }
 
@@ -84,9 +105,9 @@ fn check_same_events(judge: &mut Judge<'_>, log: &EventLog<'_>, subscription: &S
     for received in &subscription.events {
         let first = &log.events[&received.event.at];
         if (first.job, first.event) != (received.job, received.event) {
-            let lines = (judge.line(first.at), judge.line(received.at));
+            let lines = judge.lines(first.at, received.at);
             let text = format!("two events at {}", display(received.event.at));
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.invalid(format!("{lines}: {text}"));
         }
     }
 }
@@ -96,7 +117,7 @@ fn check_order(judge: &mut Judge<'_>, subscription: &Subscription<'_>) {
     let mut last = (subscription.after, subscription.at);
     for received in &subscription.events {
         let Event { at, kind, .. } = received.event;
-        let lines = || format!("{}, {}", judge.line(last.1), judge.line(received.at));
+        let lines = || judge.lines(last.1, received.at);
         if *at <= last.0 {
             let how = if *at == last.0 { "again, or before it was asked for" } else { "out of order" };
             judge.invalid(format!("{}: {kind} at {} came {how}, after {}", lines(), display(*at), display(last.0)));
@@ -107,9 +128,10 @@ fn check_order(judge: &mut Judge<'_>, subscription: &Subscription<'_>) {
         }
         last = (*at, received.at);
     }
+
     for (said, at) in &subscription.late {
-        let lines = (judge.line(*said), judge.line(*at));
-        judge.invalid(format!("{}, {}: an event came although the stream had looked beyond it", lines.0, lines.1));
+        let lines = judge.lines(*said, *at);
+        judge.invalid(format!("{lines}: an event came although the stream had looked beyond it"));
     }
 }
 
@@ -121,9 +143,9 @@ fn check_complete(judge: &mut Judge<'_>, events: &Events<'_>, subscription: &Sub
     let received: HashSet<EventPosition> = subscription.events.iter().map(|received| received.event.at).collect();
     for (at, missed) in events.range((Excluded(subscription.after), Included(through))) {
         if matches(subscription.filter, missed) && !received.contains(at) {
-            let lines = (judge.line(subscription.at), judge.line(missed.at));
+            let lines = judge.lines(subscription.at, missed.at);
             let text = format!("the stream misses {} of {:?} at {}", missed.event.kind, missed.job, display(*at));
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.invalid(format!("{lines}: {text}"));
         }
     }
 }
@@ -141,7 +163,7 @@ fn check_submissions(
         let mut of_entry = log.events.range((index, 0)..=(index, u32::MAX)).map(|(_, received)| received);
         let received = of_entry.any(|received| received.job == done.job && received.event.kind == "job_submitted");
         if is_covered && !received && !done.existing {
-            let at = judge.line(op.returned.unwrap_or(op.invoked));
+            let at = judge.answer_line(&op);
             judge.invalid(format!("{at}: job {} was submitted at {index}, and no stream tells it", done.job));
         }
     }
@@ -152,12 +174,17 @@ fn check_reads(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str
     let mut missed: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (at, record) in evidence.records() {
         let (Body::Ok(Reply::Get(view)), Some(index)) = (&record.body, record.index) else { continue };
-        let (JobView { state: Some(state), attempt, .. }, true) = (view, (index, u32::MAX) <= to) else { continue };
+        let JobView { state: Some(state), attempt, .. } = view else { continue };
+        if (index, u32::MAX) > to {
+            continue;
+        }
+
         let events = by_job.get(record.key.as_str()).into_iter().flat_map(|events| events.range(..=(index, u32::MAX)));
         let events_so_far: Vec<&Event> = events.map(|(_, received)| received.event).collect();
         let scheduled: BTreeSet<u32> =
             events_so_far.iter().filter(|event| event.kind == "job_scheduled").map(|event| event.attempt).collect();
         let has = |kind: &str| events_so_far.iter().any(|event| event.kind == kind && event.attempt == *attempt);
+
         let what = if !(1..=*attempt).all(|number| scheduled.contains(&number)) {
             "was scheduled"
         } else if matches!(state, JobState::Running | JobState::Succeeded) && !has("job_started") {
@@ -167,6 +194,7 @@ fn check_reads(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str
         } else {
             continue;
         };
+
         if missed.insert((&record.key, what)) {
             let text = format!("job {} is {state:?} in attempt {attempt} at {index}", record.key);
             judge.invalid(format!("{}: {text}, and no stream tells that it {what}", judge.line(at)));
@@ -183,23 +211,20 @@ fn check_removals(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>
         let (Request::Revoke, Some(_), Some((_, index))) = (op.request, op.reply(), op.position) else { continue };
         let Some(worker) = op.key.strip_prefix("agent/").filter(|_| (index, u32::MAX) <= to) else { continue };
         if removed.get(worker).is_none_or(|position| position.0 > index) {
-            let at = judge.line(op.returned.unwrap_or(op.invoked));
+            let at = judge.answer_line(&op);
             judge.invalid(format!("{at}: worker {worker} was removed at {index}, and no stream tells it"));
         }
     }
 }
 
 /// Each acknowledged cancel has an event, and so has the end of a job that a refused cancel names.
-fn check_cancels(
-    evidence: &Evidence,
-    judge: &mut Judge<'_>,
-    by_job: &HashMap<&str, Events<'_>>,
-    (to, over): (EventPosition, u64),
-) {
+fn check_cancels(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str, Events<'_>>, to: EventPosition) {
+    let end_ns = evidence.end_ns();
     for op in evidence.ops().filter(|op| matches!(op.request, Request::Cancel)) {
         let events = by_job.get(op.key).into_iter().flatten();
         let mut kinds = events.map(|(position, received)| (position.0, received.event.kind.as_str()));
-        let in_time = op.to_ns.is_some_and(|received| received.saturating_add(MAX_STREAM_LAG_NS) <= over);
+        let in_time = op.to_ns.is_some_and(|t_ns| is_due(t_ns, end_ns));
+
         let text = match (op.reply(), op.position) {
             (Some(_), Some((_, index))) if (index, u32::MAX) <= to => {
                 let tells = |(at, kind)| at <= index && ["job_cancel_requested", "job_ended"].contains(&kind);
@@ -211,8 +236,9 @@ fn check_cancels(
             }
             _ => None,
         };
+
         if let Some(text) = text {
-            judge.invalid(format!("{}: job {} {text}", judge.line(op.returned.unwrap_or(op.invoked)), op.key));
+            judge.invalid(format!("{}: job {} {text}", judge.answer_line(&op), op.key));
         }
     }
 }

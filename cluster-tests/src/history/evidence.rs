@@ -90,6 +90,12 @@ impl<'a> Op<'a> {
         matches!(self.outcome, Outcome::Fail(_))
     }
 
+    /// The record of the answer, or that of the request if there is no answer.
+    #[must_use]
+    pub fn last_record(&self) -> RecordIndex {
+        self.returned.unwrap_or(self.invoked)
+    }
+
     /// Whether this operation was answered before `other` was requested.
     #[must_use]
     pub fn precedes(&self, other: &Op<'_>) -> bool {

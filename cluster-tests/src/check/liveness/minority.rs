@@ -16,59 +16,61 @@ const DETECTION_TIMEOUT_NS: u64 = 10 * SECOND;
 const FAULT_MARGIN_NS: u64 = SECOND;
 
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
-    let within = context.evidence.run().deadline_ms * 1_000_000;
-    let cut_off = context.faults.iter().filter(|period| !period.fault.minority.is_empty());
-    for period in cut_off {
-        let to_ns = period.to_ns.unwrap_or(u64::MAX);
-        let mut any = false;
-        let asked = |op: &Op<'_>| {
-            let there = op.node.is_some_and(|node| period.fault.minority.contains(&node));
-            let has_deadline = !matches!(op.request, Request::Result(_));
-            there
-                && has_deadline
-                && !is_starting(context, op)
-                && period.from_ns < op.from_ns
-                && op.from_ns.saturating_add(within + DEADLINE_MARGIN_NS) < to_ns
-        };
-        check_nothing_is_served(context, period, judge);
-        for op in context.evidence.ops().filter(asked) {
-            any = true;
-            judge.judged(1);
-            let line = judge.line(op.returned.unwrap_or(op.invoked));
-            let took = op.to_ns.map(|to| to - op.from_ns);
-            if took.is_none_or(|took| took > within + DEADLINE_MARGIN_NS) {
-                judge.late(
-                    took.map(|took| took - within),
-                    format!("L7: {line}: {} on a node without a majority was not answered in time", op.request.name()),
-                );
-            } else if !is_clear_answer(context, &op) && !was_unplugged(context, &op) && !was_delayed(context, &op) {
-                judge.invalid(format!(
-                    "L7: {line}: {} on a node without a majority got no clear error",
-                    op.request.name()
-                ));
-            }
+    for cut_off in context.faults.iter().filter(|period| !period.fault.minority.is_empty()) {
+        check_nothing_is_served(context, cut_off, judge);
+        check_errors(context, cut_off, judge);
+    }
+}
+
+/// The node answers each request with a clear error before the deadline.
+fn check_errors(context: &Context<'_>, cut_off: &FaultPeriod<'_>, judge: &mut Judge<'_>) {
+    let deadline_ns = context.evidence.run().deadline_ms * 1_000_000;
+    let allowed_ns = deadline_ns + DEADLINE_MARGIN_NS;
+    let fault_end_ns = cut_off.to_ns.unwrap_or(u64::MAX);
+
+    let is_judged = |op: &Op<'_>| {
+        let is_at_minority = op.node.is_some_and(|node| cut_off.fault.minority.contains(&node));
+        let has_deadline = !matches!(op.request, Request::Result(_));
+        let is_during_fault = cut_off.from_ns < op.from_ns && op.from_ns.saturating_add(allowed_ns) < fault_end_ns;
+        is_at_minority && has_deadline && is_during_fault && !is_starting(context, op)
+    };
+    let requests: Vec<_> = context.evidence.ops().filter(is_judged).collect();
+    judge.judged(requests.len());
+
+    for op in &requests {
+        let what = format!("L7: {}: {} on a node without a majority", judge.answer_line(op), op.request.name());
+        let took_ns = op.to_ns.map(|to_ns| to_ns - op.from_ns);
+        if took_ns.is_none_or(|took_ns| took_ns > allowed_ns) {
+            judge.late(took_ns.map(|took_ns| took_ns - deadline_ns), format!("{what} was not answered in time"));
+        } else if !is_clear_answer(context, op) && !was_unplugged(context, op) && !was_delayed(context, op) {
+            judge.invalid(format!("{what} got no clear error"));
         }
-        if !any && to_ns.saturating_sub(period.from_ns) > 2 * (within + DEADLINE_MARGIN_NS) {
-            judge.unknown(format!("L7: {}: nobody asked a node without a majority", judge.line(period.at)));
-        }
+    }
+
+    if requests.is_empty() && fault_end_ns.saturating_sub(cut_off.from_ns) > 2 * allowed_ns {
+        judge.unknown(format!("L7: {}: nobody asked a node without a majority", judge.line(cut_off.at)));
     }
 }
 
 /// The node answers no request that needs a majority.
 fn check_nothing_is_served(context: &Context<'_>, cut_off: &FaultPeriod<'_>, judge: &mut Judge<'_>) {
     let until = cut_off.to_ns.unwrap_or(u64::MAX);
-    let within = |op: &Op<'_>| {
+    let is_during_fault = |op: &Op<'_>| {
         cut_off.from_ns + FAULT_MARGIN_NS < op.from_ns
             && op.to_ns.is_some_and(|to_ns| to_ns.saturating_add(FAULT_MARGIN_NS) < until)
     };
-    let there = |op: &Op<'_>| op.node.is_some_and(|node| cut_off.fault.minority.contains(&node));
+    let is_at_minority = |op: &Op<'_>| op.node.is_some_and(|node| cut_off.fault.minority.contains(&node));
     // A node may answer calls of agents and of removed parties from its own knowledge.
     let needs_majority = |op: &Op<'_>| {
         observations::is_linearizable(op.request) && !matches!(op.request, Request::Call(_) | Request::Result(_))
     };
-    for op in context.evidence.ops().filter(|op| op.reply().is_some() && there(op) && within(op) && needs_majority(op))
+
+    for op in context
+        .evidence
+        .ops()
+        .filter(|op| op.reply().is_some() && is_at_minority(op) && is_during_fault(op) && needs_majority(op))
     {
-        let line = judge.line(op.returned.unwrap_or(op.invoked));
+        let line = judge.answer_line(&op);
         judge.invalid(format!("L7: {line}: {} was served by a node without a majority", op.request.name()));
     }
 }

@@ -16,7 +16,7 @@ use crate::{
         events::{EventLog, ReceivedEvent},
         flows,
     },
-    history::{Capacity, Note, RecordIndex, Request},
+    history::{Capacity, Event, Note, Op, RecordIndex, Request},
 };
 
 /// How long after a fault waiting jobs are not judged. A leader must be elected first, and workers must reconnect.
@@ -45,17 +45,7 @@ struct Queue<'a> {
 }
 
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
-    let slot_only_jobs: HashSet<&str> = context
-        .evidence
-        .ops()
-        .filter_map(|op| match op.request {
-            Request::Submit(submit) => {
-                let waits = submit.is_held || !submit.after.is_empty() || !submit.limit.is_empty();
-                (submit.needs == Capacity::default() && !waits).then_some(op.key)
-            }
-            _ => None,
-        })
-        .collect();
+    let slot_only_jobs = slot_only_jobs(context);
     let queue = replay(context, |queue, received, clock| {
         // The state before this event has lasted until now.
         check_waiting_time(context, judge, queue, clock);
@@ -67,6 +57,15 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
     if let Some(queue) = queue {
         check_waiting_time(context, judge, &queue, context.end_ns);
     }
+}
+
+/// The jobs that wait for nothing but a slot.
+fn slot_only_jobs<'a>(context: &Context<'a>) -> HashSet<&'a str> {
+    let needs_only_slot = |op: &Op<'_>| {
+        let Request::Submit(submit) = op.request else { return false };
+        submit.needs == Capacity::default() && !submit.is_held && submit.after.is_empty() && submit.limit.is_empty()
+    };
+    context.evidence.ops().filter(needs_only_slot).map(|op| op.key).collect()
 }
 
 /// The times (from, to) at which all workers were connected and had no free slot. Jobs have to wait then.
@@ -92,6 +91,7 @@ fn replay<'a>(
     if !matches!(log.covered()[..], [((0, 0), _)]) {
         return None;
     }
+
     let mut queue = Queue { capacities: capacities(context), arrays: arrays(context), ..Queue::default() };
     let mut clock = 0;
     for received in log.events.values() {
@@ -131,11 +131,13 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
         return;
     };
     let (from, at) = (spare.max(*waits.max(free)), *at);
+
     // Counts only the time without faults: after the last fault has settled, and before the next one.
     let first_fault = context.faults.iter().map(|period| period.from_ns).filter(|t_ns| *t_ns >= from).min();
     let settled = context.faults.iter().filter(|period| period.from_ns < from);
     let settled = settled.map(|period| period.to_ns.unwrap_or(period.from_ns) + SETTLE_PERIOD_NS).max().unwrap_or(0);
     let (from, to) = (from.max(settled), first_fault.unwrap_or(u64::MAX).min(now));
+
     if to.saturating_sub(from) > SECOND {
         let ms = (to - from) / 1_000_000;
         judge.late(
@@ -146,12 +148,15 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
 }
 
 impl<'a> Queue<'a> {
-    fn apply(&mut self, job: &'a str, event: &'a crate::history::Event) {
+    fn apply(&mut self, job: &'a str, event: &'a Event) {
         let worker = event.worker.as_str();
         if event.kind == "job_ended" {
             self.arrays.remove(job);
-            self.arrays.values_mut().for_each(|(before, _)| _ = before.take_if(|before| *before == job));
+            for (dependency, _) in self.arrays.values_mut() {
+                dependency.take_if(|dependency| *dependency == job);
+            }
         }
+
         match event.kind.as_str() {
             "job_scheduled" => {
                 self.waiting.remove(job);
@@ -194,10 +199,14 @@ impl<'a> Queue<'a> {
             !self.set_aside.contains(*worker) && self.held.get(*worker).map_or(0, HashSet::len) < **slots as usize
         };
         let free: Vec<&str> = self.slots.iter().filter(is_free).map(|(worker, _)| *worker).collect();
+
         let slots = free.iter().map(|worker| self.slots[worker] - self.held.get(worker).map_or(0, HashSet::len) as u64);
         let tasks = self.arrays.values().filter(|(before, _)| before.is_none()).map(|(_, tasks)| tasks);
         self.spare_since = (slots.sum::<u64>() > tasks.sum()).then(|| self.spare_since.unwrap_or(now));
+
         self.free.retain(|worker, _| free.contains(worker));
-        free.into_iter().for_each(|worker| _ = self.free.entry(worker).or_insert(now));
+        for worker in free {
+            self.free.entry(worker).or_insert(now);
+        }
     }
 }

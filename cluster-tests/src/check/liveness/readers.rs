@@ -21,58 +21,85 @@ use crate::{
 /// How long after a change of leader a reader may wait for more.
 const RESUME_TIMEOUT_NS: u64 = 5 * SECOND;
 
+/// What one client has received of one job's log.
+#[derive(Default)]
+struct Reader {
+    /// The time and the record of each part and each end of a log that it got.
+    received: Vec<(u64, RecordIndex)>,
+    has_seen_end: bool,
+    is_slow: bool,
+    /// The times at which it turned to a node that was cut off.
+    cut_off_visits: Vec<u64>,
+}
+
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
-    let mut readers: BTreeMap<(u32, &str), Vec<(u64, RecordIndex)>> = BTreeMap::new();
-    let mut ended: HashSet<(u32, &str)> = HashSet::new();
-    let mut slow: HashSet<(u32, &str)> = HashSet::new();
-    // When each reader turned to a node that was cut off.
-    let mut cut_off_visits: BTreeMap<(u32, &str), Vec<u64>> = BTreeMap::new();
-    for (at, note) in context.evidence.notes() {
-        let record = context.evidence.record(at);
-        let reader = (record.proc, record.key.as_str());
-        match note {
-            Note::LogFrom(from) if from.slow => drop(slow.insert(reader)),
-            Note::LogFrom(_) if record.node.is_some_and(|node| is_cut_off(context, node, record.t_ns)) => {
-                cut_off_visits.entry(reader).or_default().push(record.t_ns);
-            }
-            Note::Log(_) => readers.entry(reader).or_default().push((record.t_ns, at)),
-            Note::LogEnd(_) => {
-                readers.entry(reader).or_default().push((record.t_ns, at));
-                ended.insert(reader);
-            }
-            _ => {}
-        }
-    }
-    let leaders = timeline::leaders(context.evidence);
-    let changes = leaders.windows(2).filter(|pair| pair[0].2 != pair[1].2).map(|pair| (pair[1].0, pair[1].2));
-    let lasting = changes.filter(|&(change, leader)| !is_followed_by_fault(context, change, leader));
-    let changes: Vec<_> = lasting.map(|(change, _)| change).collect();
+    let changes = leader_changes(context);
     let marks = marks(context);
-    for (reader, got) in readers.iter().filter(|(reader, _)| !slow.contains(*reader)) {
-        let marks = marks.get(reader.1).map(Vec::as_slice).unwrap_or_default();
-        let lasts = |change: &&u64| marks.last().is_some_and(|(t_ns, _)| **change + RESUME_TIMEOUT_NS <= *t_ns);
-        for &change in changes.iter().filter(lasts) {
-            let next = got.partition_point(|(t_ns, _)| *t_ns <= change);
-            // Only readers that got something shortly before the change.
-            let Some((before, at)) = next.checked_sub(1).map(|last| got[last]) else { continue };
-            if before + RESUME_TIMEOUT_NS < change || (next == got.len() && ended.contains(reader)) {
-                continue;
-            }
-            let is_soon_after = |t_ns: &u64| change < *t_ns && *t_ns <= change + RESUME_TIMEOUT_NS;
-            if !log_grows(context, marks, change) || cut_off_visits.get(reader).into_iter().flatten().any(is_soon_after)
-            {
-                continue;
-            }
-            judge.judged(1);
-            if got.get(next).is_none_or(|(t_ns, _)| *t_ns > change + RESUME_TIMEOUT_NS) {
-                let text = format!("the reader of job {} got nothing for 5 s after the leader changed", reader.1);
-                judge.late(
-                    got.get(next).map(|(t_ns, _)| t_ns - change - RESUME_TIMEOUT_NS),
-                    format!("L8: {}: {text} at {change}", judge.line(at)),
-                );
-            }
+
+    for ((_, job), reader) in readers(context).iter().filter(|(_, reader)| !reader.is_slow) {
+        let marks = marks.get(job).map(Vec::as_slice).unwrap_or_default();
+        for &change in changes.iter().filter(|change| log_grows(context, marks, **change)) {
+            reader.check_resumes(judge, job, change);
         }
     }
+}
+
+impl Reader {
+    /// If the reader was following the log when the leader changed, it gets more in time.
+    fn check_resumes(&self, judge: &mut Judge<'_>, job: &str, change: u64) {
+        let deadline = change + RESUME_TIMEOUT_NS;
+        let (before, after) = self.received.split_at(self.received.partition_point(|(t_ns, _)| *t_ns <= change));
+        let Some(&(last_ns, last_at)) = before.last() else { return };
+
+        let was_idle = last_ns + RESUME_TIMEOUT_NS < change;
+        let had_finished = after.is_empty() && self.has_seen_end;
+        let asked_minority = self.cut_off_visits.iter().any(|&t_ns| change < t_ns && t_ns <= deadline);
+        if was_idle || had_finished || asked_minority {
+            return;
+        }
+
+        judge.judged(1);
+        let resumed_ns = after.first().map(|(t_ns, _)| *t_ns);
+        if resumed_ns.is_none_or(|t_ns| t_ns > deadline) {
+            let text = format!("the reader of job {job} got nothing for 5 s after the leader changed at {change}");
+            judge.late(resumed_ns.map(|t_ns| t_ns - deadline), format!("L8: {}: {text}", judge.line(last_at)));
+        }
+    }
+}
+
+/// All readers, by their process and their job.
+fn readers<'a>(context: &Context<'a>) -> BTreeMap<(u32, &'a str), Reader> {
+    let mut readers: BTreeMap<_, Reader> = BTreeMap::new();
+    for (at, note) in context.evidence.notes() {
+        if !matches!(note, Note::LogFrom(_) | Note::Log(_) | Note::LogEnd(_)) {
+            continue;
+        }
+
+        let record = context.evidence.record(at);
+        let reader = readers.entry((record.proc, record.key.as_str())).or_default();
+        if let Note::LogFrom(from) = note {
+            reader.is_slow |= from.slow;
+            if record.node.is_some_and(|node| is_cut_off(context, node, record.t_ns)) {
+                reader.cut_off_visits.push(record.t_ns);
+            }
+        } else {
+            reader.received.push((record.t_ns, at));
+            reader.has_seen_end |= matches!(note, Note::LogEnd(_));
+        }
+    }
+    readers
+}
+
+/// The times at which another node became leader and was not disturbed by the next fault.
+fn leader_changes(context: &Context<'_>) -> Vec<u64> {
+    let mut changes = Vec::new();
+    for pair in timeline::leaders(context.evidence).windows(2) {
+        let ((.., previous), (t_ns, _, leader)) = (pair[0], pair[1]);
+        if leader != previous && !is_followed_by_fault(context, t_ns, leader) {
+            changes.push(t_ns);
+        }
+    }
+    changes
 }
 
 /// The marks of each job's witness: time and worker. Jobs that print nothing are left out, because their readers have
@@ -115,13 +142,14 @@ fn leaves_majority(context: &Context<'_>, at_ns: u64) -> bool {
     members.is_empty() || whole * 2 > members.len()
 }
 
-/// Whether a job printed something soon after the change, on a worker that no fault affected.
+/// Whether a job ran until the bound after the change was over, and printed in time on a worker that no fault affected.
 fn log_grows(context: &Context<'_>, marks: &[(u64, &str)], change: u64) -> bool {
-    let soon = marks.iter().filter(|(t_ns, _)| change < *t_ns && *t_ns < change + RESUME_TIMEOUT_NS - SECOND);
-    let untouched = |worker: &str| {
-        let acted_upon = context.faults.iter().filter(|period| period.fault.workers.iter().any(|of| of == worker));
-        let over = |to_ns: Option<u64>| to_ns.is_some_and(|to_ns| to_ns < change);
-        acted_upon.into_iter().all(|period| over(period.to_ns) || change + RESUME_TIMEOUT_NS < period.from_ns)
+    let deadline = change + RESUME_TIMEOUT_NS;
+    let is_unaffected = |worker: &str| {
+        let mut faults = context.faults.iter().filter(|period| period.fault.workers.iter().any(|of| of == worker));
+        faults.all(|period| period.to_ns.is_some_and(|to_ns| to_ns < change) || deadline < period.from_ns)
     };
-    soon.into_iter().any(|(_, worker)| untouched(worker))
+
+    let still_runs = marks.last().is_some_and(|(t_ns, _)| deadline <= *t_ns);
+    still_runs && marks.iter().any(|&(t_ns, worker)| change < t_ns && t_ns < deadline - SECOND && is_unaffected(worker))
 }

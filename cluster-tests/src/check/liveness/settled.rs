@@ -10,9 +10,9 @@ use crate::{
     check::{
         Judge,
         observations::{self, Observations},
-        timeline::{self, PollRecord},
+        timeline,
     },
-    history::{JobState, Note, Op, Request},
+    history::{Note, Op, Request},
 };
 
 /// L2, after the last fault.
@@ -21,17 +21,19 @@ pub(super) fn check_jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
     if healed.is_none() && !context.faults.is_empty() {
         return;
     }
+
     let observations = observations::observations(context.evidence);
     let full = queue::full_periods(context);
     check_all_ended(context, &observations, judge);
     check_jobs_end_between_faults(context, &observations, &full, judge);
+
     for (op, submit, acknowledged) in runnable(context.evidence) {
         let from = acknowledged.max(healed.unwrap_or(0));
         let waits = time_without_free_slot(context, &observations, &full, op.key, from);
         let deadline = from + waits + SETTLE_TIMEOUT_NS + submit.run_ms.unwrap_or(0) * 1_000_000;
         let line = judge.line(op.invoked);
-        let ended =
-            observations.get(op.key).into_iter().flatten().find(|observation| observation.status.state.is_terminal());
+
+        let ended = observations::first_end(&observations, op.key);
         match ended.map(|observation| (observation, context.evidence.record(observation.at).t_ns)) {
             Some((_, t_ns)) if t_ns <= deadline => judge.judged(1),
             Some((observation, t_ns)) => {
@@ -60,8 +62,7 @@ fn time_without_free_slot(
     job: &str,
     from: u64,
 ) -> u64 {
-    let mut of_job = observations.get(job).into_iter().flatten();
-    let placed = of_job.find(|observation| observation.status.state != JobState::Pending);
+    let placed = observations::first_not_pending(observations, job);
     let until = placed.map_or(context.end_ns, |observation| context.evidence.record(observation.at).t_ns);
     full.iter().map(|(begin, end)| (*end).min(until).saturating_sub((*begin).max(from))).sum()
 }
@@ -82,9 +83,9 @@ fn check_jobs_end_between_faults(
         };
         let is_long_enough = |&&(healed, until): &&(u64, u64)| until != u64::MAX && by(healed) < until;
         let Some(&(healed, _)) = context.heals.iter().find(is_long_enough) else { continue };
+
         judge.judged(1);
-        let mut of_job = observations.get(op.key).into_iter().flatten();
-        let ended = of_job.find(|observation| observation.status.state.is_terminal());
+        let ended = observations::first_end(observations, op.key);
         if ended.is_none_or(|observation| context.evidence.record(observation.at).t_ns > by(healed)) {
             let (line, by) = (judge.line(op.invoked), by(healed));
             judge.invalid(format!("L2: {line}: job {} had not ended by {by}, and there was no fault", op.key));
@@ -103,8 +104,8 @@ fn check_all_ended(context: &Context<'_>, observations: &Observations<'_>, judge
         if !observations.iter().any(|observation| observation.status.state.is_terminal())
             && let Some(last) = observations.last()
         {
-            let lines = (judge.line(last.at), judge.line(settled));
-            judge.invalid(format!("L2: {}, {}: job {job} is {} when all has settled", lines.0, lines.1, last.status));
+            let lines = judge.lines(last.at, settled);
+            judge.invalid(format!("L2: {lines}: job {job} is {} when all has settled", last.status));
         }
     }
 }
@@ -112,30 +113,35 @@ fn check_all_ended(context: &Context<'_>, observations: &Observations<'_>, judge
 /// L3.
 pub(super) fn check_recovery(context: &Context<'_>, judge: &mut Judge<'_>) {
     let Some(healed) = context.healed() else { return };
-    let by = healed + SETTLE_TIMEOUT_NS;
     judge.judged(1);
-    let mut nodes_by_state: BTreeMap<(u64, u32, &str), HashSet<u64>> = BTreeMap::new();
-    let mut polled = false;
-    for PollRecord { node, poll, .. } in context.polls_within(healed, by).filter(|polled| !polled.poll.hash.is_empty())
-    {
-        polled = true;
-        nodes_by_state.entry((poll.applied, poll.feature_level, &poll.hash)).or_default().insert(*node);
-    }
-    if !polled {
-        judge.unknown(format!("L3: no poll shows a node's state within 10 s after faults were healed at {healed}"));
-    } else if !nodes_by_state.values().any(|nodes| context.members.iter().all(|node| nodes.contains(node))) {
-        judge.invalid(format!("L3: 10 s after faults were healed at {healed} the nodes never had one state"));
-    }
-    let until = context.evidence.run().deadline_ms * 1_000_000;
+    check_same_state(context, judge, healed);
+
+    let deadline_ns = context.evidence.run().deadline_ms * 1_000_000;
     for &(healed, next) in context.heals.iter().filter(|(healed, next)| next - healed > SETTLE_TIMEOUT_NS) {
         // Between two faults, clients need not have tried. A request that came too late for an answer within the bound
         // does not count.
         let is_last = next == u64::MAX;
-        let asked_by = healed + if is_last { SETTLE_TIMEOUT_NS } else { SETTLE_TIMEOUT_NS.saturating_sub(until) };
+        let asked_by = healed + if is_last { SETTLE_TIMEOUT_NS } else { SETTLE_TIMEOUT_NS.saturating_sub(deadline_ns) };
+
         // By then, a node that got a new id is recorded as a member under that id.
         for &node in timeline::members_at(context.evidence, healed + SETTLE_TIMEOUT_NS).unwrap_or_default() {
             check_node_serves(context, judge, node, (healed, asked_by), is_last);
         }
+    }
+}
+
+/// Within the bound, there is a state that every member has reported.
+fn check_same_state(context: &Context<'_>, judge: &mut Judge<'_>, healed: u64) {
+    let polls = context.polls_within(healed, healed + SETTLE_TIMEOUT_NS);
+    let mut nodes_by_state: BTreeMap<_, HashSet<u64>> = BTreeMap::new();
+    for polled in polls.filter(|polled| !polled.poll.hash.is_empty()) {
+        nodes_by_state.entry(polled.state()).or_default().insert(polled.node);
+    }
+
+    if nodes_by_state.is_empty() {
+        judge.unknown(format!("L3: no poll shows a node's state within 10 s after faults were healed at {healed}"));
+    } else if !nodes_by_state.values().any(|nodes| context.members.iter().all(|node| nodes.contains(node))) {
+        judge.invalid(format!("L3: 10 s after faults were healed at {healed} the nodes never had one state"));
     }
 }
 
@@ -151,6 +157,7 @@ fn check_node_serves(
     let here = |op: &Op<'_>| op.node == Some(node) && healed <= op.from_ns;
     let is_write = |op: &Op<'_>| matches!(op.request, Request::Submit(_));
     let is_read = |op: &Op<'_>| matches!(op.request, Request::Get(how) | Request::List(how) if !how.stale);
+
     for (what, wanted) in [("write", &is_write as &dyn Fn(&Op<'_>) -> bool), ("read", &is_read)] {
         let asked: Vec<_> = context.evidence.ops().filter(|op| here(op) && wanted(op)).collect();
         // A request after `asked_by` cannot show a failure, but it can show when the node served.

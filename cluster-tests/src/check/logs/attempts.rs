@@ -116,6 +116,7 @@ impl<'a> Attempts<'a> {
         let from_ns = lifetime.map_or(0, |lifetime| lifetime.from_ns.saturating_sub(RECOVERY_TIMEOUT_NS));
         let mut gone = self.departed.iter().filter(|(_, gone)| gone.may_have_taken_lines(lifetime, by_ns));
         let Some((node, first)) = gone.next() else { return false };
+
         let made_it_leave = |period: &FaultPeriod<'_>| period.from_ns == first.from_ns && period.fault.nodes == [*node];
         let is_another = |period: &FaultPeriod<'_>| !made_it_leave(period) && overlaps(period, from_ns, by_ns);
         gone.next().is_some() || self.faults.iter().any(is_another)
@@ -189,6 +190,8 @@ impl DepartedNode {
 /// The nodes that were members and are not members at the end.
 fn departed_nodes(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u64, DepartedNode> {
     let members: BTreeSet<u64> = timeline::members(evidence).unwrap_or_default().iter().copied().collect();
+
+    // For each former member: the time of the first list of members that lacks it.
     let mut last: BTreeMap<u64, Option<u64>> = BTreeMap::new();
     for (at, note) in evidence.notes() {
         let Note::Cluster(now) = note else { continue };
@@ -199,6 +202,7 @@ fn departed_nodes(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u
             *left = Some(evidence.record(at).t_ns);
         }
     }
+
     let left = last.into_iter().filter_map(|(node, left)| Some((node, left?)));
     // A node is recorded as no member shortly after the end of the fault that made it leave.
     let gone = left.map(|(node, left_ns)| {
@@ -212,6 +216,14 @@ fn departed_nodes(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u
 /// When each attempt ran that an event or a mark shows.
 fn lifetimes<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> HashMap<AttemptId<'a>, Lifetime<'a>> {
     let mut lifetimes: HashMap<AttemptId<'a>, Lifetime<'a>> = HashMap::new();
+    let marks = || {
+        evidence.notes().filter_map(|(at, note)| match note {
+            Note::Witness(mark) => Some((evidence.record(at), mark)),
+            _ => None,
+        })
+    };
+
+    // An attempt begins when it is scheduled, or at its first mark if a client got that event later.
     let mut begins = |attempt: AttemptId<'a>, t_ns: u64, worker: &'a str| {
         let lifetime = lifetimes.entry(attempt).or_insert(Lifetime { worker, from_ns: t_ns, to_ns: None });
         lifetime.from_ns = lifetime.from_ns.min(t_ns);
@@ -222,15 +234,10 @@ fn lifetimes<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> HashMap<AttemptI
     for received in log.events.values().filter(|received| received.event.kind == "job_scheduled") {
         begins((received.job, received.event.attempt), evidence.record(received.at).t_ns, &received.event.worker);
     }
-    let marks = || {
-        evidence.notes().filter_map(|(at, note)| match note {
-            Note::Witness(mark) => Some((evidence.record(at), mark)),
-            _ => None,
-        })
-    };
     for (Record { key, t_ns, .. }, mark) in marks().filter(|(_, mark)| mark.mark == MarkKind::Start) {
         begins((key, mark.attempt), *t_ns, &mark.worker);
     }
+
     let ends =
         log.events.values().filter(|received| ["job_requeued", "job_ended"].contains(&received.event.kind.as_str()));
     for received in ends {
@@ -238,6 +245,7 @@ fn lifetimes<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> HashMap<AttemptI
             lifetime.to_ns = Some(evidence.record(received.at).t_ns);
         }
     }
+
     // A frozen attempt may live on after its end was reported.
     for (Record { key, t_ns, .. }, mark) in marks() {
         if let Some(lifetime) = lifetimes.get_mut(&(key.as_str(), mark.attempt)) {
@@ -253,20 +261,28 @@ impl<'a> EventFacts<'a> {
         let over = evidence.end_ns();
         let registered: BTreeSet<(&str, u64)> =
             log.events.values().map(|received| received.event).filter_map(registered).collect();
-        let mut all = Self { by_ns: over.checked_sub(MAX_STREAM_LAG_NS), ..Self::default() };
+
+        let mut facts = Self { by_ns: over.checked_sub(MAX_STREAM_LAG_NS), ..Self::default() };
         for received in log.events.values() {
             let attempt = (received.job, received.event.attempt);
             match received.event.kind.as_str() {
-                "job_scheduled" => drop(all.scheduled.insert(attempt)),
-                "job_started" => drop(all.started.insert(attempt, received.at)),
-                "attempt_lost" => drop(all.lost.insert(attempt)),
+                "job_scheduled" => {
+                    facts.scheduled.insert(attempt);
+                }
+                "job_started" => {
+                    facts.started.insert(attempt, received.at);
+                }
+                "attempt_lost" => {
+                    facts.lost.insert(attempt);
+                }
+                // The attempt ended in the log entry in which its worker registered again.
                 "job_requeued" | "job_ended" if registered.contains(&(&received.event.worker, received.event.at.0)) => {
-                    all.lost.insert(attempt);
+                    facts.lost.insert(attempt);
                 }
                 _ => {}
             }
         }
-        all
+        facts
     }
 }
 

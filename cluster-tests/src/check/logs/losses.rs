@@ -69,6 +69,7 @@ impl<'a> Losses<'a> {
             reported_gone_from: HashMap::new(),
             reached: HashMap::new(),
         };
+
         losses.witnesses(evidence);
         for (job, observations) in observations::observations(evidence) {
             let end = observations.iter().find(|observation| observation.status.state == JobState::Succeeded);
@@ -174,6 +175,7 @@ impl<'a> Losses<'a> {
                 return problem(began, "it never ran, as its end says, and it began");
             }
         }
+
         let succeeded = self.succeeded.get(attempt.0).filter(|(number, _)| *number == attempt.1);
         if let Some((_, seen)) = succeeded {
             return problem(*seen, "the attempt is told lost in which the job succeeded");
@@ -199,18 +201,21 @@ impl<'a> Losses<'a> {
                 if self.attempts.has_left(*node) { "before anything made it leave" } else { "and it is a member" };
             return problem(at, format!("node {node} is told to be gone for good, {why}"));
         }
+
         let asked = self.asked.get(&record.proc);
         let (asked_ns, slow) = asked.map_or((record.t_ns, false), |asked| (asked.t_ns, asked.slow));
         let is_healed = self.settled.is_some_and(|settled| asked_ns > settled);
         if is_healed && let Some(node) = end.missing.iter().find(|node| !self.attempts.has_left(**node)) {
             return problem(at, format!("node {node} is missing, although all is healed and it is a member"));
         }
+
         // A reader that pauses receives the end long after the node decided on it.
         let when = (if slow { asked_ns } else { record.t_ns }, record.t_ns);
         let mut missing = end.missing.iter();
         if let Some(node) = missing.find(|node| !self.attempts.may_be_unreachable(attempt, **node, record.node, when)) {
             return problem(at, format!("node {node} is missing, and nothing was done to it or to who was asked"));
         }
+
         // Of a lost attempt, nobody knows whether the node that has left had more.
         let node = end.missing.first().filter(|_| (is_healed || end.gone) && !end.complete && !end.lost)?;
         if self.attempts.may_lose_both_copies(attempt, record.t_ns) {
@@ -272,6 +277,7 @@ pub(super) fn check_readers(
 ) {
     let ended = ended(evidence);
     let end_of_history = evidence.end_ns();
+
     for ((reader, (job, attempt)), state) in readers.iter().filter(|(_, state)| !state.ended) {
         let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
         // A reader may have asked for an attempt after the last one. There is none, so its log has no end.
@@ -281,6 +287,7 @@ pub(super) fn check_readers(
             judge.invalid(format!("{line}: {text}, which has ended"));
         }
     }
+
     // Readers of single attempts write a `LogRead` note. They need not get to the last attempt.
     let single = evidence.notes().filter(|(_, note)| matches!(note, Note::LogRead(_)));
     let single: BTreeSet<u32> = single.map(|(at, _)| evidence.record(at).proc).collect();
@@ -305,6 +312,7 @@ pub(super) fn check_whole_logs(
     let ended = ended(evidence);
     let mut read: BTreeMap<AttemptId<'_>, BTreeSet<u64>> = BTreeMap::new();
     let mut any = false;
+
     for (at, note) in evidence.notes() {
         let Note::LogRead(done) = note else { continue };
         let record = evidence.record(at);
@@ -313,6 +321,7 @@ pub(super) fn check_whole_logs(
             any |= done.failure.is_none();
             read.entry(attempt).or_default().insert(node);
         }
+
         let of = format!("{}: the log of attempt {} of job {}", judge.line(at), attempt.1, attempt.0);
         match &done.failure {
             // The log of a job that still runs has no end.
@@ -323,6 +332,7 @@ pub(super) fn check_whole_logs(
             _ => {}
         }
     }
+
     if !any {
         judge.missing("S9", "no log was read whole from one node");
     }

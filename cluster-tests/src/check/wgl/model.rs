@@ -101,6 +101,10 @@ fn jobs(set: Set) -> impl Iterator<Item = Job> {
     (0..ABSENT).filter(move |bit| set & 1 << bit != 0).map(Job::of)
 }
 
+fn set_of(jobs: impl IntoIterator<Item = Job>) -> Set {
+    jobs.into_iter().fold(0, |set, job| set | 1 << job.bit())
+}
+
 impl Default for JobModel {
     fn default() -> Self {
         let mut reach: Vec<Set> = (0..ABSENT)
@@ -109,6 +113,7 @@ impl Default for JobModel {
                 next.fold(1 << from, |set, to| set | 1 << to)
             })
             .collect();
+
         // Follows further steps until there are none. There are fewer steps than bits.
         loop {
             let further =
@@ -135,6 +140,7 @@ impl Model for JobModel {
         let there = *state & !(1 << ABSENT);
         let new = Job { status: JobStatus { state: Pending, attempt: 0 }, cancel: false };
         let made = if absent == 0 { 0 } else { 1 << new.bit() };
+
         let after = match *action {
             // The client's request may have been sent twice, so the job may be new although the answer says that it
             // existed.
@@ -142,14 +148,15 @@ impl Model for JobModel {
             Action::Submit { existing: false } => made,
             Action::Known => there,
             Action::Read(None) => absent,
-            Action::Read(Some(status)) => [false, true].iter().fold(0, |set, &cancel| {
-                set | there & if status.attempt < MAX_ATTEMPT { 1 << (Job { status, cancel }).bit() } else { 0 }
-            }),
-            Action::Cancel(answer) => jobs(there)
-                .filter_map(Job::cancelled)
-                .filter(|job| answer.is_none_or(|state| state == job.status.state))
-                .fold(0, |set, job| set | 1 << job.bit()),
+            Action::Read(Some(status)) if status.attempt >= MAX_ATTEMPT => 0,
+            Action::Read(Some(status)) => there & set_of([false, true].map(|cancel| Job { status, cancel })),
+            Action::Cancel(answer) => {
+                let cancelled = jobs(there).filter_map(Job::cancelled);
+                set_of(cancelled.filter(|job| answer.is_none_or(|state| state == job.status.state)))
+            }
         };
+
+        // Until the next operation, the job may take any steps by itself.
         let closed = jobs(after).fold(after, |set, job| set | self.reach[job.bit()]);
         (closed != 0).then_some(closed)
     }

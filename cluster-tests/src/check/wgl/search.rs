@@ -79,11 +79,13 @@ impl<M: Model> Search<'_, M> {
             return Some(false);
         }
         self.steps = self.steps.checked_sub(1)?;
+
         // An operation that was requested after another one was answered must come after that one.
         let limit = bits(outstanding).filter_map(|at| self.ops[at].to).min().unwrap_or(u64::MAX);
         let next: Vec<usize> = bits(!taken).take_while(|&at| at < self.ops.len()).collect();
         let next: Vec<usize> = next.into_iter().filter(|&at| self.ops[at].from <= limit).collect();
         self.note_progress(taken, &next);
+
         for at in next {
             if let Some(state) = self.model.step(state, &self.ops[at].op)
                 && self.extend(taken | 1 << at, &state)?

@@ -80,6 +80,7 @@ fn brute_force(ops: &[Concurrent<Action>], taken: &mut Vec<usize>, job: Job) -> 
         if taken.contains(&at) || !is_next {
             continue;
         }
+
         taken.push(at);
         let found =
             later(job).into_iter().any(|job| act(job, ops[at].op).is_some_and(|job| brute_force(ops, taken, job)));
@@ -133,6 +134,7 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
             }
         }
         past.extend(job.map(|(status, _)| status).filter(|status| past.last() != Some(status)));
+
         let cancelled = act(job, Action::Cancel(None)).filter(|_| random.random_bool(0.1));
         let op = match (job, cancelled) {
             (None, _) if random.random_bool(0.5) => Action::Submit { existing: false },
@@ -141,6 +143,7 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
             _ => Action::Read(job.map(|(status, _)| status)),
         };
         job = act(job, op).expect("the answer fits the job");
+
         let (from, to) =
             (at * 10 - random.random_range(0..spread).min(at * 10), at * 10 + random.random_range(0..spread));
         // Some answers are lost. Nothing is then known of a read.
@@ -173,12 +176,14 @@ fn a_stale_read_is_rejected_if_no_order_allows_it() {
     for seed in 0..1000 {
         let (mut ops, past) = generated(seed, 4 + seed % 6, 12);
         let mut random = SmallRng::seed_from_u64(seed);
+
         // Replaces the last read by one that sees an older status.
         let Some(read) = ops.iter().rposition(|op| matches!(op.op, Action::Read(Some(_)))) else { continue };
         let Action::Read(Some(seen)) = ops[read].op else { unreachable!("it was just found to be a read") };
         let Some(now) = past.iter().position(|status| *status == seen).filter(|now| *now > 0) else { continue };
         ops[read].op = Action::Read(Some(past[random.random_range(0..now)]));
         stale += 1;
+
         let found = is_linearizable(&ops);
         if ops.len() <= 6 {
             compared += 1;
@@ -187,6 +192,7 @@ fn a_stale_read_is_rejected_if_no_order_allows_it() {
         rejected += usize::from(!found);
         kinds.insert(found);
     }
+
     assert!(stale > 300 && rejected * 10 > stale * 6, "{rejected} of {stale} stale reads were rejected");
     assert!(compared > 100 && kinds.len() == 2, "{compared} compared, with verdicts {kinds:?}");
 }
