@@ -137,6 +137,7 @@ impl Cli {
             Some(binaries) => clean_from("hodei-node", &self.dir, binaries),
             None => clean("hodei-node", &self.dir),
         };
+
         if !self.servers.is_empty() {
             command.env("HODEI_SERVER", self.servers.join(","));
         }
@@ -144,6 +145,7 @@ impl Cli {
             command.env("HODEI_IDENTITY", identity);
         }
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
+
         if let Some(bound) = self.request_timeout {
             command.arg("--request-timeout").arg(format!("{}ms", bound.as_millis()));
         }
@@ -169,6 +171,7 @@ impl Cli {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
         proc::die_with_parent(&mut command);
+
         let mut command = tokio::process::Command::from(command);
         let mut child = command.kill_on_drop(true).spawn().expect("hodei-node starts");
         if let (Some(input), Some(mut pipe)) = (input, child.stdin.take()) {
@@ -176,6 +179,7 @@ impl Cli {
             // If the program does not read its input, it closes the pipe early. Its exit code tells what happened.
             let _ = pipe.write_all(input.as_bytes()).await;
         }
+
         let done = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
         let output = done.unwrap_or_else(|_| panic!("hodei-node {args:?} took longer than {COMMAND_TIMEOUT:?}"));
         let output = output.expect("a child can be waited for");

@@ -88,6 +88,7 @@ impl Cluster {
                 Some(_) => (cluster.token("node").await, cluster.addresses().join(",")),
                 None => Default::default(),
             };
+
             let index = cluster.prepare();
             let node = &mut cluster.nodes[index];
             put(node, place);
@@ -174,6 +175,7 @@ impl Cluster {
             listed.expect("the first node answers").into_inner().tokens
         };
         let newest = tokens().await.into_iter().max_by_key(|token| token.created_at_ms).expect("there is a token");
+
         let expired = async || {
             // A new token has the newest timestamp.
             self.token("user").await;
@@ -227,6 +229,7 @@ impl Cluster {
         // The worker is busy if a job was waiting for it.
         let takes_jobs = |row: &Value| row["state"] == "Ready" || row["state"] == "Busy";
         let row = self.wait_worker(&worker, |row| takes_jobs(row) && !row["gateway"].is_null()).await;
+
         let of = |what: &str| row["capacity"][what].as_u64().expect("the cluster knows the worker's capacity");
         let (slots, cpu_millis, memory_mb) = (of("slots"), of("cpu_millis"), of("memory_mb"));
         self.agents[index].capacity = Capacity { slots, cpu_millis, memory_mb, reserved: false };
@@ -310,18 +313,17 @@ impl Cluster {
             if node.process.is_none() {
                 continue;
             }
-            wait::until_true(
-                &format!("{nodes} healthy voters as {} sees it", node.name),
-                SETTLE_TIMEOUT,
-                || async move {
-                    let Some(status) = self.status(index).await else { return false };
-                    let members = status["nodes"].as_array().cloned().unwrap_or_default();
-                    let good = |member: &Value| member["role"] == "voter" && member["healthy"] == true;
-                    !status["leader"].is_null() && members.len() == nodes && members.iter().all(good)
-                },
-            )
-            .await;
+            let what = format!("{nodes} healthy voters as {} sees it", node.name);
+            wait::until_true(&what, SETTLE_TIMEOUT, || self.sees_healthy_voters(index, nodes)).await;
         }
+    }
+
+    /// Whether a node reports a leader, and exactly `voters` members that are all healthy voters.
+    async fn sees_healthy_voters(&self, node: usize, voters: usize) -> bool {
+        let Some(status) = self.status(node).await else { return false };
+        let members = status["nodes"].as_array().cloned().unwrap_or_default();
+        let is_healthy_voter = |member: &Value| member["role"] == "voter" && member["healthy"] == true;
+        !status["leader"].is_null() && members.len() == voters && members.iter().all(is_healthy_voter)
     }
 
     /// The index of the leader. Waits until a running node names a leader that runs.
@@ -334,11 +336,8 @@ impl Cluster {
         wait::until("a running node leads", SETTLE_TIMEOUT, || async move {
             for index in self.running() {
                 let leader = self.status(index).await.and_then(|status| self.index_of(&status, &status["leader"]));
-                match leader {
-                    Some(leader) if Some(leader) != old && self.nodes[leader].process.is_some() => {
-                        return Some(leader);
-                    }
-                    _ => {}
+                if leader != old && leader.is_some_and(|leader| self.nodes[leader].process.is_some()) {
+                    return leader;
                 }
             }
             None
@@ -461,6 +460,7 @@ impl Cluster {
         for agent in &mut self.agents {
             agent.process = None;
         }
+
         // Watchdogs end after their jobs and write into the directory until then, so wait until no process is left.
         let begun = Instant::now();
         while begun.elapsed() < SETTLE_TIMEOUT {
@@ -468,6 +468,7 @@ impl Cluster {
             if left.is_empty() {
                 break;
             }
+
             // Stop all processes first, so that no watchdog records how its job was killed.
             for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
                 for pid in &left {

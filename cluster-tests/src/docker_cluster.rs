@@ -94,6 +94,7 @@ impl DockerCluster {
                 vec!["join".to_owned(), address(0), "--token".to_owned(), token]
             }
         };
+
         let listen_address = several.then(|| address(index));
         let orders = self.failpoints.then(|| Failpoints::of(self.dir.path(), &name));
         let data = self.dir.path().join(name);
@@ -109,6 +110,7 @@ impl DockerCluster {
             command.args(["--listen", address, "--http", "off"]);
         }
         command.envs(node.failpoints.iter().flat_map(Failpoints::environment));
+
         node.starts += 1;
         let name = node.data.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
         let process = node.process.insert(Proc::spawn(&format!("{name}.{}", node.starts), &mut command, dir));
@@ -123,7 +125,9 @@ impl DockerCluster {
 
     /// Lets every node die that comes to `site` from now on.
     pub fn arm(&self, site: &str) {
-        self.nodes.iter().filter_map(|node| node.failpoints.as_ref()).for_each(|orders| orders.arm(site, 0));
+        for failpoints in self.nodes.iter().filter_map(|node| node.failpoints.as_ref()) {
+            failpoints.arm(site, 0);
+        }
     }
 
     /// Waits until a node has died at `site`, and lets the other nodes pass it again. Returns the node's index.
@@ -134,7 +138,10 @@ impl DockerCluster {
             async move { dead }
         })
         .await;
-        self.nodes.iter().filter_map(|node| node.failpoints.as_ref()).for_each(|orders| orders.disarm(site));
+
+        for failpoints in self.nodes.iter().filter_map(|node| node.failpoints.as_ref()) {
+            failpoints.disarm(site);
+        }
         dead
     }
 

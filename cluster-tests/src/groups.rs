@@ -109,6 +109,7 @@ impl Group {
         static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
         assert!(controller.is_there(), "the cgroup controller {} is not available", controller.name());
         controller.sweep();
+
         let name = format!("{PREFIX}{}-{}", std::process::id(), NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
         let group = Self { controller, at: controller.dir().join(name) };
         fs::create_dir(&group.at).unwrap_or_else(|e| panic!("{}: {e}", group.at.display()));
@@ -186,6 +187,7 @@ impl Drop for Group {
             // A frozen process cannot leave the group.
             let _ = set_frozen(&self.at, false);
         }
+
         let outside = self.controller.dir().join("cgroup.procs");
         let by = Instant::now() + CGROUP_EMPTY_TIMEOUT;
         loop {
@@ -257,10 +259,12 @@ mod tests {
         let mut writer = ShellProcess::sh(script, &[&file, &go]);
         let device = fs::metadata(disk.path()).expect("it is mounted").dev();
         let slow = Group::slow(writer.pid(), device, 5);
+
         let begun = Instant::now();
         fs::write(&go, "").expect("a file can be made");
         assert!(writer.wait().success());
         assert!(begun.elapsed() > Duration::from_millis(400), "{:?}", begun.elapsed());
+
         let group = slow.at.clone();
         drop(slow);
         assert!(!group.exists());
@@ -276,10 +280,12 @@ mod tests {
         let count_of = |file: &Path| fs::metadata(file).map_or(0, |file| file.len());
         let count = || count_of(&ticks);
         until("it begins", || count() > 0);
+
         let group = Group::frozen(child.pid());
         let (file, frozen) = by_version(("freezer.state", "FROZEN"), ("cgroup.events", "frozen 1"));
         let state = group.at.join(file);
         until("the group is frozen", || fs::read_to_string(&state).is_ok_and(|state| state.contains(frozen)));
+
         let (before, others_before) = (count(), count_of(&others));
         until("the process in the other group continues", || count_of(&others) > others_before + 10);
         assert_eq!(count(), before);
@@ -297,9 +303,11 @@ mod tests {
         for group in [&left, &held] {
             fs::create_dir(group).expect("a group can be made");
         }
+
         let mut child = ShellProcess::sh("exec sleep 60", &[]);
         fs::write(left.join("cgroup.procs"), child.pid().to_string()).expect("a process can be moved");
         set_frozen(&left, true).expect("a group can be frozen");
+
         let _ = owner.0.kill();
         owner.wait();
         // A frozen process cannot die.

@@ -80,11 +80,13 @@ pub async fn keep(nodes: usize, name: &str, to: &Path) {
     fs::write(&config, "[notify]\ncommand = \"/bin/false\"\n").expect("a temporary file is writable");
     let with_config = ("HODEI_CONFIG".to_owned(), config.path().to_string_lossy().into_owned());
     let mut cluster = Cluster::start_with(0..nodes, |node, _| node.env.push(with_config.clone())).await;
+
     let mut record = fill::fill(&mut cluster).await;
     let events = answer(&cluster, "events").await;
     cluster.cut_agents();
     futures::future::join_all(cluster.nodes.iter_mut().map(Node::stop)).await;
     record.left_at = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_secs();
+
     let archive = to.join(name).with_extension("tar");
     let source = cluster.dir().to_owned();
     let tar = |action: &str| {
@@ -105,10 +107,12 @@ pub async fn keep(nodes: usize, name: &str, to: &Path) {
     record.alone = start_again(&mut cluster, nodes).await;
     record.answers = ask(&cluster).await;
     record.answers.push(("events".to_owned(), events));
+
     let answers = record.answers.iter().map(|answer| json!(answer).to_string());
     let lines: Vec<_> = [json!(record).to_string()].into_iter().chain(answers).collect();
     fs::write(source.join(RECORD), lines.join("\n") + "\n").expect("the cluster's directory is writable");
     succeed(tar("--append").arg(RECORD));
+
     // The agent also removes the control group of the interrupted attempt.
     cluster.start_agent(0).await;
     cluster.wait_state(&record.interrupted, "Succeeded").await;

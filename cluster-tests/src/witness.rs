@@ -139,6 +139,7 @@ pub fn check_lines(out: &[u8]) {
     let (lines, last) = text.trim_end().rsplit_once('\n').unwrap_or(("", text.trim_end()));
     let count: usize =
         last.strip_prefix("done ").and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("ends: {last}"));
+
     let expected: Vec<_> = (0..count).map(|at| format!("line {at}")).collect();
     let lines: Vec<_> = lines.lines().collect();
     assert!(lines == expected, "{} lines of {count}: {:?}", lines.len(), lines.last());

@@ -73,6 +73,7 @@ impl Submitters {
         let requires = ["set", "order"].map(str::to_owned).to_vec();
         let run = Run { scenario: "submissions".to_owned(), requires, ..Run::default() };
         context.history().note(0, "", Note::Run(run));
+
         let endpoints = (0..cluster.nodes.len()).map(|node| endpoint(cluster, node)).cycle();
         let tasks = endpoints.take(count).map(|endpoint| tokio::spawn(submit(context.clone(), endpoint))).collect();
         Self { context, tasks }
@@ -135,11 +136,13 @@ pub async fn check_submissions(cluster: &Cluster, context: &RunContext) {
     let (auditor, _) = context.process();
     let nodes: Vec<_> = cluster.running().into_iter().map(|node| node as u64).collect();
     context.history().note(auditor, "", Note::Cluster(Members { nodes }));
+
     for node in cluster.running() {
         let endpoint = endpoint(cluster, node);
         let lists = || async { jobs::list(context, auditor, endpoint).await.is_ok() };
         wait::until_true("a node lists its jobs", Duration::from_secs(30), lists).await;
     }
+
     if let Err(reports) = check::require_valid(context.history().evidence()) {
         let file = cluster.dir().join("history.jsonl");
         context.history().write(&file).expect("the cluster's directory is writable");

@@ -35,6 +35,7 @@ fn main() -> ExitCode {
                 return ExitCode::from(2);
             }
         };
+
         let run = evidence.run();
         println!("{} records; scenario {:?}, seed {}", evidence.len(), run.scenario, run.seed);
         let reports = check::check_all(&evidence);
@@ -42,13 +43,17 @@ fn main() -> ExitCode {
         verdicts.push(reports.verdict());
         summaries.push(Summary::of(&evidence, &reports));
     }
+
     if let Some(dir) = cli.report {
-        report::count_lines(&summaries).iter().for_each(|line| println!("{line}"));
+        for line in report::count_lines(&summaries) {
+            println!("{line}");
+        }
         if let Err(error) = report::write(&dir, &summaries) {
             eprintln!("recheck: {}: {error}", dir.display());
             return ExitCode::from(2);
         }
     }
+
     ExitCode::from(if verdicts.contains(&Verdict::Invalid) {
         1
     } else if verdicts.contains(&Verdict::Unknown) {

@@ -117,6 +117,7 @@ fn attempt(options: &Options, mut witness: Witness) -> anyhow::Result<u8> {
         witness.mark(MarkKind::Refused)?;
         return Ok(LOCK_TAKEN_EXIT_CODE);
     };
+
     witness.mark(MarkKind::Start)?;
     let begun = Instant::now();
     // Continue if nobody reads the output any more, as most jobs do that print little.

@@ -140,6 +140,7 @@ impl Evidence {
             counts.insert(name(path), of_file.len());
             lines.extend(of_file);
         }
+
         let files = if paths.len() == 1 { Vec::new() } else { paths.iter().map(|path| name(path)).collect() };
         let evidence = Self::sorted(lines, files)?;
         evidence.check_seal(&counts).map_err(|why| Malformed(format!("{}: {why}", path.display())))?;
@@ -154,12 +155,14 @@ impl Evidence {
                 seals.push((at, seal));
             }
         }
+
         let files = match *seals.as_slice() {
             [] if self.run.sealed => return Err("the history has no seal: its end is missing".to_owned()),
             [] => return Ok(()),
             [(_, seal)] => &seal.files,
             [_, (second, _), ..] => return Err(format!("{}: a second seal", self.line(second))),
         };
+
         let names: BTreeSet<&String> = files.keys().chain(counts.keys()).collect();
         match names.into_iter().find(|&name| files.get(name) != counts.get(name)) {
             None => Ok(()),
@@ -178,6 +181,7 @@ impl Evidence {
         lines.sort_by_key(|line| line.record.t_ns);
         let mut evidence = Self { lines, ops: Vec::new(), run: Run::default(), files };
         evidence.ops = evidence.pair()?;
+
         let is_run = |(at, note): (RecordIndex, &Note)| matches!(note, Note::Run(_)).then_some(at);
         let runs: Vec<RecordIndex> = evidence.notes().filter_map(is_run).collect();
         if let Some(second) = runs.get(1) {
@@ -193,22 +197,23 @@ impl Evidence {
     fn pair(&self) -> Result<Vec<Operation>, Malformed> {
         let mut operations: Vec<Operation> = Vec::new();
         let mut open: HashMap<u32, usize> = HashMap::new();
+
         for (at, Line { record, .. }) in self.lines.iter().enumerate() {
             let f = match &record.body {
                 Body::Note(_) => continue,
-                Body::Invoke(request) => {
+                Body::Invoke(_) => {
                     if let Some(other) = open.insert(record.proc, operations.len()) {
                         let other = self.line(operations[other].invoked);
                         let text = format!("{}: process {} has {other} open", self.line(at), record.proc);
                         return Err(Malformed(text));
                     }
                     operations.push(Operation { invoked: at, returned: None });
-                    debug_assert!(!request.name().is_empty());
                     continue;
                 }
                 Body::Ok(reply) => reply.name(),
                 Body::Fail(failure) | Body::Info(failure) => failure.f.as_str(),
             };
+
             let asked = open.remove(&record.proc).map(|pair| (pair, &self.lines[operations[pair].invoked].record));
             match asked {
                 Some((pair, Record { key, body: Body::Invoke(request), .. }))
@@ -349,6 +354,7 @@ mod tests {
 {"t_ns":5,"proc":1,"type":"invoke","f":"cancel","key":"b"}"#,
         )
         .unwrap();
+
         let ops: Vec<_> = evidence.ops().collect();
         assert_eq!(
             ops.iter().map(|op| (op.from_ns, op.to_ns)).collect::<Vec<_>>(),
@@ -391,6 +397,7 @@ mod tests {
             (&whole, &[], "w.jsonl is missing"),
             (&whole, &[w, ("x.jsonl", &[beat])], "x.jsonl does not belong"),
         ];
+
         for (history, witnesses, why) in cases {
             let folder = tempfile::tempdir().unwrap();
             for (name, lines) in witnesses.iter().copied().chain([("history.jsonl", history)]) {

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use futures::{StreamExt as _, stream};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::fill::WAIT_TIMEOUT;
 use crate::Cluster;
@@ -61,14 +61,20 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
         "job get counter",
     ];
     let mut answers = answer_all(cluster, lists.map(str::to_owned).to_vec()).await;
-    let all = |list: usize, key: &'static str| {
-        answers[list].1.as_array().into_iter().flatten().filter_map(move |row| row[key].as_str())
+
+    // The commands about the single rows of these lists.
+    let column = |command: &str, key: &str| -> Vec<String> {
+        let (_, rows) = answers.iter().find(|(listed, _)| listed == command).expect("it is one of the lists");
+        rows.as_array().into_iter().flatten().filter_map(|row| Some(row[key].as_str()?.to_owned())).collect()
     };
-    let of_jobs = all(0, "id").flat_map(|id| [format!("job explain {id}"), format!("job logs {id}")]);
-    let others = [("worker", 1, "id"), ("pipeline", 2, "id"), ("provider", 3, "name")];
-    let others =
-        others.into_iter().flat_map(|(kind, list, key)| all(list, key).map(move |id| format!("{kind} get {id}")));
-    let commands = of_jobs.chain(others).collect();
+    let mut commands = Vec::new();
+    for id in column("job list", "id") {
+        commands.extend([format!("job explain {id}"), format!("job logs {id}")]);
+    }
+    commands.extend(column("worker list --all", "id").iter().map(|id| format!("worker get {id}")));
+    commands.extend(column("pipeline list", "id").iter().map(|id| format!("pipeline get {id}")));
+    commands.extend(column("provider list", "name").iter().map(|name| format!("provider get {name}")));
+
     answers.extend(answer_all(cluster, commands).await);
     answers
 }
@@ -87,6 +93,7 @@ pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<Str
             await_findings(cluster, &released["findings"], &mut now["findings"]).await;
         }
     }
+
     let both = released.iter().zip(&now);
     both.flat_map(|((command, released), (_, now))| differences(command, released, now)).collect()
 }
@@ -107,7 +114,10 @@ async fn await_findings(cluster: &Cluster, released: &Value, findings: &mut Valu
         // Findings have no id, so those with new codes would shift the others.
         let is_released =
             |finding: &Value| released.as_array().into_iter().flatten().any(|it| it["code"] == finding["code"]);
-        findings.as_array_mut().into_iter().for_each(|all| all.retain(is_released));
+        if let Some(all) = findings.as_array_mut() {
+            all.retain(is_released);
+        }
+
         if differences("", released, findings).is_empty() || Instant::now() >= deadline {
             return;
         }
@@ -140,35 +150,46 @@ pub async fn answer(cluster: &Cluster, command: &str) -> Value {
 /// are no difference, and neither is text on a standard error that was empty.
 fn differences(path: &str, released: &Value, now: &Value) -> Vec<String> {
     match (released, now) {
-        (Value::Object(fields), Value::Object(others)) => {
-            let compare = |(name, field): (&String, &Value)| {
-                let path = format!("{path} .{name}");
-                match others.get(name) {
-                    None => vec![format!("{path} is missing")],
-                    Some(_) if VOLATILE.contains(&name.as_str()) => Vec::new(),
-                    Some(other) if name == "drain" && has_become_overdue(field, other) => Vec::new(),
-                    Some(other) => differences(&path, field, other),
-                }
-            };
-            fields.iter().flat_map(compare).collect()
-        }
-        (Value::Array(rows), Value::Array(others)) => {
-            let compare = |(at, row): (usize, &Value)| {
-                let other = match key(row) {
-                    None => others.get(at),
-                    key => others.iter().find(|other| self::key(other) == key),
-                };
-                let path = format!("{path} [{}]", key(row).unwrap_or(&json!(at)));
-                other.map_or_else(|| vec![format!("{path} is missing")], |other| differences(&path, row, other))
-            };
-            rows.iter().enumerate().flat_map(compare).collect()
-        }
+        (Value::Object(fields), Value::Object(others)) => field_differences(path, fields, others),
+        (Value::Array(rows), Value::Array(others)) => row_differences(path, rows, others),
         (Value::String(old), Value::String(new)) if REWORDED.contains(&(old.as_str(), new.as_str())) => Vec::new(),
         _ if released == now => Vec::new(),
         // A command may print an explanation where it printed nothing before.
         _ if released == "" && path.ends_with(".stderr") => Vec::new(),
         _ => vec![format!("{path} was {released} and is {now}")],
     }
+}
+
+fn field_differences(path: &str, released: &Map<String, Value>, now: &Map<String, Value>) -> Vec<String> {
+    let mut found = Vec::new();
+    for (name, field) in released {
+        let path = format!("{path} .{name}");
+        match now.get(name) {
+            None => found.push(format!("{path} is missing")),
+            Some(_) if VOLATILE.contains(&name.as_str()) => {}
+            Some(other) if name == "drain" && has_become_overdue(field, other) => {}
+            Some(other) => found.extend(differences(&path, field, other)),
+        }
+    }
+    found
+}
+
+/// Rows are matched by their [`key`], or by their position if they have none.
+fn row_differences(path: &str, released: &[Value], now: &[Value]) -> Vec<String> {
+    let mut found = Vec::new();
+    for (at, row) in released.iter().enumerate() {
+        let other = match key(row) {
+            None => now.get(at),
+            Some(id) => now.iter().find(|other| key(other) == Some(id)),
+        };
+
+        let path = format!("{path} [{}]", key(row).unwrap_or(&json!(at)));
+        match other {
+            None => found.push(format!("{path} is missing")),
+            Some(other) => found.extend(differences(&path, row, other)),
+        }
+    }
+    found
 }
 
 /// Whether a drain differs only by its deadline having passed. The clock of the unpacked nodes runs on, so that may

@@ -38,6 +38,7 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     charges_and_rollbacks::add(cluster).await;
     long_jobs_and_gpus::add(cluster).await;
     cli.ok(&["secret", "remove", "old"]).await;
+
     let waiting = cluster.submit(&["--name", "waiting", "--constraint", "label.zone=new"], &["echo", "placed"]).await;
     let script = "echo attempt $HODEI_ATTEMPT; [ $HODEI_ATTEMPT = 2 ] || sleep 600";
     // On another machine nothing proves that the first attempt is dead, so the second one starts only when the lease
@@ -48,6 +49,7 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
         cli.run(&["job", "logs", &interrupted]).await.text() == "attempt 1"
     })
     .await;
+
     // An agent deletes an attempt's directory as soon as a node has stored the attempt's log.
     let attempts = cluster.agents[0].data.join("attempts");
     let kept = || async { fs::read_dir(&attempts).expect("an agent has attempts").count() };
@@ -99,6 +101,7 @@ async fn end_jobs(cluster: &Cluster, user: &Cli) -> String {
             .await,
         user.ok(&["-o", "quiet", "job", "submit", "--name", "of-the-user", "--", "true"]).await,
     ];
+
     // The second script is too large for a row, so the nodes store it as a payload file.
     for (name, filler) in [("script", 10), ("large-script", 8_000)] {
         let content = format!("# {}\nseq 3", "x".repeat(filler));
@@ -107,9 +110,11 @@ async fn end_jobs(cluster: &Cluster, user: &Cli) -> String {
         fs::write(&file, job.to_string()).expect("the cluster's directory is writable");
         jobs.push(cli.ok(&["-o", "quiet", "job", "submit", "-f", &file.to_string_lossy()]).await);
     }
+
     let once = cluster.submit(&["--idempotency-key", "once"], &["true"]).await;
     let cancelled = cluster.submit(&["--name", "cancelled", "--constraint", "label.zone=none"], &["true"]).await;
     cli.ok(&["job", "cancel", &cancelled, "--reason", "not needed"]).await;
+
     let ended = |job: &Value| !job["finished_at"].is_null();
     for job in jobs.iter().chain([&once, &cancelled]) {
         cluster.wait_job(job, "ended", ended).await;

@@ -28,6 +28,7 @@ pub async fn follow(context: RunContext, first: usize, pace: Pace, kinds: &[&str
     let mut after = None;
     let endpoints = context.endpoints();
     let mut endpoint = endpoints[first % endpoints.len()];
+
     while !context.is_over() {
         let filter = Subscribe { after, kinds: kinds.clone(), ..Subscribe::default() };
         context.history().note(proc, "", Note::Subscribe(filter));
@@ -54,10 +55,12 @@ impl Reader<'_> {
         let mut client = context.client(endpoint, proc).jobs();
         let answer = tokio::time::timeout(IDLE_TIMEOUT, client.execution_event_stream(request)).await;
         let mut stream = answer.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
+
         while !context.is_over() {
             context.rest(rng, pace).await;
             let Ok(message) = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await else { return Ok(()) };
             let Some(message) = message? else { return Ok(()) };
+
             for event in &message.events {
                 if let Some(position) = &event.position {
                     let at = (position.index, position.offset);
@@ -70,7 +73,10 @@ impl Reader<'_> {
                 context.history().note(proc, "", Note::Through(StreamProgress { at }));
                 *after = Some(at);
             }
-            if let (Some(after), true) = (*after, kinds.is_empty()) {
+
+            if let Some(after) = *after
+                && kinds.is_empty()
+            {
                 context.record_stream_position(proc, after);
             }
         }

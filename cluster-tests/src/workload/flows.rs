@@ -116,8 +116,9 @@ impl Flows {
     /// # Panics
     /// If the cluster refuses them.
     pub async fn prepare(context: RunContext, cli: Cli, dir: &Path, plan: &Plan) -> Arc<Self> {
-        let (cli, known) = (cli.request_timeout(REQUEST_TIMEOUT), Mutex::default());
-        let flows = Self { context, cli, dir: dir.to_owned(), plan: plan.clone(), known };
+        let cli = cli.request_timeout(REQUEST_TIMEOUT);
+        let flows = Self { context, cli, dir: dir.to_owned(), plan: plan.clone(), known: Mutex::default() };
+
         let avoided = late::avoid_manual_agents();
         let (attribute, operator) = (avoided.attribute, avoided.operator);
         let mut file = format!("defaults.constraints = [{{attribute = '{attribute}', operator = '{operator}'}}]\n");
@@ -126,6 +127,7 @@ impl Flows {
             file.push_str("defaults.lost_after = '5s'");
         }
         fs::write(dir.join("flow.toml"), file + PIPELINE_FILE).expect("a file can be written");
+
         flows.cli.run_with_input(&["secret", "put", "token"], Some(SECRET)).await.expect(0);
         let put = format!("schedule put flows --overlap allow {} --cron", flows.arguments(SCHEDULED_WORD));
         flows.cli.ok(&put.split(' ').chain(["* * * * *"]).collect::<Vec<_>>()).await;
@@ -146,13 +148,14 @@ impl Flows {
     pub async fn submit(self: Arc<Self>) {
         let (proc, _) = self.context.process();
         for number in (u64::from(proc)..).take_while(|_| !self.context.is_quiet()) {
-            let (word, asked_ns) =
-                (if number % 3 == 0 { SCHEDULED_WORD } else { u64::from(proc) * 10_000 + number }, now_ns());
+            let word = if number % 3 == 0 { SCHEDULED_WORD } else { u64::from(proc) * 10_000 + number };
+            let asked_ns = now_ns();
             let Some(id) = self.start(proc, word).await else { return };
             if self.read_all(proc, &id, word, || self.context.is_quiet(), false).await {
                 let mut known = self.known();
                 known.progress_ns = known.progress_ns.max(asked_ns);
             }
+
             if number % 4 == 0 && !self.context.is_quiet() {
                 self.record_tasks(&id).await;
                 self.context.history().note(proc, &id, Note::Flow(Flow::Released));
@@ -181,15 +184,14 @@ impl Flows {
             self.pause().await;
             self.call_until_ok(command).await;
         }
+
         if self.plan.lasting.is_empty() {
             return;
         }
+
         // With little space, only the lack of it removes jobs.
-        self.call_until_ok(&format!(
-            "cluster retention --age {}",
-            if self.plan.has_little_space() { "1h" } else { "15s" }
-        ))
-        .await;
+        let age = if self.plan.has_little_space() { "1h" } else { "15s" };
+        self.call_until_ok(&format!("cluster retention --age {age}")).await;
         while !self.context.is_quiet() {
             if self
                 .list_pipelines()
@@ -285,12 +287,18 @@ impl Flows {
     }
 
     fn record_submission(&self, proc: u32, id: &str, word: u64, asked_ns: u64) {
-        let (outputs, is_kept) = (OUTPUTS.len(), self.plan.has_archive() || self.plan.lasting.is_empty());
         let array = job_of(id, "each");
-        let jobs =
-            [job_of(id, "make"), job_of(id, "gather")].into_iter().chain(tasks::NUMBERS.map(|n| task_id(array, n)));
-        let (array, jobs) = (array.to_string(), jobs.map(|job| job.to_string()).collect());
-        self.context.history().note(proc, id, Note::Flow(Flow::Submitted { asked_ns, outputs, is_kept, array, jobs }));
+        let tasks = tasks::NUMBERS.map(|number| task_id(array, number));
+        let jobs = [job_of(id, "make"), job_of(id, "gather")].into_iter().chain(tasks);
+        let submitted = Flow::Submitted {
+            asked_ns,
+            outputs: OUTPUTS.len(),
+            is_kept: self.plan.has_archive() || self.plan.lasting.is_empty(),
+            array: array.to_string(),
+            jobs: jobs.map(|job| job.to_string()).collect(),
+        };
+
+        self.context.history().note(proc, id, Note::Flow(submitted));
         self.known().words.insert(id.to_owned(), word);
     }
 
@@ -310,6 +318,7 @@ impl Flows {
                     Err(_) => sleep(RETRY_DELAY).await,
                 }
             };
+
             is_whole &= found == Found::Content(expected.clone());
             let has_given_up = matches!(found, Found::Error(_));
             let read = Flow::Read { output: output.to_owned(), expected, found, is_last };
@@ -332,15 +341,9 @@ impl Flows {
         let job = |name| job_of(id, name);
         let made = [self.input_bytes(word), SECRET.into()].concat();
         let parts = [1, 2, 3].map(|task| (format!("{task}/part"), [&made[..], &[b'0' + task]].concat()));
+
         let (name, files): (_, BTreeMap<_, _>) = match output {
-            "state" => {
-                let found = self.call(&format!("job get {} -o json", job("gather"))).await.and_then(|text| json(&text));
-                let state = found.and_then(|job| match job["state"].as_str() {
-                    Some(state) if !job["finished_at"].is_null() => Ok(state.to_owned()),
-                    _ => Err(UNFINISHED.to_owned()),
-                });
-                return ("Succeeded".to_owned(), state);
-            }
+            "state" => return ("Succeeded".to_owned(), self.end_state(job("gather")).await),
             "log of make" => return (word.to_string(), self.call(&format!("job logs {}", job("make"))).await),
             "log of task 2" => {
                 return (format!("{word} 2"), self.call(&format!("job logs {} --task 2", job("each"))).await);
@@ -349,9 +352,19 @@ impl Flows {
             "files of each" => ("each", parts.into()),
             _ => ("gather", [("all".to_owned(), parts.map(|(_, part)| part).concat())].into()),
         };
+
         let to = tempfile::tempdir_in(&self.dir).expect("a directory can be made");
         let downloaded = self.call(&format!("job download {} --to {}", job(name), to.path().display())).await;
         (summary(&files), downloaded.map(|_| summary(&files_in(to.path(), ""))))
+    }
+
+    /// The state in which a job has ended. The error is [`UNFINISHED`] until then.
+    async fn end_state(&self, job: JobId) -> Result<String, String> {
+        let job = json(&self.call(&format!("job get {job} -o json")).await?)?;
+        match job["state"].as_str() {
+            Some(state) if !job["finished_at"].is_null() => Ok(state.to_owned()),
+            _ => Err(UNFINISHED.to_owned()),
+        }
     }
 
     /// The file that goes into a flow.
@@ -395,6 +408,7 @@ impl Flows {
         let servers = nodes.filter(|node| !node.ip().is_loopback()).map(|node| node.to_string());
         // With `HODEI_SERVER`, each command would wait for a first node that is cut off, and retention would overtake the readers.
         let cli = self.cli.clone().at(servers).saved_as_default();
+
         let output = timeout(COMMAND_TIMEOUT, cli.run(&arguments)).await.map_err(|_| "no answer".to_owned())?;
         // A reader that says that a log lacks lines has not read it, whatever its exit code is.
         let is_whole = !["may be incomplete", "has lost"].iter().any(|note| output.stderr.contains(note));
@@ -414,9 +428,10 @@ fn files_in(dir: &Path, prefix: &str) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = format!("{prefix}{}", entry.file_name().display());
-        match fs::read(entry.path()) {
-            Ok(bytes) => drop(files.insert(name, bytes)),
-            Err(_) => files.extend(files_in(&entry.path(), &format!("{name}/"))),
+        if let Ok(bytes) = fs::read(entry.path()) {
+            files.insert(name, bytes);
+        } else {
+            files.extend(files_in(&entry.path(), &format!("{name}/")));
         }
     }
     files

@@ -9,8 +9,8 @@
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
 use hodei_proto::v1::{
-    Capacity, DrainWorker, PullLogRequest, RegisterRequest, Role, UnregisterWorkerRequest, UpdateWorkerStatusRequest,
-    peer_service_client::PeerServiceClient, update_worker_status_request::Wish,
+    Capacity, DrainWorker, Position, PullLogRequest, RegisterRequest, Role, UnregisterWorkerRequest,
+    UpdateWorkerStatusRequest, peer_service_client::PeerServiceClient, update_worker_status_request::Wish,
     worker_agent_service_client::WorkerAgentServiceClient,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
@@ -79,40 +79,48 @@ pub async fn enroll_and_remove(context: RunContext) -> Vec<Agent> {
     let (proc, mut rng) = context.process();
     let (remover, _) = context.process();
     let mut removed: Vec<Agent> = Vec::new();
+
     while !context.is_quiet() || removed.is_empty() {
         if let Some(mut agent) = enroll_agent(&context, proc, &mut rng).await {
             for wanted in [AgentRequest::Register, BEFORE_REMOVAL[rng.random_range(0..BEFORE_REMOVAL.len())]] {
                 agent.call(&context, proc, context.any_node(&mut rng), wanted).await;
             }
+
             let key = agent.key.clone();
             // The agent sends a request while it is being removed.
             let busy = agent.call(&context, proc, context.any_node(&mut rng), AgentRequest::Register);
             let mut choices = SmallRng::from_rng(&mut rng);
             let (is_removed, ()) = tokio::join!(remove(&context, remover, &key, &mut choices), busy);
+
             if is_removed {
                 for endpoint in context.endpoints() {
-                    agent.call(&context, proc, endpoint, ALL_REQUESTS[rng.random_range(0..ALL_REQUESTS.len())]).await;
+                    agent.call(&context, proc, endpoint, any_request(&mut rng)).await;
                 }
                 removed.push(agent);
             }
         }
-        if let Some(before) = (!removed.is_empty()).then(|| rng.random_range(0..removed.len())) {
-            removed[before]
-                .call(&context, proc, context.any_node(&mut rng), ALL_REQUESTS[rng.random_range(0..ALL_REQUESTS.len())])
-                .await;
+
+        // An agent that was removed earlier tries again.
+        if !removed.is_empty() {
+            let index = rng.random_range(0..removed.len());
+            removed[index].call(&context, proc, context.any_node(&mut rng), any_request(&mut rng)).await;
         }
         RunContext::pause(&mut rng, ENROLL_INTERVAL).await;
     }
     removed
 }
 
+fn any_request(rng: &mut SmallRng) -> AgentRequest {
+    ALL_REQUESTS[rng.random_range(0..ALL_REQUESTS.len())]
+}
+
 /// The agents that were removed last send every request to every node once more.
 pub async fn try_again(context: &RunContext, proc: u32, removed: &mut [Agent]) {
     for agent in removed.iter_mut().rev().take(RETURNING_AGENTS) {
-        for (endpoint, wanted) in
-            context.endpoints().into_iter().flat_map(|endpoint| ALL_REQUESTS.map(|wanted| (endpoint, wanted)))
-        {
-            agent.call(context, proc, endpoint, wanted).await;
+        for endpoint in context.endpoints() {
+            for wanted in ALL_REQUESTS {
+                agent.call(context, proc, endpoint, wanted).await;
+            }
         }
     }
 }
@@ -196,21 +204,27 @@ impl Agent {
         answer.map(drop)
     }
 
+    /// Sends a request, and records it with its answer.
     async fn call(&mut self, context: &RunContext, proc: u32, endpoint: NodeEndpoint, wanted: AgentRequest) {
-        let open = context.history().invoke(
-            proc,
-            endpoint.id,
-            &self.key,
-            Request::Call(Call { rpc: rpc_name(wanted).to_owned() }),
-        );
+        let call = Call { rpc: rpc_name(wanted).to_owned() };
+        let open = context.history().invoke(proc, endpoint.id, &self.key, Request::Call(call));
+        let answer = self.send(context, endpoint, wanted).await;
+        open.answer(&answer, |position| (Reply::Call, *position));
+    }
+
+    async fn send(
+        &mut self,
+        context: &RunContext,
+        endpoint: NodeEndpoint,
+        wanted: AgentRequest,
+    ) -> Result<Option<Position>, Status> {
+        if matches!(wanted, AgentRequest::RegisterAnew) {
+            self.session = Uuid::now_v7().to_string();
+        }
+
         let mut client = self.client_at(endpoint);
-        let answer = match wanted {
-            AgentRequest::Register => {
-                let asked = client.register(RunContext::ask(registration(&self.session)));
-                within(asked).await.map(|done| done.into_inner().position)
-            }
-            AgentRequest::RegisterAnew => {
-                self.session = Uuid::now_v7().to_string();
+        match wanted {
+            AgentRequest::Register | AgentRequest::RegisterAnew => {
                 let asked = client.register(RunContext::ask(registration(&self.session)));
                 within(asked).await.map(|done| done.into_inner().position)
             }
@@ -234,8 +248,7 @@ impl Agent {
                 let mut stranger = context.client_without_identity(endpoint).cluster();
                 within(stranger.enroll(RunContext::ask(request))).await.map(|done| done.into_inner().position)
             }
-        };
-        open.answer(&answer, |position| (Reply::Call, *position));
+        }
     }
 
     /// A client with the agent's identity. Its connection stays open after the agent's removal.

@@ -27,7 +27,7 @@ use super::{
     jobs,
 };
 use crate::{
-    history::{AttemptResult, Capacity, Note, Reply, Request, Submit},
+    history::{AttemptResult, Capacity, JobState, Note, Reply, Request, Submit},
     run::context::{NodeEndpoint, REQUEST_TIMEOUT, RunContext, within},
 };
 
@@ -71,8 +71,10 @@ pub fn avoid_manual_agents() -> Constraint {
 /// `MAX_EXTRA_ROUNDS` more rounds.
 pub async fn report(context: RunContext) {
     let (proc, mut rng) = context.process();
-    let (mut was_late, mut extra_rounds) = (false, 0);
+    let mut was_late = false;
+    let mut extra_rounds = 0;
     let mut uncancelled = Vec::new();
+
     while !context.is_quiet() || !was_late && extra_rounds < MAX_EXTRA_ROUNDS {
         extra_rounds += u32::from(context.is_quiet());
         let name = Uuid::now_v7().to_string();
@@ -109,29 +111,31 @@ async fn round(
         }
         ids
     };
-    let begun = Instant::now();
-    let (ids, connection) = tokio::join!(
-        submitting,
-        first.acquire_attempts(context, begun + ASSIGN_TIMEOUT, |held| held.len() == JOBS_PER_ROUND)
-    );
-    // Closes the stream: the first agent falls silent.
+    let has_all_jobs = |held: &[AttemptRef]| held.len() == JOBS_PER_ROUND;
+    let assigning = first.acquire_attempts(context, Instant::now() + ASSIGN_TIMEOUT, has_all_jobs);
+    let (ids, connection) = tokio::join!(submitting, assigning);
+
+    // The first agent falls silent, so its attempts are lost and the second agent gets the next ones.
     drop(connection);
     let late = std::mem::take(&mut first.held);
-    let has = |held: &[AttemptRef]| late.iter().all(|old| held.iter().any(|new| is_newer(new, old)));
-    let connection = second.acquire_attempts(context, Instant::now() + REASSIGN_TIMEOUT, has).await;
+    let has_next_attempts = |held: &[AttemptRef]| late.iter().all(|old| held.iter().any(|new| is_newer(new, old)));
+    let connection = second.acquire_attempts(context, Instant::now() + REASSIGN_TIMEOUT, has_next_attempts).await;
+
     // The checker counts a result as late only if the history has shown the new fence before.
     let mut are_fences_shown = true;
     for attempt in &late {
         are_fences_shown &= jobs::get(context, proc, context.any_node(rng), &attempt.job_id, false).await.is_ok();
     }
+
     let mut was_late = false;
     if !late.is_empty() && connection.is_some() {
         (was_late, ()) = tokio::join!(first.report_lost_attempts(context, &late), second.finish(context, connection));
     }
+
     let mut left = Vec::new();
     for id in ids {
         let view = jobs::get(context, proc, context.any_node(rng), &id, false).await;
-        if !view.is_ok_and(|view| view.state.is_some_and(crate::history::JobState::is_terminal)) {
+        if !view.is_ok_and(|view| view.state.is_some_and(JobState::is_terminal)) {
             left.push(id);
         }
     }
@@ -211,12 +215,14 @@ impl ManualAgent {
         let slots =
             Capacity { slots: JOBS_PER_ROUND as u64, cpu_millis: u64::MAX, memory_mb: u64::MAX, reserved: true };
         context.history().note(proc, agent.id(), Note::Worker(slots));
+
         let registration = RegisterRequest {
             session_id: session.clone(),
             capacity: Some(wire::Capacity { slots: JOBS_PER_ROUND as u32, ..wire::Capacity::default() }),
             labels: [("round".to_owned(), name.to_owned())].into(),
             ..RegisterRequest::default()
         };
+
         for _ in 0..3 {
             if agent.register(context, proc, context.any_node(rng), registration.clone()).await.is_ok() {
                 let (proc, rng) = context.process();
@@ -274,18 +280,21 @@ impl ManualAgent {
     /// Reports the results of all attempts that the agent holds.
     async fn finish(&mut self, context: &RunContext, mut connection: Option<Connection>) {
         let by = Instant::now() + REPORT_TIMEOUT;
+
+        // Send only heartbeats for a random time, so that the other agent's late results may come first.
         let until = Instant::now() + Duration::from_millis(self.rng.random_range(0..900));
-        while let Some(on) = connection.as_mut()
-            && let Ok(Ok(_)) = timeout_at(until, self.step(on)).await
+        while let Some(open) = connection.as_mut()
+            && let Ok(Ok(_)) = timeout_at(until, self.step(open)).await
         {}
+
         while let Some(attempt) = self.held.first().cloned().filter(|_| Instant::now() < by) {
-            let Some(mut on) = connection.take() else {
+            let Some(mut open) = connection.take() else {
                 connection = timeout_at(by, self.attach(context)).await.ok().and_then(Result::ok);
                 continue;
             };
-            if self.report(context, &mut on, &attempt, CURRENT_EXIT_CODE).await.is_ok() {
+            if self.report(context, &mut open, &attempt, CURRENT_EXIT_CODE).await.is_ok() {
                 self.held.retain(|held| *held != attempt);
-                connection = Some(on);
+                connection = Some(open);
             }
         }
     }
@@ -301,14 +310,15 @@ impl ManualAgent {
         };
         let attempts = self.held.iter().map(status).collect();
         let attach = Attach { session_id: self.session.clone(), stream: self.stream, attempts, ..Attach::default() };
+
         let (outbound, receiver) = mpsc::channel(64);
-        let mut client = self.agent.client_at(endpoint);
-        let opening = client.worker_stream(ReceiverStream::new(receiver));
-        let (inbound, heartbeat_timer, last_message) =
-            (async { within(opening).await }, interval(HEARTBEAT_INTERVAL), Instant::now());
         let _ = outbound.try_send(WorkerMessage { kind: Some(WorkerKind::Attach(attach)) });
-        let inbound = inbound.await?.into_inner();
+        let heartbeat_timer = interval(HEARTBEAT_INTERVAL);
+        let last_message = Instant::now();
+        let mut client = self.agent.client_at(endpoint);
+        let inbound = within(client.worker_stream(ReceiverStream::new(receiver))).await?.into_inner();
         let mut connection = Connection { endpoint, outbound, inbound, heartbeat_timer, last_message };
+
         let attached = async {
             while !matches!(self.step(&mut connection).await?, Some(Kind::Attached(_))) {}
             Ok::<_, Status>(())
@@ -329,6 +339,7 @@ impl ManualAgent {
             }
             message = connection.inbound.message() => message?,
         };
+
         connection.last_message = Instant::now();
         let kind = message.ok_or_else(|| Status::unavailable("the stream ended"))?.kind;
         match &kind {
@@ -406,6 +417,7 @@ impl ManualAgent {
             log,
             ..JobResult::default()
         }))?;
+
         let by = Instant::now() + REQUEST_TIMEOUT;
         let mut released = None;
         loop {

@@ -6,7 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use futures::future::join_all;
 use hodei_common::pem::generate_key;
 use hodei_proto::v1::{CreateTokenRequest, EnrollRequest, EnrollResponse, RevokeTokenRequest, Role};
-use rand::{Rng as _, RngCore as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use rcgen::{CertificateParams, PublicKeyData as _};
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until};
@@ -87,33 +87,46 @@ pub async fn race(context: RunContext) {
     // The parties ask at the same time, so each needs a process number of its own.
     let procs = [context.process().0, context.process().0, context.process().0];
     let mut kept = VecDeque::new();
+
     while !context.is_quiet() {
         let uses = if rng.random_bool(0.2) { 2 } else { 1 };
         let ttl = if rng.random_bool(0.15) { SHORT_TTL } else { LONG_TTL };
         let endpoint = context.any_node(&mut rng);
         if let Ok(token) = create(&context, proc, endpoint, NewToken { role: Role::User, uses, ttl }, &mut rng).await {
-            let made = Instant::now();
-            let parties: Vec<Party> = (0..rng.random_range(1..=3)).map(|_| Party::new(&mut rng)).collect();
-            let seeds: Vec<SmallRng> = parties.iter().map(|_| rand::SeedableRng::from_rng(&mut rng)).collect();
-            let entering = parties
-                .iter()
-                .zip(procs)
-                .zip(seeds)
-                .map(|((party, proc), rng)| enroll_with_retries(&context, proc, &token, party, None, rng));
-            join_all(entering).await;
-            if ttl == SHORT_TTL {
-                sleep_until(made + EXPIRY_DELAY).await;
-                // A party that was admitted in time is admitted again. A new party must be refused.
-                for party in [&parties[0], &Party::new(&mut rng)] {
-                    let _ = enroll(&context, proc, context.any_node(&mut rng), &token, party).await;
-                }
-            } else if rng.random_bool(0.25) {
-                revoke(&context, proc, context.any_node(&mut rng), &token.id).await;
-                let _ = enroll(&context, proc, context.any_node(&mut rng), &token, &Party::new(&mut rng)).await;
-            }
+            contest(&context, proc, procs, &token, ttl, &mut rng).await;
         }
+
         use_aged_token(&context, proc, &mut kept, &mut rng).await;
         RunContext::pause(&mut rng, TOKEN_INTERVAL).await;
+    }
+}
+
+/// Lets up to three parties race for a new token. Afterwards, sometimes tries the token when it has expired or is revoked.
+async fn contest(
+    context: &RunContext,
+    proc: u32,
+    party_procs: [u32; 3],
+    token: &Token,
+    ttl: Duration,
+    rng: &mut SmallRng,
+) {
+    let created = Instant::now();
+    let parties: Vec<Party> = (0..rng.random_range(1..=3)).map(|_| Party::new(rng)).collect();
+    let mut enrolments = Vec::new();
+    for (party, proc) in parties.iter().zip(party_procs) {
+        enrolments.push(enroll_with_retries(context, proc, token, party, None, SmallRng::from_rng(rng)));
+    }
+    join_all(enrolments).await;
+
+    if ttl == SHORT_TTL {
+        sleep_until(created + EXPIRY_DELAY).await;
+        // A party that was admitted in time is admitted again. A new party must be refused.
+        for party in [&parties[0], &Party::new(rng)] {
+            let _ = enroll(context, proc, context.any_node(rng), token, party).await;
+        }
+    } else if rng.random_bool(0.25) {
+        revoke(context, proc, context.any_node(rng), &token.id).await;
+        let _ = enroll(context, proc, context.any_node(rng), token, &Party::new(rng)).await;
     }
 }
 
@@ -134,16 +147,17 @@ pub async fn race_across_cuts(context: RunContext) {
     let procs = [proc, context.process().0];
     let wanted = NewToken { role: Role::User, uses: 1, ttl: LONG_TTL };
     let mut kept: Vec<Token> = Vec::new();
+
     while !context.is_quiet() {
         match (context.cut_sides(), kept.pop()) {
             (Some(sides), Some(token)) => {
                 let parties = [Party::new(&mut rng), Party::new(&mut rng)];
-                let seeds: Vec<SmallRng> = parties.iter().map(|_| rand::SeedableRng::from_rng(&mut rng)).collect();
-                let entering = parties.iter().zip(&sides).zip(procs).zip(seeds);
-                let entering = entering.map(|(((party, side), proc), rng)| {
-                    enroll_with_retries(&context, proc, &token, party, Some(side.as_slice()), rng)
-                });
-                join_all(entering).await;
+                let mut enrolments = Vec::new();
+                for ((party, side), proc) in parties.iter().zip(&sides).zip(procs) {
+                    let rng = SmallRng::from_rng(&mut rng);
+                    enrolments.push(enroll_with_retries(&context, proc, &token, party, Some(side.as_slice()), rng));
+                }
+                join_all(enrolments).await;
             }
             (Some(_), None) => {}
             (None, token) => {
@@ -189,18 +203,16 @@ pub(super) async fn create(
     let mut secret = [0; 32];
     rng.fill_bytes(&mut secret);
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    let open = context.history().invoke(
-        proc,
-        endpoint.id,
-        &id,
-        Request::CreateToken(CreateToken { uses, ttl_ms: Some(ttl_ms) }),
-    );
+
+    let asked = CreateToken { uses, ttl_ms: Some(ttl_ms) };
+    let open = context.history().invoke(proc, endpoint.id, &id, Request::CreateToken(asked));
     let secret_sha256 = Sha256::digest(secret).to_vec();
     let request =
         CreateTokenRequest { role: role.into(), ttl_ms, uses, id: id.clone(), secret_sha256, ..Default::default() };
     let mut client = context.client(endpoint, proc).cluster();
     let answer = within(client.create_token(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |_| (Reply::CreateToken, None));
+
     answer.map(|made| Token { text: format!("hodei1.{}.{}.{}", role_name(role), made.ca_hash, base32(&secret)), id })
 }
 
@@ -258,6 +270,8 @@ mod tests {
     #[test]
     fn base32_agrees_with_the_rfc() {
         let pairs = [("", ""), ("f", "my"), ("fo", "mzxq"), ("foo", "mzxw6"), ("foobar", "mzxw6ytboi")];
-        pairs.iter().for_each(|(bytes, text)| assert_eq!(base32(bytes.as_bytes()), *text));
+        for (bytes, text) in pairs {
+            assert_eq!(base32(bytes.as_bytes()), text);
+        }
     }
 }

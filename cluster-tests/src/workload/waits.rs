@@ -46,6 +46,7 @@ async fn watch(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id: &str
     let silent = |_| Status::deadline_exceeded("the stream is silent");
     let mut stream =
         tokio::time::timeout(IDLE_TIMEOUT, client.watch_jobs(request)).await.map_err(silent)??.into_inner();
+
     while let Some(message) = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await.map_err(silent)?? {
         let Some(job) = &message.job else { continue };
         let (view, position) = (jobs::view(job), message.position);

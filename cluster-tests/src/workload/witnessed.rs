@@ -3,10 +3,13 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    ops::Range,
     time::Duration,
 };
 
-use hodei_proto::v1::{JobSelector, JobSpec, LogBatch, LogEvent, Resources, SubscribeLogsRequest, log_event::Kind};
+use hodei_proto::v1::{
+    AttemptLogEnd, JobSelector, JobSpec, LogBatch, LogEvent, Resources, SubscribeLogsRequest, log_event::Kind,
+};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     task::{self, JoinSet},
@@ -31,9 +34,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for a reader of a single attempt. A node takes three seconds to report that parts of a log are missing,
 /// because it waits for the nodes that may have them.
 const ATTEMPT_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a job runs, in milliseconds: usually, and one time in [`LONG_ONE_IN`]. Readers of long jobs see the leader change.
-const RUN_TIMES_MS: [std::ops::Range<u64>; 2] = [300..5_000, 8_000..18_000];
-/// See [`RUN_TIMES_MS`].
+const SHORT_RUN_MS: Range<u64> = 300..5_000;
+const LONG_RUN_MS: Range<u64> = 8_000..18_000;
+/// One job in this many runs long, so that its readers see the leader change.
 const LONG_ONE_IN: u32 = 4;
 /// One job in this many is warm. These are all alike, so that they can share processes. They must follow each other
 /// closely, because other jobs soon take the slot of an idle process.
@@ -70,34 +73,18 @@ const MAX_READ_TRIES: u32 = 3;
 /// If a reader panics.
 pub async fn submit(context: RunContext) -> Vec<String> {
     let (proc, mut rng) = context.process();
-    let Witnesses { program, dir } = context.witnesses();
     let mut accepted = Vec::new();
     let mut readers = JoinSet::new();
-    let mut of: HashMap<task::Id, String> = HashMap::new();
+    let mut jobs_by_reader: HashMap<task::Id, String> = HashMap::new();
+
     while !context.is_quiet() {
         let id = Uuid::now_v7().to_string();
-        let runs = RUN_TIMES_MS[usize::from(rng.random_ratio(1, LONG_ONE_IN))].clone();
-        let is_warm = rng.random_ratio(1, WARM_ONE_IN);
-        let run_ms = if is_warm { WARM_RUN_MS } else { rng.random_range(runs) };
-        let lines = if !is_warm && rng.random_ratio(1, SILENT_ONE_IN) { 0 } else { LINES_PER_BEAT };
-        let [run, lines] = [run_ms, lines].map(|number| number.to_string());
-        let args = [dir, "--for-ms", &run, "--lines", &lines];
-        let needs = if is_warm { Capacity::default() } else { needs(&context, &mut rng) };
-        let Capacity { cpu_millis, memory_mb, .. } = needs;
-        let resources = Some(Resources { cpu_millis, memory_mb, ..Resources::default() });
-        let command = if !is_warm && rng.random_ratio(1, SHELL_CHILD_ONE_IN) {
-            shell("/bin/sh", &[&["-c", r#""$0" "$@" & wait $!"#, program], &args[..]].concat())
-        } else {
-            shell(program, &args)
-        };
-        let warm = if is_warm { "witness" } else { "" }.to_owned();
-        let spec = JobSpec { resources, warm, ..jobs::patient(command) };
-        let (endpoint, payload) = (context.any_node(&mut rng), format!("{WITNESS_PREFIX}{run_ms}"));
-        let asked = Submit { payload, run_ms: Some(run_ms), needs, ..Submit::default() };
-        if jobs::queue_as(&context, proc, endpoint, &id, spec, asked).await.is_ok() {
+        let (spec, asked) = random_job(&context, &mut rng);
+        if jobs::queue_as(&context, proc, context.any_node(&mut rng), &id, spec, asked).await.is_ok() {
             let slow = rng.random_ratio(1, SLOW_READER_ONE_IN).then_some(Pace::Slow);
             for pace in [Pace::Steady].into_iter().chain(slow) {
-                of.insert(readers.spawn(read(context.clone(), id.clone(), pace)).id(), id.clone());
+                let reader = readers.spawn(read(context.clone(), id.clone(), pace));
+                jobs_by_reader.insert(reader.id(), id.clone());
             }
             if rng.random_ratio(1, CANCELLED_ONE_IN) || !context.has_cancelled() {
                 readers.spawn(cancel(context.clone(), id.clone()));
@@ -106,16 +93,45 @@ pub async fn submit(context: RunContext) -> Vec<String> {
         }
         RunContext::pause(&mut rng, SUBMIT_INTERVAL).await;
     }
+
     let by = Instant::now() + READERS_END_TIMEOUT;
     while let Ok(Some(ended)) = timeout_at(by, readers.join_next_with_id()).await {
         let (reader, ()) = ended.unwrap_or_else(|panicked| panic!("a reader panicked: {panicked}"));
-        of.remove(&reader);
+        jobs_by_reader.remove(&reader);
     }
-    for job in of.into_values() {
+
+    for job in jobs_by_reader.into_values() {
         let failure = Some("its reader does not end".to_owned());
         context.history().note(proc, &job, Note::LogRead(LogRead { attempt: 1, failure }));
     }
     accepted
+}
+
+/// The specification of a witnessed job, and what the history shows of its submission.
+fn random_job(context: &RunContext, rng: &mut SmallRng) -> (JobSpec, Submit) {
+    let run_times = if rng.random_ratio(1, LONG_ONE_IN) { LONG_RUN_MS } else { SHORT_RUN_MS };
+    let is_warm = rng.random_ratio(1, WARM_ONE_IN);
+    let run_ms = if is_warm { WARM_RUN_MS } else { rng.random_range(run_times) };
+    let lines = if !is_warm && rng.random_ratio(1, SILENT_ONE_IN) { 0 } else { LINES_PER_BEAT };
+    let needs = if is_warm { Capacity::default() } else { needs(context, rng) };
+
+    let Witnesses { program, dir } = context.witnesses();
+    let [run, lines] = [run_ms, lines].map(|number| number.to_string());
+    let args = [dir, "--for-ms", &run, "--lines", &lines];
+    let command = if !is_warm && rng.random_ratio(1, SHELL_CHILD_ONE_IN) {
+        shell("/bin/sh", &[&["-c", r#""$0" "$@" & wait $!"#, program], &args[..]].concat())
+    } else {
+        shell(program, &args)
+    };
+
+    let Capacity { cpu_millis, memory_mb, .. } = needs;
+    let resources = Some(Resources { cpu_millis, memory_mb, ..Resources::default() });
+    let warm = if is_warm { "witness" } else { "" }.to_owned();
+    let payload = format!("{WITNESS_PREFIX}{run_ms}");
+    (
+        JobSpec { resources, warm, ..jobs::patient(command) },
+        Submit { payload, run_ms: Some(run_ms), needs, ..Submit::default() },
+    )
 }
 
 /// The resources that a job needs besides its slot.
@@ -212,12 +228,14 @@ impl Reader<'_> {
         let (attempt, proc) = (self.current, self.proc);
         let sequence = self.attempt(attempt).0;
         self.begin(endpoint, attempt, sequence);
+
         let job = Some(JobSelector { text: self.job.clone() });
         let request =
             SubscribeLogsRequest { job, attempt, follow, from_sequence: sequence, ..SubscribeLogsRequest::default() };
         let mut client = self.context.client(endpoint, proc).logs();
         let answer = timeout(IDLE_TIMEOUT, client.subscribe_logs(request)).await;
         let stream = answer.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
+
         let ended = self.record_stream(endpoint, stream, !follow).await;
         for number in self.attempts.keys().copied().collect::<Vec<_>>() {
             self.flush(endpoint, number);
@@ -237,19 +255,11 @@ impl Reader<'_> {
             self.context.rest(&mut self.pause_rng, self.pace).await;
             let idle_timeout = if is_single_attempt { ATTEMPT_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
             let Ok(event) = timeout(idle_timeout, stream.message()).await else { return Ok(false) };
+
             match event?.and_then(|event| event.kind) {
                 Some(Kind::Batch(batch)) => self.batch(endpoint, &batch),
                 Some(Kind::AttemptEnd(end)) => {
-                    let number = end.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
-                    self.advance_to(endpoint, number);
-                    self.flush(endpoint, number);
-                    let missing = end.missing_holders.iter().filter_map(|id| id.parse().ok()).collect();
-                    let lost = end.log.is_none();
-                    let entries_lost = (end.gone && !lost).then_some(end.lost);
-                    let (complete, gone) = (end.complete, end.gone);
-                    let end = LogEnd { attempt: number, complete, lost, missing, gone, entries_lost };
-                    self.note(endpoint, &Note::LogEnd(end));
-                    self.current = number + 1;
+                    self.end_attempt(endpoint, &end);
                     if is_single_attempt {
                         return Ok(true);
                     }
@@ -261,9 +271,23 @@ impl Reader<'_> {
         }
     }
 
+    fn end_attempt(&mut self, endpoint: NodeEndpoint, end: &AttemptLogEnd) {
+        let attempt = end.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
+        self.advance_to(endpoint, attempt);
+        self.flush(endpoint, attempt);
+
+        let missing = end.missing_holders.iter().filter_map(|id| id.parse().ok()).collect();
+        let lost = end.log.is_none();
+        let entries_lost = (end.gone && !lost).then_some(end.lost);
+        let end = LogEnd { attempt, complete: end.complete, lost, missing, gone: end.gone, entries_lost };
+        self.note(endpoint, &Note::LogEnd(end));
+        self.current = attempt + 1;
+    }
+
     fn batch(&mut self, endpoint: NodeEndpoint, batch: &LogBatch) {
         let number = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
         self.advance_to(endpoint, number);
+
         let mut parts = Vec::new();
         let (next, builder) = self.attempt(number);
         let mut at = 0;
@@ -278,7 +302,10 @@ impl Reader<'_> {
             parts.extend(builder.push(sequence, &entry));
             *next = sequence + 1;
         }
-        parts.into_iter().for_each(|part| self.note(endpoint, &Note::Log(part)));
+
+        for part in parts {
+            self.note(endpoint, &Note::Log(part));
+        }
         self.flush(endpoint, number);
     }
 

@@ -121,6 +121,7 @@ impl Nemesis<'_> {
         let fault = self.describe(kind, &targets, &minority);
         let context = &self.world.context;
         let key = context.process().0.to_string();
+
         self.reserved.borrow_mut().extend(&affected);
         context.part(&fault.minority);
         context.history().note(DRIVER, &key, Note::Fault(fault.clone()));
@@ -162,16 +163,19 @@ impl Nemesis<'_> {
         followers.shuffle(&mut rand::rng());
         let mut agents: Vec<_> = (0..self.world.plan.agents).filter(|it| is_free(&Machine::Agent(*it))).collect();
         agents.shuffle(&mut rand::rng());
+
         let with_agent = |node: Machine| {
             let gateway = Some(node.address().to_string());
             let is_there = |agent: &&usize| self.world.agents.borrow()[**agent].tally.borrow().gateway == gateway;
             Some(vec![node, Machine::Agent(*agents.iter().find(is_there).or(agents.first())?)])
         };
+
         let count = self.world.nodes.len();
         let leader_and = |further: usize| {
             let all_are_free = followers.len() + 1 == count;
             Some([&[leader.filter(|_| all_are_free)?], &followers[..further]].concat())
         };
+
         match target {
             Target::Leader => Some(vec![leader?]),
             Target::Follower => Some(vec![*followers.first()?]),
@@ -208,6 +212,7 @@ impl Nemesis<'_> {
             _ => None,
         };
         let nodes = if kind.action == Action::Delay { ids(&self.others(&[])) } else { ids(targets) };
+
         Fault {
             kind: kind.name.to_owned(),
             instead: String::new(),
@@ -234,6 +239,7 @@ impl Nemesis<'_> {
         let index = |machine: &Machine| if let Machine::Node(index) = machine { Some(*index) } else { None };
         let nodes: Vec<usize> = targets.iter().filter_map(index).collect();
         let others = self.others(targets);
+
         match action {
             Action::Kill | Action::KillForLong => self.down(&nodes, World::kill, period).await,
             Action::Stop => self.down(&nodes, World::stop, period).await,
@@ -256,27 +262,14 @@ impl Nemesis<'_> {
                 cut(&(0..targets.len()).flat_map(apart).collect::<Vec<_>>(), period).await;
             }
             Action::Bridge => cut(&both_ways(&targets[..2], &targets[3..]), period).await,
-            Action::Delay => {
-                let (usual, slow) = (world.plan.latency, Duration::from_millis(rand::rng().random_range(40..400)));
-                world.order(move |sim| sim.set_max_message_latency(slow));
-                sleep(period).await;
-                world.order(move |sim| sim.set_max_message_latency(usual));
-            }
-            Action::SlowDisk => {
-                let delay_ms = rand::rng().random_range(50..600);
-                targets.iter().for_each(|node| node.change(|condition| condition.disk_delay_ms = delay_ms));
-                sleep(period).await;
-                targets.iter().for_each(|node| node.change(|condition| condition.disk_delay_ms = 0));
-            }
-            Action::StepClock => {
-                let steps: Vec<_> = targets.iter().map(|node| (node, clock_step_ms())).collect();
-                steps.iter().for_each(|(node, ms)| node.change(|condition| condition.skew_ms += ms));
-                sleep(period).await;
-                steps.iter().for_each(|(node, ms)| node.change(|condition| condition.skew_ms -= ms));
-            }
+            Action::Delay => self.delay_messages(period).await,
+            Action::SlowDisk => slow_disks(targets, period).await,
+            Action::StepClock => step_clocks(targets, period).await,
             Action::CorrectClocks => {
                 let ms = clock_step_ms();
-                self.nodes().for_each(|node| node.change(|condition| condition.skew_ms += ms));
+                for node in self.nodes() {
+                    node.change(|condition| condition.skew_ms += ms);
+                }
             }
             Action::Replace | Action::Reinstall => {
                 if timeout(REPLACE_TIMEOUT, self.replace(nodes[0], action, period)).await.is_err() {
@@ -291,10 +284,23 @@ impl Nemesis<'_> {
         }
     }
 
-    async fn down(&self, nodes: &[usize], end: fn(&World, usize), period: Duration) {
-        nodes.iter().for_each(|node| end(self.world, *node));
+    async fn delay_messages(&self, period: Duration) {
+        let usual = self.world.plan.latency;
+        let slow = Duration::from_millis(rand::rng().random_range(40..400));
+        self.world.order(move |sim| sim.set_max_message_latency(slow));
         sleep(period).await;
-        nodes.iter().for_each(|node| self.world.start(*node));
+        self.world.order(move |sim| sim.set_max_message_latency(usual));
+    }
+
+    /// Ends the nodes with `end`, and starts them again after `period`.
+    async fn down(&self, nodes: &[usize], end: fn(&World, usize), period: Duration) {
+        for &node in nodes {
+            end(self.world, node);
+        }
+        sleep(period).await;
+        for &node in nodes {
+            self.world.start(node);
+        }
     }
 
     async fn replace(&self, node: usize, action: Action, period: Duration) {
@@ -319,6 +325,28 @@ impl Nemesis<'_> {
                 _ => return,
             }
         }
+    }
+}
+
+async fn slow_disks(nodes: &[Machine], period: Duration) {
+    let delay_ms = rand::rng().random_range(50..600);
+    for node in nodes {
+        node.change(|condition| condition.disk_delay_ms = delay_ms);
+    }
+    sleep(period).await;
+    for node in nodes {
+        node.change(|condition| condition.disk_delay_ms = 0);
+    }
+}
+
+async fn step_clocks(nodes: &[Machine], period: Duration) {
+    let steps: Vec<_> = nodes.iter().map(|node| (node, clock_step_ms())).collect();
+    for (node, ms) in &steps {
+        node.change(|condition| condition.skew_ms += ms);
+    }
+    sleep(period).await;
+    for (node, ms) in &steps {
+        node.change(|condition| condition.skew_ms -= ms);
     }
 }
 

@@ -107,6 +107,7 @@ impl Attempt {
         let Some(lock) = self.lock(offered) else { return };
         let outputs = self.execute().await;
         drop(lock);
+
         let Some(packed) = outputs else { return self.process.exit(Outputs::None) };
         if packed.bundle.size <= SMALL_BYTES && self.process.run.takes_small_outputs {
             let small = SmallBundle { bundle: Some(packed.bundle.clone()), data: packed.bytes.clone() };
@@ -126,10 +127,12 @@ impl Attempt {
                 .violation(format!("S3: attempts {} and {attempt} of job {job} run at once", other.attempt));
             return None;
         }
+
         let resources = self.spec.resources.clone().unwrap_or_default();
         let needs =
             Capacity { slots: 1, cpu_millis: resources.cpu_millis, memory_mb: resources.memory_mb, reserved: false };
         running.insert(job.clone(), Running { attempt: *attempt, worker: worker.clone(), needs });
+
         let exceeds = |of: fn(&Capacity) -> u64| {
             running.values().filter(|it| it.worker == *worker).map(|it| of(&it.needs)).sum::<u64>() > of(&offered)
         };
@@ -166,6 +169,7 @@ impl Attempt {
         let lines = Lines { job: job.clone(), attempt };
         let until = Instant::now() + duration;
         let mut printed = [0; 2];
+
         mark(MarkKind::Start, None);
         while Instant::now() < until {
             mark(MarkKind::Beat, Some(printed.iter().sum()));
@@ -190,6 +194,7 @@ impl Attempt {
             self.meet_other_ranks().await;
         }
         sleep(STEP_DURATION).await;
+
         let content = match step {
             "made" => [
                 contents_named(&inputs, "sent"),

@@ -10,7 +10,7 @@ use cluster_tests::{
 };
 use futures::future::join_all;
 use hodei_proto::v1::{GetJobRequest, JobSelector, JobSpec, JobState, Resources};
-use rand::Rng as _;
+use rand::{Rng as _, rngs::SmallRng};
 use tokio::time::sleep;
 use uuid::Uuid;
 
@@ -48,6 +48,7 @@ async fn run_one(context: &RunContext, shape: &Shape) {
     let resources = Some(Resources { cpu_millis: shape.cores * 1_000, ..Resources::default() });
     let spec =
         JobSpec { resources, timeout_ms: run_ms + TIMEOUT_MARGIN_MS, ..jobs::patient(shell("sleep", &[&seconds])) };
+
     let id = Uuid::now_v7().to_string();
     while let Err(status) =
         jobs::queue(context, proc, context.any_node(&mut rng), &id, None, spec.clone(), ("sleep", None)).await
@@ -58,9 +59,14 @@ async fn run_one(context: &RunContext, shape: &Shape) {
         }
         sleep(RETRY_DELAY).await;
     }
-    let request = GetJobRequest { job: Some(JobSelector { text: id.clone() }), brief: true, ..Default::default() };
+
+    wait_for_success(context, &id, &mut rng).await;
+}
+
+async fn wait_for_success(context: &RunContext, id: &str, rng: &mut SmallRng) {
+    let request = GetJobRequest { job: Some(JobSelector { text: id.to_owned() }), brief: true, ..Default::default() };
     loop {
-        RunContext::pause(&mut rng, POLL_INTERVAL).await;
+        RunContext::pause(rng, POLL_INTERVAL).await;
         match within(any_client(context).jobs().get_job(RunContext::ask(request.clone()))).await {
             Ok(answer) => match answer.into_inner().job.unwrap_or_default().state() {
                 JobState::Pending | JobState::Scheduled | JobState::Running => {}

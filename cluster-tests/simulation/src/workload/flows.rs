@@ -136,11 +136,8 @@ impl Flows {
                 self.cancel(&id).await;
                 continue;
             }
-            let array = job_of(&id, "part");
-            let jobs =
-                [job_of(&id, "made"), job_of(&id, "all")].into_iter().chain(tasks::NUMBERS.map(|n| task_id(array, n)));
-            let (array, jobs) = (array.to_string(), jobs.map(|job| job.to_string()).collect());
-            self.note(&id, Flow::Submitted { asked_ns, outputs: OUTPUTS.len(), is_kept: self.is_kept, array, jobs });
+
+            self.note_submission(&id, asked_ns);
             for output in OUTPUTS {
                 while self.read(&id, word, output, false).await.is_err() {
                     sleep(RETRY_DELAY).await;
@@ -150,6 +147,7 @@ impl Flows {
                 tasks::record(&self.context, &id, job_of(&id, "part")).await;
             }
             self.words().insert(id.clone(), word);
+
             if rng.random_ratio(1, REMOVED_ONE_IN) {
                 self.note(&id, Flow::Released);
                 let request = RunContext::ask(RemovePipelineRequest { id, from_archive: false });
@@ -159,9 +157,20 @@ impl Flows {
         }
     }
 
+    fn note_submission(&self, id: &str, asked_ns: u64) {
+        let array = job_of(id, "part");
+        let tasks = tasks::NUMBERS.map(|number| task_id(array, number));
+        let jobs = [job_of(id, "made"), job_of(id, "all")].into_iter().chain(tasks);
+
+        let (array, jobs) = (array.to_string(), jobs.map(|job| job.to_string()).collect());
+        self.note(id, Flow::Submitted { asked_ns, outputs: OUTPUTS.len(), is_kept: self.is_kept, array, jobs });
+    }
+
+    /// Uploads the input of a flow and submits its pipeline. Returns the pipeline's id.
     async fn start(&self, word: usize) -> String {
         let packed = &files::pack("sent", input_bytes(word));
         retry_until_ok(&self.context, |client| files::upload(client.channel(), packed, None)).await;
+
         let avoided = late::avoid_manual_agents();
         let constraint = format!("{{attribute = '{}', operator = '{}'}}", avoided.attribute, avoided.operator);
         let end = if self.has_gang { END_WITH_GANG } else { END_WITHOUT_GANG };
@@ -172,6 +181,7 @@ impl Flows {
             bundles: vec![packed.bundle.digest.clone()],
             ..RunPipelineRequest::default()
         };
+
         let run = |client: Client| async move {
             match pipelines(&client).run_pipeline(RunContext::ask(request.clone())).await {
                 Err(status) if status.code() == Code::NotFound => {
@@ -263,6 +273,7 @@ impl Flows {
             Output::Log(name, Some(task)) => format!("{}[{task}]", job_of(id, name)),
         };
         let selector = JobSelector { text: job };
+
         let content = match output {
             Output::State => end_state(&client, selector.clone()).await,
             Output::Files(_) => {
@@ -272,6 +283,7 @@ impl Flows {
                 .await
                 .map_err(|_| Status::unavailable("no answer"))?,
         };
+
         let found = match content {
             Ok(content) => Found::Content(content),
             // Something is said to be gone for good. That is right only if its job was removed.
@@ -286,6 +298,7 @@ impl Flows {
             }
             Err(status) => return Err(status),
         };
+
         self.note_read(id, word, output, found, is_last);
         Ok(())
     }

@@ -65,16 +65,20 @@ async fn run_jobs(world: &World) {
     let mut clients = Clients::start(context);
     let users = start_flows(&flows, 1).chain([Task::spawn("the reader of old states", reads::stale(context.clone()))]);
     let users: Vec<_> = users.chain(probes::start(context)).collect();
+
     sleep(WARM_UP_PERIOD).await;
     note_inventory(world, Vec::new(), true);
     faults::drive(world).await;
+
     let healed = clients::recover(context, async {}, Some(0)).await;
     clients.stop_submitters().await;
     join(context, users).await;
+
     let found = clients::jobs_end(context).await;
     let readers = clients.audit(healed, &found, &[]).await;
     note_inventory(world, clients::live_attempts(&found), false);
     readers.stop().await;
+
     if world.plan.has_archive {
         set_retention(context, 1_000).await;
         flows.wait_for_removal().await;
@@ -98,8 +102,10 @@ async fn run_batch(world: &World) {
         Task::spawn("the owner of the training", preemptions::run(context.clone(), workers)),
     ];
     let users: Vec<_> = start_flows(&flows, FLOW_USERS).chain(others).chain(probes::start(context)).collect();
+
     sleep(WARM_UP_PERIOD).await;
     faults::drive(world).await;
+
     let healed = clients::recover(context, async {}, None).await;
     join(context, users).await;
     sleep_until(healed + POLL_PERIOD).await;

@@ -31,6 +31,7 @@ async fn preempt(context: &RunContext, victim: &str, workers: &[String]) {
         if context.is_quiet() {
             return;
         }
+
         let Ok(mut job) = training::get(&any_client(context), victim).await else { continue };
         let Some(attempt) = job.attempts.pop() else { continue };
         let Some(number) = workers.iter().position(|worker| *worker == attempt.worker_id) else { continue };

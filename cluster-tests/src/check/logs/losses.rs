@@ -237,6 +237,7 @@ impl<'a> Losses<'a> {
         let reached = self.reached.get(&attempt)?;
         let known = reached.partition_point(|(before, _)| evidence.record(*before).t_ns < asked_ns);
         let &(before, next) = reached[..known].last()?;
+
         let is_told =
             !end.complete && (!end.missing.is_empty() || self.attempts.may_lose_unsynced(attempt, record.t_ns));
         if reader.next >= next || is_told {
