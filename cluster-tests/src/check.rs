@@ -24,12 +24,14 @@
 //! | [`residue`] | S13: nothing is left over of attempts that have ended |
 //! | [`overcommit`] | S14: no worker gets more jobs than its capacity allows |
 //! | [`identity`] | S15: a removed identity is never served again |
-//! | [`planned`] | S18: a job starts after those that it needs, and no limit is exceeded |
+//! | [`planned`] | S18: a job starts after its dependencies, and no limit is exceeded |
 //! | [`flows`] | S19: outputs are exact or reported as removed; L9: work goes on while a fault lasts |
 //! | [`checkpoints`] | S20: an attempt resumes from the newest recorded checkpoint; an ended attempt records none |
 //! | [`damage`] | S16: a node with damaged files repairs them, is replaced or ends; it never serves wrong data |
 //! | [`liveness`] | L1 to L8: what must happen in time after faults are healed |
 //! | [`coverage`] | the run did what it was planned to do |
+//!
+//! The top of each module states its rule, and shows a short history that breaks it. Time runs downwards there.
 //!
 //! A verdict is valid, unknown or invalid, and only valid passes. A checker that finds nothing to judge is valid,
 //! unless the run requires that checker or one of its promises.
@@ -78,7 +80,7 @@ use crate::{
     timing,
 };
 
-/// By how much a busy machine may miss a bound on time.
+/// A time bound that is missed by less than this may be the fault of a busy machine.
 const MAX_DELAY_NS: u64 = 10_000_000_000;
 
 /// The result of a check, from good to bad.
@@ -109,22 +111,22 @@ pub struct Finding {
     pub verdict: Verdict,
     /// What is wrong, and the lines of the history that show it.
     pub text: String,
-    /// Whether the right thing happened, and only so late that a busy machine can explain it.
+    /// Whether the finding is only a time bound that was missed by so little that a busy machine can explain it.
     pub is_delay: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub name: &'static str,
-    /// The promises that the checker stands for.
+    /// The promises that the checker judges.
     pub promises: &'static str,
     /// How many things were judged. Each checker counts things of its own kind.
     pub judged: usize,
     /// In the order in which the checker found them.
     pub findings: Vec<Finding>,
-    /// Further figures, in one line.
+    /// Statistics about the history, in one line.
     pub remark: String,
-    /// Those of its promises that the history allowed it to judge.
+    /// The promises of the checker for which the history had something to judge.
     pub judged_promises: Vec<&'static str>,
 }
 
@@ -156,7 +158,7 @@ impl Judge<'_> {
         self.findings.push(Finding { verdict: Verdict::Invalid, text: text.into(), is_delay: false });
     }
 
-    /// Reports a missed bound on time. `by_ns` is `None` if the awaited event never happened.
+    /// Reports a missed time bound. `by_ns` is the delay, or `None` if the awaited event never happened.
     fn late(&mut self, by_ns: Option<u64>, text: String) {
         let is_delay = by_ns.is_some_and(|by_ns| by_ns < MAX_DELAY_NS);
         self.findings.push(Finding { verdict: Verdict::Invalid, text, is_delay });
@@ -177,8 +179,8 @@ impl Judge<'_> {
         self.remark = text.into();
     }
 
-    /// Says that one of the checker's promises could be judged. A checker that never calls this stands for all its
-    /// promises at once.
+    /// Records that the history had something to judge for this promise. If a checker never calls this, all its
+    /// promises count as judged as soon as it has judged anything.
     fn judged_promise(&mut self, name: &'static str) {
         self.judged_promises.push(name);
     }
@@ -204,7 +206,7 @@ impl Judge<'_> {
 pub struct Checker {
     /// The name of its module.
     pub name: &'static str,
-    /// The promises that it stands for, separated by spaces.
+    /// The promises that it judges, separated by spaces.
     pub promises: &'static str,
     check: fn(&Evidence, &mut Judge<'_>),
 }
@@ -233,7 +235,7 @@ macro_rules! checkers {
     };
 }
 
-/// All checkers, with the promises that they stand for.
+/// All checkers, with the promises that they judge.
 pub const CHECKERS: &[Checker] = checkers! {
     set: "S1 S17",
     automaton: "S2 S8",
@@ -307,7 +309,7 @@ impl Reports {
     }
 }
 
-/// How many findings of a checker are shown.
+/// The table of reports shows at most this many findings of each checker.
 const MAX_SHOWN_FINDINGS: usize = 10;
 
 impl Display for Reports {

@@ -21,7 +21,7 @@ use crate::{
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where `hodei-node` is called, and with which servers and identity.
+/// The directory, servers and identity with which a test runs `hodei-node`.
 #[derive(Clone, Debug)]
 pub struct Cli {
     dir: PathBuf,
@@ -102,7 +102,7 @@ impl Cli {
         let config = self.dir.join("home/.config/hodei");
         let write = || {
             fs::create_dir_all(&config)?;
-            // Other commands may be reading it.
+            // Replace the file atomically, because other commands may be reading it.
             let mut file = NamedTempFile::new_in(&config)?;
             writeln!(file, "servers = {servers:?}\nidentity = {identity:?}")?;
             file.persist(config.join("client.toml")).map_err(io::Error::from)

@@ -88,7 +88,7 @@ impl Client {
         ClusterServiceClient::new(self.channel.clone())
     }
 
-    /// Submits `spec` under a new id, within `within`.
+    /// Submits `spec` under a new id. `within` is the request's timeout.
     ///
     /// # Errors
     /// The node's error.
@@ -96,7 +96,7 @@ impl Client {
         self.submit_as(&Uuid::now_v7().to_string(), spec, within).await
     }
 
-    /// Submits `spec` under `id`, within `within`.
+    /// Submits `spec` under `id`. `within` is the request's timeout.
     ///
     /// # Errors
     /// The node's error.
@@ -164,7 +164,7 @@ pub struct Log {
     pub entries: Vec<Entry>,
     /// The ends of attempts that the stream has announced.
     pub ends: Vec<wire::AttemptLogEnd>,
-    /// The job in its final state, if the stream came that far.
+    /// The job in its final state, if the stream delivered its end.
     pub job: Option<wire::Job>,
 }
 

@@ -30,12 +30,12 @@ pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Nodes and agents on loopback, and the directory that contains all their files.
 #[derive(Debug)]
 pub struct Cluster {
-    // Fields are dropped in this order: agents end before their nodes, and nodes before the directory goes.
+    // Fields are dropped in this order: agents end before their nodes, and nodes before the directory is deleted.
     /// The agents in the order in which they were started.
     pub agents: Vec<Agent>,
     /// The nodes. `init` created the first one; the others joined.
     pub nodes: Vec<Node>,
-    /// The directory with the orders for failpoints. If it is set, nodes and agents that are created from now on have
+    /// The directory with the failpoint files. If it is set, nodes and agents that are created from now on have
     /// failpoints.
     pub failpoints: Option<PathBuf>,
     /// Additional environment variables for command lines, and for nodes and agents that are created from now on.
@@ -52,7 +52,7 @@ impl Cluster {
         Self::start_of(nodes, None).await
     }
 
-    /// Like [`Cluster::start`], with the binaries in this directory. `None`: this build's.
+    /// Like [`Cluster::start`], with the binaries in this directory, or those of this build for `None`.
     pub async fn start_of(nodes: usize, binaries: Option<&Path>) -> Self {
         let mut cluster = Self::empty();
         cluster.binaries = binaries.map(Path::to_owned);
@@ -149,7 +149,7 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Adds a node. It joins with a token of its own, and this waits until every member knows it.
+    /// Adds a node that joins with a new token, and waits until it is ready. Returns its index.
     pub async fn join(&mut self) -> usize {
         let token = self.token("node").await;
         let seeds = self.addresses().join(",");
@@ -163,8 +163,8 @@ impl Cluster {
         self.cli().ok(&["token", "create", "--role", role, "--output", "quiet"]).await
     }
 
-    /// Waits until the cluster's own clock is past the end of its newest token. Commands that are applied later have
-    /// later timestamps.
+    /// Waits until the newest token has expired by the cluster's own clock, which is the timestamp of its last applied
+    /// command.
     ///
     /// # Panics
     /// If the first node does not answer.
@@ -177,7 +177,7 @@ impl Cluster {
         let newest = tokens().await.into_iter().max_by_key(|token| token.created_at_ms).expect("there is a token");
 
         let expired = async || {
-            // A new token has the newest timestamp.
+            // Creating a token advances the cluster's clock, and its creation time shows that clock.
             self.token("user").await;
             tokens().await.iter().any(|token| token.created_at_ms >= newest.expires_at_ms)
         };
@@ -247,7 +247,7 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.process.is_some()).map(|node| node.address.to_string()).collect()
     }
 
-    /// The administrator's identity that `init` made.
+    /// The directory with the administrator's identity, which `init` created.
     #[must_use]
     pub fn admin(&self) -> PathBuf {
         self.admin.clone().unwrap_or_else(|| self.nodes[0].data.join("admin"))
@@ -383,7 +383,7 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until `worker list` shows the worker as `wanted`, and returns its row.
+    /// Waits until the worker's row in `worker list` satisfies `wanted`, and returns the row.
     pub async fn wait_worker(&self, worker: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         wait::until("`worker list` shows the expected row", SETTLE_TIMEOUT, || async {
             let output = self.cli().run(&["worker", "list", "--output", "json"]).await;
@@ -404,7 +404,7 @@ impl Cluster {
         self.cli().json(&["job", "get", id]).await
     }
 
-    /// Waits until the job is as `wanted`.
+    /// Waits until the job satisfies `wanted`, and returns it.
     pub async fn wait_job(&self, id: &str, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         wait::until(&format!("job {id}: {what}"), SETTLE_TIMEOUT, || async {
             let output = self.cli().run(&["job", "get", id, "--output", "json"]).await;
@@ -443,7 +443,7 @@ impl Cluster {
         processes::named_within("hodei-watchdog", self.dir.path())
     }
 
-    /// The guardians of these watchdogs.
+    /// The guardians of this cluster's watchdogs.
     #[must_use]
     pub fn guardians(&self) -> Vec<Pid> {
         processes::named_within("hodei-guardian", self.dir.path())

@@ -5,10 +5,10 @@ use std::{fs, io, path::Path};
 pub use hodei_damage::How;
 use rand::{Rng as _, rngs::SmallRng};
 
-/// How many places are tried.
+/// How many random offsets are tried until one changes the file.
 const MAX_TRIES: u32 = 100;
 
-/// Damages a file at a random place in the part that has been written. Returns the place.
+/// Damages a file at a random offset in the part that has been written. Returns the offset.
 ///
 /// # Errors
 /// If the file cannot be read or written, or if no attempt changes it.

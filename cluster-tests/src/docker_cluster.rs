@@ -1,4 +1,4 @@
-//! Nodes that make workers on a Docker engine, and a user of these nodes.
+//! Nodes that provision workers on a Docker engine, and a user of these nodes.
 //!
 //! All of them are on the engine's network. A single node listens on loopback only, as after a plain `init`. Several
 //! nodes listen at the address that containers reach. The first node manages the engine's workers, whichever node
@@ -16,10 +16,10 @@ use serde_json::Value;
 
 use crate::{Proc, binaries, cluster::START_TIMEOUT, failpoints::Failpoints, wait};
 
-/// Long enough for anything that happens without further action.
+/// How long a test waits for anything that the cluster does by itself.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The failpoints at which a node can die while it makes or removes a worker.
+/// The failpoints at which a node can die while it creates or deletes a worker.
 pub const SITES: &[&str] = &[
     "provision::before-create",
     "provision::between-create-and-start",
@@ -123,14 +123,14 @@ impl DockerCluster {
         self.serve(node, &["run".to_owned()]).await;
     }
 
-    /// Lets every node die that comes to `site` from now on.
+    /// Arms the failpoint `site` on all nodes: each node that reaches it dies.
     pub fn arm(&self, site: &str) {
         for failpoints in self.nodes.iter().filter_map(|node| node.failpoints.as_ref()) {
             failpoints.arm(site, 0);
         }
     }
 
-    /// Waits until a node has died at `site`, and lets the other nodes pass it again. Returns the node's index.
+    /// Waits until a node has died at `site`, and disarms that failpoint on all nodes. Returns the node's index.
     pub async fn dead_at(&mut self, site: &str) -> usize {
         let nodes = &mut self.nodes;
         let dead = wait::until(&format!("a node dies at {site}"), WAIT_TIMEOUT, || {
@@ -145,7 +145,7 @@ impl DockerCluster {
         dead
     }
 
-    /// Starts an agent that no provider has made. It ends with this value.
+    /// Starts an agent directly, without a provider. It ends when this cluster is dropped.
     ///
     /// # Panics
     /// If it does not start.

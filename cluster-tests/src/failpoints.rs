@@ -1,14 +1,14 @@
 //! Lets processes die at named places in their code.
 //!
-//! The binaries must have been built with failpoints. A process reads its file of orders whenever it passes a
-//! `failpoint!`, and records where it ends.
+//! The binaries must have been built with failpoints. Each process has a file of *orders*, which says which failpoints
+//! are armed. It reads that file whenever it reaches a `failpoint!`, and records the failpoint at which it dies.
 
 use std::{
     env, fs,
     path::{Path, PathBuf},
 };
 
-/// The orders for one process, and the list of places at which processes have ended.
+/// The file of orders for one process, and the file that lists the failpoints at which processes have died.
 #[derive(Clone, Debug)]
 pub struct Failpoints {
     orders: PathBuf,
@@ -16,7 +16,7 @@ pub struct Failpoints {
 }
 
 impl Failpoints {
-    /// The failpoints of the process `name`. All processes with the same `dir` share the list.
+    /// The failpoints of the process `name`. All processes with the same `dir` share one list of deaths.
     #[must_use]
     pub fn of(dir: &Path, name: &str) -> Self {
         Self { orders: dir.join(format!("{name}.failpoints")), ended: dir.join("failpoints-ended") }
@@ -39,7 +39,7 @@ impl Failpoints {
         ("FAILPOINTS_FILE".to_owned(), self.orders.display().to_string())
     }
 
-    /// Lets the process end at a failpoint after it has passed it `passages` times from now on.
+    /// Arms a failpoint. The process passes it `passages` more times, and dies when it reaches it the next time.
     ///
     /// # Panics
     /// If the file cannot be written.
@@ -48,7 +48,7 @@ impl Failpoints {
         self.write_orders(&format!("{site}={skip}return\n"));
     }
 
-    /// Lets the process pass this failpoint again.
+    /// Disarms a failpoint.
     ///
     /// # Panics
     /// If the file cannot be written.

@@ -1,4 +1,4 @@
-//! Control groups of version 1 or 2 that slow down, stop or starve one process each.
+//! Cgroups of version 1 or 2 that throttle, freeze or starve one process each.
 
 use std::{
     fs, io,
@@ -15,7 +15,8 @@ const ROOT: &str = "/sys/fs/cgroup";
 
 /// The prefix of the names of groups. The owner's process id and a number follow.
 const PREFIX: &str = "hodei-test-";
-/// How long a group may take to become empty. A process may have created another one while it was moved out.
+/// How long a group may take to become empty. That can need several tries, because a process may fork while it is being
+/// moved out.
 const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -74,7 +75,7 @@ impl Controller {
         self.dir().join("cgroup.procs").exists()
     }
 
-    /// Removes the groups of killed tests, and releases the processes that they have frozen.
+    /// Removes the groups that killed tests have left behind, and thaws the processes in them.
     fn sweep(self) {
         let entries = fs::read_dir(self.dir()).into_iter().flatten().filter_map(Result::ok);
         let is_abandoned = |path: &PathBuf| {
@@ -128,7 +129,8 @@ impl Group {
         Self::around(process, Controller::Blkio, (file, &value))
     }
 
-    /// Permits this share of a core. The period is short, so that the process is slow and does not stand still.
+    /// Limits a process to this share of a core. The period is short, so that the process runs slowly instead of
+    /// stalling.
     ///
     /// # Panics
     /// If the kernel refuses.
@@ -296,7 +298,8 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn groups_of_killed_tests_are_removed_and_no_others() {
-        // The owner lives until the group has a process, because other tests sweep too.
+        // The group's owner must live until the group has a process, or the sweep of another test could remove the
+        // empty group.
         let mut owner = ShellProcess::sh("exec sleep 60", &[]);
         let dir = Controller::Freezer.dir();
         let [left, held] = [owner.0.id(), std::process::id()].map(|pid| dir.join(format!("{PREFIX}{pid}-sweep")));

@@ -11,10 +11,13 @@
 //! from memory, sorts them by time and finds the answer to each request. The checkers in [`check`](crate::check) see
 //! nothing but this evidence. So a history gets the same verdict whenever it is checked.
 //!
-//! A run is a folder, and every file `*.jsonl` in it is a part of its history: `history.jsonl`, and a file from each
+//! A *witness* is a job that records from inside when it runs (`bin/witness.rs`), and its records are *marks*. The
+//! *driver* is the code that runs the cluster and its faults.
+//!
+//! A run is a directory, and every file `*.jsonl` in it is a part of its history: `history.jsonl`, and a file from each
 //! witnessed job. Records of all files are sorted by time, which works because all processes run on one machine and
-//! read one clock. The last record is a [`Seal`]: it says how many records each file has, so that missing, cut and
-//! added files are detected.
+//! read one clock. The last record is a [`Seal`]: it says how many records each file has, so that missing, truncated
+//! and added files are detected.
 
 mod evidence;
 mod note;
@@ -74,8 +77,8 @@ pub struct OpenOperation<'a> {
 }
 
 impl History {
-    /// Records that process `proc` sends a request to `node`. Pass the answer to what this returns. `node` is absent if
-    /// the caller does not know the node's id, or may try several nodes.
+    /// Records that process `proc` sends a request to `node`, and returns the handle that records the answer. `node` is
+    /// absent if the caller does not know the node's id, or may try several nodes.
     ///
     /// # Panics
     /// If another client panicked while adding a record.
@@ -213,16 +216,16 @@ impl OpenOperation<'_> {
         self.end(if is_unknown { Body::Info(failure) } else { Body::Fail(failure) }, None, None);
     }
 
-    /// Records that the outcome is unknown, whatever the status says. For errors that are not about this operation,
-    /// such as that of a stream which carried it.
+    /// Records that the outcome is unknown, whatever the status says. Use this for an error that is not about this
+    /// operation, such as the failure of the stream that carried it.
     pub fn unanswered(self, status: &Status) {
         let code = detail(status).map_or_else(|| format!("{:?}", status.code()), |detail| detail.code);
         let failure = Failure { f: self.f.to_owned(), code, message: status.message().to_owned() };
         self.end(Body::Info(failure), None, None);
     }
 
-    /// Records that the cluster refused the operation, so that it took no effect. For answers that are not a gRPC
-    /// status.
+    /// Records that the cluster refused the operation, so that it took no effect. Use this for a refusal that is not a
+    /// gRPC status.
     pub fn refused(self, code: &str, message: &str) {
         let failure = Failure { f: self.f.to_owned(), code: code.to_owned(), message: message.to_owned() };
         self.end(Body::Fail(failure), None, None);

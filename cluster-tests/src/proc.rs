@@ -126,7 +126,7 @@ pub fn die_with_parent(command: &mut Command) {
     let parent = nix::unistd::getpid();
     let hook = move || {
         prctl::set_pdeathsig(Signal::SIGKILL)?;
-        // The parent may have died before the kernel knew of the request.
+        // The parent may have died before the signal was set. The kernel would then never send it.
         if getppid() == parent { Ok(()) } else { Err(io::Error::other("the parent is gone")) }
     };
     // SAFETY: between fork and exec this calls only prctl(2) and getppid(2), which are async-signal-safe. The

@@ -57,7 +57,8 @@ pub struct Record {
     pub unused: [String; 3],
     /// A revoked token for a user.
     pub revoked: String,
-    /// Index and hash of the first node's state while it has no quorum. A single node always has one.
+    /// The applied index and the state hash of the first node before it has a quorum. `None` for a single node, which
+    /// always has a quorum.
     pub alone: Option<(u64, String)>,
     /// Commands with their answers. Each pair is a line of its own in the file.
     #[serde(skip)]
@@ -95,12 +96,12 @@ pub async fn keep(nodes: usize, name: &str, to: &Path) {
         tar.arg("--directory").arg(&source);
         tar
     };
-    // An agent refuses a copied directory. It recognizes one by the file `place`.
+    // Leave out the file `place`, by which an agent would recognize its directory as a copy and refuse it.
     let left_out = ["--exclude=place", "--exclude=lock", "--exclude=watchdog"];
     let directories = (1..=nodes).map(|node| format!("node{node}"));
     succeed(tar("--create").args(left_out).args(["agent1", "user"]).args(directories));
 
-    // The nodes answer as those of a later build will: without a configuration.
+    // Record the answers without the configuration file, because the nodes of a later build will not have it either.
     for node in &mut cluster.nodes {
         node.env.retain(|variable| *variable != with_config);
     }
@@ -113,7 +114,7 @@ pub async fn keep(nodes: usize, name: &str, to: &Path) {
     fs::write(source.join(RECORD), lines.join("\n") + "\n").expect("the cluster's directory is writable");
     succeed(tar("--append").arg(RECORD));
 
-    // The agent also removes the control group of the interrupted attempt.
+    // Let the interrupted job finish, so that the agent removes the cgroup of its first attempt.
     cluster.start_agent(0).await;
     cluster.wait_state(&record.interrupted, "Succeeded").await;
     succeed(Command::new("gzip").args(["--best", "--no-name", "--force"]).arg(&archive));

@@ -20,10 +20,10 @@ use tokio::{
 
 use crate::proc::die_with_parent;
 
-/// How long a text may take to be shown.
+/// How long a test waits for more output.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Both sides of a pseudo-terminal. Its functions panic if it fails.
+/// Both sides of a pseudo-terminal. Its methods panic on any error.
 pub struct Terminal {
     master: tokio::fs::File,
     slave: OwnedFd,
@@ -46,7 +46,7 @@ impl Terminal {
         start(command, slave(), slave())
     }
 
-    /// Changes the size. The terminal controls no session, so the caller must send SIGWINCH.
+    /// Changes the size. This is not the controlling terminal of any process, so the caller must send SIGWINCH itself.
     pub fn resize(&self, rows: u16, columns: u16) {
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&self.slave, size).expect("an open terminal can be resized");

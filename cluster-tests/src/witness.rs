@@ -82,10 +82,11 @@ impl Witness {
         self.marks().iter().filter(|mark| mark.attempt == attempt).map(|mark| mark.at).fold(0.0, f64::max)
     }
 
-    /// Checks that the first attempt ran for less than `seconds` after `since`; see [`crate::timing`].
+    /// Checks that the first attempt ended less than `seconds` after `since`. A small miss fails only if
+    /// [`crate::timing`] enforces time bounds.
     ///
     /// # Panics
-    /// In any case if it ran ten seconds longer.
+    /// Always if the attempt ran ten seconds too long.
     #[track_caller]
     pub fn ended_within(&self, since: f64, seconds: f64) {
         let ran = (self.last_of(1) - since).max(0.0);
@@ -121,7 +122,7 @@ impl Witness {
     /// Checks that no two attempts ran at the same time, and that fences grow.
     ///
     /// # Panics
-    /// If they did not.
+    /// If attempts overlapped, or a fence went back.
     pub fn check(&self) {
         let marks = self.marks();
         let fences = marks.is_sorted_by(|a, b| a.attempt <= b.attempt && a.fence <= b.fence && a.at <= b.at + 1e-3);

@@ -113,7 +113,7 @@ impl Submitters {
     }
 }
 
-/// A node with its index in place of its Raft id, which does not matter in these tests.
+/// The endpoint of a node. Its index stands in for its Raft id, which does not matter in these tests.
 fn endpoint(cluster: &Cluster, node: usize) -> NodeEndpoint {
     NodeEndpoint { id: Some(node as u64), address: cluster.nodes[node].address, starts: 0 }
 }

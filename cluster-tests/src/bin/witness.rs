@@ -36,8 +36,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 const BEAT_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a checkpoint is half written, and how long it is complete.
+/// How long a checkpoint stays half written.
 const WRITE_DURATION: Duration = Duration::from_millis(300);
+/// How long a checkpoint stays complete before the next one overwrites it.
 const STEP_DURATION: Duration = Duration::from_millis(1_100);
 /// The exit code if another attempt has the lock.
 const LOCK_TAKEN_EXIT_CODE: u8 = 99;
@@ -97,7 +98,7 @@ fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Answers for one attempt, and waits for the next. `None` if the process must exit.
+/// Sends the result of one attempt to the agent, and waits for the next attempt. `None` if this warm process must exit.
 fn exchange(socket: RawFd, answer: &str) -> anyhow::Result<Option<NextAttempt>> {
     send(socket, answer.as_bytes(), MsgFlags::empty())?;
     let (mut line, mut buffer) = (Vec::new(), [0; 4096]);
@@ -110,7 +111,7 @@ fn exchange(socket: RawFd, answer: &str) -> anyhow::Result<Option<NextAttempt>> 
     Ok(serde_json::from_slice(&line)?)
 }
 
-/// Returns the exit code.
+/// Runs one attempt, and returns its exit code.
 fn attempt(options: &Options, mut witness: Witness) -> anyhow::Result<u8> {
     let lock = File::create(options.dir.join(format!("{}.lock", witness.job)))?;
     let Ok(_lock) = Flock::lock(lock, FlockArg::LockExclusiveNonblock) else {
@@ -120,7 +121,7 @@ fn attempt(options: &Options, mut witness: Witness) -> anyhow::Result<u8> {
 
     witness.mark(MarkKind::Start)?;
     let begun = Instant::now();
-    // Continue if nobody reads the output any more, as most jobs do that print little.
+    // If the output pipe breaks, keep running without it, as a job that rarely prints would.
     let mut has_reader = true;
     while begun.elapsed() < Duration::from_millis(options.for_ms) {
         witness.mark(MarkKind::Beat)?;
@@ -179,8 +180,8 @@ impl Witness {
     }
 
     fn mark(&mut self, mark: MarkKind) -> anyhow::Result<()> {
-        // The lines that are counted here have left this process. So a beat tells how many lines the log must hold,
-        // even if there is no end.
+        // Only lines that were flushed are counted. So a beat tells how many lines the log must hold, even if the
+        // attempt is killed before its end.
         let lines = matches!(mark, MarkKind::Beat | MarkKind::End).then_some(self.lines);
         let (attempt, fence, worker) = (self.attempt, self.fence, self.worker.clone());
         self.note(Note::Witness(Mark { mark, attempt, fence, worker, lines, is_reused: self.is_reused }))

@@ -1,8 +1,13 @@
 //! S2: a job changes its state only as permitted, and a terminal state is final. S8: after an acknowledged cancel, a
 //! job ends only as `Cancelled`.
 //!
-//! The checker orders the observations of a job in two ways: by log position, whoever made them, and by real time, if
-//! one read was answered before the next one was requested. It also checks that
+//! ```text
+//! get job a     ok: Succeeded in attempt 1
+//! get job a     ok: Running in attempt 2       <- a terminal state was not final
+//! ```
+//!
+//! The checker orders the observations of a job in two ways. The first is by log position. The second is by real time:
+//! a read that was answered before another one was sent comes first. It also checks that
 //!
 //! - a stream of all events shows every single step;
 //! - a cancel that is refused because the job has ended names the state in which the job ended;
@@ -18,13 +23,14 @@ use super::{
 };
 use crate::history::{Body, Evidence, JobState, Note, Op, RecordIndex, Reply, Request};
 
-/// How long after a job's end a client that waits for the job may go without being told. The client may have to try
+/// How long after a job's end a waiting client must have been told, even under faults. The client may have to try
 /// several nodes.
 const END_REPORT_TIMEOUT_NS: u64 = 10_000_000_000;
-/// The same if there are no faults. This is shorter than the silence after which a waiting client asks another node.
+/// How soon a waiting client must be told if there are no faults. This is shorter than the client's idle timeout, so a
+/// stream that misses the end is noticed.
 const FAULT_FREE_REPORT_TIMEOUT_NS: u64 = 3_000_000_000;
-/// How long before a job's end the last fault must be over for the shorter bound. Open streams are then on nodes that
-/// work.
+/// A job's end counts as free of faults if the last fault ended at least this long before it. By then, all open streams
+/// are on working nodes.
 const FAULT_FREE_PERIOD_NS: u64 = 8_000_000_000;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
@@ -83,8 +89,7 @@ fn report_transition(
     judge.invalid(format!("{lines}: job {job} went from {} to {}", before.1, after.1));
 }
 
-/// Compares reads of the newest state: each read with the most advanced state that was answered before the read was
-/// requested.
+/// Compares each linearizable read with the most advanced status that any read had returned before it was sent.
 fn check_real_time_order(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut reads: BTreeMap<&str, Vec<(Op<'_>, JobStatus)>> = BTreeMap::new();
     for op in evidence.ops().filter(|op| observations::is_linearizable(op.request)) {

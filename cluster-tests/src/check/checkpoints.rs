@@ -1,8 +1,13 @@
 //! S20: an attempt resumes from the newest recorded checkpoint, whole, and only the current attempt can record one.
 //!
-//! The checkpoints of a job are ordered by their [`Version`]. A version counts as recorded if its save was acknowledged, a user has read
-//! it, or an attempt has resumed from it. If attempt 3 resumes from step 7 of attempt 1, then neither a later step of attempt 1 nor any
-//! step of attempt 2 may ever be recorded. Before the resume, that would be lost work. After it, it would be a late save.
+//! ```text
+//! attempt 1   saves step 8        ok
+//! attempt 2   resumes from step 7 of attempt 1     <- step 8 is lost
+//! ```
+//!
+//! The same two lines in the other order break the rule, too: the cluster has then accepted a save of an attempt that
+//! had ended. A [`Version`] counts as recorded if its save was acknowledged, a user has read it, or an attempt has
+//! resumed from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,7 +79,7 @@ impl Job {
         self.resumes.push(resume);
     }
 
-    /// A read must not return less than what was recorded when the read began.
+    /// A read must not return an older checkpoint than the newest one that was recorded when the read began.
     fn read(&mut self, judge: &mut Judge<'_>, at: RecordIndex, asked_ns: u64, found: Option<Version>) {
         let newest =
             self.recorded.iter().rfind(|(_, recorded_at)| judge.evidence.record(**recorded_at).t_ns < asked_ns);

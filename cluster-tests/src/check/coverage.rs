@@ -1,6 +1,12 @@
 //! Checks that the run did what it was planned to do: it had enough operations and all planned faults, and faults hit
 //! the leader and deposed it if the plan said so.
 //!
+//! ```text
+//! run       requires the faults kill_leader and loss
+//! fault     kill_leader begins, and ends
+//! end of the history                           <- there was no loss: unknown
+//! ```
+//!
 //! If something planned did not happen, the verdict is unknown, because the run proves nothing. If the driver of the
 //! run noticed a failure, such as a node that does not come back or a client that does not end, the verdict is invalid.
 
@@ -61,9 +67,9 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     judge.remark(format!("ok {ok}, fail {fail}, info {info}; {changes} changes of leader; faults: {kinds}"));
 }
 
-/// Reports nodes that ended without a fault that ends nodes, however fast they came back.
+/// Reports each node that was restarted although no fault of that time may end nodes.
 fn check_node_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultPeriod<'_>]) {
-    // A fault at a failpoint (`area::what`) ends whichever process comes there first.
+    // A failpoint (`area::what`) can end any node: the first one that reaches it.
     let affects =
         |period: &FaultPeriod<'_>, node| period.fault.nodes.contains(&node) || period.fault.kind.contains("::");
 
@@ -90,7 +96,7 @@ fn check_node_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultP
     }
 }
 
-/// Whether a fault may end nodes. Kinds of fault that no longer exist count as such.
+/// Whether a fault may end nodes. An unknown kind, as in an old history, is assumed to do so.
 fn may_end_nodes(period: &FaultPeriod<'_>) -> bool {
     nemesis::kinds().find(|kind| kind.name == period.fault.kind).is_none_or(Kind::ends_nodes)
 }

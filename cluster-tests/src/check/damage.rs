@@ -1,13 +1,19 @@
 //! S16: a node with damaged files repairs them, is replaced or ends. It never serves wrong data.
 //!
+//! ```text
+//! damage    a bit of node 2's log is flipped
+//! list at node 2     ok
+//! node 2 reports that it is quarantined        <- but it has served a read
+//! ```
+//!
 //! The driver of a run records what each damaged node did. The checker compares this with the rest of the history:
 //!
 //! - A node that ended has an exit code other than zero, and an error code.
 //! - A quarantined node serves nothing until the run names it as a member again.
 //! - A repaired node had the same state as another node at the same index, before it was damaged again.
 //!
-//! In a whole run, a client must also have read the newest state from the damaged node before the driver knew the
-//! node's id again. Other checkers (S1, S7) judge whether the answer was right.
+//! In a whole run, a client must also have read from the damaged node right after its restart, before the driver has
+//! learned the node's id. Otherwise the verdict is unknown. Other checkers (S1, S7) judge whether the answer was right.
 
 use std::collections::{HashMap, HashSet};
 
@@ -54,7 +60,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
 }
 
-/// A fault that was to damage files and found none proves nothing.
+/// Each damage fault must have found a file to damage. Otherwise it has tested nothing.
 fn check_faults_did_damage(evidence: &Evidence, judge: &mut Judge<'_>) {
     let damages = |name: &str| nemesis::kinds().any(|kind| kind.class == Class::Damage && kind.name == name);
     let faults = timeline::faults(evidence).0;
@@ -113,15 +119,15 @@ impl InjectedDamage<'_> {
 struct NodeObservations {
     /// Whether the history is that of a whole run.
     is_run: bool,
-    /// When the node had the same state as another node.
+    /// For each node: the times at which it had the same state as another node.
     agreed: HashMap<u64, Vec<u64>>,
-    /// When the node was asked for its newest state, and the record of its answer.
+    /// For each node: the request time and the answer's record of each linearizable operation that it served.
     served: HashMap<u64, Vec<(u64, RecordIndex)>>,
-    /// When a node answered whose id was not known at the time.
+    /// The request times of the reads that were served by a node whose id the driver did not know yet.
     unidentified: Vec<u64>,
-    /// When the node's files were damaged.
+    /// For each node: the times at which its files were damaged.
     damaged: HashMap<u64, Vec<u64>>,
-    /// When the run named the node as a member.
+    /// For each node: the times at which the run listed it as a member.
     member: HashMap<u64, Vec<u64>>,
 }
 

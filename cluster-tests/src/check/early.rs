@@ -16,7 +16,7 @@ impl Checker {
         CHECKERS.iter().find(|checker| checker.name == name).ok_or_else(|| format!("there is no checker {name}"))
     }
 
-    /// Whether [`Self::early_violation`] can ever find one.
+    /// Whether this checker can find a violation in an unfinished history.
     #[must_use]
     pub fn can_judge_early(&self) -> bool {
         EARLY_CHECKERS.contains(&self.name)
@@ -25,7 +25,8 @@ impl Checker {
     /// This checker's report, if an unfinished history is invalid however the run continues.
     #[must_use]
     pub fn early_violation(&self, evidence: &Evidence) -> Option<Reports> {
-        // Progress under a lasting fault may still come, and the end of a freeze excuses the marks just before it.
+        // Wait during two kinds of fault. Under a lasting one, the required progress may still come. In a freeze, the
+        // recorded end will excuse the marks just before it.
         let (faults, _) = timeline::faults(evidence);
         let mut active_faults = faults.iter().filter(|period| period.to_ns.is_none());
         let must_wait = active_faults.any(|period| matches!(period.fault.effect, Effect::Lasting | Effect::Freeze));

@@ -1,4 +1,4 @@
-//! Puts the log of events together from all the streams that clients read.
+//! Reconstructs the cluster's event log from all the streams that clients read.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -28,8 +28,8 @@ pub struct Subscription<'a> {
     pub events: Vec<ReceivedEvent<'a>>,
     /// The last progress message of the stream, and the position up to which the stream claims to be complete.
     progress: Option<(RecordIndex, EventPosition)>,
-    /// Events that arrived although the stream had already claimed to be complete beyond them: the record of the claim,
-    /// and that of the event.
+    /// Events that arrived after the stream had reported progress beyond their position. Each pair is the record of the
+    /// progress message and that of the event.
     pub late: Vec<(RecordIndex, RecordIndex)>,
 }
 

@@ -1,5 +1,10 @@
 //! S2 and S3: what the witness of a job saw agrees with what the cluster reports.
 //!
+//! ```text
+//! get job a     ok: Cancelled
+//! witness       attempt 1 of job a still runs      <- a process has outlived its job
+//! ```
+//!
 //! - An attempt runs on the worker and under the fence that the event `job_scheduled` names.
 //! - No process of a job runs after the cluster has reported the job's end. Either the agent has seen all processes
 //!   end, or the lease has expired, and the agent kills the processes before that. There is one exception, as in
@@ -140,12 +145,12 @@ fn check_no_process_outlives(
     }
 }
 
-/// What a job was made to do.
+/// What a job was submitted to do.
 #[derive(Clone, Copy, Debug)]
 struct Expected {
-    /// It ends by itself, with exit code 0.
+    /// The job ends by itself, with exit code 0.
     ends: bool,
-    /// It writes marks.
+    /// The job is a witness, which writes marks.
     witnessed: bool,
 }
 

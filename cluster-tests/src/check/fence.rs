@@ -1,5 +1,12 @@
 //! S4: a result with an old fence is never accepted.
 //!
+//! A fence is the log index at which an attempt was assigned, so a job's newest attempt has the greatest one.
+//!
+//! ```text
+//! get job a                             ok: attempt 2 has fence 20
+//! result of attempt 1 with fence 10     ok      <- a superseded attempt has changed the job
+//! ```
+//!
 //! - All records name the same fence for an attempt, and later attempts have greater fences.
 //! - A result is acknowledged only if its first report was sent before a greater fence of the job was known, and before
 //!   an event said that the attempt was lost. Later reports of the same result may be acknowledged at any time.
@@ -100,13 +107,13 @@ fn fences<'a>(evidence: &'a Evidence, judge: &mut Judge<'_>) -> BTreeMap<&'a str
     jobs
 }
 
-/// Whether a result was refused that was reported after a greater fence was known.
+/// Whether this result was refused, and had been sent after a greater fence of its job was known.
 fn is_late(evidence: &Evidence, op: &Op<'_>, result: &AttemptResult, fences: Option<&Fences>) -> bool {
     let mut granted = fences.into_iter().flat_map(BTreeMap::values);
     op.failed() && granted.any(|(fence, at)| *fence > result.fence && evidence.record(*at).t_ns < op.from_ns)
 }
 
-/// No result is acknowledged that was first reported after a greater fence was known.
+/// A result must not be acknowledged if it was first sent after a greater fence of its job was known.
 fn check_superseded_results(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
@@ -141,7 +148,7 @@ fn check_superseded_results(
     }
 }
 
-/// The first event that says that an attempt was lost.
+/// For each lost attempt: the first event that reports the loss.
 fn lost_attempts(evidence: &Evidence) -> HashMap<(&str, u32), RecordIndex> {
     let mut lost = HashMap::new();
     for (at, note) in evidence.notes() {
@@ -154,7 +161,7 @@ fn lost_attempts(evidence: &Evidence) -> HashMap<(&str, u32), RecordIndex> {
     lost
 }
 
-/// No result is acknowledged that was first reported after its attempt was lost.
+/// A result must not be acknowledged if it was first sent after an event had reported its attempt as lost.
 fn check_results_of_lost_attempts(
     evidence: &Evidence,
     judge: &mut Judge<'_>,

@@ -1,13 +1,20 @@
-//! S19: every output of an acknowledged pipeline is exact, from the nodes or the archive, or is reported as removed. With an archive,
-//! or without retention, only its owner's request removes it.
+//! S19: every output of an acknowledged pipeline is exact, or is reported as removed. Retention may remove outputs only
+//! if there is no archive. Otherwise only a request of the pipeline's owner may.
 //!
-//! L9: while a fault lasts, a pipeline is submitted and read whole. So is another one after each death of a leader.
+//! ```text
+//! pipeline p     acknowledged, in a cluster with an archive
+//! download the files of p      removed         <- its owner has not asked for that
+//! ```
+//!
+//! L9: while a fault lasts, at least one pipeline is submitted and all its outputs are read. The same must happen again
+//! after each death of a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Judge, timeline};
 use crate::history::{Effect, Evidence, Flow, Found, Note, RecordIndex};
 
+/// What the history has shown of one pipeline so far.
 #[derive(Default)]
 struct Pipeline<'a> {
     submitted: RecordIndex,
@@ -16,11 +23,12 @@ struct Pipeline<'a> {
     may_be_removed: bool,
     exact: BTreeSet<&'a str>,
     audited: BTreeSet<&'a str>,
-    /// When all outputs had been read, outside of the last reads.
+    /// The time at which all outputs had been read correctly. The final reads at the end of the run do not count.
     whole_ns: Option<u64>,
 }
 
-/// The array of each flow, with the job before it, the job after it, and its tasks.
+/// The id of each flow's array, with the ids of its other jobs: the array's dependency, its dependent, and then its
+/// tasks.
 pub(super) fn jobs(evidence: &Evidence) -> impl Iterator<Item = (&String, &[String])> {
     evidence.notes().filter_map(|(_, note)| match note {
         Note::Flow(Flow::Submitted { array, jobs, .. }) => Some((array, jobs.as_slice())),

@@ -1,5 +1,10 @@
 //! S12: nodes that have applied the same entries at the same feature level have the same state.
 //!
+//! ```text
+//! poll node 1     applied 5, hash aa
+//! poll node 2     applied 5, hash bb           <- the replicas have diverged
+//! ```
+//!
 //! The verdict is unknown if the state of a member was never compared with that of another node.
 
 use std::collections::{BTreeMap, BTreeSet};

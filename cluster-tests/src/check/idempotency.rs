@@ -1,6 +1,11 @@
 //! S5: an idempotency key names one job with one payload, and so does a job id. A submission with the same key or id
 //! and another payload is refused.
 //!
+//! ```text
+//! submit job a with key k     ok: job a
+//! submit job b with key k     ok: job b        <- the answer had to be job a
+//! ```
+//!
 //! The checker also verifies the answers. If an answer names another job, that job was submitted under the same key
 //! with the same payload. If a submission is refused because of its payload, another payload was submitted before under
 //! the same key or id.

@@ -1,6 +1,11 @@
 //! S15: after the removal of an identity is acknowledged, none of its calls is served. S17: a removal that failed
 //! removes nobody.
 //!
+//! ```text
+//! remove agent w              ok
+//! agent w registers           ok               <- it had to be refused
+//! ```
+//!
 //! Clients record only calls that need an entry in the log, and calls to nodes that have certainly applied the removal.
 //! The events must agree: a removed worker gets no job and opens no session, and a drained worker gets no job until it
 //! is undrained or registers again.
@@ -136,7 +141,7 @@ fn first_worker_requests(evidence: &Evidence) -> HashMap<(&str, &str), u64> {
 /// An identity is refused as removed only if its removal was requested and may have taken effect by then.
 fn check_refusals(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut removed: HashMap<String, u64> = HashMap::new();
-    // A node that joins again at its address removes its old member.
+    // A reinstalled node replaces the old member at its address, which counts as a removal of that member.
     for period in timeline::faults(evidence).0.iter().filter(|period| period.fault.kind == REINSTALL) {
         removed.extend(period.fault.nodes.iter().map(|node| (format!("node/{node}"), period.from_ns)));
     }

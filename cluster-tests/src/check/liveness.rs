@@ -1,7 +1,12 @@
 //! L1 to L8: what must happen in time after faults are healed.
 //!
+//! ```text
+//! 10 s    the last fault ends
+//! 14 s    a majority first names one leader    <- L1 allows 3 s
+//! ```
+//!
 //! Faults are healed when the last open fault ends. Permanent faults need not end. If the next fault begins before a
-//! bound is over, the bound is not judged. If clients did not look in time, the verdict is unknown.
+//! bound is over, the bound is not judged. If clients did not ask in time, the verdict is unknown.
 //!
 //! | promise | what must happen | counted from |
 //! | --- | --- | --- |
@@ -74,8 +79,8 @@ impl<'a> Context<'a> {
 
 /// The times at which faults were healed, each with the beginning of the next fault.
 fn heals(faults: &[FaultPeriod<'_>]) -> Vec<(u64, u64)> {
-    // How the number of open faults changes at each time. Permanent faults that never end do not count as open, but
-    // their beginning ends the time without faults. Lasting ones do.
+    // Each edge is a time, and the change in the number of open faults at that time. A node that stays dead forever is
+    // no open fault, so its edge is 0: it only ends the current period without faults. A lasting fault stays open.
     let mut edges: Vec<(u64, isize)> = Vec::new();
     for period in faults {
         let is_open = !period.fault.permanent || period.to_ns.is_some() || period.fault.effect == Effect::Lasting;
@@ -83,7 +88,7 @@ fn heals(faults: &[FaultPeriod<'_>]) -> Vec<(u64, u64)> {
         edges.extend(period.to_ns.map(|to| (to, -1)));
     }
 
-    // At equal times, beginnings come before ends: the ending fault is then not the last one.
+    // At equal times, beginnings come first, so that back-to-back faults have no healing between them.
     edges.sort_unstable_by_key(|&(t_ns, change)| (t_ns, -change));
 
     let (mut open, mut heals): (isize, Vec<(u64, u64)>) = (0, Vec::new());
@@ -126,7 +131,7 @@ const CHECKS: [(&str, Check); 8] = [
     ("L8", readers::check),
 ];
 
-/// L1.
+/// L1: a majority names one leader in time after each healing.
 fn check_elections(context: &Context<'_>, judge: &mut Judge<'_>) {
     for &(healed, until) in context.heals.iter().filter(|(healed, until)| until - healed >= ELECTION_TIMEOUT_NS) {
         if context.members.is_empty() || context.end_ns < healed + ELECTION_TIMEOUT_NS {
@@ -176,7 +181,7 @@ fn runnable<'a>(evidence: &'a Evidence) -> impl Iterator<Item = (Op<'a>, &'a Sub
     })
 }
 
-/// L4.
+/// L4: new jobs are scheduled during each fault that keeps nodes dead.
 fn check_dead_minorities(context: &Context<'_>, judge: &mut Judge<'_>) {
     let dead = context.faults.iter().filter(|period| period.fault.permanent && !period.fault.nodes.is_empty());
     let observations = observations::observations(context.evidence);
@@ -185,7 +190,7 @@ fn check_dead_minorities(context: &Context<'_>, judge: &mut Judge<'_>) {
     }
 }
 
-/// While some nodes are dead for good, new jobs are scheduled in time.
+/// While the nodes of this fault are dead, new jobs are scheduled in time.
 fn check_scheduling_without(
     context: &Context<'_>,
     observations: &Observations<'_>,
@@ -195,8 +200,8 @@ fn check_scheduling_without(
     let line = judge.line(dead.at);
     let mut any = false;
     for (op, _, acknowledged) in runnable(context.evidence).filter(|(op, ..)| op.from_ns > dead.from_ns) {
-        // A permanent fault that ends is the only fault of its time. One that does not end may have had others before
-        // it, which must be healed.
+        // If the nodes return, the plan has no other fault meanwhile. If they stay dead, earlier faults may still be
+        // open, so the bound counts from their healing.
         let healed = context.healed().filter(|_| dead.to_ns.is_none()).unwrap_or(0);
         let by = acknowledged.max(healed) + SETTLE_TIMEOUT_NS;
         if dead.to_ns.is_some_and(|to| to < by) {
@@ -221,7 +226,7 @@ fn check_scheduling_without(
     }
 }
 
-/// L6.
+/// L6: the leader changes at most twice while a node is cut off in one direction.
 fn check_one_way_partitions(context: &Context<'_>, judge: &mut Judge<'_>) {
     let leaders = timeline::leaders(context.evidence);
     for period in context.faults.iter().filter(|period| period.fault.effect == Effect::OneWay) {

@@ -2,12 +2,16 @@
 //! after failovers. A gap record stands for lost lines and gives their number. Only at the very end of a log may the
 //! number be unknown.
 //!
+//! ```text
+//! reader gets     lines 0 to 9 of stdout
+//! reader gets     lines 12 to 19 of stdout     <- two lines are missing, without a gap record
+//! ```
+//!
 //! Witnessed jobs print seeded lines ([`seeded`]), which are numbered in each of the two output streams. Readers record
 //! what they get as ranges of such lines. The checker verifies that
 //!
-//! - the sequence numbers of a reader go on without a hole or a repetition, except that a gap record may stand for the
-//!   numbers before it;
-//! - line numbers go on in each stream, except for as many lines as gap records stand for;
+//! - the sequence numbers that a reader gets are consecutive, except that one gap record may replace several;
+//! - the line numbers of each stream are consecutive, except for as many lines as gap records report;
 //! - a complete log has as many lines as the witness says that it printed;
 //! - all readers get the same line at the same sequence number.
 //!
@@ -149,6 +153,7 @@ struct Reader {
     last: Option<RecordIndex>,
     /// Whether the reader was told that the log ends here.
     ended: bool,
+    /// The sequence number that the reader expects next.
     next: u64,
     /// The reader began in the middle, so the first line numbers are unknown.
     began_midway: bool,
@@ -173,7 +178,7 @@ impl Reader {
             self.began_midway = sequence > 1;
             return None;
         };
-        // A reader resumes where it stopped. It has no reason to ask for anything else.
+        // A reader must resume exactly where it stopped.
         (sequence != self.next)
             .then(|| Problem { before, text: format!("asks for {sequence} after {}", self.next - 1) })
     }

@@ -1,5 +1,10 @@
 //! S7, over all operations: log positions agree with real time.
 //!
+//! ```text
+//! submit job a at node 1     ok, at index 9
+//! get job b at node 2        ok, at index 8    <- a stale read
+//! ```
+//!
 //! - An operation that was requested after another one was answered has the same position or a later one. If both
 //!   created a job, it has a later one.
 //! - Each index has one term, and terms do not decrease with the index.
@@ -25,8 +30,8 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     check_each_node(evidence, judge);
 }
 
-/// Each answer must name its position, or the checker cannot see whether it is new. This holds for whole runs only:
-/// other histories may leave positions out.
+/// Each answer must name its log position, or a stale answer would go unnoticed. Only runs that promise S7 require
+/// this.
 fn check_positions_are_named(evidence: &Evidence, judge: &mut Judge<'_>) {
     if !evidence.run().promises.iter().any(|promise| promise == "S7") {
         return;
@@ -46,8 +51,7 @@ fn check_positions_are_named(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
 }
 
-/// No read of a node, not even a stale one, shows an older state than an earlier read, as long as the node's process
-/// lives.
+/// Reads at one node never go back, even stale ones, unless the node is restarted in between.
 fn check_each_node(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut polls: HashMap<u64, Vec<PollRecord<'_>>> = HashMap::new();
     for polled in timeline::polls(evidence) {

@@ -1,14 +1,21 @@
-//! S14: at every position of the log, the attempts of a worker fit its capacity, except those that it gets ahead.
+//! S14: the attempts that are assigned to a worker fit its capacity, at every position of the log.
 //!
-//! A worker that has ended `MIN_ENDED_JOBS` jobs may get up to `MAX_AHEAD` more attempts than fit, if all its attempts need the
-//! same resources. The surplus waits in the agent, whose own tests show that it never runs more than fit.
+//! ```text
+//! worker w has one slot
+//! event     job a is scheduled on w
+//! event     job b is scheduled on w            <- job a has not ended
+//! ```
+//!
+//! There is one exception: the scheduler may assign short jobs *ahead*, to wait in the agent. A worker that has ended
+//! `MIN_ENDED_JOBS` jobs may get up to `MAX_AHEAD` more attempts than fit, if all its attempts need the same resources.
+//! The agent's own tests show that it never runs more than fit.
 //!
 //! The checker replays the log of events from its beginning. An attempt holds what its job needs from `job_scheduled`
 //! to `job_requeued` or `job_ended`. If the log of events is not complete, the verdict is unknown.
 //!
-//! Tasks of arrays have no events, but their ends count for `MIN_ENDED_JOBS`. So clients read and record the attempts of each task.
-//! An attempt counts for its own worker, from the log entry after its assignment on. If the attempts of a task are not
-//! recorded, the verdict is unknown. The checker does not count the slots of tasks, because it cannot tell when they became free.
+//! Tasks of arrays have no events, but they count towards `MIN_ENDED_JOBS`. So clients record the attempts of each
+//! task, and the checker counts such an attempt as ended right after its assignment. If a task has no such record, the
+//! verdict is unknown. The slots of tasks are not counted, because the history does not show when they became free.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,9 +26,9 @@ use super::{
 };
 use crate::history::{AttemptView, Capacity, Evidence, Flow, Note, RecordIndex, Request};
 
-/// How many attempts a worker may get ahead.
+/// How many attempts a worker may be assigned beyond its slots.
 const MAX_AHEAD: u64 = 64;
-/// How many jobs a worker must have ended before it gets attempts ahead.
+/// How many jobs a worker must have ended before it is assigned attempts beyond its slots.
 const MIN_ENDED_JOBS: usize = 2;
 
 /// The attempts of a worker, and the resources that they hold.
@@ -99,8 +106,8 @@ fn needs(evidence: &Evidence) -> HashMap<&str, Capacity> {
     submits.collect()
 }
 
-/// The tasks that can have run within the log of events, because the job before their array has ended there. A run's last
-/// flow begins after the streams have ended.
+/// The tasks whose array's dependency has an end in the event log. Other tasks ran after the streams had ended, as
+/// those of a run's last flow do.
 fn released_tasks<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> impl Iterator<Item = &'a String> {
     let ends = log.events.values().filter(|received| received.event.kind == "job_ended");
     let ended: HashSet<&str> = ends.map(|received| received.job).collect();

@@ -1,13 +1,16 @@
 //! S3: two attempts of a job never run at the same time, as the marks of the job's witness show.
 //!
+//! ```text
+//! witness     attempt 2 of job a: start
+//! witness     attempt 1 of job a: beat         <- both are running
+//! ```
+//!
 //! An attempt runs from its `start` to its last mark. As long as any process of the attempt lives, it holds a lock. A
 //! later attempt that finds the lock taken writes `refused`. The checker goes through the marks in the order of time.
 //! Each mark of an attempt after the start of a later attempt is an overlap, and so is each `refused`.
 //!
-//! There is one exception. If the whole machine of the earlier attempt was frozen, the attempt may hold its lock
-//! meanwhile, and may write marks for 100 ms after the machine wakes up. The machine wakes up shortly before the end of
-//! the fault is recorded, so this time begins with the first mark on the machine around then. An attempt that writes
-//! marks earlier was not frozen.
+//! The exception is a frozen machine. Its attempt may hold the lock during the freeze, and may write marks for 100 ms
+//! after the machine wakes up. [`timeline::wakes`] says when that is.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,10 +1,15 @@
 //! S7 and S14: an attempt runs on the worker to which it was scheduled, and every node says so.
 //!
+//! ```text
+//! event         attempt 1 of job a is scheduled on worker v
+//! get job a     ok: attempt 1 is on worker w   <- the nodes disagree
+//! ```
+//!
 //! - A read lists all attempts of a job, from the first to the newest.
 //! - All reads and events name the same worker for an attempt.
 //! - An attempt in a read was scheduled at or before the position of the read. This is checked if the log of events is
 //!   known from its beginning.
-//! - Reserved workers get only jobs that are made for them, and such jobs get no other worker.
+//! - Constraints hold: a reserved worker gets only the jobs that ask for its label, and these get no other worker.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -95,7 +100,7 @@ fn check_reserved_workers(evidence: &Evidence, judge: &mut Judge<'_>, log: &Even
     });
     let workers: HashMap<&str, bool> = workers.collect();
 
-    // A reserved worker is made for jobs with one payload.
+    // All jobs of a reserved worker have the same payload, which is the value of the worker's label.
     let mut made_for: BTreeMap<&str, (&str, RecordIndex)> = BTreeMap::new();
     for received in log.events.values().filter(|received| received.event.kind == "job_scheduled") {
         let worker = received.event.worker.as_str();

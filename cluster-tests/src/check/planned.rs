@@ -1,4 +1,10 @@
-//! S18: a job starts only after the jobs that it needs have ended, and of the jobs that name a limit, one runs at a time.
+//! S18: a job starts only after its dependencies have ended, and jobs that share a limit run one at a time.
+//!
+//! ```text
+//! submit job b, which depends on job a
+//! witness     job b: start
+//! witness     job a: beat                      <- job b has started too early
+//! ```
 //!
 //! The marks of witnesses show when processes ran. A process on a frozen machine lives on for a moment when the machine
 //! wakes up, as in [`overlap`]; such marks do not count.

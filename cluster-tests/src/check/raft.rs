@@ -1,5 +1,10 @@
 //! S11: the polls of the nodes agree with the guarantees of Raft.
 //!
+//! ```text
+//! poll node 1     term 4, leader 1
+//! poll node 2     term 4, leader 2             <- two leaders in one term
+//! ```
+//!
 //! - Each term has one leader.
 //! - Each committed index has one entry. This includes all positions that clients are told.
 //! - A new leader has all entries that were committed before.
@@ -14,8 +19,8 @@ use super::{
 };
 use crate::history::{Body, Evidence, Note, RecordIndex};
 
-/// How many terms there may be from one leader to the next. Elections that nobody wins are rare. A node that is cut off
-/// for some seconds and begins terms without consent gets much further.
+/// By how much the term may grow from one leader to the next. Failed elections are rare, so the step is small. Without
+/// pre-vote, a node that is cut off for some seconds raises the term by much more.
 const MAX_TERM_STEP: u64 = 6;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
@@ -29,7 +34,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     check_term_jumps(judge, &polls);
 }
 
-/// A new term needs an election, and an election needs the consent of a majority.
+/// The term grows only in small steps, because pre-vote keeps an isolated node from starting elections.
 fn check_term_jumps(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let led = polls.iter().filter(|polled| polled.poll.leader.is_some());
     let mut terms: Vec<(u64, RecordIndex)> = led.map(|polled| (polled.poll.term, polled.at)).collect();
@@ -131,7 +136,7 @@ fn check_leader_completeness(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     }
 }
 
-/// A node keeps its term over restarts. It learns anew what is committed and applied.
+/// A node's term never goes back. Its commit index, applied index and log go back only after a restart.
 fn check_monotonicity(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut last: HashMap<u64, &PollRecord<'_>> = HashMap::new();
     for polled in polls {

@@ -1,8 +1,14 @@
 //! S13: when a run has settled, nothing is left over of attempts that have ended: no process, watchdog, guardian,
 //! directory, control group or container.
 //!
-//! The verdict is unknown unless an inventory was taken after the last fault and the last submission. An earlier
-//! inventory, taken while jobs ran, must have found things of each kind. It shows that inventories can find them.
+//! ```text
+//! get job a     ok: Succeeded
+//! inventory     finds process 4711 of job a    <- a leftover
+//! ```
+//!
+//! An inventory lists all such items on the machine. The verdict is unknown unless one was taken after the last fault
+//! and the last submission. An earlier one, taken while jobs ran, must have found an item of each kind, which shows
+//! that inventories work.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -12,8 +18,7 @@ use super::{
 };
 use crate::history::{Evidence, Inventory, InventoryItem, Note, RecordIndex, Request};
 
-/// The kinds of thing that every running attempt has. Histories that do not name their kinds have inventories of the
-/// first two.
+/// The kinds of item that every running attempt has. If a history names no kinds, only the first two are expected.
 pub(crate) const KINDS: [&str; 4] = ["process", "directory", "watchdog", "guardian"];
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {

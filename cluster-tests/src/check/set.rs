@@ -1,9 +1,14 @@
 //! S1: an acknowledged job is in every later list of every node. S17: a submission or a cancel that certainly failed
 //! never takes effect.
 //!
+//! ```text
+//! submit job a at node 1     ok
+//! list at node 2             ok, without job a     <- the job is lost
+//! ```
+//!
 //! - A job that any client has seen stays in the lists, whatever became of its submission.
-//! - A listed job was submitted, and not only by submissions that failed before the job was first seen.
-//! - Jobs that were acknowledged before a fault that may lose acknowledged work may be missing.
+//! - A job appears only after a submission of it that did not fail.
+//! - A fault that is marked `may_lose` excuses the loss of the jobs that were acknowledged before it.
 //! - The jobs of flows may be removed. The checker [`flows`] judges them.
 //!
 //! The verdict is unknown unless each member gave a list after the last submission was answered.
@@ -151,8 +156,8 @@ fn check_unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[L
     }
 }
 
-/// Reports jobs that were seen when all submissions so far had failed. An answer that says "existing" is no evidence
-/// for this, because the client's own request may have been sent twice.
+/// Reports jobs that were first seen when all their submissions so far had failed. The answer "existing" to a
+/// submission does not count as a sighting, because that submission itself may have been sent twice.
 fn check_first_sightings(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>]) {
     let mut of_job: HashMap<&str, Vec<&Op<'_>>> = HashMap::new();
     for submit in submits {
@@ -221,7 +226,7 @@ fn check_final_lists(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<
     }
 }
 
-/// The name of the asked node. Only a damaged node is asked without its id being known.
+/// Names the node that was asked. Its id is unknown only if the node was damaged.
 fn node_name(op: &Op<'_>) -> String {
     op.node.map_or_else(|| "a damaged node".to_owned(), |node| format!("node {node}"))
 }

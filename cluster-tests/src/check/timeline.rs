@@ -17,11 +17,12 @@ pub struct FaultPeriod<'a> {
     pub from_ns: u64,
     /// Absent if the fault did not end.
     pub to_ns: Option<u64>,
-    /// The fault ended without doing what it was made for.
+    /// Whether the fault had no effect, such as a failpoint that no process reached.
     pub missed: bool,
 }
 
-/// All faults in the order of their beginnings, and records of beginnings and ends that do not match.
+/// All faults in the order of their beginnings. The second list has the records that begin a fault twice, or end one
+/// that never began.
 pub fn faults(evidence: &Evidence) -> (Vec<FaultPeriod<'_>>, Vec<RecordIndex>) {
     let mut periods: Vec<FaultPeriod<'_>> = Vec::new();
     let mut open: HashMap<&str, usize> = HashMap::new();
@@ -60,8 +61,9 @@ pub fn frozen(evidence: &Evidence) -> HashMap<&str, Vec<(u64, u64)>> {
     frozen
 }
 
-/// The times (from, to) after a freeze in which processes on each worker's machine may live on. A machine has woken up
-/// when a process on it writes a mark shortly before the end of the freeze is recorded, or else at that record.
+/// For each worker: the short periods (from, to) after a freeze in which its processes may still run. A period starts
+/// when the machine wakes up. That is the machine's first mark in the second before the freeze's recorded end, or else
+/// the recorded end.
 pub fn wakes(evidence: &Evidence) -> HashMap<&str, Vec<(u64, u64)>> {
     let mut wakes = frozen(evidence);
     let mut woken: HashMap<(&str, usize), u64> = HashMap::new();
@@ -132,7 +134,8 @@ pub fn members(evidence: &Evidence) -> Option<&[u64]> {
     members_at(evidence, u64::MAX - MAX_MEMBERS_RECORD_LAG_NS)
 }
 
-/// How late a change of members may be recorded. A node that gets a new id in a fault tells it when it answers again.
+/// How late a change of members may be recorded. The driver learns a replaced node's new id only when the node answers
+/// again.
 const MAX_MEMBERS_RECORD_LAG_NS: u64 = 2_000_000_000;
 
 pub fn members_at(evidence: &Evidence, t_ns: u64) -> Option<&[u64]> {

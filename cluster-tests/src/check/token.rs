@@ -1,10 +1,18 @@
 //! S6: a token admits as many parties as it has uses. S17: a request that certainly failed has no effect on a token.
 //!
+//! A *party* is a client that enrolls. Its nonce and its key identify it.
+//!
+//! ```text
+//! create token t with one use     ok
+//! party A enrolls with t          ok
+//! party B enrolls with t          ok           <- the token was used up
+//! ```
+//!
 //! - A party that repeats its request with the same nonce and key is admitted again, with the same identity.
 //! - A token admits nobody new after it was revoked or has expired. A wrong clock of one node does not make a token
 //!   expire.
 //! - Two tokens never give out the same identity.
-//! - A token that was certainly not made admits nobody. A failed enrolment does not use a token up, and a failed
+//! - A token whose creation failed admits nobody. A failed enrolment does not use a token up, and a failed
 //!   revocation does not revoke it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Judge, timeline};
 use crate::history::{Enroll, EnrollReply, Evidence, Fault, Note, Op, Outcome, Reply, Request};
 
-/// Error codes of nodes that cannot decide about an enrolment.
+/// The error codes of a node that is unavailable. They say nothing about the token.
 const UNAVAILABLE_CODES: [&str; 2] = ["no_quorum", "not_ready"];
 
 /// How far the cluster's time may be behind while all clocks are right. A new leader asks other nodes for the time.
@@ -92,8 +100,8 @@ fn summarize(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &BTreeMap<&str,
     }
 }
 
-/// The wall clocks of the nodes. A new leader continues with the time of the last log entry or with the lower median of
-/// a majority's clocks, whichever is later.
+/// What faults have done to the cluster's time, by which tokens expire. A new leader continues with the time of the
+/// last log entry or with the lower median of a majority's clocks, whichever is later.
 struct Clocks {
     /// When a clock first went back. From then on the cluster's time may stand still when the leader changes, and catch
     /// up later.
@@ -172,7 +180,8 @@ fn pairs<'a, 'b>(enrolments: &'b [(Op<'a>, &'a Enroll)]) -> impl Iterator<Item =
 
 /// How many tokens were used at the same time by parties on both sides of a network cut.
 pub fn raced_across_cuts(evidence: &Evidence) -> usize {
-    // If a fault leaves a minority without affecting it, it has killed the other nodes, and there is no cut.
+    // A fault that kills the majority also leaves a minority, but it is no network cut: it does not act on the
+    // minority's nodes.
     let is_cut = |fault: &Fault| fault.minority.iter().all(|node| fault.nodes.contains(node));
     let cuts: Vec<_> = timeline::faults(evidence).0.into_iter().filter(|cut| is_cut(cut.fault)).collect();
 
@@ -202,7 +211,7 @@ fn check_separate_identities(judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Toke
     }
 }
 
-/// Events do not show more revoked tokens than revocations that may have taken effect.
+/// The events show no more revoked tokens than there are revocations that may have taken effect.
 fn check_revocation_events(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>) {
     let requested = tokens.values().filter(|token| !token.revocations.is_empty()).count();
     let possible = tokens.values().filter(|token| token.revocations.iter().any(|op| !op.failed())).count();

@@ -1,6 +1,11 @@
 //! S10: a stream of events delivers exactly the events that match its filter, in order and once each, also when it is
 //! resumed on another node.
 //!
+//! ```text
+//! stream A gets     the events at 5, 6 and 7
+//! stream B gets     the events at 5 and 7      <- it has missed one
+//! ```
+//!
 //! The checker puts the log of events together from all streams. Up to the position for which a stream claims to be
 //! complete, it must have delivered every event of that log that matches its filter, and nothing else.
 //!
@@ -8,7 +13,7 @@
 //! then. An event is known if
 //!
 //! - another stream delivered it;
-//! - the submission, the cancel or the removal of a worker that it is about was acknowledged;
+//! - its cause was acknowledged: a submission, a cancel, or the removal of a worker;
 //! - a read shows its effect: each attempt was scheduled, a job that runs or has succeeded was started, and a job that
 //!   has ended has an event of its end.
 
@@ -217,7 +222,7 @@ fn check_removals(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>
     }
 }
 
-/// Each acknowledged cancel has an event, and so has the end of a job that a refused cancel names.
+/// Each acknowledged cancel has an event. If a cancel was refused because the job had ended, that end has an event.
 fn check_cancels(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str, Events<'_>>, to: EventPosition) {
     let end_ns = evidence.end_ns();
     for op in evidence.ops().filter(|op| matches!(op.request, Request::Cancel)) {

@@ -43,7 +43,7 @@ pub struct Agent {
     /// The worker id that it asked for when it enrolled.
     pub worker: String,
     pub data: PathBuf,
-    /// The capacity with which it registered first.
+    /// The capacity that the agent has registered.
     pub capacity: Capacity,
     pub(super) name: String,
     /// The host on which it runs; `None`: loopback.
@@ -59,13 +59,13 @@ pub struct Agent {
 }
 
 impl Node {
-    /// Lets the node run on a host, with the host's address.
+    /// Places the node on a host, and gives it the host's address.
     pub fn at(&mut self, host: &Host) {
         self.address = SocketAddr::from((host.address(), netns::PORT));
         self.host = Some(host.clone());
     }
 
-    /// Gives the node failpoints, with their orders in this directory.
+    /// Gives the node failpoints, whose files are in this directory.
     pub fn die_by(&mut self, orders: Option<&Path>) {
         self.failpoints = orders.map(|dir| Failpoints::of(dir, &self.name));
     }
@@ -182,7 +182,7 @@ impl Agent {
         self.process = Some(Proc::spawn(&format!("{}.{}", self.name, self.starts), &mut command, dir));
     }
 
-    /// Sets the nodes that the agent knows from its next start on.
+    /// Sets the agent's `--server` addresses for its next start.
     pub fn serve(&mut self, addresses: &[String]) {
         if let Some(at) = self.flags.iter().position(|flag| flag == "--server") {
             self.flags[at + 1] = addresses.join(",");

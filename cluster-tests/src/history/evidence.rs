@@ -242,7 +242,8 @@ impl Evidence {
         self.lines.iter().map(|line| &line.record).enumerate()
     }
 
-    /// When clients stopped to follow the cluster. The last reads of flows come later.
+    /// The time at which clients stopped following the cluster. Notes of flows do not count, because their final reads
+    /// come later.
     #[must_use]
     pub fn end_ns(&self) -> u64 {
         let last = self.records().rfind(|(_, record)| !matches!(record.body, Body::Note(Note::Flow(_))));

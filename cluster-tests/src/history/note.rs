@@ -76,8 +76,8 @@ pub struct Run {
     /// Whether a fault must hit the leader.
     pub hits_leader: bool,
     pub changes_leader: bool,
-    /// The kinds of thing that an inventory must find while jobs run. Histories without this field have inventories of
-    /// processes and directories only.
+    /// The kinds of item that an inventory must find while jobs run. If this is empty, they are processes and
+    /// directories.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub inventories: Vec<String>,
     /// Whether the history must end with a [`Seal`]. If the seal is missing, the history was cut off.
@@ -98,7 +98,7 @@ pub struct Members {
 pub struct Fault {
     /// The planned kind of fault, such as `isolate_leader`.
     pub kind: String,
-    /// The kind that was done instead, if this machine does not support the planned kind.
+    /// The kind that was injected instead, if this machine does not support the planned kind.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub instead: String,
     pub phase: Phase,
@@ -115,7 +115,7 @@ pub struct Fault {
     /// The affected nodes stay away as long as the fault lasts, and the others must work without them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub permanent: bool,
-    /// The fault has ended without doing what it was made for.
+    /// The fault had no effect, such as a failpoint that no process reached.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub missed: bool,
     /// The fault may lose acknowledged jobs.
@@ -127,7 +127,7 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// The kind of fault that was really done.
+    /// The kind of fault that was actually injected.
     #[must_use]
     pub fn actual_kind(&self) -> &str {
         if self.instead.is_empty() { &self.kind } else { &self.instead }
@@ -158,7 +158,7 @@ pub enum Effect {
     Unplugged,
     /// Messages of clients are delayed, too. An answer that a node sends in time may arrive after the deadline.
     Delayed,
-    /// The fault is never healed. No bound on time holds, but work must go on.
+    /// The fault is never healed. No time bound holds, but work must continue.
     Lasting,
 }
 
@@ -215,17 +215,17 @@ pub struct Poll {
     /// How often the node's process was started.
     pub start: u64,
     pub term: u64,
-    /// The node that it takes for the leader.
+    /// The leader that the node knows of.
     pub leader: Option<u64>,
-    /// The last entry of its log: term and index.
+    /// The last entry of the node's log: term and index.
     pub last_log: Option<(u64, u64)>,
-    /// The last committed entry that it knows: term and index.
+    /// The last entry that the node knows to be committed: term and index.
     pub committed: Option<(u64, u64)>,
     /// The index of the last applied entry.
     pub applied: u64,
-    /// The term of that entry.
+    /// The term of the last applied entry.
     pub applied_term: Option<u64>,
-    /// The hash of the state after that entry.
+    /// The hash of the state after the last applied entry.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hash: String,
     /// The feature level of the state. Hashes can be compared only between equal levels.
@@ -295,7 +295,7 @@ pub struct Mark {
     /// How many lines the attempt had printed before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lines: Option<u64>,
-    /// Whether its process has run an earlier attempt.
+    /// Whether the attempt runs in a warm process that has run an earlier attempt.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_reused: bool,
 }
@@ -373,10 +373,10 @@ pub struct LogEnd {
     /// Nodes that have parts of the log and could not be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<u64>,
-    /// The reader was told that all these nodes have left the cluster for good.
+    /// The reader was told that all `missing` nodes have left the cluster for good.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone: bool,
-    /// How many lines at the end of the log were lost with these nodes, as the reader was told.
+    /// How many lines at the end of the log were lost with the `missing` nodes, as the reader was told.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entries_lost: Option<u64>,
 }
@@ -398,22 +398,23 @@ pub enum Flow {
     /// The pipeline was acknowledged.
     Submitted {
         asked_ns: u64,
-        /// How many outputs it has.
+        /// How many outputs of the pipeline are read.
         outputs: usize,
-        /// Whether only its owner's request may make them unreadable: there is an archive, or no retention.
+        /// Whether retention must keep the outputs readable. That is so if there is an archive, or no retention.
         is_kept: bool,
-        /// The id of its array.
+        /// The id of the pipeline's array.
         #[serde(default)]
         array: String,
-        /// The ids of its other jobs and of the array's tasks.
+        /// The ids of the array's dependency, of its dependent, and then of its tasks.
         #[serde(default)]
         jobs: Vec<String>,
     },
-    /// A task of its array has ended, after these attempts. No event tells where a task ran.
+    /// A task of the pipeline's array has ended. Its attempts are recorded here because no event tells where a task
+    /// ran.
     TaskEnded { task: String, attempts: Vec<AttemptView> },
-    /// Its owner asks for its removal.
+    /// The pipeline's owner is about to remove it.
     Released,
-    /// An output was read, perhaps for the last time.
+    /// An output was read. `is_last` marks the final reads at the end of the run, which must succeed.
     Read { output: String, expected: String, found: Found, is_last: bool },
 }
 
@@ -435,7 +436,7 @@ pub struct Inventory {
     pub found: Vec<InventoryItem>,
     /// Attempts (`job/attempt`) that still run, according to the cluster.
     pub live: Vec<String>,
-    /// The inventory was taken while jobs ran. What it found is not left over; it shows that inventories work.
+    /// The inventory was taken while jobs ran. Its items are no leftovers: they show that inventories can find things.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub busy: bool,
 }

@@ -16,7 +16,7 @@ pub enum Request {
     Cancel,
     /// An agent reports how an attempt ended.
     Result(AttemptResult),
-    /// Makes a token; the key is the token's id.
+    /// Creates a token; the key is the token's id.
     CreateToken(CreateToken),
     /// Revokes a token; the key is the token's id.
     RevokeToken,
@@ -46,7 +46,7 @@ pub enum Reply {
     Cancel(CancelAccepted),
     /// The result is acknowledged.
     Result,
-    /// The token is made.
+    /// The token is created.
     CreateToken,
     /// The token is revoked.
     RevokeToken,
@@ -71,7 +71,7 @@ pub struct Failure {
     pub message: String,
 }
 
-/// The payload of a job that is its own witness begins with this. See `bin/witness.rs`.
+/// The prefix of the payload of a job that runs the program `witness` (`bin/witness.rs`).
 pub const WITNESS_PREFIX: &str = "witness ";
 
 /// See [`Request::Submit`].
@@ -82,14 +82,14 @@ pub struct Submit {
     pub payload: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_key: Option<String>,
-    /// Who submits. Idempotency keys of different callers are independent. Empty stands for the identity that most
-    /// clients of a run share.
+    /// The submitting identity. Idempotency keys of different callers are independent. Empty stands for the identity
+    /// that most clients of a run share.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub caller: String,
     /// How long the job runs, including jobs that must run before it. Absent if the job does not end by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_ms: Option<u64>,
-    /// The jobs that have to end before it.
+    /// The job's dependencies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
     /// A limit that allows one job at a time. Empty if the job names none.
@@ -112,7 +112,7 @@ pub struct Capacity {
     /// Thousandths of a CPU core.
     pub cpu_millis: u64,
     pub memory_mb: u64,
-    /// For a worker: it takes only jobs that are made for it. For a job: it runs only on such a worker.
+    /// For a worker: it takes only the jobs that ask for its label. For a job: it asks for such a worker.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reserved: bool,
 }
@@ -233,7 +233,7 @@ pub struct CreateToken {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Enroll {
-    /// Chosen by the party, which repeats it in each try.
+    /// A random value that the enrolling client repeats in each retry.
     pub nonce: String,
     pub public_key: String,
 }

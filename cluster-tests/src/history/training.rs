@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Training {
-    /// An attempt starts, and has found this in its checkpoint directory.
+    /// An attempt starts. `found` is the content of its checkpoint directory.
     Resumed { attempt: u32, found: Content },
     /// The program begins to write a checkpoint.
     Written(Version),
@@ -34,7 +34,7 @@ pub enum Content {
     /// There is no checkpoint.
     Empty,
     Whole(Version),
-    /// What is wrong with it.
+    /// The checkpoint is damaged. The text says how.
     Damaged(String),
 }
 

@@ -98,7 +98,8 @@ pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<Str
     both.flat_map(|((command, released), (_, now))| differences(command, released, now)).collect()
 }
 
-/// Removes the findings about a worker on the machine of a node. They hold only until the machine that recorded them reboots.
+/// Removes the findings that a worker shares its machine with a node. They are true only until the machine that
+/// recorded them reboots.
 fn drop_local_findings(findings: &mut Value) {
     let is_about_worker = |finding: &Value| finding["message"].as_str().is_some_and(|text| text.contains("on worker "));
     if let Some(all) = findings.as_array_mut() {
@@ -111,7 +112,7 @@ async fn await_findings(cluster: &Cluster, released: &Value, findings: &mut Valu
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         drop_local_findings(findings);
-        // Findings have no id, so those with new codes would shift the others.
+        // Findings have no id and are compared by position. So drop those with codes that the release did not have.
         let is_released =
             |finding: &Value| released.as_array().into_iter().flatten().any(|it| it["code"] == finding["code"]);
         if let Some(all) = findings.as_array_mut() {
@@ -147,7 +148,7 @@ pub async fn answer(cluster: &Cluster, command: &str) -> Value {
 }
 
 /// The fields and rows of `released` that are missing in `now` or have another value there. Additional fields and rows
-/// are no difference, and neither is text on a standard error that was empty.
+/// are allowed, and so is new text on a stderr that was empty.
 fn differences(path: &str, released: &Value, now: &Value) -> Vec<String> {
     match (released, now) {
         (Value::Object(fields), Value::Object(others)) => field_differences(path, fields, others),

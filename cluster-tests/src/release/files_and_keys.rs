@@ -13,7 +13,7 @@ jobs.deploy.constraints = [{attribute = "label.zone", operator = "=", value = "n
 jobs.deploy.run = 'true'
 "#;
 
-/// Adds some of each. Nothing of it starts or ends by itself afterwards.
+/// Adds this module's objects. None of its jobs starts or ends by itself afterwards.
 pub(super) async fn add(cluster: &Cluster) {
     let cli = cluster.cli();
     let input = cluster.dir().join("input.txt");

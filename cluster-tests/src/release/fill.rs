@@ -11,8 +11,8 @@ use crate::{Cli, Cluster, wait};
 
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Adds workers, users, tokens, secrets, settings and jobs: some ended, each in another way, one waits and one runs.
-/// The modules beside this one add the rest.
+/// Adds workers, users, tokens, secrets and settings, and one job for each way to end, one that waits and one that
+/// runs. The sibling modules add the rest.
 pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     let gateways: Vec<_> = (0..cluster.nodes.len()).collect();
     let cli = cluster.cli();

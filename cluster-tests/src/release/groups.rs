@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::fill::WAIT_TIMEOUT;
 use crate::{Cli, Cluster, wait};
 
-/// Adds some of each, and runs a job on a worker of a pool. Returns a held job of a pipeline.
+/// Adds API keys, a revoked user, a pool that has run a job, and held jobs. Returns a held job of a pipeline.
 pub(super) async fn add(cluster: &Cluster, user: &Cli) -> String {
     keys(cluster, user).await;
     workers_of_a_pool(cluster).await;
@@ -27,7 +27,7 @@ async fn keys(cluster: &Cluster, user: &Cli) {
     cluster.cli().ok(&["user", "revoke", newest]).await;
 }
 
-/// Runs a job on a worker that the first node makes for it on its own machine.
+/// Runs a job on a worker that the first node provisions on its own machine.
 async fn workers_of_a_pool(cluster: &Cluster) {
     let cli = cluster.cli();
     for provider in ["machine", "spare"] {

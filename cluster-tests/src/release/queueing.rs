@@ -34,7 +34,7 @@ if = "always"
 run = 'true'
 "#;
 
-/// Adds some of each. Nothing of it starts or ends by itself afterwards.
+/// Adds this module's objects. None of its jobs starts or ends by itself afterwards.
 pub(super) async fn add(cluster: &Cluster) {
     let cli = cluster.cli();
     let write = |name: &str, text: &str| {

@@ -10,7 +10,7 @@ jobs.deploy.constraints = [{attribute = "label.zone", operator = "=", value = "n
 jobs.deploy.run = 'true'
 "#;
 
-/// Adds some of each. Nothing of it starts or ends by itself afterwards.
+/// Adds this module's objects. None of its jobs starts or ends by itself afterwards.
 pub(super) async fn add(cluster: &Cluster) {
     let cli = cluster.cli();
     for command in ["team put web --member ana", "user set ana --account ana", "limit put team:web --gpus 4 --cpu 8"] {
@@ -21,7 +21,7 @@ pub(super) async fn add(cluster: &Cluster) {
 
     cluster.submit(&["--name", "gang", "--machines", "2", "--constraint", "label.zone=none"], &["true"]).await;
     cluster.submit(&["--name", "warm", "--warm", "model", "--hold"], &["true"]).await;
-    // The archive must not get the environment of whoever creates it.
+    // Export only one variable, so that the archive does not contain the environment of the user who creates it.
     ana.ok(&["sbatch", "--hold", "--export=RATE=0.5", "--job-name", "batch", "--wrap", "true"]).await;
     cli.run_with_input(&["pipeline", "submit", "-f", "-"], Some(PIPELINE)).await.expect(0);
 }

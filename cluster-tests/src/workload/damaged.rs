@@ -1,5 +1,5 @@
-//! A client that reads from a node with damaged files while the node's id is not yet known again. Whatever the node
-//! answers must be right.
+//! A client that reads from a node right after its files were damaged, before the driver has learned the node's id
+//! again. Whatever the node answers must be right.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::run::context::{NodeEndpoint, RunContext};
 /// The pause between two tries. It is short, to catch the moment at which the node begins to serve.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Asks for the state that the node itself has, and then for the newest state. Repeats this until the node has given
-/// the newest state, or until `by`.
+/// Sends a stale read and then linearizable ones. Repeats this until the node has served a linearizable read, or until
+/// `by`.
 pub async fn ask(context: RunContext, endpoint: NodeEndpoint, by: Instant) {
     let (proc, _) = context.process();
     while Instant::now() < by {

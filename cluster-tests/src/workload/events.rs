@@ -17,7 +17,7 @@ const RESUME_DELAY: Duration = Duration::from_millis(200);
 /// How long a stream may be silent before the client takes it for dead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A kind of event and a group of kinds, for a client that wants only ends of jobs and events about workers.
+/// The filter of the client that follows only some events. It has one single kind and one group of kinds.
 pub const SOME: &[&str] = &["job_ended", "worker"];
 
 /// Follows events of these kinds until the run is over; all events if `kinds` is empty. Begins at the node with the

@@ -1,8 +1,10 @@
-//! Flows: pipelines that pass files through an array and use a secret, submitted directly or by a schedule. Beside them, an
-//! operator sets retention, takes backups and rotates keys. All use the command line, and record what they read.
+//! Flows: pipelines that pass files through an array and use a secret, submitted directly or by a schedule. Beside
+//! them, an operator sets retention, takes backups and rotates keys. All use the command line, and record what they read.
 //!
-//! Under lasting faults, flows are the only work, and retention removes them as they go. Otherwise they share the cluster with
-//! clients whose checkers require that their jobs stay. Retention then comes last, in [`Flows::expire`].
+//! Each flow has a *word*: a number that it prints, and that seeds its input file. So its outputs are known in advance.
+//!
+//! Under lasting faults, flows are the only work, and retention removes them during the run. In other runs, the
+//! checkers of the other clients require that no job is removed. Retention then comes last, in [`Flows::expire`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,9 +54,9 @@ outputs = "all"
 const SECRET: &str = "correct horse";
 /// The word of the schedule's flows.
 const SCHEDULED_WORD: u64 = 0;
-/// The word of the flow that ends under the shortest retention.
+/// The word of the run's last flow, which [`Flows::expire`] submits.
 const LAST_WORD: u64 = 1;
-/// What is read of each flow.
+/// The outputs of each flow that are read and compared.
 const OUTPUTS: [&str; 6] =
     ["state", "files of gather", "files of each", "files of make", "log of make", "log of task 2"];
 const UNFINISHED: &str = "it has not ended";
@@ -62,16 +64,19 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after each flow and before each of the operator's commands, if other clients need the machine, too.
+/// The pause after each flow and before each of the operator's commands, in runs that have other clients too. It leaves
+/// CPU time to those.
 const SHARED_INTERVAL: Duration = Duration::from_secs(3);
-/// How long commands and the last reads are repeated once clients must begin nothing new.
+/// How long commands and the final reads are retried once the run is quiet.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long retention may wait for the archive, which itself waits for the rest of a log that a fault has cut.
+/// How long retention may take. It waits for the archive, which may wait for the rest of a log that a fault has
+/// interrupted.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a client of this module may take to end.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Makes the stores of a run. Returns the configuration of its nodes.
+/// Creates the directories for the archive and the backups, and writes the nodes' configuration. Returns that file's
+/// path.
 ///
 /// # Panics
 /// If the directory cannot be written.
@@ -102,11 +107,11 @@ pub struct Flows {
 struct Known {
     /// The word of each acknowledged pipeline.
     words: BTreeMap<String, u64>,
-    /// Pipelines that nobody has asked to remove, and whose submitter is done with them.
+    /// Pipelines that their submitter has read and will not remove. Only retention can remove them.
     settled: Vec<String>,
     /// Pipelines whose tasks are in the history.
     with_recorded_tasks: BTreeSet<String>,
-    /// When the newest flow that was read whole was asked for.
+    /// The submission time of the newest flow whose outputs were all read correctly.
     progress_ns: u64,
 }
 
@@ -123,7 +128,7 @@ impl Flows {
         let (attribute, operator) = (avoided.attribute, avoided.operator);
         let mut file = format!("defaults.constraints = [{{attribute = '{attribute}', operator = '{operator}'}}]\n");
         if plan.lasting.is_empty() {
-            // Shorter than the faults of agents.
+            // The lease is shorter than the faults of agents, so that these lose attempts.
             file.push_str("defaults.lost_after = '5s'");
         }
         fs::write(dir.join("flow.toml"), file + PIPELINE_FILE).expect("a file can be written");
@@ -138,7 +143,7 @@ impl Flows {
         self.known.lock().expect("no holder of this lock panics")
     }
 
-    /// Whether a flow that was asked for after this time has been read whole.
+    /// Whether a flow was submitted after this time, and all its outputs were read correctly.
     #[must_use]
     pub fn has_progressed(&self, since_ns: u64) -> bool {
         self.known().progress_ns > since_ns
@@ -177,8 +182,8 @@ impl Flows {
         self.call_until_ok(&command).await.inspect(|id| self.record_submission(proc, id, word, asked_ns))
     }
 
-    /// Does what an operator does now and then, each thing until it succeeds. Under lasting faults, it ends when retention has removed
-    /// a flow.
+    /// Rotates the CA and the secrets key, and takes a backup. Under lasting faults, it then turns retention on and
+    /// waits until that has removed a flow.
     pub async fn operate(self: Arc<Self>) {
         for command in ["ca add", "ca use 2", "secret rotate-key", "backup now"] {
             self.pause().await;
@@ -189,7 +194,7 @@ impl Flows {
             return;
         }
 
-        // With little space, only the lack of it removes jobs.
+        // With little space, the age is so long that only the shortage of space removes jobs.
         let age = if self.plan.has_little_space() { "1h" } else { "15s" };
         self.call_until_ok(&format!("cluster retention --age {age}")).await;
         while !self.context.is_quiet() {
@@ -215,7 +220,7 @@ impl Flows {
         self.call("pipeline list --limit 1000 -o quiet").await
     }
 
-    /// A run that is due already still starts.
+    /// Pauses the schedule. A run that is already due still starts.
     pub async fn pause_schedule(&self) {
         self.call_until_ok("schedule pause flows").await;
     }
@@ -234,14 +239,15 @@ impl Flows {
         }
     }
 
-    /// Records where the tasks ran of all flows that nobody has removed.
+    /// Records where the tasks ran, for all flows whose tasks are not recorded yet.
     pub async fn record_remaining_tasks(&self) {
         let remaining: Vec<String> = self.known().words.keys().cloned().collect();
         let record = async |id: String| self.record_tasks(&id).await;
         stream::iter(remaining).for_each_concurrent(4, record).await;
     }
 
-    /// Records where the tasks of a flow ran, once. Under lasting faults no checker asks, and retention may be faster.
+    /// Records where the tasks of a flow ran, unless that is done already. Runs with lasting faults skip this: no
+    /// checker needs it there, and retention may remove the tasks first.
     async fn record_tasks(&self, id: &str) {
         if self.plan.lasting.is_empty() && self.known().with_recorded_tasks.insert(id.to_owned()) {
             tasks::record(&self.context, id, job_of(id, "each")).await;
@@ -254,8 +260,8 @@ impl Flows {
         self.read_last(words).await;
     }
 
-    /// Lets retention remove all jobs as early as it may, and reads every flow from the archive. One more flow ends meanwhile, and
-    /// is due before the archive has it.
+    /// Sets the shortest retention, and reads every flow from the archive. It also submits one more flow, which
+    /// retention wants to remove before the archive has it.
     pub async fn expire(&self) {
         let earlier = self.known().words.clone();
         self.call_until_ok("cluster retention --age 1s --count 1").await;
@@ -336,7 +342,7 @@ impl Flows {
         }
     }
 
-    /// What an output must be, and what it is.
+    /// Reads an output. Returns its expected content, and the content or the error that was found.
     async fn read(&self, id: &str, word: u64, output: &str) -> (String, Result<String, String>) {
         let job = |name| job_of(id, name);
         let made = [self.input_bytes(word), SECRET.into()].concat();
@@ -367,14 +373,14 @@ impl Flows {
         }
     }
 
-    /// The file that goes into a flow.
+    /// The content of a flow's input file.
     fn input_bytes(&self, word: u64) -> Vec<u8> {
         let mut bytes = vec![0; if self.plan.has_little_space() { 128 << 10 } else { 16 << 10 }];
         SmallRng::seed_from_u64(word).fill_bytes(&mut bytes);
         bytes
     }
 
-    /// Writes that file, and returns the arguments for its flow.
+    /// Writes the input file of a flow, and returns the command-line arguments that submit the flow.
     fn arguments(&self, word: u64) -> String {
         let dir = self.dir.join(word.to_string());
         fs::create_dir_all(&dir)
@@ -403,14 +409,16 @@ impl Flows {
     /// Runs a command whose arguments are separated by spaces. Returns what it has printed.
     async fn call(&self, command: &str) -> Result<String, String> {
         let arguments: Vec<_> = command.split(' ').collect();
-        // Faults move nodes. A damaged node has an address on loopback until its id is known again.
+        // Look the addresses up for each command, because faults move nodes. A damaged node has a loopback address
+        // until its id is known again, and is left out.
         let nodes = self.context.endpoints().into_iter().map(|node| node.address);
         let servers = nodes.filter(|node| !node.ip().is_loopback()).map(|node| node.to_string());
-        // With `HODEI_SERVER`, each command would wait for a first node that is cut off, and retention would overtake the readers.
+        // With saved servers, a command starts at the node that answered last. With `HODEI_SERVER`, each one would
+        // first wait for a node that is cut off, and retention would overtake the readers.
         let cli = self.cli.clone().at(servers).saved_as_default();
 
         let output = timeout(COMMAND_TIMEOUT, cli.run(&arguments)).await.map_err(|_| "no answer".to_owned())?;
-        // A reader that says that a log lacks lines has not read it, whatever its exit code is.
+        // A warning about an incomplete log counts as a failure, whatever the exit code is.
         let is_whole = !["may be incomplete", "has lost"].iter().any(|note| output.stderr.contains(note));
         if output.code == 0 && is_whole { Ok(output.text()) } else { Err(output.stderr.trim().to_owned()) }
     }

@@ -1,10 +1,9 @@
 //! Clients that enroll as agents, use their identity at any node, are removed, and then try to use the identity at
 //! every node.
 //!
-//! Only agents do this, since nothing removes users during a run. They send requests that need an entry in the log, so
-//! that a node that lags behind gives the same answer as any other. A node may still answer other requests, such as
-//! health checks and those of other nodes, if it does not know of a removal yet. So a removed node is tried only when
-//! all faults are healed.
+//! Only agents do this; no user is revoked during a run. They send requests that need a log entry, so that a lagging
+//! node gives the same answer as any other. The requests of nodes need no log entry, and a node that does not know of a
+//! removal yet may serve them. So a removed node's identity is tried only after all faults are healed.
 
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
@@ -26,9 +25,9 @@ use crate::{
 
 /// The pause between two agents.
 const ENROLL_INTERVAL: Duration = Duration::from_millis(3_000);
-/// How often a client asks until it has an answer.
+/// How many times a client sends a request that gets no answer.
 const MAX_TRIES: u32 = 3;
-/// How many of the removed agents try again at the end, at each node.
+/// How many of the removed agents send their requests to every node again at the end of the run.
 const RETURNING_AGENTS: usize = 3;
 
 /// A request that an agent may send, and that must be refused after the agent's removal.
@@ -50,7 +49,6 @@ enum AgentRequest {
 
 /// The requests that an agent sends before its removal.
 const BEFORE_REMOVAL: [AgentRequest; 3] = [AgentRequest::Register, AgentRequest::RegisterAnew, AgentRequest::Drain];
-/// All requests.
 const ALL_REQUESTS: [AgentRequest; 6] = [
     AgentRequest::Register,
     AgentRequest::RegisterAnew,
@@ -73,8 +71,8 @@ pub struct Agent {
     connections: HashMap<SocketAddr, Client>,
 }
 
-/// Enrolls, uses and removes one agent after the other, until clients must begin nothing new and at least one was
-/// removed. Returns the removed agents.
+/// Enrolls, uses and removes one agent after the other, until the run is quiet and at least one was removed. Returns
+/// the removed agents.
 pub async fn enroll_and_remove(context: RunContext) -> Vec<Agent> {
     let (proc, mut rng) = context.process();
     let (remover, _) = context.process();

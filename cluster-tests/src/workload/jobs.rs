@@ -20,12 +20,12 @@ use crate::{
 
 /// The pause between two jobs of a client.
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a client submits a job until it has an answer.
+/// How many times a client sends one submission at most.
 const MAX_TRIES: u32 = 3;
-/// How often a client reads its own job at most. With the reads of other clients, a job must stay below the number of
-/// operations that the checker `wgl` can judge.
+/// How many times a client reads its own job at most. Together with the reads of other clients, this must stay below
+/// the number of operations that the checker `wgl` can judge.
 const MAX_READS: u32 = 6;
-/// How many attempts faults may cost a job. No job of a run may fail because of faults.
+/// How many attempts a job may lose to faults. It is so high that faults make no job fail.
 const MAX_LOST_ATTEMPTS: u32 = 100;
 
 /// A job that does nothing, and that faults cannot make fail.
@@ -34,7 +34,7 @@ pub fn nothing() -> JobSpec {
     patient(shell("true", &[]))
 }
 
-/// The same job with the shortest lease and so many attempts that faults cannot make it fail. It avoids the agents of
+/// Gives a job the shortest lease, and so many retries that faults cannot make it fail. The job avoids the agents of
 /// [`late`], which run nothing.
 #[must_use]
 pub fn patient(spec: JobSpec) -> JobSpec {
@@ -48,7 +48,7 @@ pub fn patient(spec: JobSpec) -> JobSpec {
     JobSpec { lost_after_ms: 5_000, retry: Some(retry), constraints, ..spec }
 }
 
-/// Submits and reads one job after the other, until clients must begin nothing new.
+/// Submits and reads one job after the other, until the run is quiet.
 pub async fn submit(context: RunContext) {
     let (proc, mut rng) = context.process();
     while !context.is_quiet() {
@@ -68,8 +68,8 @@ struct Submitter<'a> {
 }
 
 impl Submitter<'_> {
-    /// Submits a job until there is an answer or the client has tried often enough. Sometimes repeats a submission that
-    /// was accepted.
+    /// Submits a job, with retries, and sometimes repeats a submission that was accepted. Returns whether it was
+    /// accepted.
     async fn submit(&self, rng: &mut SmallRng, id: &str, key: Option<&str>) -> bool {
         let mut accepted = false;
         for _ in 0..MAX_TRIES {
@@ -179,7 +179,7 @@ pub async fn get(
     let mut client = context.client(endpoint, proc).jobs();
     let answer = within(client.get_job(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     let answer = match answer {
-        // This answer does not say at which log position the node has looked.
+        // The error `NotFound` names no log position.
         Err(status) if status.code() == tonic::Code::NotFound => Ok((JobView::default(), None)),
         answer => answer.map(|got| (got.job.as_ref().map(view).unwrap_or_default(), got.position)),
     };

@@ -11,10 +11,10 @@ use super::jobs::{self, patient};
 use crate::{client::shell, run::context::RunContext};
 
 const RACE_INTERVAL: Duration = Duration::from_millis(1_500);
-/// How often a client submits at most, until it has an answer and does not want to ask again.
+/// How many times a client of a race submits at most.
 const MAX_TRIES: u32 = 3;
-/// The same if all clients use one id. A submission without an answer stays open, and the checker `wgl` can judge only
-/// a few open operations on one job.
+/// The limit is lower if all clients use one job id. A submission without an answer stays open, and the checker `wgl`
+/// can judge only a few open operations on one job.
 const MAX_TRIES_WITH_SHARED_ID: u32 = 2;
 
 /// What all clients of a race have in common.
@@ -25,7 +25,7 @@ enum SharedName {
     Id(String),
 }
 
-/// Holds one race after the other, until clients must begin nothing new.
+/// Runs one race after the other, until the run is quiet.
 pub async fn race(context: RunContext) {
     let (proc, mut rng) = context.process();
     let mut races = 0_u32;

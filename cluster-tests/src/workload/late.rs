@@ -1,5 +1,5 @@
-//! Reports results too late (S4). The agents of this module are not the product's: the module sends their messages
-//! itself.
+//! Reports the results of lost attempts, which the cluster must refuse (S4). Its *manual agents* are not the product's:
+//! this module sends their messages itself.
 //!
 //! Each round has two agents, and only they may get the jobs of the round. The first agent takes the jobs, reports them
 //! as running, and falls silent until the jobs count as lost and the second agent has them. Then both agents report
@@ -31,7 +31,8 @@ use crate::{
     run::context::{NodeEndpoint, REQUEST_TIMEOUT, RunContext, within},
 };
 
-/// How long the last rounds may take: the sum of the limits below, for each round that may still begin.
+/// How long this client may take to end once the run is quiet: 90 s for the current round and for each extra one. That
+/// covers the timeouts below.
 pub const LAST_ROUNDS_TIMEOUT: Duration = Duration::from_secs(90 * (1 + MAX_EXTRA_ROUNDS as u64));
 /// The label of the agents of a round. Its value is the name of the round.
 const ROUND_LABEL: &str = "label.round";
@@ -48,13 +49,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 /// How long a node may leave heartbeats unanswered before an agent tries another node.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// How often the cancel of a job is tried that no agent will run.
+/// How many times the client tries to cancel a job that a round has left unfinished.
 const MAX_CANCEL_TRIES: u32 = 4;
-/// The first pause between two such cancels. Each further pause is twice as long.
+/// The pause after the first failed cancel. Each further pause is twice as long.
 const FIRST_CANCEL_BACKOFF: Duration = Duration::from_secs(2);
-/// How many rounds may follow after clients must begin nothing new, if no result was refused as late before.
+/// How many more rounds may start once the run is quiet, if no late result has been refused yet.
 const MAX_EXTRA_ROUNDS: u32 = 2;
-/// How often the first agent reports its lost attempts.
+/// How many times the first agent reports its lost attempts.
 const LATE_REPORTS: u32 = 2;
 /// The exit code that the second agent reports.
 const CURRENT_EXIT_CODE: i32 = 0;
@@ -67,8 +68,8 @@ pub fn avoid_manual_agents() -> Constraint {
     Constraint { attribute: ROUND_LABEL.to_owned(), operator: "not_exists".to_owned(), value: String::new() }
 }
 
-/// Runs one round after the other, until clients must begin nothing new and a late result was refused. Gives up after
-/// `MAX_EXTRA_ROUNDS` more rounds.
+/// Runs one round after the other, until the run is quiet and a late result was refused. Gives up after
+/// `MAX_EXTRA_ROUNDS` rounds in the quiet run.
 pub async fn report(context: RunContext) {
     let (proc, mut rng) = context.process();
     let mut was_late = false;
@@ -160,8 +161,8 @@ async fn submit(
         .await
 }
 
-/// Cancels jobs that no agent will run, and returns those for which that has failed. It does not try often, because
-/// the checker `wgl` can judge only a few operations with unknown outcomes on one job.
+/// Cancels jobs that no agent will run, and returns those that it could not cancel. It retries only a few times,
+/// because the checker `wgl` can judge only a few operations with unknown outcomes on one job.
 async fn cancel_leftovers(context: &RunContext, proc: u32, rng: &mut SmallRng, mut left: Vec<String>) -> Vec<String> {
     for time in 0..MAX_CANCEL_TRIES {
         for id in std::mem::take(&mut left) {
@@ -371,9 +372,8 @@ impl ManualAgent {
         }))
     }
 
-    /// Reports how an attempt ended. Returns whether the report counts: either the node acknowledges the end, or it
-    /// says that the attempt no longer belongs to this agent. An attempt may be reported only once on each stream, or
-    /// the answers could not be told apart.
+    /// Reports how an attempt ended, and records that. Returns whether the cluster accepted the result. Report an
+    /// attempt only once on each stream, or the answers cannot be told apart.
     async fn report(
         &mut self,
         context: &RunContext,
@@ -400,9 +400,9 @@ impl ManualAgent {
         }
     }
 
-    /// Sends a report. Returns the reason if the cluster refuses it. In both cases the node confirms afterwards that
-    /// the attempt has ended. This waits for the confirmation, so that the whole cluster decides, and not only the
-    /// node, which may know of the refusal earlier.
+    /// Sends a result, and returns the reason if the cluster refuses it. A node may refuse from its local state first.
+    /// So this waits for the acknowledgement that follows in both cases, which shows that the whole cluster has
+    /// decided.
     async fn send_result(
         &mut self,
         connection: &mut Connection,

@@ -1,6 +1,8 @@
-//! Keeps a job running that would outlast its lease, for the faults that leave it to the watchdog or the guardian to end a job.
+//! Keeps one job running that lasts longer than its lease. When a fault kills or pauses its agent, the watchdog or the
+//! guardian must end it.
 //!
-//! Its witness is the silent child of a shell, so neither the kernel nor a full pipe stops it. Few random jobs are like that.
+//! Its witness is the child of a shell and prints nothing, so neither a parent-death signal nor a full pipe stops it.
+//! Too few of the random jobs are like that.
 
 use std::time::Duration;
 
@@ -17,13 +19,13 @@ use crate::{
     run::context::{RunContext, Witnesses, within},
 };
 
-/// Longer than the warm-up of a run, a lease and the start of the next attempt together.
+/// How long the job runs: longer than the warm-up of a run, a lease and the start of the next attempt together.
 const RUN_MS: u64 = 18_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A variable of the witness, with the id of its worker.
+/// An environment variable that marks the job's process. Its value is the id of the worker.
 const MARKER: &str = "LONG_JOB_ON";
 
-/// Submits the job again whenever it has ended, until clients must begin nothing new.
+/// Submits the job again whenever it has ended, until the run is quiet.
 pub async fn submit(context: RunContext) {
     let (proc, mut rng) = context.process();
     let Witnesses { program, dir } = context.witnesses();
@@ -32,7 +34,7 @@ pub async fn submit(context: RunContext) {
         let id = Uuid::now_v7().to_string();
         let spec = jobs::patient(shell("/bin/sh", &["-c", &script, program, dir]));
         let asked = Submit { payload: format!("{WITNESS_PREFIX}{RUN_MS}"), run_ms: Some(RUN_MS), ..Submit::default() };
-        // The job may exist even after an error. The reads tell.
+        // The job may exist even after an error. The reads below find that out.
         let _ = jobs::queue_as(&context, proc, context.any_node(&mut rng), &id, spec, asked).await;
         while !context.is_quiet() {
             RunContext::pause(&mut rng, POLL_INTERVAL).await;

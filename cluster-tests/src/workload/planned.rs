@@ -1,4 +1,4 @@
-//! Jobs that need others and jobs that share a limit, with witnesses.
+//! Submits witnessed jobs that have dependencies or share a limit (S18).
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::{
     run::context::{RunContext, Witnesses},
 };
 
-/// The pause between two groups of jobs: longer than a group runs, because the limit lets one job after the other run.
+/// The pause between two groups of jobs. It is longer than a group runs, or the jobs would pile up behind the limit.
 const GROUP_INTERVAL: Duration = Duration::from_millis(3_000);
-/// Nobody sets this limit, so it allows one job at a time.
+/// The name of the limit. It is never configured, so it has the default of one job at a time.
 const LIMIT: &str = "one";
 /// How long a job runs, in milliseconds.
 const RUN_TIME_MS: std::ops::Range<u64> = 100..700;
 
-/// Submits groups of jobs until clients must begin nothing new: two that share a limit, and one that needs both.
+/// Submits groups of jobs until the run is quiet: two that share a limit, and one that depends on both.
 pub async fn submit(context: RunContext) {
     let (proc, mut rng) = context.process();
     while !context.is_quiet() {
@@ -36,7 +36,7 @@ pub async fn submit(context: RunContext) {
     }
 }
 
-/// Submits a job with a witness. `None`: it is not known to be accepted.
+/// Submits a witnessed job. Returns its id if the submission was acknowledged.
 async fn submit_one(context: &RunContext, proc: u32, run_ms: u64, asked: Submit) -> Option<String> {
     let (id, run) = (Uuid::now_v7().to_string(), run_ms.to_string());
     let Witnesses { program, dir } = context.witnesses();

@@ -23,7 +23,7 @@ pub async fn poll(context: RunContext, index: usize) {
         let Some(endpoint) = context.endpoints().get(index).copied() else { return };
         let mut client = context.client(endpoint, proc).cluster();
         if let Ok(Ok(status)) = tokio::time::timeout(POLL_TIMEOUT, client.status(StatusRequest {})).await {
-            // If the node was started again meanwhile, the answer would count for the wrong start.
+            // If the node was restarted meanwhile, drop the answer: it is unknown which process gave it.
             if context.endpoints().get(index) == Some(&endpoint) {
                 let status = status.into_inner();
                 if let Some(leader) = status.leader {

@@ -1,4 +1,5 @@
-//! One job that prints without end. It has no checker of its own: those of logs and flows show that no other job pays for it.
+//! One job that prints without end. It has no checker of its own: the checkers `logs` and `flows` show that it harms no
+//! other job.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::{Cluster, client::shell, run::context::RunContext, schedule::Plan};
 
 /// The rate is bounded, so that the job takes no CPU time from the run and fits through a thin link.
 const BYTES_PER_SECOND: u64 = 16_000;
-/// What it prints at once if the nodes have little space: more than their `log_space`.
+/// How much the job prints at its start if the nodes have little space: more than their `log_space`.
 const BURST_BYTES: u64 = 5 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,7 +24,7 @@ fn spec(burst: u64) -> JobSpec {
     JobSpec { name: "printer".to_owned(), ..jobs::patient(shell("sh", &["-c", &script])) }
 }
 
-/// Submits the job, and cancels it when clients must begin nothing new.
+/// Submits the job, and cancels it when the run is quiet.
 pub async fn run(context: RunContext) {
     let (proc, mut rng) = context.process();
     let id = Uuid::now_v7().to_string();
@@ -48,7 +49,7 @@ pub async fn run(context: RunContext) {
 /// If the cluster refuses it.
 pub async fn start(cluster: &Cluster, plan: &Plan) {
     let burst = if plan.has_little_space() && !plan.has_lasting("thin_links") { BURST_BYTES } else { 0 };
-    // As for flows, the shortest lease is too short under these faults.
+    // Use the default lease, because the shortest one would expire under lasting faults.
     let spec = JobSpec { lost_after_ms: 0, ..spec(burst) };
     cluster.client(0).submit(spec, SUBMIT_TIMEOUT).await.expect("a cluster without faults takes a job");
 }

@@ -37,7 +37,8 @@ const MAX_CLIENT_OPERATIONS: usize = wgl::MAX_OPERATIONS / CLIENTS;
 /// The kinds that take turns. A limit follows each of them, because the writes of limits lose their answers most often: a node
 /// forwards them at once, but most other writes only after a read from the leader.
 const KINDS: [Kind; 6] = [Kind::Timeout, Kind::Secret, Kind::Member, Kind::Priority, Kind::Template, Kind::Paused];
-/// The client gives half of this to its first try, which so has as much time as the requests of other workloads.
+/// The timeout of an operation with all its retries. The client gives half of it to the first try, which thus has as
+/// much time as the requests of other workloads.
 const OPERATION_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_mul(2);
 /// The pause after each operation.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(200);
@@ -45,7 +46,7 @@ const OPERATION_INTERVAL: Duration = Duration::from_millis(200);
 // Each client has at most one write with an unknown outcome on a register, and one further operation open.
 const _: () = assert!(2 * CLIENTS <= wgl::MAX_CONCURRENT);
 
-/// Uses one register after the other, until clients must begin nothing new.
+/// Uses one register after the other, until the run is quiet.
 ///
 /// # Panics
 /// If the identity cannot be used.
@@ -83,7 +84,7 @@ fn connect(context: &RunContext, tls: &Arc<ClientConfig>, first: usize) -> Clien
 struct Round<'a> {
     context: &'a RunContext,
     register: &'a Register,
-    /// Each begins at another node.
+    /// Each connection tries a different node first.
     connections: [Client; CLIENTS],
     /// Whether a client has used up its operations.
     is_over: AtomicBool,
@@ -102,7 +103,7 @@ impl Round<'_> {
             && !self.context.is_quiet()
         {
             if may_write && rng.random_ratio(2, 3) {
-                // The hundreds of a value name its client.
+                // The hundreds digit of a value identifies the client that wrote it.
                 let unique_value = (100 * (index + 1) + operations) as u64;
                 may_write = self.write(proc, writer, self.register.choose_change(unique_value, &mut rng)).await;
                 operations += 1;

@@ -16,7 +16,7 @@ use crate::{
 /// The numbers of the tasks of each flow.
 pub const NUMBERS: [u32; 3] = [1, 2, 3];
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Longer than any series of faults that leaves no majority.
+/// How long the tasks may take to end and be read. It is longer than any series of faults that leaves no majority.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until the tasks of a pipeline's array have ended, and records their attempts. Call this before the pipeline is removed.
@@ -30,11 +30,12 @@ pub async fn record(context: &RunContext, pipeline: &str, array: JobId) {
         }
     };
 
-    // The checker reports a task that has no record.
+    // After a timeout, the checker `overcommit` reports the task that has no record.
     let _ = timeout(READ_TIMEOUT, record_all).await;
 }
 
-/// The reads are not recorded, because the checkers of single jobs expect events for every job that was read.
+/// Waits until a task has ended, and returns its attempts. The reads are not recorded, because checkers expect events
+/// for every job that was read, and tasks have none.
 async fn final_attempts(context: &RunContext, proc: u32, rng: &mut SmallRng, task: &str) -> Vec<AttemptView> {
     loop {
         let request = GetJobRequest { job: Some(jobs::selector(task)), ..GetJobRequest::default() };

@@ -1,5 +1,5 @@
 //! Clients that use one-time tokens. Several parties race for a token at several nodes, and on both sides of a network
-//! cut. Parties repeat their requests, and use tokens that were revoked, kept for long or have expired.
+//! cut. Parties repeat their requests, and also use tokens that are old, revoked or expired.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -19,13 +19,14 @@ use crate::{
 };
 
 const TOKEN_INTERVAL: Duration = Duration::from_millis(1_500);
-/// How often a party asks until it has an answer.
+/// How many times a party sends its enrolment at most.
 const MAX_TRIES: u32 = 3;
 /// How long most tokens are valid: longer than a run, and shorter than most jumps of a clock.
 pub(super) const LONG_TTL: Duration = Duration::from_secs(900);
-/// How long a token is valid that is to expire during the run.
+/// The lifetime of the tokens that must expire during the run.
 const SHORT_TTL: Duration = Duration::from_secs(4);
-/// After how long such a token has certainly expired. The clocks of leaders may differ a little.
+/// The time after which a token with [`SHORT_TTL`] has certainly expired, even if the clocks of leaders differ a
+/// little.
 const EXPIRY_DELAY: Duration = Duration::from_secs(6);
 /// How many tokens are kept for later.
 const SAVED_TOKENS: usize = 3;
@@ -65,7 +66,7 @@ impl Party {
     }
 }
 
-/// The properties of a token that is to be made.
+/// The properties of a token to create.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewToken {
     pub(super) role: Role,
@@ -81,7 +82,7 @@ pub(super) struct Token {
     text: String,
 }
 
-/// Makes and uses one token after the other, until clients must begin nothing new.
+/// Creates and uses one token after the other, until the run is quiet.
 pub async fn race(context: RunContext) {
     let (proc, mut rng) = context.process();
     // The parties ask at the same time, so each needs a process number of its own.
@@ -130,7 +131,8 @@ async fn contest(
     }
 }
 
-/// Makes one more token for later, and uses the oldest one. No clock that has jumped meanwhile may have made it expire.
+/// Saves a new token for later, and uses the oldest saved one. That token must still be valid, even if a node's clock
+/// has jumped meanwhile.
 async fn use_aged_token(context: &RunContext, proc: u32, kept: &mut VecDeque<Token>, rng: &mut SmallRng) {
     let wanted = NewToken { role: Role::User, uses: 1, ttl: LONG_TTL };
     kept.extend(create(context, proc, context.any_node(rng), wanted, rng).await.ok());
@@ -141,7 +143,7 @@ async fn use_aged_token(context: &RunContext, proc: u32, kept: &mut VecDeque<Tok
     }
 }
 
-/// Makes tokens before each network cut, and lets parties on both sides of the cut race for them.
+/// Creates tokens while the network is whole, and lets parties on both sides of each cut race for them.
 pub async fn race_across_cuts(context: RunContext) {
     let (proc, mut rng) = context.process();
     let procs = [proc, context.process().0];

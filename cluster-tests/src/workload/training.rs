@@ -45,7 +45,7 @@ pub fn spec(context: &RunContext) -> JobSpec {
     JobSpec { name: NAME.to_owned(), timeout_ms: TIMEOUT_MS, files: Some(files), ..spec }
 }
 
-/// Submits the job and reads its checkpoints, until clients must begin nothing new. Then cancels it, and reads the last checkpoint.
+/// Submits the job and reads its checkpoints until the run is quiet. Then cancels it, and reads the last checkpoint.
 pub async fn run(context: RunContext, id: String, spec: JobSpec) {
     let (proc, mut rng) = context.process();
     while jobs::queue(&context, proc, context.any_node(&mut rng), &id, None, spec.clone(), (NAME, None)).await.is_err()
@@ -146,7 +146,8 @@ fn unpack(bundle: &[u8]) -> hodei_bundle::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// The file of a checkpoint: a line that identifies it, and random bytes with that line as their seed.
+/// The file of a checkpoint: a header line that identifies it, followed by random bytes that are seeded with the
+/// header.
 #[must_use]
 pub fn encode(job: &str, Version { attempt, step }: Version) -> Vec<u8> {
     let header = format!("{attempt} {step} {job}\n").into_bytes();

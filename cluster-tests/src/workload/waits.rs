@@ -22,7 +22,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a job runs, in milliseconds. It must be long enough for the stream to show more than the end.
 const JOB_DURATION_MS: u64 = 300;
 
-/// Submits one job after the other, until clients must begin nothing new, and waits for the end of each.
+/// Submits one job after the other, until the run is quiet, and waits for the end of each.
 pub async fn for_ends(context: RunContext) {
     let (proc, mut rng) = context.process();
     while !context.is_quiet() {

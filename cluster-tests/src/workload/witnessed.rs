@@ -1,5 +1,4 @@
-//! Submits jobs with a witness, and reads the log of each. If a node fails a reader, the reader continues at another
-//! node.
+//! Submits witnessed jobs, and reads the log of each. If a stream breaks, its reader resumes at another node.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -31,42 +30,43 @@ const SUBMIT_INTERVAL: Duration = Duration::from_millis(1_200);
 const RESUME_DELAY: Duration = Duration::from_millis(200);
 /// How long a node may be silent before a reader continues at another node.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for a reader of a single attempt. A node takes three seconds to report that parts of a log are missing,
-/// because it waits for the nodes that may have them.
+/// How long a node may be silent towards a reader of a single attempt. A node takes three seconds to report that parts
+/// of a log are missing, because it waits for the nodes that may have them.
 const ATTEMPT_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 const SHORT_RUN_MS: Range<u64> = 300..5_000;
 const LONG_RUN_MS: Range<u64> = 8_000..18_000;
 /// One job in this many runs long, so that its readers see the leader change.
 const LONG_ONE_IN: u32 = 4;
-/// One job in this many is warm. These are all alike, so that they can share processes. They must follow each other
-/// closely, because other jobs soon take the slot of an idle process.
+/// One job in this many is warm. All warm jobs are alike, so that they can share processes. They must be frequent,
+/// because other jobs soon take the slot of an idle process.
 const WARM_ONE_IN: u32 = 2;
 const WARM_RUN_MS: u64 = 2_500;
-/// One job in this many is cancelled. Until the first cancel is acknowledged, every job is, so that even a run with
-/// long outages has one.
+/// One job in this many is cancelled. Until the first cancel is acknowledged, every job is cancelled, so that even a
+/// run with long outages tests a cancel.
 const CANCELLED_ONE_IN: u32 = 5;
 /// How long after its submission a job is cancelled at most, in milliseconds.
 const MAX_CANCEL_DELAY_MS: u64 = 2_000;
 /// How often a cancel is tried.
 const MAX_CANCEL_TRIES: u32 = 3;
-/// One job in this many needs two fifths of a worker's CPU or memory besides its slot, so that not only slots run out.
+/// One job in this many needs two fifths of a worker's CPU or memory, so that these resources run out too, and not only
+/// slots.
 const LARGE_ONE_IN: u32 = 4;
-/// One job in this many runs as the child of a shell. The kernel does not end it when another process dies.
+/// One job in this many runs as the child of a shell, where no parent-death signal ends it.
 const SHELL_CHILD_ONE_IN: u32 = 2;
-/// One job in this many prints nothing, so that it goes on when nobody takes its output.
+/// One job in this many prints nothing, so that it does not block when its agent stops reading its output.
 const SILENT_ONE_IN: u32 = 4;
-/// How many lines the other jobs print at each beat.
+/// How many lines a job that is not silent prints at each beat.
 const LINES_PER_BEAT: u64 = 3;
 /// One log in this many has a slow reader, too.
 const SLOW_READER_ONE_IN: u32 = 3;
-/// How long readers may go on after the last job was submitted: longer than jobs may.
+/// How long readers may continue after the last submission. It is longer than the jobs may take.
 pub const READERS_END_TIMEOUT: Duration = Duration::from_secs(70);
 /// How long it may take to read a whole log from one node.
 const FULL_READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a reader tries to read a whole log from one node.
 const MAX_READ_TRIES: u32 = 3;
 
-/// Submits one job after the other, with readers for each, until clients must begin nothing new. Then waits for the
+/// Submits one job after the other, with readers for each, until the run is quiet. Then waits for the
 /// readers, and records those that do not end. Returns the accepted jobs.
 ///
 /// # Panics
@@ -164,8 +164,7 @@ pub async fn read(context: RunContext, job: String, pace: Pace) {
     let pause_rng = SmallRng::from_rng(&mut rng);
     let mut reader = Reader { context: &context, proc, job, attempts: BTreeMap::new(), current: 1, pace, pause_rng };
     let mut failed = None;
-    // A job that no agent can run any more never ends, so the reader ends with the run. What the job has printed is
-    // read at the end of the run.
+    // If no agent can run the job, it never ends, so the reader also stops when the run is over.
     while !context.is_over() {
         let endpoint = context.another_node(failed, &mut rng);
         failed = endpoint.id;
@@ -243,7 +242,8 @@ impl Reader<'_> {
         ended
     }
 
-    /// Records everything that a stream delivers. With `one`, ends at the end of the attempt.
+    /// Records everything that a stream delivers. Returns whether it reached the end of the job, or that of the attempt
+    /// if `is_single_attempt`.
     async fn record_stream(
         &mut self,
         endpoint: NodeEndpoint,
@@ -309,7 +309,7 @@ impl Reader<'_> {
         self.flush(endpoint, number);
     }
 
-    /// Notes that the stream has gone on to a further attempt, which the reader has not asked for.
+    /// Records that the stream has moved on to a later attempt by itself.
     fn advance_to(&mut self, endpoint: NodeEndpoint, number: u32) {
         if number > self.current {
             self.current = number;

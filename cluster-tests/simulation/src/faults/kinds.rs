@@ -5,11 +5,12 @@ use std::ops::RangeInclusive;
 use crate::plan::{Plan, Workload};
 
 const BRIEF: RangeInclusive<u64> = 1_000..=8_000;
-/// Longer than the seven seconds after which attempts count as lost.
+/// A duration that is longer than the seven seconds after which attempts count as lost.
 const OUTLASTS_LEASES: RangeInclusive<u64> = 8_000..=11_000;
-/// Longer than the minute for which nodes wait for the rest of a log, or keep a bundle that the state does not name.
+/// A duration that is longer than the minute for which nodes wait for the rest of a log, or keep an unreferenced
+/// bundle.
 const OUTLASTS_UPLOAD_TIMEOUTS: RangeInclusive<u64> = 62_000..=70_000;
-/// Long enough for the bound of L4.
+/// A duration that is longer than the time bound of L4.
 const LONG: RangeInclusive<u64> = 13_000..=16_000;
 
 #[derive(Debug)]
@@ -18,14 +19,14 @@ pub struct Kind {
     pub(super) target: Target,
     pub(super) action: Action,
     pub lasts_ms: RangeInclusive<u64>,
-    /// How often it is chosen, compared to others.
+    /// How often this kind is chosen, relative to the others.
     pub weight: u32,
-    /// Whether its effect is judged by itself.
+    /// Whether no other fault may overlap with this one, so that checkers can attribute its effect.
     pub is_alone: bool,
 }
 
 impl Kind {
-    /// Whether it takes a disk away for good.
+    /// Whether this kind erases a node's disk.
     pub(super) fn erases(&self) -> bool {
         matches!(self.action, Action::Replace | Action::Reinstall)
     }
@@ -37,9 +38,9 @@ impl Kind {
     pub fn suits(&self, plan: &Plan) -> bool {
         match self.action {
             Action::ArchiveDown => plan.has_archive,
-            // L4 is judged by single jobs.
+            // The checker of L4 needs the jobs of this workload.
             Action::KillForLong => plan.workload == Workload::Jobs,
-            // It would rightly end the tokens of the other workload.
+            // A step of all clocks would expire the tokens of the workload `Jobs`.
             Action::CorrectClocks => plan.workload == Workload::Batch,
             _ => plan.nodes == 5 || !self.needs_five_nodes(),
         }
@@ -53,31 +54,32 @@ pub(super) enum Target {
     AnyNode,
     LeaderAndFollower,
     TwoFollowers,
-    /// The leader, and as many others as leave a majority.
+    /// The largest minority that includes the leader.
     Minority,
     Majority,
     AllNodes,
     Agent,
-    /// With an agent whose stream goes to that node, if there is one.
+    /// The leader and an agent: one that is connected to the leader, if there is one.
     LeaderAndAgent,
     FollowerAndAgent,
-    /// All nodes can still work, so other faults may affect them.
+    /// No machine is reserved, so other faults may affect any of them meanwhile.
     Nobody,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Kill,
-    /// Like `Kill`, and the others must work meanwhile.
+    /// Like `Kill`, but for so long that the other nodes must schedule jobs meanwhile (L4).
     KillForLong,
-    /// Like `Kill`, but nobody is told that connections have ended.
+    /// Like `Kill`, but peers get no reset: their connections just fall silent.
     Vanish,
     Stop,
     Transfer,
     /// Cuts the targets off from the other nodes.
     Isolate,
-    /// The same for what the targets send, or for what they receive.
+    /// Cuts only what the targets send to the other nodes.
     Mute,
+    /// Cuts only what the targets receive from the other nodes.
     Deafen,
     /// Cuts the targets off from each other.
     Separate,
@@ -89,13 +91,13 @@ pub(super) enum Action {
     Bridge,
     Delay,
     SlowDisk,
-    /// Steps the clock of each target by itself, and back.
+    /// Steps the clock of each target by its own random amount, and back at the end.
     StepClock,
-    /// Steps all clocks alike, for good.
+    /// Steps all clocks by the same amount, and never back.
     CorrectClocks,
     /// An operator removes the node, and it joins again with an empty disk.
     Replace,
-    /// It joins again with an empty disk, and nobody removes it.
+    /// The node joins again with an empty disk, without having been removed.
     Reinstall,
     ArchiveDown,
 }

@@ -1,6 +1,6 @@
 //! Begins and heals the faults of a run, and records them as the runs of real processes do.
 //!
-//! A fault reserves the nodes and agents that it affects. One that soon finds none to affect is left out.
+//! A fault reserves the nodes and agents that it affects. It is skipped if no suitable target becomes free in time.
 
 pub mod kinds;
 
@@ -38,9 +38,9 @@ use crate::{
     world::{POLL_INTERVAL, World},
 };
 
-/// Of every job of the workloads.
+/// The lease of every job in the workloads.
 const LEASE: Duration = Duration::from_secs(5);
-/// The time without faults between two rounds: longer than any bound on time.
+/// The time without faults between two rounds. It is longer than every time bound of the promises.
 const CALM_PERIOD: Duration = Duration::from_secs(12);
 const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long each cut of `lost_answers` lasts, and the pause after it.
@@ -83,7 +83,8 @@ impl Nemesis<'_> {
         }
     }
 
-    /// The first disk may be lost at any time, and a further one whenever `doctor` exits with 0.
+    /// Waits until another disk may be erased, and chooses its node. The first disk may be erased at any time, and each
+    /// further one only when `doctor` finds no problem.
     async fn wait_for_disk(&self) -> Vec<Machine> {
         loop {
             let before = self.erased.get();
@@ -136,7 +137,7 @@ impl Nemesis<'_> {
         context.history().note(DRIVER, &key, Note::Fault(Fault { phase: Phase::End, ..fault }));
     }
 
-    /// Nobody extends the leases of workers that are cut off from the majority.
+    /// Checks that workers which are cut off from the majority have killed their attempts when the lease ends.
     async fn check_leases_end(&self, workers: &[String]) {
         if workers.is_empty() {
             return;
@@ -233,7 +234,7 @@ impl Nemesis<'_> {
         }
     }
 
-    /// Returns when the fault is healed.
+    /// Injects a fault, and returns when it is healed.
     async fn inflict(&self, action: Action, targets: &[Machine], period: Duration) {
         let world = self.world;
         let index = |machine: &Machine| if let Machine::Node(index) = machine { Some(*index) } else { None };

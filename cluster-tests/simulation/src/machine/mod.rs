@@ -20,8 +20,9 @@ use rand::Rng as _;
 use tokio::runtime;
 
 const PORT: u16 = 50051;
-/// The last byte of the address of the first agent, and of that of the users.
+/// The last byte of the first agent's IP address.
 const FIRST_AGENT: u8 = 101;
+/// The last byte of the IP address of the users' machine.
 const USERS: u8 = 200;
 const MAX_STALL_MS: u64 = 150;
 
@@ -37,9 +38,9 @@ pub enum Machine {
 #[derive(Clone, Copy, Default)]
 pub struct Condition {
     runtime: Option<runtime::Id>,
-    /// How far its wall clock is ahead.
+    /// How far the machine's wall clock is ahead.
     pub skew_ms: i64,
-    /// How long its disk may take on top of the usual time.
+    /// How much longer than usual an access to the machine's disk may take.
     pub disk_delay_ms: u64,
 }
 
@@ -48,7 +49,8 @@ thread_local! {
     static STALL_ONE_IN: Cell<u32> = const { Cell::new(u32::MAX) };
 }
 
-/// Replaces the clocks, the network and the threads of the process. One access to a disk in `stalls` stalls.
+/// Replaces the clocks, the network and the threads of the process with simulated ones. One disk access in
+/// `stall_one_in` stalls.
 pub fn install(stall_one_in: u32) {
     STALL_ONE_IN.set(stall_one_in);
     clock::set(0);
@@ -74,7 +76,7 @@ impl Machine {
         current().map(|(machine, _)| machine)
     }
 
-    /// The first call of the machine's software, after each start.
+    /// Binds the current runtime to this machine. The machine's software must call this first after each start.
     pub fn boot(self) {
         let runtime = Some(runtime::Handle::current().id());
         self.change(|condition| condition.runtime = runtime);
@@ -84,7 +86,7 @@ impl Machine {
         CONDITIONS.with_borrow_mut(|all| change(all.entry(self).or_default()));
     }
 
-    /// From the range that is reserved for documentation.
+    /// The machine's address, from the range that is reserved for documentation.
     pub fn ip(self) -> IpAddr {
         let small = |index| u8::try_from(index).expect("there are few machines");
         let last = match self {

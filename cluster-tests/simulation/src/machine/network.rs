@@ -1,7 +1,7 @@
 //! Turmoil's TCP, with links that can be cut in one direction.
 //!
-//! Turmoil never repeats a lost segment, so a connection would not survive even the shortest of its partitions. Here, a cut holds the
-//! bytes back until it ends, as TCP's retransmissions do. Only a [`reset`] loses them.
+//! Turmoil never retransmits a lost segment, so a connection would not survive even the shortest of its partitions.
+//! Here, a cut holds the bytes back until it ends, as TCP's retransmissions do. Only a [`reset`] loses them.
 
 use std::{
     cell::RefCell,
@@ -26,12 +26,12 @@ use super::Machine;
 
 const SYN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// From a machine to another.
+/// One direction of a link: the sender and the receiver.
 pub type Direction = (Machine, Machine);
 
 #[derive(Default)]
 struct Network {
-    /// A direction stands here once for each fault that cuts it.
+    /// The directions that are cut, with one entry for each fault that cuts them.
     cuts: Vec<(IpAddr, IpAddr)>,
     /// The readers that wait for the end of a cut.
     waiting: Vec<Waker>,
@@ -80,7 +80,8 @@ pub fn connect(address: &str) -> Connecting<'_> {
         while is_cut(from, to.ip()) || is_cut(to.ip(), from) {
             sleep(SYN_RETRY_DELAY).await;
         }
-        // A crashed host of turmoil is silent, but the kernel of a killed process refuses.
+        // A crashed turmoil host does not answer. Refuse the connection instead, as a kernel does after a process is
+        // killed.
         if !NETWORK.with_borrow(|network| network.listening.contains(&to.ip())) {
             sleep(Duration::from_millis(1)).await;
             return Err(io::ErrorKind::ConnectionRefused.into());

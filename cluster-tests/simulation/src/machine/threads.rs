@@ -1,7 +1,7 @@
 //! Runs blocking work on the simulation's thread, after a random delay.
 //!
-//! Some work waits for a future, such as for the bytes of a bundle on another node. So each piece of work is a coroutine, which can
-//! leave the thread to others meanwhile.
+//! Some blocking work waits for a future, such as a bundle's bytes from another node. So each piece of work is a
+//! coroutine, which yields the thread meanwhile.
 
 #![allow(unsafe_code, reason = "a coroutine is a task of the runtime")]
 
@@ -17,11 +17,11 @@ use tokio::{runtime::Handle, time::sleep};
 
 use super::disk_delay;
 
-/// As that of tokio's threads.
+/// The same stack size as tokio's blocking threads have.
 const STACK_BYTES: usize = 2 << 20;
 
 thread_local! {
-    /// Of the work that runs: how it leaves the thread, and what wakes its task.
+    /// The yielder of the running coroutine, and the waker of its task.
     static RUNNING: Cell<Option<(*const Yielder<Waker, ()>, Waker)>> = const { Cell::new(None) };
     static SPARE_STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
 }

@@ -1,6 +1,7 @@
 //! What the jobs of the workloads do on a model agent.
 //!
-//! The programs see what really runs. So they report a worker that runs more than it has room for, and two attempts of a job at once.
+//! These programs see what really runs. So they report a violation if a worker exceeds its capacity, or if two attempts
+//! of a job overlap.
 
 mod training;
 
@@ -41,9 +42,9 @@ const STEP_DURATION: Duration = Duration::from_millis(300);
 
 pub struct Programs {
     context: RunContext,
-    /// By the id of the job.
+    /// The running attempt of each job, by the job's id.
     running: RefCell<BTreeMap<String, Running>>,
-    /// For each round of a gang, by its array and its fence: the ranks that have arrived.
+    /// The ranks that have started in each round of a gang. The key is the gang's array and the round's fence.
     rounds: RefCell<BTreeMap<(String, u64), BTreeSet<String>>>,
     /// The saves of checkpoints, which outlive their attempts.
     saves: RefCell<JoinSet<()>>,
@@ -142,7 +143,7 @@ impl Attempt {
         Some(Lock { programs, job })
     }
 
-    /// Returns the outputs.
+    /// Runs the job's program. Returns its outputs, if it has any.
     async fn execute(&self) -> Option<Packed> {
         match self.spec.command.as_ref()?.kind.as_ref()? {
             Kind::Script(script) => return Some(self.step_of_flow(script.content.trim()).await),
@@ -159,7 +160,7 @@ impl Attempt {
         None
     }
 
-    /// As the program `witness` of the cluster tests.
+    /// Writes marks and prints seeded lines, as the program `witness` of the cluster tests does.
     async fn witness(&self, duration: Duration, lines_per_beat: u64) {
         let AttemptRef { job_id: job, attempt, fence } = self.id.clone();
         let mark = |mark, lines| {
@@ -184,7 +185,7 @@ impl Attempt {
         mark(MarkKind::End, Some(printed.iter().sum()));
     }
 
-    /// See [`crate::workload::flows`].
+    /// Computes the output of one job of a flow ([`crate::workload::flows`]).
     async fn step_of_flow(&self, step: &str) -> Packed {
         let inputs =
             self.retry_transfer(async |channel| files::download(channel, Of::Attempt(self.id.clone())).await).await;
@@ -206,7 +207,7 @@ impl Attempt {
         files::pack(step, content.concat())
     }
 
-    /// As a program with MPI, a rank waits until all ranks of its round have started.
+    /// Waits until all ranks of this round have started, as an MPI program does.
     async fn meet_other_ranks(&self) {
         let round = (self.variable("HODEI_ARRAY_ID").to_owned(), self.id.fence);
         let rank = self.variable("HODEI_RANK").to_owned();

@@ -23,7 +23,7 @@ use crate::files;
 
 /// The time between the upload of a checkpoint and the request to record it.
 const RECORD_DELAY: Duration = Duration::from_millis(900);
-/// The further delay of that request if its attempt has ended meanwhile.
+/// The additional delay of the request to record a checkpoint, if its attempt has ended meanwhile.
 const LATE_DELAY_MS: Range<u64> = 0..3_000;
 
 impl Attempt {
@@ -68,7 +68,8 @@ struct Save {
 }
 
 impl Save {
-    /// The attempt holds the receiver of `done` while it lives.
+    /// Asks the cluster to record the checkpoint. The attempt holds the receiver of `done`, so a closed channel means
+    /// that the attempt has ended.
     async fn run(self, done: oneshot::Sender<()>) {
         sleep(RECORD_DELAY).await;
         if done.is_closed() {

@@ -1,5 +1,5 @@
-//! Wide jobs, for which the scheduler must reserve a worker, beside a steady supply of narrow ones, which fill the gaps. No wide job
-//! may starve: its owner waits for it, and must end with the run.
+//! Wide jobs, for which the scheduler must reserve a worker, beside a steady supply of narrow jobs, which fill the
+//! gaps. If a wide job starves, the client that waits for it does not end, which is a violation.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(700);
 /// How much longer a job's timeout is than its run time.
 const TIMEOUT_MARGIN_MS: u64 = 3_000;
 
-/// The jobs of one owner.
+/// The size, duration and number of the jobs that one client submits.
 pub struct Shape {
     cores: u64,
     longest_ms: u64,
-    /// How many of them there are at any time.
+    /// How many jobs the client keeps submitted at any time.
     at_once: usize,
 }
 
@@ -53,7 +53,7 @@ async fn run_one(context: &RunContext, shape: &Shape) {
     while let Err(status) =
         jobs::queue(context, proc, context.any_node(&mut rng), &id, None, spec.clone(), ("sleep", None)).await
     {
-        // After a lost answer, retention may be faster than the next try.
+        // If the first answer was lost, retention may have removed the job before this retry.
         if status.message().contains("removed") {
             return;
         }

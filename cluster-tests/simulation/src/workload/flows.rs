@@ -5,8 +5,9 @@
 //!               └─► share (2 ranks) ─┘
 //! ```
 //!
-//! Each job is named after its output, and [`crate::programs`] computes it. Every second flow has one of a few common files, so bundles
-//! are used again while retention removes them. Some files are small enough to travel with messages, and the others are not.
+//! Each job is named after its output, and [`crate::programs`] computes it. Half of the flows share a few input files,
+//! so bundles are reused while retention removes them. Some files are small enough to be sent inline, and the others
+//! are uploaded.
 
 use std::{
     collections::BTreeMap,
@@ -50,16 +51,16 @@ defaults.retry = {infrastructure = 100, backoff_initial = "100ms", backoff_max =
 jobs.made = {run = "made", outputs = "made", secrets = [{name = "token", env = "TOKEN"}]}
 jobs.part = {run = "part", outputs = "part", inputs = ["made"], array.count = 3}
 "#;
-/// The checkers of single jobs do not expect the reservations that a gang makes.
+/// The workload `Jobs` has no gang, because its checkers do not model the reservations that a gang makes.
 const END_WITHOUT_GANG: &str = r#"jobs.all = {run = "all", outputs = "all", inputs = ["part"]}"#;
 const END_WITH_GANG: &str = r#"
 jobs.share = {run = "share", outputs = "share", inputs = ["made"], machines = 2}
 jobs.all = {run = "all", outputs = "all", inputs = ["part", "share"]}
 "#;
 const SECRET: &str = "correct horse";
-/// The sizes of the files that go into flows. A flow's word is a number, which decides its file.
+/// The sizes of the input files. Each flow has a number, its *word*, which determines its file.
 const INPUT_SIZES: [usize; 4] = [100, 2_000, 3_000, 70_000];
-/// What is read of each flow.
+/// The outputs of each flow that are read and compared.
 const OUTPUTS: [Output; 6] = [
     Output::State,
     Output::Files("all"),
@@ -68,23 +69,25 @@ const OUTPUTS: [Output; 6] = [
     Output::Log("made", None),
     Output::Log("part", Some(2)),
 ];
-/// One flow in so many is cancelled, and one in so many removed.
+/// One flow in this many is cancelled.
 const CANCELLED_ONE_IN: u32 = 6;
+/// One flow in this many is removed by its owner.
 const REMOVED_ONE_IN: u32 = 5;
 const REREAD_INTERVAL: Duration = Duration::from_millis(600);
 const FLOW_INTERVAL: Duration = Duration::from_millis(600);
 const LOG_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long the last reads may take.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long retention may wait for the archive, which itself waits for the rest of a log that a fault has cut.
+/// How long retention may take. It waits for the archive, which may wait for the rest of a log that a fault has
+/// interrupted.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Clone, Copy, Debug)]
 enum Output {
-    /// Of the last job.
+    /// The state of the last job.
     State,
     Files(&'static str),
-    /// Of a job, or of one of its tasks.
+    /// The log of a job, or of one of its tasks.
     Log(&'static str, Option<u32>),
 }
 
@@ -93,7 +96,7 @@ pub struct Flows {
     has_gang: bool,
     /// Whether the checker `overcommit` judges the run, and so needs to know where tasks ran.
     records_tasks: bool,
-    /// Whether only their owners' requests may make outputs unreadable.
+    /// Whether retention must keep the outputs readable.
     is_kept: bool,
     /// The word of each pipeline whose outputs were read once.
     words: Mutex<BTreeMap<String, usize>>,
@@ -124,7 +127,7 @@ impl Flows {
         self.context.history().note(DRIVER, id, Note::Flow(flow));
     }
 
-    /// Runs one flow after the other, until clients must begin nothing new.
+    /// Runs one flow after the other, until the run is quiet.
     pub async fn submit(self: Arc<Self>) {
         let (_, mut rng) = self.context.process();
         while !self.context.is_quiet() {
@@ -188,7 +191,7 @@ impl Flows {
                     self.context.violation(format!("S19: an upload was acknowledged: {}", status.message()));
                     files::upload(client.channel(), packed, None).await.and(Err(status))
                 }
-                // After a lost answer, retention may be faster than the next try.
+                // If the first answer was lost, retention may have removed the pipeline before this retry.
                 Err(status) if status.message().contains("removed") => Ok(()),
                 answer => answer.map(drop),
             }
@@ -216,7 +219,7 @@ impl Flows {
         retry_until_ok(&self.context, has_ended).await;
     }
 
-    /// Reads outputs of earlier flows at random nodes, until clients must begin nothing new.
+    /// Reads outputs of earlier flows at random nodes, until the run is quiet.
     pub async fn reread(self: Arc<Self>) {
         let (_, mut rng) = self.context.process();
         let reads = stream::repeat_with(|| {
@@ -229,7 +232,7 @@ impl Flows {
             }
             sleep(REREAD_INTERVAL).await;
         };
-        // Several at once, so that a node which does not answer holds up no reads at the others.
+        // Read several at once, so that a node that does not answer delays no reads at the others.
         reads.take_while(|_| std::future::ready(!self.context.is_quiet())).for_each_concurrent(4, read).await;
     }
 
@@ -286,7 +289,8 @@ impl Flows {
 
         let found = match content {
             Ok(content) => Found::Content(content),
-            // Something is said to be gone for good. That is right only if its job was removed.
+            // The node says that the output is gone for good. That is right only if its job was removed, so ask for the
+            // job. Otherwise the error is recorded as wrong content.
             Err(status) if matches!(status.code(), Code::NotFound | Code::DataLoss) => {
                 match end_state(&client, selector).await {
                     Ok(_) if self.is_kept && is_removed(&status) => Found::Removed,
@@ -358,7 +362,7 @@ async fn end_state(client: &Client, job: JobSelector) -> Result<String, Status> 
     }
 }
 
-/// The log of a job's last attempt. `DataLoss`: the node says that lines are gone for good.
+/// The log of a job's last attempt. The error is `DataLoss` if the node reports that lines are gone for good.
 async fn log(client: &Client, job: JobSelector) -> Result<String, Status> {
     let request = SubscribeLogsRequest { job: Some(job), ..SubscribeLogsRequest::default() };
     let mut events = client.logs().subscribe_logs(request).await?.into_inner();

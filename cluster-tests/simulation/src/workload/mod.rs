@@ -28,9 +28,9 @@ use self::flows::Flows;
 use crate::{faults, plan::Workload, world::World};
 
 const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
-/// How long all work may take to end after clients have begun the last.
+/// How long the clients may take to end once the run is quiet.
 const END_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long the nodes are polled after the last fault at least: longer than the bound of L1.
+/// The minimum time for which nodes are polled after the last fault. It is longer than the bound of L1.
 const POLL_PERIOD: Duration = Duration::from_millis(3_500);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// How many users run flows at the same time in [`Workload::Batch`].
@@ -38,7 +38,7 @@ const FLOW_USERS: usize = 3;
 
 /// The checkers that can judge the history of this workload.
 pub fn checkers(workload: Workload) -> impl Iterator<Item = &'static Checker> {
-    // The others require that no job is removed.
+    // All other checkers require that no job is removed.
     let with_retention = ["order", "raft", "hash", "flows", "checkpoints", "liveness", "coverage"];
     CHECKERS.iter().filter(move |checker| workload == Workload::Jobs || with_retention.contains(&checker.name))
 }
@@ -122,7 +122,7 @@ async fn join(context: &RunContext, users: Vec<Task<()>>) {
     futures::future::join_all(users.into_iter().map(|user| user.joined(context, END_TIMEOUT))).await;
 }
 
-/// Records the processes, and the attempts that agents may not forget yet.
+/// Records the running processes. After the run, an agent that still holds an attempt counts as a leftover directory.
 fn note_inventory(world: &World, live: Vec<String>, busy: bool) {
     let mut found = world.programs().processes();
     for agent in world.agents.borrow().iter().filter(|agent| !busy && agent.tally.borrow().held > 0) {
@@ -143,7 +143,8 @@ fn any_client(context: &RunContext) -> cluster_tests::Client {
     context.client(endpoints[rand::rng().random_range(0..endpoints.len())], 1)
 }
 
-/// Repeats a request at random nodes until it succeeds. Whoever joins the calling task limits how long that may take.
+/// Repeats a request at random nodes until it succeeds. It has no timeout of its own: the run waits only a limited time
+/// for each client to end.
 async fn retry_until_ok<T, F>(context: &RunContext, request: impl Fn(cluster_tests::Client) -> F) -> T
 where
     F: Future<Output = Result<T, Status>>,

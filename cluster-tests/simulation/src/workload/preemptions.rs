@@ -14,7 +14,7 @@ use super::any_client;
 
 const PREEMPTION_INTERVAL: Duration = Duration::from_secs(4);
 
-/// `workers` has the ids of the model agents, in the order of their numbers.
+/// Runs the training and the urgent jobs. `workers` has the ids of the model agents, in the order of their numbers.
 pub async fn run(context: RunContext, workers: Vec<String>) {
     let id = Uuid::now_v7().to_string();
     let mut spec = JobSpec { preemptible: true, resources: Some(all_memory(&context)), ..training::spec(&context) };

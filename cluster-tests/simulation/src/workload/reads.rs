@@ -5,11 +5,11 @@ use std::{collections::VecDeque, time::Duration};
 use cluster_tests::{run::context::RunContext, workload::jobs};
 
 const READ_INTERVAL: Duration = Duration::from_millis(400);
-/// How many later jobs are noted before a job is read.
+/// A job is read after this many newer jobs have been accepted.
 const LAG: usize = 8;
 
-/// Reads jobs of a few seconds ago from the nodes' own states. By then, the archive may have a job that a node which is cut off has
-/// never heard of.
+/// Sends stale reads for jobs that were submitted a few seconds ago. The archive may already have such a job, although
+/// a node that is cut off has never heard of it.
 pub async fn stale(context: RunContext) {
     let (proc, mut rng) = context.process();
     let mut noted = VecDeque::new();

@@ -1,4 +1,9 @@
-//! L7: a node without a majority says so in time, and serves nothing that needs a majority.
+//! L7: a node without a majority returns an error in time, and serves nothing that needs a majority.
+//!
+//! ```text
+//! 10 s    node 3 is cut off from all others
+//! 12 s    get job a at node 3     ok           <- the answer may be stale
+//! ```
 
 use super::{Context, SECOND};
 use crate::{
@@ -8,11 +13,11 @@ use crate::{
 
 /// How long a client may take to notice that its deadline is over.
 const DEADLINE_MARGIN_NS: u64 = SECOND / 2;
-/// How long clients may keep using a connection that broke when a node was unplugged. TCP repeats lost packets ever
-/// more rarely.
+/// How long clients may keep using a connection that broke when a node was unplugged. TCP notices this late, because
+/// its retransmissions back off.
 const DETECTION_TIMEOUT_NS: u64 = 10 * SECOND;
-/// A node that has just been cut off may still have the consent of its majority. A node that is reconnected has a
-/// majority shortly before the end of the fault is recorded.
+/// Requests this close to the start or the end of a fault may be served. A node that has just been cut off may still
+/// have a majority's confirmation, and a reconnected node has a majority shortly before the fault's end is recorded.
 const FAULT_MARGIN_NS: u64 = SECOND;
 
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
@@ -60,7 +65,7 @@ fn check_nothing_is_served(context: &Context<'_>, cut_off: &FaultPeriod<'_>, jud
             && op.to_ns.is_some_and(|to_ns| to_ns.saturating_add(FAULT_MARGIN_NS) < until)
     };
     let is_at_minority = |op: &Op<'_>| op.node.is_some_and(|node| cut_off.fault.minority.contains(&node));
-    // A node may answer calls of agents and of removed parties from its own knowledge.
+    // A node may answer the calls of agents and of removed identities from its local state.
     let needs_majority = |op: &Op<'_>| {
         observations::is_linearizable(op.request) && !matches!(op.request, Request::Call(_) | Request::Result(_))
     };
@@ -75,7 +80,8 @@ fn check_nothing_is_served(context: &Context<'_>, cut_off: &FaultPeriod<'_>, jud
     }
 }
 
-/// Whether the node had been started and not yet answered a poll. It does not listen then.
+/// Whether the request was sent before the node's process had answered its first poll. The node may not have been
+/// listening yet.
 fn is_starting(context: &Context<'_>, op: &Op<'_>) -> bool {
     let of_node = || context.polls.iter().filter(|polled| Some(polled.node) == op.node);
     let next = of_node().find(|polled| polled.t_ns >= op.from_ns);
@@ -92,7 +98,7 @@ fn was_unplugged(context: &Context<'_>, op: &Op<'_>) -> bool {
     context.faults.iter().filter(breaks).any(|period| period.from_ns < op.from_ns && op.from_ns < detected(*period))
 }
 
-/// Whether the request or its answer may have been on its way for longer than a node allows for.
+/// Whether a fault may have delayed the request or its answer beyond the margin that nodes leave before a deadline.
 fn was_delayed(context: &Context<'_>, op: &Op<'_>) -> bool {
     let overlaps = |period: &FaultPeriod<'_>| {
         op.to_ns.is_none_or(|to| period.from_ns < to) && period.to_ns.is_none_or(|to| op.from_ns < to)

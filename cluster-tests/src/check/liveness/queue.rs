@@ -1,4 +1,10 @@
-//! L5: a job that needs only a slot is scheduled within a second in which a worker always has a free slot.
+//! L5: a job that needs only a slot does not wait for more than a second while a worker has a free slot.
+//!
+//! ```text
+//! 20 s    worker w connects, with one free slot
+//! 21 s    job a is submitted
+//! 23 s    job a is scheduled                   <- it has waited for 2 s
+//! ```
 //!
 //! The checker replays the log of events, with the times at which clients received the events. It judges
 //!
@@ -27,9 +33,9 @@ const SETTLE_PERIOD_NS: u64 = 10 * SECOND;
 struct Queue<'a> {
     /// The slots of all workers that take any job, connected or not.
     capacities: HashMap<&'a str, u64>,
-    /// Waiting jobs: since when they wait, and the records of their submissions.
+    /// For each waiting job: the time and the record of its submission's event.
     waiting: HashMap<&'a str, (u64, RecordIndex)>,
-    /// Workers with a free slot, and since when they have one.
+    /// For each worker with a free slot: the time since which it has had one.
     free: HashMap<&'a str, u64>,
     /// The slots of connected workers.
     slots: HashMap<&'a str, u64>,
@@ -38,9 +44,9 @@ struct Queue<'a> {
     set_aside: HashSet<&'a str>,
     /// Workers that get no more jobs.
     closed: HashSet<&'a str>,
-    /// The arrays that have not ended: the job that each waits for until that has ended, and the number of its tasks.
+    /// For each unfinished array: its dependency, if that has not ended yet, and the number of its tasks.
     arrays: HashMap<&'a str, (Option<&'a str>, u64)>,
-    /// Since when tasks cannot hold all free slots.
+    /// The time since which there have been more free slots than tasks that may occupy them. `None` if there are not.
     spare_since: Option<u64>,
 }
 

@@ -1,5 +1,11 @@
 //! L8: after a change of leader, a reader of a log that grows gets more of it within five seconds.
 //!
+//! ```text
+//! 20 s    a reader gets lines of job a, which keeps printing
+//! 21 s    node 2 becomes leader
+//! 27 s    the reader gets the next lines       <- 6 s after the change
+//! ```
+//!
 //! The marks of the job's witness show whether the log grows. A reader is not judged if
 //!
 //! - a fault affects the job's worker, because the log may then be unreadable for a time;
@@ -18,7 +24,7 @@ use crate::{
     history::{Note, RecordIndex},
 };
 
-/// How long after a change of leader a reader may wait for more.
+/// How long after a change of leader a reader may wait for the next lines.
 const RESUME_TIMEOUT_NS: u64 = 5 * SECOND;
 
 /// What one client has received of one job's log.
@@ -132,7 +138,7 @@ fn is_followed_by_fault(context: &Context<'_>, change: u64, leader: u64) -> bool
     })
 }
 
-/// Whether no fault affects a majority of the nodes at a certain time.
+/// Whether a majority of the nodes is unaffected by faults at this time.
 fn leaves_majority(context: &Context<'_>, at_ns: u64) -> bool {
     let is_open = |period: &&FaultPeriod<'_>| period.from_ns <= at_ns && period.to_ns.is_none_or(|to_ns| at_ns < to_ns);
     let open = context.faults.iter().filter(is_open);

@@ -1,5 +1,11 @@
 //! L2 and L3: after faults are healed, jobs end, all nodes have the same state, and each node serves reads and writes.
 //!
+//! ```text
+//! 10 s    the last fault ends
+//! 11 s    submit job a, which runs for 1 s     ok
+//! 25 s    job a ends                           <- it had to end by 22 s
+//! ```
+//!
 //! Between two faults, this is judged only if there was enough time and a client tried. After the last fault, clients
 //! must have tried.
 
@@ -15,7 +21,7 @@ use crate::{
     history::{Note, Op, Request},
 };
 
-/// L2, after the last fault.
+/// L2: each job ends in time after the last fault.
 pub(super) fn check_jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
     let healed = context.healed();
     if healed.is_none() && !context.faults.is_empty() {
@@ -53,8 +59,8 @@ pub(super) fn check_jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
     }
 }
 
-/// How long a job waited for its first attempt after `from` because all slots were taken. If another job holds a slot
-/// too long, that job is reported itself.
+/// How long a job waited for its first attempt after `from` because all slots were taken. That time is excused: a job
+/// that holds a slot for too long gets a finding of its own.
 fn time_without_free_slot(
     context: &Context<'_>,
     observations: &Observations<'_>,
@@ -110,7 +116,7 @@ fn check_all_ended(context: &Context<'_>, observations: &Observations<'_>, judge
     }
 }
 
-/// L3.
+/// L3: after each healing, every member serves writes and reads in time. After the last one, all have the same state.
 pub(super) fn check_recovery(context: &Context<'_>, judge: &mut Judge<'_>) {
     let Some(healed) = context.healed() else { return };
     judge.judged(1);
@@ -123,7 +129,7 @@ pub(super) fn check_recovery(context: &Context<'_>, judge: &mut Judge<'_>) {
         let is_last = next == u64::MAX;
         let asked_by = healed + if is_last { SETTLE_TIMEOUT_NS } else { SETTLE_TIMEOUT_NS.saturating_sub(deadline_ns) };
 
-        // By then, a node that got a new id is recorded as a member under that id.
+        // Take the members at the end of the bound, when a replaced node is recorded under its new id.
         for &node in timeline::members_at(context.evidence, healed + SETTLE_TIMEOUT_NS).unwrap_or_default() {
             check_node_serves(context, judge, node, (healed, asked_by), is_last);
         }
@@ -160,7 +166,7 @@ fn check_node_serves(
 
     for (what, wanted) in [("write", &is_write as &dyn Fn(&Op<'_>) -> bool), ("read", &is_read)] {
         let asked: Vec<_> = context.evidence.ops().filter(|op| here(op) && wanted(op)).collect();
-        // A request after `asked_by` cannot show a failure, but it can show when the node served.
+        // A request after `asked_by` may fail without blame, but its success still counts.
         let served_at = asked.iter().filter(|op| op.reply().is_some()).filter_map(|op| op.to_ns).min();
         match asked.iter().rfind(|op| op.from_ns <= asked_by) {
             None if is_last => judge.unknown(format!("L3: no client tried a new {what} on node {node} after {healed}")),
@@ -174,7 +180,7 @@ fn check_node_serves(
     }
 }
 
-/// When a node answered under a new id. Until then, clients have no address of it.
+/// The time at which a replaced node left the list of members. Until then, clients have no address for it.
 fn replaced_at(context: &Context<'_>, node: u64) -> Option<u64> {
     let members = context.evidence.notes().filter_map(|(at, note)| match note {
         Note::Cluster(members) => Some((at, members.nodes.contains(&node))),

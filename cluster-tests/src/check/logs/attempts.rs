@@ -1,9 +1,9 @@
 //! When each attempt ran, and which faults may have removed lines of its log.
 //!
-//! An attempt runs from the time at which it is scheduled to its reported end. Its log is safe some time later: until
-//! then, the agent may still have to deliver lines that the gateway could not keep. Lines can be lost by a fault of the
-//! worker in this time, or with a node that leaves the cluster and had received them. One such node alone takes nothing,
-//! because another node has a second copy. Neither do reinstallations that wait for `doctor`. Nothing else loses lines.
+//! An attempt runs from its scheduling to its reported end. Its log is safe only some time later, because the agent may
+//! still hold lines that no node has stored. Only two things can lose lines: a fault of the worker before the log is
+//! safe, and the loss of both copies on nodes. So one node that leaves the cluster loses nothing by itself. Neither
+//! does a series of reinstallations in which each waits for `doctor`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -36,9 +36,9 @@ struct Lifetime<'a> {
 
 /// A node that was a member and is not a member at the end of the history.
 struct DepartedNode {
-    /// When the fault began that made it leave.
+    /// The start of the fault that made the node leave.
     from_ns: u64,
-    /// When it was certainly no member any more.
+    /// The time from which the node was certainly not a member.
     left_ns: u64,
 }
 
@@ -53,12 +53,12 @@ pub(super) struct Attempts<'a> {
 /// What the events say. Everything is empty unless the log of events is known from its beginning.
 #[derive(Default)]
 struct EventFacts<'a> {
-    /// Everything that happened up to this time has an event.
+    /// The time up to which the streams must have delivered all events.
     by_ns: Option<u64>,
     scheduled: BTreeSet<AttemptId<'a>>,
     started: HashMap<AttemptId<'a>, RecordIndex>,
-    /// Attempts whose lease expired, or that a later session of their worker reported as dead. Nobody knows how much
-    /// they printed.
+    /// Attempts whose lease expired, or that died with their worker's session. The cluster does not know how much they
+    /// printed.
     lost: BTreeSet<AttemptId<'a>>,
 }
 
@@ -75,13 +75,13 @@ impl<'a> Attempts<'a> {
         self.departed.contains_key(&node)
     }
 
-    /// Whether such a node may have left by a certain time.
+    /// Whether a node that is not a member at the end may have left by `by_ns`.
     pub(super) fn may_have_left(&self, node: u64, by_ns: u64) -> bool {
         self.departed.get(&node).is_some_and(|gone| gone.from_ns <= by_ns)
     }
 
-    /// Whether an unknown number of lines may be lost by a certain time. This takes the death of the attempt's watchdog
-    /// and agent, because the watchdog keeps what the agent has not yet taken.
+    /// Whether an unknown number of lines may be lost by `by_ns`. That requires the death of the attempt's watchdog,
+    /// which keeps the lines that the agent has not read yet.
     pub(super) fn may_lose_unknown_number(&self, attempt: AttemptId<'_>, by_ns: u64) -> bool {
         let Some(lifetime) = self.lifetimes.get(&attempt).filter(|lifetime| !lifetime.worker.is_empty()) else {
             return true;
@@ -106,8 +106,8 @@ impl<'a> Attempts<'a> {
         self.faults.iter().any(harms) || self.may_lose_both_copies(attempt, by_ns)
     }
 
-    /// Whether a node that has left may have taken lines with it that no other node gives. This takes a second node
-    /// that has left, or another fault, which may have kept the second copy from being made or read.
+    /// Whether lines may be lost with a node that has left. That requires a second node that has left, or another
+    /// fault, which may have kept the second copy from being written or read.
     pub(super) fn may_lose_both_copies(&self, attempt: AttemptId<'_>, by_ns: u64) -> bool {
         if !self.faults.is_empty() && self.faults.iter().all(|period| period.fault.kind == REINSTALL) {
             return false;
@@ -122,8 +122,8 @@ impl<'a> Attempts<'a> {
         gone.next().is_some() || self.faults.iter().any(is_another)
     }
 
-    /// Whether a node (`missing`) may have been unable to give its part of a log to the node that was asked, at any
-    /// time between `from` and `to`.
+    /// Whether the node `missing` may have been unable to send its part of a log to the node `asked`, at any time
+    /// between `from` and `to`.
     pub(super) fn may_be_unreachable(
         &self,
         attempt: AttemptId<'_>,
@@ -156,7 +156,8 @@ impl<'a> Attempts<'a> {
         self.events.by_ns.filter(|covered| by_ns <= *covered).map(|_| self.events.scheduled.contains(&attempt))
     }
 
-    /// Whether an event says that the attempt was lost. This event comes before that of the attempt's end.
+    /// Whether an event says that the attempt was lost. `None` if that event may still be on its way. It cannot be once
+    /// the attempt's end has arrived, because it comes before that.
     pub(super) fn was_lost(&self, attempt: AttemptId<'_>, by_ns: u64) -> Option<bool> {
         let has_ended = self.lifetimes.get(&attempt).is_some_and(|lifetime| lifetime.to_ns.is_some());
         let covered = self.events.by_ns.filter(|covered| has_ended || by_ns <= *covered);
@@ -172,7 +173,7 @@ impl<'a> Attempts<'a> {
 /// Faults that make a node lose what it has written and not yet synced: its power is cut, or its disk refuses writes.
 const LOSES_UNSYNCED: [&str; 4] = ["power", "sync_fails", "full", "read_only"];
 
-/// Faults that kill watchdogs, or guardians, after whose death the watchdogs end.
+/// Faults that end watchdogs, either directly or by killing their guardians.
 const KILLS_WATCHDOGS: [&str; 3] = ["agent_killed_with_watchdogs", "watchdog::", "guardian::"];
 
 /// Whether a fault lasts at any time between `from_ns` and `to_ns`.
@@ -181,7 +182,7 @@ fn overlaps(period: &FaultPeriod<'_>, from_ns: u64, to_ns: u64) -> bool {
 }
 
 impl DepartedNode {
-    /// Whether the node may have taken with it what it held of the attempt's log.
+    /// Whether the node may have held lines of the attempt, and may have left by `by_ns`.
     fn may_have_taken_lines(&self, lifetime: Option<&Lifetime<'_>>, by_ns: u64) -> bool {
         self.from_ns <= by_ns && lifetime.is_none_or(|lifetime| lifetime.from_ns <= self.left_ns)
     }
@@ -204,7 +205,7 @@ fn departed_nodes(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u
     }
 
     let left = last.into_iter().filter_map(|(node, left)| Some((node, left?)));
-    // A node is recorded as no member shortly after the end of the fault that made it leave.
+    // The list of members changes shortly after the end of the fault that made the node leave.
     let gone = left.map(|(node, left_ns)| {
         let own = faults.iter().filter(|period| period.fault.nodes.contains(&node));
         let from = own.filter(|period| overlaps(period, left_ns.saturating_sub(RECOVERY_TIMEOUT_NS), left_ns));
@@ -213,7 +214,7 @@ fn departed_nodes(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u
     gone.collect()
 }
 
-/// When each attempt ran that an event or a mark shows.
+/// The lifetime of each attempt that appears in an event or in a witness's mark.
 fn lifetimes<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> HashMap<AttemptId<'a>, Lifetime<'a>> {
     let mut lifetimes: HashMap<AttemptId<'a>, Lifetime<'a>> = HashMap::new();
     let marks = || {

@@ -1,18 +1,21 @@
 //! Decides whether faults explain what is missing from a log, and whether readers got everything in the end.
 //!
-//! - Witnessed jobs wait when their output cannot be stored, and drop nothing. So lines are lost only with the machine
-//!   that had them. A gap, or fewer lines than the witness printed, needs a fault of the attempt's worker before the
-//!   log was safe, or a node that has left for good and a second fault ([`Attempts`]). If the number of lost lines is
-//!   unknown, agent and watchdog must have been killed.
-//! - The end of a log has no figures only if the attempt was lost or declined, and events say so. The job did not
-//!   succeed in such an attempt, and a declined attempt never began.
-//! - A node may be reported as missing only if a fault affected that node or the node that was asked, at that time.
-//!   When all faults are over and nodes had time to recover, only nodes that have left the cluster may be missing. Only
-//!   these may be reported as gone for good. If nothing happened but the loss of one node, a log with figures is whole.
+//! ```text
+//! fault           none on worker w, and no node leaves the cluster
+//! reader gets     a gap record for 3 lines of an attempt on w     <- nothing explains the loss
+//! ```
+//!
+//! - Witnessed jobs block when their output cannot be stored, so lines are lost only with a machine that held them.
+//!   [`Attempts`] knows which faults can do that. A gap needs such a fault, and so does a log with fewer lines than
+//!   the witness printed.
+//! - The end of a log lacks its line counts only if the attempt was lost or declined. The job did not succeed in such
+//!   an attempt. A lost attempt has an event that says so, and a declined one never started.
+//! - A node may be reported as missing only while a fault affects it or the node that was asked. After the faults,
+//!   only nodes that have left the cluster may be missing. Only these may be reported as gone for good.
 //! - A reader gets everything that earlier readers got, or is told which node is missing.
 //! - Only attempts that were scheduled have a log.
-//! - A reader of a job that has ended gets to the end of each attempt that it began to read, and of the last attempt.
-//!   Some logs are read whole from each single node, and these reads get to the end, too.
+//! - If a job has ended, its readers reach the end of each attempt that they began to read, and of the last attempt.
+//! - Some logs are also read whole from each node. These reads reach the end, too.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -38,14 +41,15 @@ pub(super) struct Losses<'a> {
     /// The attempt in which each job succeeded, and the record that shows it.
     succeeded: HashMap<&'a str, (u32, RecordIndex)>,
     attempts: Attempts<'a>,
-    /// From when on all nodes serve everything. Absent if a fault did not end.
+    /// The time from which all nodes must serve all their logs. Absent if a fault did not end.
     settled: Option<u64>,
     /// The last request of each reader.
     asked: HashMap<u32, ReaderRequest>,
-    /// For each attempt and node: the sequence number from which on the node reported the rest as gone for good, and
-    /// the record of that report.
+    /// For each attempt and node: the record in which the node reported the rest of the log as gone for good, and the
+    /// first sequence number of that rest.
     reported_gone_from: HashMap<(AttemptId<'a>, u64), (RecordIndex, u64)>,
-    /// The greatest next sequence number that any reader had reached, each time it grew.
+    /// For each attempt: every record at which a reader got further than all before it, with that reader's next
+    /// sequence number.
     reached: HashMap<AttemptId<'a>, Vec<(RecordIndex, u64)>>,
 }
 
@@ -144,7 +148,7 @@ impl<'a> Losses<'a> {
         if is_told { None } else { problem(at, "there is a log, and no stream tells that it was scheduled") }
     }
 
-    /// Checks the end of a log, as a reader was told it.
+    /// Checks the message that tells a reader the end of a log.
     pub(super) fn check_end(
         &self,
         evidence: &Evidence,
@@ -161,7 +165,7 @@ impl<'a> Losses<'a> {
             .or_else(|| self.check_witness(attempt, record, end, reader))
     }
 
-    /// Checks the end of a log without figures, which means that the attempt was lost or declined.
+    /// Checks the end of a log that has no line counts, which means that the attempt was lost or declined.
     fn check_lost_attempt(
         &self,
         at: RecordIndex,
@@ -216,7 +220,7 @@ impl<'a> Losses<'a> {
             return problem(at, format!("node {node} is missing, and nothing was done to it or to who was asked"));
         }
 
-        // Of a lost attempt, nobody knows whether the node that has left had more.
+        // A lost attempt is exempt: the cluster cannot know whether the missing node had more of its log.
         let node = end.missing.first().filter(|_| (is_healed || end.gone) && !end.complete && !end.lost)?;
         if self.attempts.may_lose_both_copies(attempt, record.t_ns) {
             return None;
@@ -281,7 +285,7 @@ pub(super) fn check_readers(
 
     for ((reader, (job, attempt)), state) in readers.iter().filter(|(_, state)| !state.ended) {
         let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
-        // A reader may have asked for an attempt after the last one. There is none, so its log has no end.
+        // A reader may have asked for the attempt after the last one, which does not exist and so has no end.
         if *attempt <= attempts && end_ns + READ_TIMEOUT_NS < end_of_history {
             let line = state.last.map(|at| judge.line(at)).unwrap_or_default();
             let text = format!("reader {reader} never came to the end of attempt {attempt} of job {job}");
@@ -304,7 +308,7 @@ pub(super) fn check_readers(
     }
 }
 
-/// Each log that was read whole from one node was read to its end, and this was done at every node.
+/// Each read of a whole log from a single node reached the log's end, and every member was asked for that log.
 pub(super) fn check_whole_logs(
     evidence: &Evidence,
     judge: &mut Judge<'_>,

@@ -18,7 +18,7 @@ pub enum Action {
         /// Whether the answer says that the job existed before.
         existing: bool,
     },
-    /// An answer named the job as the one of an idempotency key, so the job exists.
+    /// A submission with an idempotency key was answered with this job's id, so the job exists.
     Known,
     /// The job was read. `None` if there was no such job.
     Read(Option<JobStatus>),
@@ -41,16 +41,15 @@ impl Display for Action {
 }
 
 const STATES: [JobState; 7] = [Pending, Scheduled, Running, Succeeded, Failed, Cancelled, Timeout];
-/// Attempts from this number on are not told apart, so reads must show smaller numbers.
+/// Reads must show attempt numbers below this one, so that a [`Set`] fits into its integer.
 pub const MAX_ATTEMPT: u32 = 8;
-/// The bit for a job that does not exist. The bits below it stand for each combination of state, attempt and whether a
-/// cancel was accepted.
+/// The bit of a [`Set`] that stands for a job that does not exist. Each bit below it stands for one [`Job`].
 const ABSENT: usize = STATES.len() * (MAX_ATTEMPT as usize + 1) * 2;
 
-/// A set of such bits.
+/// A set of possible jobs, with one bit for each.
 pub type Set = u128;
 
-/// The model, with what it has computed in advance.
+/// The model of a job. It computes once which states are reachable from which.
 #[derive(Clone, Debug)]
 pub struct JobModel {
     /// For each bit: all bits that the job can reach without a request from a client.
@@ -114,7 +113,7 @@ impl Default for JobModel {
             })
             .collect();
 
-        // Follows further steps until there are none. There are fewer steps than bits.
+        // Compute the transitive closure of these steps.
         loop {
             let further =
                 |set: Set| (0..ABSENT).filter(|bit| set & 1 << bit != 0).fold(set, |all, bit| all | reach[bit]);

@@ -30,7 +30,8 @@ pub enum SearchResult {
     Yes,
     /// There is no order.
     No {
-        /// Where the search got furthest, one of these operations had to come next, and none could.
+        /// The operations that could come next after the longest order that the search found. The model rejected each
+        /// of them.
         stuck: Vec<usize>,
     },
     /// The search reached its limit of steps.
@@ -45,10 +46,10 @@ struct Search<'a, M: Model> {
     ops: &'a [Concurrent<M::Op>],
     /// Operations with an answer, which the order must contain.
     required: Set,
-    /// Combinations that the search has already visited.
+    /// The pairs of ordered operations and model state that the search has already visited.
     seen: HashSet<(Set, M::State)>,
     steps: usize,
-    /// The largest number of answered operations that could be ordered, and those that had to come next.
+    /// The longest order so far: how many answered operations it has, and the operations that could come next.
     best: (u32, Vec<usize>),
 }
 

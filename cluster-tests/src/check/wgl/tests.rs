@@ -121,8 +121,8 @@ proptest! {
     }
 }
 
-/// Generates the history of a simulated job, and all statuses that the job had. Operations take effect 10 apart. They
-/// are requested and answered up to `spread` before and after.
+/// Generates the history of a simulated job, and all statuses that the job had. One operation takes effect every 10
+/// ticks. Its request comes up to `spread` ticks earlier, and its answer up to `spread` ticks later.
 fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<JobStatus>) {
     let mut random = SmallRng::seed_from_u64(seed);
     let (mut job, mut ops, mut past) = (None, Vec::new(), Vec::new());
@@ -146,7 +146,7 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
 
         let (from, to) =
             (at * 10 - random.random_range(0..spread).min(at * 10), at * 10 + random.random_range(0..spread));
-        // Some answers are lost. Nothing is then known of a read.
+        // Some answers are lost. A read without an answer shows nothing, so it is left out.
         let lost = random.random_bool(0.05);
         match op {
             Action::Read(_) if lost => {}

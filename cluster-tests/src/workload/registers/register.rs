@@ -107,7 +107,7 @@ impl Register {
         }
     }
 
-    /// `change` must come from [`Self::choose_change`].
+    /// Applies a change that [`Self::choose_change`] has returned.
     pub async fn write(&self, client: &Client, change: Change) -> Answer {
         match (self, change) {
             (Self::Timeout { job }, Change::Set(seconds)) => {
@@ -211,7 +211,8 @@ fn unique_name(context: &RunContext) -> String {
     format!("register-{}", context.process().0)
 }
 
-/// Returns the job's id. All tries are one operation, because each with an unknown outcome would stay open for `wgl`.
+/// Submits a held job, and returns its id. All tries are recorded as one operation, because each try with an unknown
+/// outcome would stay open for `wgl`.
 async fn submit_held_job(context: &RunContext, new_client: impl Fn() -> Client) -> String {
     let id = Uuid::now_v7().to_string();
     let job = QueueJobRequest { id: id.clone(), spec: Some(jobs::nothing()), idempotency_key: String::new() };
@@ -246,7 +247,8 @@ async fn create_schedule(client: Client, name: String) -> Result<Register, Failu
     Ok(Register::Paused { schedule: name })
 }
 
-/// Repeats a request until it succeeds. Whoever joins the calling task limits how long that may take.
+/// Repeats a request until it succeeds. It has no timeout of its own: the run waits only a limited time for each client
+/// to end.
 async fn retry_until_ok<T, F: Future<Output = Result<T, Failure>>>(request: impl Fn() -> F) -> T {
     loop {
         match request().await {
