@@ -89,7 +89,7 @@ impl<'a> Replay<'a> {
     fn request(&mut self, at: RecordIndex, from: &LogFrom) -> Option<Problem> {
         let record = self.evidence.record(at);
         self.losses.reader_asks(record, from);
-        self.readers.entry((record.proc, (&record.key, from.attempt))).or_default().from(at, from.sequence)
+        self.readers.entry((record.proc, (record.key.as_str(), from.attempt))).or_default().from(at, from.sequence)
     }
 
     fn part(&mut self, at: RecordIndex, part: &LogPart) -> Option<Problem> {

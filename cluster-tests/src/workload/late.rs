@@ -68,8 +68,8 @@ pub fn avoid_manual_agents() -> Constraint {
     Constraint { attribute: ROUND_LABEL.to_owned(), operator: "not_exists".to_owned(), value: String::new() }
 }
 
-/// Runs one round after the other, until the run is quiet and a late result was refused. Gives up after
-/// `MAX_EXTRA_ROUNDS` rounds in the quiet run.
+/// Runs one round after the other, until the run is quiet and a late result was refused. Once the run is quiet, it
+/// starts at most `MAX_EXTRA_ROUNDS` more rounds.
 pub async fn report(context: RunContext) {
     let (proc, mut rng) = context.process();
     let mut was_late = false;
@@ -383,6 +383,7 @@ impl ManualAgent {
     ) -> Result<bool, Status> {
         let asked = AttemptResult { attempt: attempt.attempt, fence: attempt.fence, exit_code: Some(exit_code) };
         let open = context.history().invoke(self.proc, connection.endpoint.id, &attempt.job_id, Request::Result(asked));
+
         match self.send_result(connection, attempt, exit_code).await {
             Ok(None) => {
                 open.ok(Reply::Result, None);

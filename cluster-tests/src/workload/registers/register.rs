@@ -115,6 +115,7 @@ impl Register {
                 let request = UpdateJobRequest { job, timeout_ms, ..UpdateJobRequest::default() };
                 Ok((seconds, client.write(&request).await?.position))
             }
+
             (Self::Secret { name }, Change::Increment) => {
                 let request =
                     PutSecretRequest { id: Uuid::now_v7().to_string(), name: name.clone(), value: "value".into() };
@@ -124,6 +125,7 @@ impl Register {
             (Self::Secret { name }, Change::Set(0)) => {
                 Ok((0, client.write(&RemoveSecretRequest { name: name.clone() }).await?.position))
             }
+
             (Self::Limit { name }, Change::Set(0)) => {
                 Ok((0, client.write(&RemoveLimitRequest { name: name.clone() }).await?.position))
             }
@@ -131,15 +133,18 @@ impl Register {
                 let most = Some(Most::Running(u32::try_from(value).expect("values are small")));
                 Ok((value, client.write(&PutLimitRequest { name: name.clone(), most, weight: None }).await?.position))
             }
+
             (Self::Member { team, user }, Change::Set(value @ 0..=1)) => {
                 let request = SetTeamMemberRequest { team: team.clone(), user: user.clone(), member: value == 1 };
                 Ok((value, client.write(&request).await?.position))
             }
+
             (Self::Priority { job }, Change::Set(value)) => {
                 let priority = i32::try_from(value).expect("values are small");
                 let request = SetPriorityRequest { job: Some(jobs::selector(job)), priority };
                 Ok((value, client.write(&request).await?.position))
             }
+
             (Self::Template { name }, Change::Increment) => {
                 // Only a file that differs from the newest version becomes a new version.
                 let file = pipeline_file(&format!("echo {}", Uuid::now_v7()));
@@ -150,10 +155,12 @@ impl Register {
             (Self::Template { name }, Change::Set(0)) => {
                 Ok((0, client.write(&RemoveTemplateRequest { name: name.clone() }).await?.position))
             }
+
             (Self::Paused { schedule }, Change::Set(value @ 0..=1)) => {
                 let request = PauseScheduleRequest { name: schedule.clone(), paused: value == 1 };
                 Ok((value, client.write(&request).await?.position))
             }
+
             _ => unreachable!("{self:?} does not support {change:?}"),
         }
     }
