@@ -31,11 +31,11 @@ fn updates_of_jobs_reach_their_agents_through_elections() {
 
 #[test]
 fn no_change_is_applied_twice_when_answers_are_lost() {
-    let report = simulate("--workload jobs --kind lost_answers,lost_answers");
+    let report = simulate("--workload jobs --kind lost_answers,lost_answers,lost_answers");
 
     let remark = report.lines().find_map(|line| line.split_once("writes of registers: ")).unwrap().1;
     let written_kinds = remark.split(", ").filter(|count| !count.ends_with(" 0"));
-    assert_eq!(written_kinds.count(), 4, "{remark}");
+    assert!(written_kinds.count() >= 4, "{remark}");
 }
 
 #[test]

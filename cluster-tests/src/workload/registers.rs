@@ -36,7 +36,7 @@ const CLIENTS: usize = 3;
 const MAX_CLIENT_OPERATIONS: usize = wgl::MAX_OPERATIONS / CLIENTS;
 /// The kinds that take turns. A limit follows each of them, because the writes of limits lose their answers most often: a node
 /// forwards them at once, but most other writes only after a read from the leader.
-const KINDS: [Kind; 6] = [Kind::Timeout, Kind::Secret, Kind::Member, Kind::Priority, Kind::Template, Kind::Paused];
+const KINDS: [Kind; 6] = [Kind::Member, Kind::Paused, Kind::Timeout, Kind::Secret, Kind::Priority, Kind::Template];
 /// The timeout of an operation with all its retries. The client gives half of it to the first try, which thus has as
 /// much time as the requests of other workloads.
 const OPERATION_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_mul(2);

@@ -8,7 +8,7 @@ use super::search::Model;
 use crate::history::{Change, Op, Outcome, Reply, Request};
 
 /// The error codes of a removal that finds nothing to remove. The registers of absent objects have the value 0.
-const ABSENT_CODES: [&str; 3] = ["unknown_secret", "unknown_limit", "unknown_template"];
+const ABSENT_CODES: [&str; 2] = ["unknown_secret", "unknown_limit"];
 
 /// An operation on a register, with its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use hodei_proto::v1::{
     CancelJobRequest, GetJobRequest, GetScheduleRequest, JobSpec, ListLimitsRequest, ListSecretsRequest,
     ListTeamsRequest, ListTemplatesRequest, ListUsersRequest, PauseScheduleRequest, Position, PutLimitRequest,
     PutScheduleRequest, PutSecretRequest, PutTeamRequest, PutTemplateRequest, QueueJobRequest, RemoveLimitRequest,
-    RemoveSecretRequest, RemoveTemplateRequest, Role, ScheduledWork, SetPriorityRequest, SetTeamMemberRequest,
-    SubmitJobRequest, UpdateJobRequest, put_limit_request::Most,
+    RemoveSecretRequest, Role, ScheduledWork, SetPriorityRequest, SetTeamMemberRequest, SubmitJobRequest,
+    UpdateJobRequest, put_limit_request::Most,
 };
 use rand::{Rng as _, rngs::SmallRng};
 use tokio::time::sleep;
@@ -47,7 +47,8 @@ pub enum Register {
     Member { team: String, user: String },
     /// The priority of a held job.
     Priority { job: String },
-    /// The version of a template. A put increments it, and a removal sets it to 0.
+    /// The version of a template. A put increments it. The template is never removed, because its version numbers would
+    /// continue after a removal.
     Template { name: String },
     /// 1 if a schedule is paused. The schedule is never due during a run.
     Paused { schedule: String },
@@ -101,7 +102,7 @@ impl Register {
         match self {
             Self::Limit { .. } if rng.random_ratio(1, 8) => Change::Set(0),
             Self::Timeout { .. } | Self::Priority { .. } | Self::Limit { .. } => Change::Set(unique_value),
-            Self::Secret { .. } | Self::Template { .. } if rng.random_ratio(1, 3) => Change::Set(0),
+            Self::Secret { .. } if rng.random_ratio(1, 3) => Change::Set(0),
             Self::Secret { .. } | Self::Template { .. } => Change::Increment,
             Self::Member { .. } | Self::Paused { .. } => Change::Set(rng.random_range(0..=1)),
         }
@@ -151,9 +152,6 @@ impl Register {
                 let answer =
                     client.write(&PutTemplateRequest { name: name.clone(), file, team: String::new() }).await?;
                 Ok((answer.version.into(), answer.position))
-            }
-            (Self::Template { name }, Change::Set(0)) => {
-                Ok((0, client.write(&RemoveTemplateRequest { name: name.clone() }).await?.position))
             }
 
             (Self::Paused { schedule }, Change::Set(value @ 0..=1)) => {
