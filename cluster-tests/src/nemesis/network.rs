@@ -1,15 +1,20 @@
-//! Faults of links between nodes.
+//! Faults of links between nodes, and from nodes to clients.
 
-use std::{sync::mpsc, thread, time::Duration};
+use std::{ops::RangeInclusive, sync::mpsc, thread, time::Duration};
 
 use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
 use super::{Active, Class, Kind, Undo, everyone, follower, leader, majority, moment, of_nodes};
 use crate::{
     history::Effect,
-    netns::{Direction, Link},
+    netns::{Direction, Host, Link},
     run::world::World,
 };
+
+/// How many outages a repeated fault plans. It then begins again with the first.
+const OUTAGES: usize = 32;
+/// Long enough for other clients to read and overwrite a change whose answer is lost.
+const CLIENT_OUTAGE_MS: RangeInclusive<u64> = 700..=1_200;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { name, class: Class::Network, nodes: 3, alone: false, lasts_ms: super::BRIEF, begin }
@@ -58,6 +63,8 @@ pub(super) const KINDS: &[Kind] = &[
     kind("jam_follower", |world, rng| Some(jam(world, follower(world, rng)?))),
     kind("reset_connections", reset),
     kind("lost_answers", lose_answers),
+    // Alone, because L7 requires that clients hear the errors of a node without a majority.
+    Kind { alone: true, lasts_ms: 14_000..=15_000, ..kind("lost_client_answers", lose_client_answers) },
     kind("unplug_leader", |world, _| Some(unplug(world, leader(world)?))),
     kind("unplug_follower", |world, rng| Some(unplug(world, follower(world, rng)?))),
 ];
@@ -174,41 +181,66 @@ pub(super) fn plug(world: &World, node: usize) {
     world.net.replug(&world.nodes[node]);
 }
 
+/// One of the cuts of a fault that cuts links again and again.
+struct Outage {
+    ways: Vec<Direction>,
+    duration: Duration,
+    /// Before the links are restored, the first host resets its connections to the second.
+    reset: Option<[Host; 2]>,
+    /// The time until the next outage.
+    pause: Duration,
+}
+
 /// Cuts the links of a node and restores them, again and again.
 fn flap(world: &World, node: usize, rng: &mut SmallRng) -> Active {
     let ways = ways(world, &[node], &others(world, node));
-    cut_repeatedly(world, vec![node], ways, rng, || {})
+    let outage = |_| Outage { ways: ways.clone(), duration: moment(rng), reset: None, pause: moment(rng) };
+    cut_repeatedly(world, vec![node], (0..OUTAGES).map(outage).collect())
 }
 
 /// Drops the leader's packets to a follower, and then resets their connections, again and again. The leader commits what the
 /// follower has forwarded, but its answers never arrive, so the follower and its clients retry.
 fn lose_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
     let (leader, follower) = (leader(world)?, follower(world, rng)?);
-    let (from, to) = (world.nodes[leader].clone(), world.nodes[follower].clone());
-    let ways = vec![from.to(&to)];
-
-    // The follower resets the connections, because only its packets arrive.
-    Some(cut_repeatedly(world, vec![leader, follower], ways, rng, move || to.reset_connections(&from)))
+    let outage = |_| lost_answers(&world.nodes[leader], &world.nodes[follower], moment(rng), moment(rng));
+    Some(cut_repeatedly(world, vec![leader, follower], (0..OUTAGES).map(outage).collect()))
 }
 
-/// Starts a thread that cuts links and restores them until it is told to end. It calls `before_restore` at the end of each cut.
-fn cut_repeatedly(
-    world: &World,
-    nodes: Vec<usize>,
-    ways: Vec<Direction>,
-    rng: &mut SmallRng,
-    before_restore: impl Fn() + Send + 'static,
-) -> Active {
-    let moments: Vec<Duration> = (0..64).map(|_| moment(rng)).collect();
+/// Drops a node's packets to the clients, and then resets their connections, for one node after the other. The cluster commits
+/// what the clients have sent, and they retry it at another node.
+fn lose_client_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
+    let nodes = everyone(world)?;
+    let clients = world.net.here();
+
+    // A client retries at the next node, so the outages go the other way round.
+    let outage = |node: &usize| {
+        let duration = Duration::from_millis(rng.random_range(CLIENT_OUTAGE_MS));
+        lost_answers(&world.nodes[*node], &clients, duration, Duration::ZERO)
+    };
+    let outages = nodes.iter().rev().cycle().take(OUTAGES).map(outage).collect();
+    Some(cut_repeatedly(world, nodes, outages))
+}
+
+/// The caller resets the connections, because only its packets arrive.
+fn lost_answers(server: &Host, caller: &Host, duration: Duration, pause: Duration) -> Outage {
+    Outage { ways: vec![server.to(caller)], duration, reset: Some([caller.clone(), server.clone()]), pause }
+}
+
+/// Starts a thread that goes through the outages until it is told to end.
+fn cut_repeatedly(world: &World, nodes: Vec<usize>, outages: Vec<Outage>) -> Active {
     let (stop, stopped) = mpsc::channel::<()>();
+    let is_stopped_within = move |time| stopped.recv_timeout(time) != Err(mpsc::RecvTimeoutError::Timeout);
     let links = world.net.links();
     let flapping = move || {
-        for pair in moments.chunks(2).cycle() {
-            let faults = links.add_faults(ways.iter().map(|&way| (way, Link::CUT)).collect());
-            let over = stopped.recv_timeout(pair[0]) != Err(mpsc::RecvTimeoutError::Timeout);
-            before_restore();
+        for outage in outages.iter().cycle() {
+            let faults = links.add_faults(outage.ways.iter().map(|&way| (way, Link::CUT)).collect());
+            let is_over = is_stopped_within(outage.duration);
+            if let Some([host, peer]) = &outage.reset {
+                host.reset_connections(peer);
+            }
             links.remove_faults(faults);
-            if over || stopped.recv_timeout(pair[1]) != Err(mpsc::RecvTimeoutError::Timeout) {
+
+            if is_over || is_stopped_within(outage.pause) {
                 return;
             }
         }
