@@ -20,6 +20,7 @@ pub mod context;
 mod folder;
 mod inventory;
 mod lasting;
+pub mod load;
 mod ready;
 mod task;
 pub mod world;
@@ -32,7 +33,10 @@ use std::{
 use futures::FutureExt as _;
 use rand::{SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::{Instant, sleep},
+};
 
 use self::{
     clients::Clients,
@@ -122,13 +126,26 @@ pub async fn first_violation(context: RunContext, checker: &'static Checker) -> 
     }
 }
 
+/// Waits for Ctrl-C or SIGTERM, and returns the signal's name.
+///
+/// # Panics
+/// If the runtime cannot handle signals.
+pub async fn interrupted() -> &'static str {
+    let mut terminate = signal(SignalKind::terminate()).expect("signals can be waited for");
+    let mut interrupt = signal(SignalKind::interrupt()).expect("signals can be waited for");
+    tokio::select! {
+        _ = terminate.recv() => "SIGTERM",
+        _ = interrupt.recv() => "SIGINT",
+    }
+}
+
 /// Runs the clients and the faults of the plan.
 async fn run_plan(world: &mut World, plan: &Plan) {
     let flows = Flows::prepare(world.context.clone(), world.cluster.cli(), world.cluster.dir(), plan).await;
     if !plan.lasting.is_empty() {
         return lasting::run_plan(world, plan, &flows).await;
     }
-    let mut clients = Clients::start(&world.context);
+    let mut clients = Clients::with_load(&world.context, plan.load);
     if plan.needs_long_job() {
         clients.add_long_job();
     }

@@ -1,10 +1,17 @@
 //! The plan of a run: which faults begin when. It is made from a seed and written to the folder of the run, so that the
 //! run can be repeated.
 
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
+use rand::{
+    Rng as _, SeedableRng as _,
+    rngs::SmallRng,
+    seq::{IteratorRandom as _, SliceRandom as _},
+};
 use serde::{Deserialize, Serialize};
 
-use crate::nemesis::{self, Class, Kind};
+use crate::{
+    nemesis::{self, Class, Kind},
+    run::load::Load,
+};
 
 /// How long there are no faults between two rounds, in milliseconds. Checkers then judge whether the cluster recovers
 /// in time.
@@ -38,6 +45,25 @@ const ONE_WAY: &[&str] = &["leader_mute", "leader_deaf", "follower_mute", "follo
 /// Kinds of fault that leave some running nodes without a majority.
 const PARTING: &[&str] =
     &["isolate_leader", "isolate_follower", "halves", "all_cut", "kill_majority", "pause_majority"];
+/// The faults of [`Plan::jepsen`]. A lost answer shows a change that is applied twice only if other clients read and overwrite
+/// it before the retry, so there are many.
+const JEPSEN: &[&str] = &[
+    "isolate_leader",
+    "halves",
+    "majorities_ring",
+    "bridge",
+    "agent_cut",
+    "kill_leader",
+    "kill_majority",
+    "pause_leader",
+    "pause_follower",
+    "lost_answers",
+    "lost_client_answers",
+    "lost_client_answers",
+    "lost_client_answers",
+];
+/// The time from the first fault of [`Plan::jepsen`] to the end of its last one.
+const JEPSEN_DURATION_MS: u64 = 180_000;
 /// How many operations must succeed in a run without faults. Each second of the plan adds one.
 const OPERATIONS: usize = 50;
 
@@ -61,6 +87,11 @@ pub struct Plan {
     /// Whether nodes make snapshots every few kilobytes of log, so that followers that lag behind get snapshots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub small_logs: bool,
+    /// Whether nodes keep their data in plain directories. Such a run needs only a user namespace, and has no storage faults.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_disks: bool,
+    #[serde(default)]
+    pub load: Load,
     /// The kinds of fault that last for the whole run. [Flows](crate::workload::flows) are then the only workload.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lasting: Vec<String>,
@@ -105,7 +136,17 @@ impl Plan {
             at_ms = end + CALM_PERIOD_MS;
         }
         let small_logs = seed.is_multiple_of(2) || kinds.iter().any(|kind| kind.class == Class::Points);
-        Self { scenario: scenario.to_owned(), seed, nodes, agents: 2, small_logs, lasting, steps }
+        Self {
+            scenario: scenario.to_owned(),
+            seed,
+            nodes,
+            agents: 2,
+            small_logs,
+            without_disks: false,
+            load: Load::Full,
+            lasting,
+            steps,
+        }
     }
 
     /// Reinstalls all nodes in turn, with no pause but the wait for `doctor`.
@@ -115,10 +156,33 @@ impl Plan {
         Self { steps: vec![step; nodes], ..Self::of("reinstall", seed, nodes, &[], 1) }
     }
 
+    /// The plan of `scripts/jepsen.sh`: five nodes without disks, and three minutes of faults, one at a time. The seed chooses
+    /// their order, durations and targets.
+    ///
+    /// # Panics
+    /// If a kind of fault does not exist.
+    #[must_use]
+    pub fn jepsen(seed: u64) -> Self {
+        let named = |name: &&str| nemesis::kinds().find(|kind| kind.name == *name).expect("the kind of fault exists");
+        let mut kinds: Vec<_> = JEPSEN.iter().map(named).collect();
+        kinds.shuffle(&mut SmallRng::seed_from_u64(seed));
+        let mut plan = Self { without_disks: true, load: Load::Light, ..Self::of("jepsen", seed, 5, &kinds, 1) };
+
+        // The time that the faults leave is shared evenly among the calm periods between them.
+        let faulty_ms: u64 = plan.steps.iter().map(|step| step.for_ms).sum();
+        let calm_ms = (JEPSEN_DURATION_MS - faulty_ms) / (JEPSEN.len() as u64 - 1);
+        let mut at_ms = 0;
+        for step in &mut plan.steps {
+            step.at_ms = at_ms;
+            at_ms += step.for_ms + calm_ms;
+        }
+        plan
+    }
+
     /// Checks whether the plan can be run at all.
     ///
     /// # Errors
-    /// If the number of nodes or agents is not supported, or a kind of fault does not exist or needs more nodes.
+    /// If the number of nodes or agents is not supported, or a kind of fault does not exist, or needs more nodes or disks.
     pub fn check(&self) -> Result<(), String> {
         if ![3, 5].contains(&self.nodes) || self.agents == 0 {
             return Err(format!(
@@ -134,6 +198,9 @@ impl Plan {
             let kind = kind.ok_or_else(|| format!("there is no kind of fault {name:?}: see --list"))?;
             if kind.nodes > self.nodes {
                 return Err(format!("{name} takes {} nodes, and there are {}", kind.nodes, self.nodes));
+            }
+            if self.without_disks && kind.class == Class::Storage {
+                return Err(format!("{name} needs disks, and the plan has none"));
             }
         }
         Ok(())
@@ -306,6 +373,17 @@ mod tests {
     }
 
     #[test]
+    fn jepsen_plans_take_three_minutes_and_leave_time_to_judge_each_election() {
+        for plan in (0..100).map(Plan::jepsen) {
+            let end_ms = |step: &Step| step.at_ms + step.for_ms;
+            assert_eq!(plan.check(), Ok(()));
+            assert!((179_900..=180_000).contains(&end_ms(plan.steps.last().unwrap())), "{plan:?}");
+            assert!(plan.steps.windows(2).all(|pair| end_ms(&pair[0]) + 4_000 <= pair[1].at_ms), "{plan:?}");
+        }
+        assert_ne!(Plan::jepsen(1).steps, Plan::jepsen(2).steps);
+    }
+
+    #[test]
     fn an_impossible_plan_is_refused() {
         let kinds: Vec<_> = nemesis::kinds().filter(|kind| kind.name != "slow_syncs").collect();
         let plan = |nodes| Plan::of("all", 1, nodes, &kinds, 2);
@@ -315,6 +393,7 @@ mod tests {
         for (plan, why) in [
             (plan(3), "takes 5 nodes, and there are 3"),
             (plan(4), "use 3 or 5"),
+            (Plan { without_disks: true, ..plan(5) }, "needs disks"),
             (other, "no kind of fault \"no_such\""),
         ] {
             let said = plan.check().unwrap_err();

@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::{
     POLL_INTERVAL,
     context::{NodeEndpoint, Pace, RunContext},
+    load::Load,
     task::Task,
 };
 use crate::workload::{
@@ -29,7 +30,7 @@ const LISTS: u32 = 3;
 pub(super) const CLIENT_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often each node must be polled after everything has ended.
 const POLLS: u32 = 5;
-/// How many clients submit jobs.
+/// How many clients submit jobs under the full load.
 const SUBMITTERS: usize = 3;
 /// The clients that follow all events.
 const STREAMS: [Pace; 3] = [Pace::Steady, Pace::Steady, Pace::Slow];
@@ -60,7 +61,11 @@ impl Readers {
     /// Polls each node.
     #[must_use]
     pub fn polling(context: &RunContext) -> Self {
-        let poll = |index| Task::spawn(format!("poll {index}"), polls::poll(context.clone(), index));
+        Self::with_load(context, Load::Full)
+    }
+
+    fn with_load(context: &RunContext, load: Load) -> Self {
+        let poll = |index| Task::spawn(format!("poll {index}"), load.poller(polls::poll(context.clone(), index)));
         Self { context: context.clone(), tasks: (0..context.endpoints().len()).map(poll).collect() }
     }
 
@@ -76,29 +81,36 @@ impl Readers {
 impl Clients {
     #[must_use]
     pub fn start(context: &RunContext) -> Self {
-        let mut readers = Readers::polling(context);
+        Self::with_load(context, Load::Full)
+    }
+
+    pub(super) fn with_load(context: &RunContext, load: Load) -> Self {
+        let mut readers = Readers::with_load(context, load);
         let streams = STREAMS.into_iter().map(|pace| (pace, [].as_slice())).chain([(Pace::Steady, events::SOME)]);
         readers.tasks.extend(streams.enumerate().map(|(index, (pace, kinds))| {
             Task::spawn(format!("reader {index} of events"), events::follow(context.clone(), index, pace, kinds))
         }));
 
+        // Registers and races across cuts need their pace to meet a fault, so no load slows them.
         let trainer = training::run(context.clone(), Uuid::now_v7().to_string(), training::spec(context));
+        let submitter = |index| Task::spawn(format!("submitter {index}"), load.client(jobs::submit(context.clone())));
+        let mut submitters: Vec<_> = (0..if load == Load::Full { SUBMITTERS } else { 1 }).map(submitter).collect();
+        submitters.extend([
+            Task::spawn("the race for tokens", load.client(tokens::race(context.clone()))),
+            Task::spawn("the race for tokens across cuts", tokens::race_across_cuts(context.clone())),
+            Task::spawn("the race for keys", load.client(keys::race(context.clone()))),
+            Task::spawn("the submitter of planned jobs", load.client(planned::submit(context.clone()))),
+            Task::spawn("the owner of the job that prints without end", printer::run(context.clone())),
+            Task::spawn("the owner of the training", load.client(trainer)),
+            Task::spawn("the clients of registers", registers::run(context.clone())),
+        ]);
+
+        let remover = identities::enroll_and_remove(context.clone());
         Self {
             readers,
-            submitters: (0..SUBMITTERS)
-                .map(|index| Task::spawn(format!("submitter {index}"), jobs::submit(context.clone())))
-                .chain([
-                    Task::spawn("the race for tokens", tokens::race(context.clone())),
-                    Task::spawn("the race for tokens across cuts", tokens::race_across_cuts(context.clone())),
-                    Task::spawn("the race for keys", keys::race(context.clone())),
-                    Task::spawn("the submitter of planned jobs", planned::submit(context.clone())),
-                    Task::spawn("the owner of the job that prints without end", printer::run(context.clone())),
-                    Task::spawn("the owner of the training", trainer),
-                    Task::spawn("the clients of registers", registers::run(context.clone())),
-                ])
-                .collect(),
-            witnessed: Task::spawn("the submitter of witnessed jobs", witnessed::submit(context.clone())),
-            identities: Task::spawn("the client that removes agents", identities::enroll_and_remove(context.clone())),
+            submitters,
+            witnessed: Task::spawn("the submitter of witnessed jobs", load.client(witnessed::submit(context.clone()))),
+            identities: Task::spawn("the client that removes agents", load.client(remover)),
             late: Task::spawn("the client that reports results too late", late::report(context.clone())),
             waiter: Task::spawn("the client that waits for jobs", waits::for_ends(context.clone())),
         }

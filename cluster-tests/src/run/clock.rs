@@ -5,8 +5,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::disk::Disk;
-
 /// The library. It makes a process see another time than that of the kernel.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
@@ -36,8 +34,8 @@ fn environment(time: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 /// The file with a node's clock. It is not on the node's disk, because that disk may fail.
-pub(super) fn of(dir: &Path, disk: &Disk) -> PathBuf {
-    dir.join(disk.path().file_name().unwrap_or_default()).with_extension("clock")
+pub(super) fn of(dir: &Path, node: usize) -> PathBuf {
+    dir.join(format!("node{}.clock", node + 1))
 }
 
 /// Sets a clock some seconds ahead. The file is replaced in one step, because a process may read it at any time.

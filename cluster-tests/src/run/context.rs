@@ -13,7 +13,7 @@ use std::{
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
-use super::world::DRIVER;
+use super::{load, world::DRIVER};
 use crate::{
     Client,
     history::{Capacity, EventPosition, History, Note, Violation},
@@ -378,9 +378,9 @@ impl RunContext {
         }
     }
 
-    /// Sleeps for between half and one and a half times `about`.
+    /// Sleeps for between half and one and a half times `about`, or longer under a light [`load`].
     pub async fn pause(rng: &mut SmallRng, about: Duration) {
-        let millis = u64::try_from(about.as_millis()).unwrap_or(u64::MAX).max(2);
+        let millis = u64::try_from(load::stretched(about).as_millis()).unwrap_or(u64::MAX).max(2);
         tokio::time::sleep(Duration::from_millis(rng.random_range(millis / 2..=millis * 3 / 2))).await;
     }
 }

@@ -8,10 +8,10 @@ use nix::unistd::geteuid;
 use super::clock;
 use crate::{binaries, schedule::Plan};
 
-/// The programs that make networks and disks.
-const PROGRAMS: [&str; 4] = ["ip", "mkfs.ext4", "mount", "umount"];
+const NETWORK_PROGRAMS: &[&str] = &["ip", "ss"];
+const DISK_PROGRAMS: &[&str] = &["mkfs.ext4", "mount", "umount"];
 
-/// Checks whether this machine can run a plan.
+/// Checks whether this machine can run a plan. For a plan without disks, the root of a user namespace is root enough.
 ///
 /// # Errors
 /// What is missing.
@@ -33,7 +33,8 @@ pub fn ready(plan: &Plan) -> Result<(), String> {
     }
     let path = env::var_os("PATH").unwrap_or_default();
     let is_there = |program: &&str| env::split_paths(&path).any(|dir| dir.join(program).is_file());
-    match PROGRAMS.iter().find(|program| !is_there(program)) {
+    let disk_programs = if plan.without_disks { &[] } else { DISK_PROGRAMS };
+    match NETWORK_PROGRAMS.iter().chain(disk_programs).find(|program| !is_there(program)) {
         Some(program) => Err(format!("{program} is missing: install e2fsprogs, iproute2 and mount")),
         None => Ok(()),
     }

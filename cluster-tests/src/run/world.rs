@@ -1,4 +1,5 @@
-//! The nodes and agents of a run, as faults act on them. Each has a host of its own, and each node a disk of its own.
+//! The nodes and agents of a run, as faults act on them. Each has a host of its own, and each node a disk of its own
+//! unless the plan has none.
 
 use std::{
     collections::BTreeSet,
@@ -54,6 +55,7 @@ pub const DRIVER: u32 = 0;
 pub struct World {
     // Fields are dropped in this order: processes first, then their disks, then the network.
     pub cluster: Cluster,
+    /// Empty if the plan has no disks.
     pub disks: Vec<Disk>,
     pub net: Net,
     pub nodes: Vec<Host>,
@@ -93,7 +95,7 @@ impl World {
     /// Starts the nodes and agents of a plan, and waits until all of them work.
     ///
     /// # Panics
-    /// If the process is not root, or the nodes and agents do not start.
+    /// If the process is not [`ready`](super::ready()), or the nodes and agents do not start.
     pub async fn new(plan: &Plan) -> Self {
         let (nodes, agents) = (plan.nodes, plan.agents);
         disk::sweep(PREFIX);
@@ -103,7 +105,7 @@ impl World {
         let hosts: Vec<Host> = (0..nodes).map(|_| net.host()).collect();
         let agent_hosts: Vec<Host> = (0..agents).map(|_| net.host()).collect();
         let disk = |index| Disk::in_memory(dir.path(), &format!("disk{index}"), DISK_MIB);
-        let disks: Vec<Disk> = (1..=nodes).map(disk).collect();
+        let disks: Vec<Disk> = if plan.without_disks { Vec::new() } else { (1..=nodes).map(disk).collect() };
         let mut cluster = start(plan, dir.path(), [&hosts, &agent_hosts], &disks).await;
         let mut tokens = Vec::new();
         for _ in 0..plan.joins() {
@@ -267,7 +269,7 @@ impl World {
 
     /// Sets a node's wall clock some seconds ahead.
     pub fn set_clock(&self, node: usize, ahead: i64) {
-        clock::set(&clock::of(self.dir(), &self.disks[node]), ahead);
+        clock::set(&clock::of(self.dir(), node), ahead);
     }
 
     /// Kills a node with SIGKILL and moves it to another address and port. All nodes are started with the current
@@ -462,7 +464,7 @@ impl World {
     }
 }
 
-/// Starts the nodes and agents on these hosts and disks.
+/// Starts the nodes and agents on these hosts. A node without a disk keeps its data in the cluster's directory.
 async fn start(plan: &Plan, dir: &Path, [hosts, agent_hosts]: [&[Host]; 2], disks: &[Disk]) -> Cluster {
     let clocks = plan.needs_clocks();
     if clocks {
@@ -471,12 +473,14 @@ async fn start(plan: &Plan, dir: &Path, [hosts, agent_hosts]: [&[Host]; 2], disk
     let mut env = if plan.has_lasting("slow_syncs") { with_slow_syncs(dir) } else { Vec::new() };
     env.push(("HODEI_CONFIG".to_owned(), flows::configuration(plan, dir).await));
     let orders = plan.needs_failpoints().then_some(dir);
-    let mut cluster = Cluster::start_with(hosts.iter().zip(disks), |node, (host, disk)| {
+    let mut cluster = Cluster::start_with(hosts.iter().enumerate(), |node, (index, host)| {
         node.at(host);
         node.die_by(orders);
-        node.data = disk.path().join("data");
+        if let Some(disk) = disks.get(index) {
+            node.data = disk.path().join("data");
+        }
         if clocks {
-            let clock = clock::of(dir, disk);
+            let clock = clock::of(dir, index);
             clock::set(&clock, 0);
             node.env = clock::faked(&clock);
         }

@@ -6,7 +6,10 @@ use hodei_proto::v1::{Position, StatusRequest, StatusResponse};
 
 use crate::{
     history::{Body, Note, Poll, Record},
-    run::context::{NodeEndpoint, RunContext},
+    run::{
+        context::{NodeEndpoint, RunContext},
+        load,
+    },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -16,7 +19,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polls the node with this index until the run is over, also after the node has moved.
 pub async fn poll(context: RunContext, index: usize) {
     let (proc, _) = context.process();
-    let mut every = tokio::time::interval(POLL_INTERVAL);
+    let mut every = tokio::time::interval(load::stretched(POLL_INTERVAL));
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !context.is_over() {
         every.tick().await;

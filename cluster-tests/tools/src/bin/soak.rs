@@ -19,10 +19,9 @@ use cluster_tests::{
     check::Checker,
     nemesis::{self, Class, Kind},
     report::{self, Summary},
-    run::{caught, first_violation, ready, run_in, world::World},
+    run::{caught, first_violation, interrupted, ready, run_in, world::World},
     schedule::Plan,
 };
-use tokio::signal::unix::{SignalKind, signal};
 
 /// The number of named places per run. More faults would make a run longer than the checkers can judge.
 const POINTS_AT_ONCE: usize = 12;
@@ -186,16 +185,6 @@ async fn run_plans(cli: &Cli, progress: &Mutex<Progress>) {
         if cli.hours.is_some_and(|hours| begun.elapsed() >= hours) {
             break;
         }
-    }
-}
-
-/// Waits for Ctrl-C or SIGTERM.
-async fn interrupted() -> &'static str {
-    let mut terminate = signal(SignalKind::terminate()).expect("signals can be waited for");
-    let mut interrupt = signal(SignalKind::interrupt()).expect("signals can be waited for");
-    tokio::select! {
-        _ = terminate.recv() => "SIGTERM",
-        _ = interrupt.recv() => "SIGINT",
     }
 }
 
