@@ -115,6 +115,14 @@ pub struct Finding {
     pub is_delay: bool,
 }
 
+impl Finding {
+    /// Whether a test of real processes passes in spite of it.
+    #[must_use]
+    pub fn is_excused(&self) -> bool {
+        self.is_delay && !timing::is_enforced()
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub name: &'static str,
@@ -299,7 +307,7 @@ impl Reports {
     /// Whether a test passes with these reports. Delays count only if [`timing::is_enforced`].
     #[must_use]
     pub fn pass_a_test(&self) -> bool {
-        self.0.iter().flat_map(|report| &report.findings).all(|finding| finding.is_delay && !timing::is_enforced())
+        self.0.iter().flat_map(|report| &report.findings).all(Finding::is_excused)
     }
 
     /// The worst verdict of all checkers.

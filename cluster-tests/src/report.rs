@@ -1,5 +1,13 @@
 //! Summarizes many runs: a page of figures (`report.md`), a picture of accepted writes and faults over time
-//! (`timeline.svg`), and the counts for `cluster-tests/system/reliability/counts.sh`.
+//! (`timeline.svg`), and the counts for `cluster-tests/system/reliability/counts.sh`. [`html`] reports on one run.
+
+mod anomaly;
+pub mod html;
+mod latency;
+mod leader;
+mod rules;
+mod svg;
+mod time_axis;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -21,6 +21,7 @@
 //! The search is limited by a number of steps and not by time, so that the verdict is always the same. If an object
 //! exceeds a limit, the verdict is unknown.
 
+mod counterexample;
 mod model;
 mod register;
 mod search;
@@ -34,6 +35,7 @@ use std::{
 
 use self::register::{Access, RegisterModel};
 pub use self::{
+    counterexample::{Counterexample, Operation, Role, counterexamples},
     model::{Action, JobModel, MAX_ATTEMPT},
     search::{Concurrent, Model, SearchResult, linearizable},
 };
