@@ -89,6 +89,10 @@ need_rust() {
 # shellcheck disable=SC2034
 without_tools=(--workspace --exclude hodei-tools --exclude hodei-fleet --locked)
 
+# Cargo's arguments for the quickstart's programs. scripts/test.sh and scripts/jepsen.sh continue from that build.
+# shellcheck disable=SC2034
+quick_build=(--workspace --bin hodei-node --bin static-agent --locked)
+
 # Cargo's arguments for soaks and simulations. With the features of the whole workspace, they all share one build.
 # shellcheck disable=SC2034
 checked_build=(--workspace --profile checked --locked)

@@ -20,8 +20,8 @@ bin=${HODEI_BIN_DIR:-$target/quick}
 if [[ -z ${HODEI_BIN_DIR:-} ]]; then
   need_rust
   say "building without optimization (the first time takes some minutes)"
-  # As scripts/test.sh builds, which then continues from here. The static agent also runs inside images.
-  cargo build --workspace --bin hodei-node --bin static-agent --locked
+  # The static agent also runs inside images.
+  cargo build "${quick_build[@]}"
   mkdir -p "$bin"
   cp --remove-destination "$target/debug/hodei-node" "$bin/hodei-node"
   cp --remove-destination "$target/debug/static-agent" "$bin/hodei-agent"
