@@ -143,6 +143,7 @@ impl Cluster {
             binaries: self.binaries.clone(),
             failpoints: self.failpoints.as_deref().map(|dir| Failpoints::of(dir, &name)),
             name,
+            has_own_session: false,
             starts: 0,
             process: None,
         });

@@ -11,7 +11,7 @@ use std::{
 
 use nix::{
     sys::{prctl, signal::Signal},
-    unistd::{Pid, getppid},
+    unistd::{Pid, getppid, setsid},
 };
 
 use crate::wait;
@@ -131,6 +131,17 @@ pub fn die_with_parent(command: &mut Command) {
     };
     // SAFETY: between fork and exec this calls only prctl(2) and getppid(2), which are async-signal-safe. The
     // successful path does not allocate.
+    unsafe {
+        command.pre_exec(hook);
+    }
+}
+
+/// Lets the process start a session, as a daemon does. Linux shares CPU time among sessions before it does among their
+/// processes (autogroups), so a whole cluster in one session would get no more than one other program.
+#[allow(unsafe_code)]
+pub fn start_session(command: &mut Command) {
+    let hook = || setsid().map(drop).map_err(io::Error::from);
+    // SAFETY: between fork and exec this calls only setsid(2), which is async-signal-safe, and does not allocate.
     unsafe {
         command.pre_exec(hook);
     }

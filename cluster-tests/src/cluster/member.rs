@@ -15,7 +15,7 @@ use crate::{
     failpoints::Failpoints,
     history::Capacity,
     netns::{self, Host},
-    proc::Proc,
+    proc::{self, Proc},
 };
 
 /// A `hodei-node`: its data directory, its address, and its process while it runs.
@@ -33,6 +33,8 @@ pub struct Node {
     pub failpoints: Option<Failpoints>,
     /// The directory with its binary. `None`: this build's.
     pub binaries: Option<PathBuf>,
+    /// See [`proc::start_session`].
+    pub has_own_session: bool,
     pub(super) starts: u32,
     pub(super) process: Option<Proc>,
 }
@@ -87,6 +89,9 @@ impl Node {
         assert!(self.process.is_none(), "{} runs already", self.name);
         self.starts += 1;
         let mut command = self.command(verb);
+        if self.has_own_session {
+            proc::start_session(&mut command);
+        }
         enter(self.host.as_ref(), &mut command);
         self.process = Some(Proc::spawn(&format!("{}.{}", self.name, self.starts), &mut command, &self.dir));
     }

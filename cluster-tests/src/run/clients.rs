@@ -38,6 +38,7 @@ const STREAMS: [Pace; 3] = [Pace::Steady, Pace::Steady, Pace::Slow];
 const END_READERS: usize = 8;
 /// How many logs are read again from each node.
 const LOGS: usize = 10;
+const LIGHT_LOAD_LOGS: usize = 2;
 
 /// All clients but those of flows.
 #[derive(Debug)]
@@ -48,6 +49,8 @@ pub struct Clients {
     identities: Task<Vec<identities::Agent>>,
     late: Task<()>,
     waiter: Task<()>,
+    /// How many logs are read again from each node.
+    audited_logs: usize,
 }
 
 /// The clients that follow the cluster until the run is over.
@@ -100,10 +103,12 @@ impl Clients {
             Task::spawn("the race for tokens across cuts", tokens::race_across_cuts(context.clone())),
             Task::spawn("the race for keys", load.client(keys::race(context.clone()))),
             Task::spawn("the submitter of planned jobs", load.client(planned::submit(context.clone()))),
-            Task::spawn("the owner of the job that prints without end", printer::run(context.clone())),
-            Task::spawn("the owner of the training", load.client(trainer)),
-            Task::spawn("the clients of registers", registers::run(context.clone())),
         ]);
+        if load == Load::Full {
+            submitters.push(Task::spawn("the owner of the job that prints without end", printer::run(context.clone())));
+        }
+        submitters.push(Task::spawn("the owner of the training", load.client(trainer)));
+        submitters.push(Task::spawn("the clients of registers", registers::run(context.clone())));
 
         let remover = identities::enroll_and_remove(context.clone());
         Self {
@@ -113,6 +118,7 @@ impl Clients {
             identities: Task::spawn("the client that removes agents", load.client(remover)),
             late: Task::spawn("the client that reports results too late", late::report(context.clone())),
             waiter: Task::spawn("the client that waits for jobs", waits::for_ends(context.clone())),
+            audited_logs: if load == Load::Full { LOGS } else { LIGHT_LOAD_LOGS },
         }
     }
 
@@ -141,7 +147,8 @@ impl Clients {
         let mut removed = self.identities.joined(context, CLIENT_STOP_TIMEOUT).await.unwrap_or_default();
         // Before this time, a node need not be able to deliver all logs.
         sleep_until(healed + SETTLE_TIMEOUT).await;
-        join_all(context.endpoints().into_iter().map(|endpoint| audit(context, endpoint, found, &witnessed))).await;
+        let audit_node = |endpoint| audit(context, endpoint, found, &witnessed, self.audited_logs);
+        join_all(context.endpoints().into_iter().map(audit_node)).await;
         let (auditor, _) = context.process();
         identities::try_again(context, auditor, &mut removed).await;
         for (id, identity) in removed_nodes {
@@ -237,7 +244,13 @@ pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
 }
 
 /// Asks a node which jobs there are, and reads some logs whole from it.
-async fn audit(context: &RunContext, endpoint: NodeEndpoint, found: &BTreeMap<String, Job>, witnessed: &[String]) {
+async fn audit(
+    context: &RunContext,
+    endpoint: NodeEndpoint,
+    found: &BTreeMap<String, Job>,
+    witnessed: &[String],
+    logs: usize,
+) {
     let (auditor, _) = context.process();
     for _ in 0..LISTS {
         if jobs::list(context, auditor, endpoint).await.is_ok() {
@@ -247,7 +260,7 @@ async fn audit(context: &RunContext, endpoint: NodeEndpoint, found: &BTreeMap<St
     // First the jobs that ran more than once, and the newest first: those ran while there were faults.
     let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
     let (again, once) = (over().filter(|job| job.attempt > 1), over().filter(|job| job.attempt <= 1));
-    for job in again.chain(once).take(LOGS) {
+    for job in again.chain(once).take(logs) {
         witnessed::read_at(context, endpoint, &job.id, job.attempt).await;
     }
 }

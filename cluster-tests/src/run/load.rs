@@ -20,7 +20,7 @@ tokio::task_local! {
 pub enum Load {
     #[default]
     Full,
-    /// For five nodes without optimization, which the full load would saturate on a busy machine.
+    /// For five nodes without optimization on a busy machine. Clients ask less, and each node has its own share of CPU time.
     Light,
 }
 

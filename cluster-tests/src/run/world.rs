@@ -18,6 +18,7 @@ use super::{
     clock,
     context::{NodeEndpoint, RunContext, Witnesses},
     inventory,
+    load::Load,
 };
 use crate::{
     Cluster, binaries,
@@ -476,6 +477,7 @@ async fn start(plan: &Plan, dir: &Path, [hosts, agent_hosts]: [&[Host]; 2], disk
     let mut cluster = Cluster::start_with(hosts.iter().enumerate(), |node, (index, host)| {
         node.at(host);
         node.die_by(orders);
+        node.has_own_session = plan.load == Load::Light;
         if let Some(disk) = disks.get(index) {
             node.data = disk.path().join("data");
         }
