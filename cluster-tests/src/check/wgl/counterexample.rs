@@ -77,6 +77,7 @@ fn culprit<M: Model<Op: Clone>>(model: &M, ops: &[Concurrent<M::Op>]) -> Option<
 }
 
 /// The history at the moment of an answer. Operations keep their indexes, and those that were still open need not take effect.
+/// If they do, their later answers must be right.
 fn until_answer<O: Clone>(ops: &[Concurrent<O>], answered: usize) -> Vec<Concurrent<O>> {
     let now = ops[answered].to.unwrap_or(u64::MAX);
     let requested = ops.iter().take_while(|op| op.from <= now);
@@ -95,7 +96,7 @@ impl Counterexample {
         let operations: Vec<_> = (0..until_answer(&object.ops, culprit).len()).map(operation).collect();
 
         let reason =
-            format!("No order that agrees with real time and the earlier answers allows {}.", operations[culprit]);
+            format!("No order that agrees with real time and the other answers allows {}.", operations[culprit]);
         Self { object: name, operations, reason }
     }
 

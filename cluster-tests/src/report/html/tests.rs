@@ -111,7 +111,7 @@ fn a_write_that_is_applied_twice_is_drawn_and_explained() {
     assert_eq!(roles, [Role::Cited, Role::Cited, Role::Cited, Role::Culprit]);
     assert_eq!(
         example.reason,
-        "No order that agrees with real time and the earlier answers allows client 1's “read as 1”. The answer had to be 2. \
+        "No order that agrees with real time and the other answers allows client 1's “read as 1”. The answer had to be 2. \
          Only client 1's “set to 1” wrote the value that was read, and it had taken effect when client 2's “read as 1” returned. \
          After that, client 2's “set to 2” began and returned before the read began. So the write took effect twice, or the read \
          was stale."
