@@ -28,6 +28,9 @@ const FILES: &[&str] = &[
     "hodei/v1/worker.proto",
 ];
 
+/// RPCs that share their request type with another RPC. Hodei's own clients call the other one, which all releases have.
+const ALIASES: &[&str] = &["/hodei.v1.JobExecutionService/StartJob"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
 
@@ -47,6 +50,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             let [request, response] =
                 [rpc.input_type(), rpc.output_type()].map(|name| name.replace(".hodei.v1.", "v1::"));
             let path = format!("/hodei.v1.{}/{}", service.name(), rpc.name());
+            if ALIASES.contains(&path.as_str()) {
+                continue;
+            }
+
             let kind = if rpc.server_streaming() { "StreamRpc" } else { "Rpc" };
             writeln!(
                 rpcs,

@@ -4,10 +4,14 @@
 
 #[path = "http/files.rs"]
 mod files;
+#[path = "http/grpc.rs"]
+mod grpc;
 #[path = "http/hints.rs"]
 mod hints;
 #[path = "http/job_options.rs"]
 mod job_options;
+#[path = "http/marks.rs"]
+mod marks;
 
 use std::{
     net::{SocketAddr, TcpListener},

@@ -33,7 +33,8 @@ pub mod v1 {
     }
 }
 
-/// The request of a unary RPC. No two RPCs for clients share a request type, so the type selects the RPC.
+/// The request of a unary RPC. Except for aliases, no two RPCs for clients share a request type, so the type selects
+/// the RPC.
 pub trait Rpc: prost::Message {
     /// The message that answers the request.
     type Response: prost::Message + Default + 'static;

@@ -12,6 +12,7 @@ mod lifecycle;
 mod names;
 mod notifications;
 mod pipelines;
+mod placement;
 mod preemption;
 mod sbatch;
 pub mod schedules;

@@ -90,10 +90,11 @@ pub(crate) fn worker_lost_text(stored: &str) -> &str {
     }
 }
 
-/// Describes why a job or an attempt ended, for people: also who cancelled it, and the cause if there is no message.
+/// Describes why a job or an attempt ended, for people: also who cancelled or marked it, and the cause if there is no message.
 pub fn full_reason_text(reason: &Reason) -> String {
     let headline = match reason.kind.as_str() {
-        "cancelled" if !reason.by_name.is_empty() => format!("cancelled by {}", reason.by_name),
+        kind @ ("cancelled" | "marked") if !reason.by_name.is_empty() => format!("{kind} by {}", reason.by_name),
+        "marked" if !reason.by.is_empty() => format!("marked by {}", reason.by),
         "secret_unavailable" => "a secret could not be read".to_owned(),
         _ => headline(reason),
     };

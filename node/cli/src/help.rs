@@ -49,7 +49,7 @@ const JOB_COMMANDS: &[Group] = &[
     ("Start jobs", &["run", "submit", "retry", "schema"]),
     ("Inspect jobs", &["list", "get", "explain", "logs", "tasks", "wait", "files", "download"]),
     ("Work inside a running job", &["exec", "attach", "forward"]),
-    ("Change jobs", &["cancel", "hold", "release", "update", "remove"]),
+    ("Change jobs", &["cancel", "hold", "release", "mark", "update", "remove"]),
 ];
 
 const JOB_FLAGS: &[Group] = &[

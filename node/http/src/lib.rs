@@ -65,6 +65,8 @@ fn unprefixed_routes() -> OpenApiRouter<Api> {
 fn all_routes() -> OpenApiRouter<Api> {
     unprefixed_routes()
         .routes(routes!(jobs::cancel))
+        .routes(routes!(jobs::mark::complete))
+        .routes(routes!(jobs::mark::fail))
         .routes(routes!(retention::remove_job))
         .routes(routes!(retention::remove_pipeline))
         .routes(routes!(retention::set_retention))

@@ -246,6 +246,11 @@ serve! {
         submit_job(call; JobSubmission) -> QueueJobResponse;
         set_priority(call; SetPriorityRequest) -> SetPriorityResponse;
         update_job(call; UpdateJobRequest) -> UpdateJobResponse;
+        update_progress(call; UpdateProgressRequest) -> UpdateJobResponse;
+        start_job(call; StartJobRequest) -> StartJobResponse;
+        assign_job(call; AssignJobRequest) -> AssignJobResponse;
+        complete_job(call; CompleteJobRequest) -> MarkJobResponse;
+        fail_job(call; FailJobRequest) -> MarkJobResponse;
         get_job(call; GetJobRequest) -> GetJobResponse;
         list_jobs(call; ListJobsRequest) -> ListJobsResponse;
         list_tasks(call; ListTasksRequest) -> ListTasksResponse;
@@ -361,6 +366,7 @@ serve! {
 
 serve! {
     SchedulerService for Scheduler {
+        schedule_job(call; ScheduleJobRequest) -> ScheduleJobResponse;
         get_shares(call; GetSharesRequest) -> GetSharesResponse;
         get_queue_status(call; GetQueueStatusRequest) -> GetQueueStatusResponse;
         get_available_workers(call; GetAvailableWorkersRequest) -> GetAvailableWorkersResponse;

@@ -149,6 +149,7 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::JobFiles(job, _)
         | RowKey::Uploading(job, _)
         | RowKey::AttemptOutputs(job)
+        | RowKey::Progress(job)
         | RowKey::CheckpointOptions(job)
         | RowKey::Checkpoints(job, _)
         | RowKey::Tombstone(job) => ChangedItem::Job(*job),

@@ -11,12 +11,13 @@ use hodei_state::{
     access::{OwnedObject, Rights},
     array::{TaskNumbers, TaskSet},
     command::{
-        AccessCommand, Command, CreatePipeline, CreateToken, Envelope, PauseSchedule, PutLimit, PutSchedule,
+        AccessCommand, Command, CreatePipeline, CreateToken, Envelope, MarkJob, PauseSchedule, PutLimit, PutSchedule,
         PutTemplate, RemoveByName, RetentionCommand, SetPriority, StartJob, StartPipeline, SubmitJob,
         SubmitWithOptions, UseToken,
     },
     extensions::Extensions,
     ids::{Caller, JobId, Millis, PipelineId, Role, TokenId, UserId},
+    mark::Mark,
     outcome::{Outcome, Refusal},
     registry::Capacity,
     schedule::{MissedRuns, Overlap, Timing},
@@ -174,6 +175,12 @@ fn limit(name: &str) -> Command {
     }))
 }
 
+fn mark(job: u128) -> Command {
+    let mark =
+        MarkJob { job: JobId(job), mark: Mark::Failed, reason: String::new(), extensions: Extensions::default() };
+    Command::MarkJob(Box::new(mark))
+}
+
 fn named(name: &str) -> RemoveByName {
     RemoveByName { name: name.to_owned(), extensions: Extensions::default() }
 }
@@ -192,6 +199,7 @@ fn changes_of_anas_objects(world: &mut World) -> Vec<Command> {
     let (file, name) = (Body::Inline(vec![1]), "nightly".to_owned());
     vec![
         start(1, None),
+        mark(2),
         cancel(2),
         Command::HoldJob { job: JobId(2), extensions: Extensions::default() },
         Command::SetPriority(SetPriority { job: JobId(2), priority: 1, extensions: Extensions::default() }),
@@ -250,7 +258,7 @@ fn every_command_is_tried_as_owner_as_another_user_and_as_administrator() {
     // The samples have every kind of command, so a new kind that people may give has to be listed here.
     let histories =
         [samples::history(), samples::level_2::history(), samples::level_3::history(), samples::level_4::history()];
-    let all = histories.into_iter().flatten().map(|(_, envelope)| envelope.command);
+    let all = histories.into_iter().flatten().map(|(_, envelope)| envelope.command).chain([mark(2)]);
     let all: Vec<_> = all.filter(|command| !matches!(command, Command::Init(_))).collect();
     let allowed = |caller| {
         all.iter().filter(|command| denial(&world, caller, command).is_none()).map(kind).collect::<BTreeSet<_>>()

@@ -1,13 +1,14 @@
-//! Random commands about limits, priorities and schedules.
+//! Random commands about limits, priorities, marks and schedules.
 
 use hodei_state::{
     command::{
-        Clearance, Command, FireSchedule, PauseSchedule, PutLimit, PutSchedule, PutTemplate, RemoveByName,
+        Clearance, Command, FireSchedule, MarkJob, PauseSchedule, PutLimit, PutSchedule, PutTemplate, RemoveByName,
         ScheduleFired, SetPriority, SettleRuns, SubmitWithOptions, UpdateJob,
     },
     extensions::Extensions,
     ids::{Caller, JobId, WallTime},
     limit::{Measure, QueueOptions},
+    mark::Mark,
     schedule::{DueDecision, MissedRuns, Overlap, RunResult, Timing},
     spec::Body,
 };
@@ -48,7 +49,7 @@ impl Dice {
                 (ADMIN, Command::RemoveLimit(RemoveByName { name, extensions: extensions() }))
             }
             9 if self.a > 99 => {
-                let update = UpdateJob {
+                let mut update = UpdateJob {
                     job,
                     timeout_ms: self.a.is_multiple_of(2).then(|| Some(self.number(20_000))),
                     cpu_millis: self.a.is_multiple_of(3).then(|| self.number(2_000)),
@@ -56,7 +57,14 @@ impl Dice {
                     clearance: Clearance::Unreserved,
                     ..UpdateJob::default()
                 };
+                if self.c.is_multiple_of(2) {
+                    update.extensions = update.extensions.with(UpdateJob::PROGRESS, &name);
+                }
                 (ADMIN, Command::UpdateJob(Box::new(update)))
+            }
+            8 if self.a > 99 => {
+                let mark = if self.c.is_multiple_of(2) { Mark::Succeeded } else { Mark::Failed };
+                (ADMIN, Command::MarkJob(Box::new(MarkJob { job, mark, reason: name, extensions: extensions() })))
             }
             8 | 9 => (
                 ADMIN,

@@ -27,6 +27,7 @@ const PIPELINE: &str = "name = 'work'\ndescription = 'm4rk3r'\n[params.word]\nde
 /// What Ana has. Her schedule, her template and the provider are named `work`.
 struct Objects {
     ended: Vec<String>,
+    marked: String,
     waiting: String,
     pipeline: String,
     digests: Vec<String>,
@@ -51,6 +52,9 @@ impl Objects {
         let waiting = submit("--constraint label.m4rk3r=m4rk3r", &["true"]).await;
         let cancelled = submit("--hold", &["true"]).await;
         ana.ok(&["job", "cancel", &cancelled, "--reason", MARKER]).await;
+        let marked = submit("--hold", &["true"]).await;
+        ana.ok(&["job", "mark", &marked, "--failed", "--reason", MARKER]).await;
+        ana.ok(&["job", "update", &waiting, "--progress", MARKER]).await;
         let tasks = Some(v1::Array { entries: vec![MARKER.to_owned()], ..v1::Array::default() });
         let client = client(cluster, "ana");
         let array =
@@ -72,7 +76,7 @@ impl Objects {
         ];
         admin.ok(&["provider", "add", "work", "--kind", "process"]).await;
         admin.ok(&["cluster", "set", "--rights", "private"]).await;
-        Self { ended, waiting, pipeline, digests }
+        Self { ended, marked, waiting, pipeline, digests }
     }
 
     /// Requests for an RPC that name each object in each way.
@@ -97,7 +101,9 @@ impl Objects {
         let (id, pipeline) = (|| uuid::Uuid::now_v7().to_string(), self.pipeline.as_str());
         let work = v1::ScheduledWork { template: "work".to_owned(), ..v1::ScheduledWork::default() };
         match rpc.rsplit('/').next().unwrap() {
-            "GetJob" => jobs(&|job| one!(GetJobRequest { job: job })),
+            "GetJob" => {
+                self.ended.iter().chain([&self.marked]).map(|job| one!(GetJobRequest { job: selector(job) })).collect()
+            }
             "ListTasks" => jobs(&|job| one!(ListTasksRequest { array: job })),
             "WatchJobs" => jobs(&|job| one!(WatchJobsRequest { jobs: [job] })),
             "GetSchedulingDecision" => vec![one!(GetSchedulingDecisionRequest { job: selector(&self.waiting) })],
@@ -128,7 +134,9 @@ impl Objects {
             "RetryJob" => jobs(&|job| one!(RetryJobRequest { id: id(), job: job })),
             "StartJob" => jobs(&|job| one!(StartJobRequest { id: id(), job: job, again: true })),
             "UpdateJob" => vec![one!(UpdateJobRequest { job: selector(&self.waiting), gpu: Some(1_u32) })],
-            "CancelJob" | "HoldJob" | "SetPriority" | "AddEntries" => {
+            "UpdateProgress" => vec![one!(UpdateProgressRequest { job: selector(&self.waiting), progress: "mine" })],
+            "AssignJob" => vec![one!(AssignJobRequest { id: id(), job: selector(&self.waiting) })],
+            "CancelJob" | "CompleteJob" | "FailJob" | "HoldJob" | "SetPriority" | "AddEntries" => {
                 vec![one!(HoldJobRequest { job: selector(&self.waiting) })]
             }
             "RemoveJob" => self.ended.iter().map(|id| one!(RemoveJobRequest { id: id.clone() })).collect(),
@@ -166,6 +174,7 @@ impl Objects {
             | "GetSchedulerConfig"
             | "QueueJob"
             | "QueueJobs"
+            | "ScheduleJob"
             | "SubmitJob"
             | "CreatePipeline"
             | "ListPipelines"

@@ -360,6 +360,7 @@ pub(super) fn reason(end: &EndReason) -> v1::Reason {
         EndReason::SecretUnavailable => kind("secret_unavailable"),
         EndReason::OutputsMissing => kind("outputs_missing"),
         EndReason::Skipped(failed) => to_proto::skipped(*failed),
+        EndReason::Marked(by) => v1::Reason { by: by.to_string(), ..kind("marked") },
     }
 }
 

@@ -60,6 +60,7 @@ pub fn event(state: &State, mut event: v1::ExecutionEvent) -> v1::ExecutionEvent
     event.for_job_name = job_name(state, &event.for_job_id);
     event.pipeline_name = pipeline_name(state, &event.pipeline_id);
     event.hostname = hostname(state, &event.worker_id);
+    event.reason = event.reason.take().map(|end| reason(state, end));
     event
 }
 

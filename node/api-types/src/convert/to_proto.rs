@@ -226,6 +226,9 @@ pub fn reason(reason: &Reason) -> v1::Reason {
             signal: *signal,
             ..kind("cancelled")
         },
+        Reason::Marked { by, reason, mark: _ } => {
+            v1::Reason { by: by.to_string(), message: reason.clone(), ..kind("marked") }
+        }
         Reason::Timeout { deadline } => {
             let deadline = match deadline {
                 Deadline::Run => "timeout",

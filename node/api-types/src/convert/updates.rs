@@ -15,8 +15,17 @@ use super::{from_proto::FieldError, gpu_fractions};
 /// # Errors
 /// The request changes nothing, or has an invalid fraction of a GPU.
 pub fn update(job: JobId, request: &UpdateJobRequest) -> Result<UpdateJob, FieldError> {
-    let UpdateJobRequest { job: _, timeout_ms, priority, cpu_millis, memory_mb, gpu, gpu_hundredths, max_parallel } =
-        *request;
+    let UpdateJobRequest {
+        job: _,
+        timeout_ms,
+        priority,
+        cpu_millis,
+        memory_mb,
+        gpu,
+        gpu_hundredths,
+        max_parallel,
+        ref progress,
+    } = *request;
     let timeout_ms = timeout_ms.map(|ms| (ms > 0).then_some(ms));
     let gpu_fraction = gpu_fractions::from_wire(gpu_hundredths)?;
     if gpu_fraction.is_some() && gpu != Some(1) {
@@ -24,12 +33,22 @@ pub fn update(job: JobId, request: &UpdateJobRequest) -> Result<UpdateJob, Field
     }
 
     let empty = UpdateJob { job, ..UpdateJob::default() };
-    let update =
+    let mut update =
         UpdateJob { timeout_ms, priority, cpu_millis, memory_mb, gpu, gpu_fraction, max_parallel, ..empty.clone() };
+    if let Some(progress) = progress {
+        update.extensions = update.extensions.with(UpdateJob::PROGRESS, progress);
+    }
     if update == empty {
-        return Err(FieldError::new("update", "a timeout, a priority, resources or max_parallel"));
+        return Err(FieldError::new("update", "a timeout, a priority, resources, max_parallel or progress"));
     }
     Ok(update)
+}
+
+/// Whether a request changes nothing that affects where or how the job runs.
+#[must_use]
+pub fn is_only_progress(request: &UpdateJobRequest) -> bool {
+    let rest = UpdateJobRequest { job: None, progress: None, ..*request };
+    rest == UpdateJobRequest::default()
 }
 
 /// Checks that a job's command and variables agree with its updated spec.

@@ -120,7 +120,7 @@ view! {
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Reason from reason: &v1::Reason {
         /// `exited`, `signaled`, `out_of_memory`, `worker_lost`, `not_provisioned`, `cancelled`, `timeout`,
-        /// `could_not_start`, `taken_back`, `skipped` or `outputs_missing`.
+        /// `could_not_start`, `taken_back`, `skipped`, `outputs_missing` or `marked`.
         pub kind: String,
         /// The whole reason, for people to read. Its wording may change.
         pub text: String = full_reason_text(reason),
@@ -130,7 +130,7 @@ view! {
         /// The number of the signal that ended the process.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub signal: Option<i32>,
-        /// Who cancelled the job, as `role/id`.
+        /// Who cancelled or marked the job, as `role/id`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub by: Option<String> = text(&reason.by),
         /// The name of the user in `by`.
@@ -142,7 +142,7 @@ view! {
         /// The name of that job.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub job_name: Option<String> = text(&reason.job_name),
-        /// Why the job was cancelled, or what went wrong.
+        /// Why the job was cancelled or marked, or what went wrong.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub message: Option<String> = text(&reason.message),
         /// For `timeout`: the deadline that passed, `timeout` (the job's own) or `backstop`.

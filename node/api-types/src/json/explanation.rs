@@ -84,7 +84,7 @@ pub struct Explanation {
     pub making: Option<PendingWorker>,
     /// For `needs`, how many jobs have to end; for `entries`, how many are missing.
     pub open: Option<u32>,
-    /// The latest progress that the job reported, if it is running.
+    /// The latest progress that the running job has written, or else that a user has set.
     pub progress: Option<String>,
     /// The limit that it waits for, for `limit`.
     pub limit: Option<Limit>,

@@ -23,6 +23,11 @@ pub async fn cancel(global: &Global, target: &str, owner: Option<&Identity>) -> 
     ask(global, target, owner, "Cancel it?", "nothing was cancelled").await
 }
 
+/// Like [`cancel`], before a job is marked.
+pub async fn mark(global: &Global, target: &str, owner: Option<&Identity>) -> Result<(), Failure> {
+    ask(global, target, owner, "Mark it?", "nothing was marked").await
+}
+
 /// Like [`cancel`], before a download.
 ///
 /// # Errors

@@ -5,8 +5,11 @@ use hodei_proto::{Rpc as _, v1};
 /// The paths of their RPCs.
 pub const UNSAFE_WRITES: &[&str] = &[
     v1::AddCaRequest::PATH,
+    v1::AssignJobRequest::PATH,
+    v1::CompleteJobRequest::PATH,
     v1::ConfigureSchedulerRequest::PATH,
     v1::CreateTokenRequest::PATH,
+    v1::FailJobRequest::PATH,
     v1::HoldJobRequest::PATH,
     v1::LinkSecretRequest::PATH,
     v1::PauseScheduleRequest::PATH,
@@ -40,6 +43,7 @@ pub const UNSAFE_WRITES: &[&str] = &[
     v1::StartJobRequest::PATH,
     v1::TransferWorkRequest::PATH,
     v1::UpdateJobRequest::PATH,
+    v1::UpdateProgressRequest::PATH,
     v1::UpdateProviderRequest::PATH,
     v1::UpdateWorkerStatusRequest::PATH,
     v1::UseCaRequest::PATH,

@@ -1,6 +1,7 @@
 //! Jobs: submit, list, show, cancel, retry, explain, check. [`start`] starts them.
 
 pub mod job;
+pub mod mark;
 pub mod start;
 mod summary;
 pub mod tasks;

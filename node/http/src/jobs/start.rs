@@ -1,6 +1,6 @@
 //! Starts held jobs, reruns ended jobs, and runs one-off commands. Each request waits briefly for the job's placement.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use axum::{
     Json,
@@ -8,11 +8,10 @@ use axum::{
     http::HeaderMap,
 };
 use hodei_api_types::{clock, error, jobfile, json};
-use hodei_proto::v1::{self, Constraint, JobSelector, JobState, StartJobRequest, WatchJobsRequest};
+use hodei_proto::v1::{self, AssignJobRequest, Constraint, JobSelector, StartJobRequest};
 use hodei_server::api::Call;
 use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 use tonic::Status;
 use utoipa::ToSchema;
 use uuid::Uuid;
@@ -28,11 +27,9 @@ use crate::{
     wire::{
         ids,
         input::{Body, idempotency_key, idempotent_id},
+        reply::about,
     },
 };
-
-/// How long a request waits for its job to get a worker.
-const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A job that was started.
 #[derive(Debug, Serialize, ToSchema)]
@@ -133,8 +130,16 @@ pub async fn job(
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Result<Json<StartedJob>, HttpError> {
-    let again = StartJobRequest { again: true, ..StartJobRequest::default() };
-    let job = start(&api, call, &headers, parse_path_id(&id)?, again).await?;
+    let id = parse_path_id(&id)?;
+    let request = StartJobRequest {
+        id: start_id(call, &headers)?,
+        job: Some(JobSelector { text: id.clone() }),
+        again: true,
+        ..StartJobRequest::default()
+    };
+    let started = api.pipelines.start_job(call, request).await.map_err(about("job", ids::job(&id)))?;
+
+    let job = wait_for_placement(&api, call, &started.id).await?;
     let execution = Execution::of_job(&job);
 
     let worker_type = match &execution.worker_id {
@@ -181,11 +186,16 @@ pub async fn assign(
     let execution = ids::parse_execution(&execution_id).filter(|execution| execution.attempt.is_none());
     let execution = execution.ok_or_else(|| HttpError::invalid("execution_id", "`exec_` and a job's UUID"))?;
 
-    let constraints = worker_requirements.constraints();
-    let request = StartJobRequest { constraints, ..StartJobRequest::default() };
-    let job = start(&api, call, &headers, execution.job.to_string(), request).await?;
+    let job = execution.job.to_string();
+    let request = AssignJobRequest {
+        id: start_id(call, &headers)?,
+        job: Some(JobSelector { text: job.clone() }),
+        constraints: worker_requirements.constraints(),
+    };
+    let assigned = api.jobs.assign_job(call, request).await;
+    let assigned = assigned.map_err(|status| translate_error(status).with_resource("job", ids::job(&job)))?;
 
-    let worker_id = Execution::of_job(&job).worker_id;
+    let worker_id = (!assigned.worker_id.is_empty()).then(|| ids::worker(&assigned.worker_id));
     let status = if worker_id.is_some() { "ASSIGNED" } else { "PENDING" };
     Ok(Json(Assignment { worker_id, status }))
 }
@@ -198,28 +208,15 @@ impl Requirements {
     }
 }
 
-/// Starts a job as `request` says, and waits for a worker.
-async fn start(
-    api: &Api,
-    call: Call,
-    headers: &HeaderMap,
-    job: String,
-    request: StartJobRequest,
-) -> Result<v1::Job, HttpError> {
+/// The id of a request to start a job. It is the same for all requests with one idempotency key.
+fn start_id(call: Call, headers: &HeaderMap) -> Result<String, HttpError> {
     let key = idempotency_key(headers)?;
-    let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("start", call.caller, &key)).to_string();
-    let request = StartJobRequest { id, job: Some(JobSelector { text: job.clone() }), ..request };
-    let response = api.pipelines.start_job(call, request).await;
-    let response = response.map_err(|status| translate_error(status).with_resource("job", ids::job(&job)))?;
-    wait_for_placement(api, call, &response.id).await
+    Ok(key.map_or_else(Uuid::now_v7, |key| idempotent_id("start", call.caller, &key)).to_string())
 }
 
 /// Rewrites an error about a gRPC field in the terms of the HTTP request.
 fn translate_error(status: Status) -> HttpError {
     match error::detail(&status) {
-        Some(detail) if detail.field == "spec" => {
-            error::failed_precondition("the job was in the queue before, so its requirements cannot change").into()
-        }
         Some(detail) if detail.field.starts_with("constraints") => {
             HttpError::invalid(format!("worker_requirements.{}", detail.field), detail.expected)
         }
@@ -253,21 +250,8 @@ pub async fn command(
     }))
 }
 
-/// Waits up to [`PLACEMENT_TIMEOUT`] for a job to leave the queue, and returns the job in either case.
+/// Waits briefly for a job to leave the queue, and returns the job in either case.
 async fn wait_for_placement(api: &Api, call: Call, id: &str) -> Result<v1::Job, HttpError> {
-    let request = WatchJobsRequest { jobs: vec![JobSelector { text: id.to_owned() }] };
-    let placement = async {
-        let mut changes = api.jobs.watch_jobs(call, request).await.ok()?;
-        while let Some(Ok(change)) = changes.recv().await {
-            if let Some(job) = change.job.filter(|job| job.state() != JobState::Pending) {
-                return Some(job);
-            }
-        }
-        None
-    };
-
-    match timeout(PLACEMENT_TIMEOUT, placement).await {
-        Ok(Some(job)) => Ok(job),
-        _ => find(api, call, id.to_owned()).await.map_err(HttpError::into_outcome_unknown),
-    }
+    api.jobs.wait_for_worker(call, id).await;
+    find(api, call, id.to_owned()).await.map_err(HttpError::into_outcome_unknown)
 }

@@ -42,6 +42,8 @@ pub struct JobUpdate {
     gpu: Option<Gpus>,
     /// The maximum number of an array's concurrent tasks; 0: unlimited.
     max_parallel: Option<u32>,
+    /// One line of at most 256 bytes, which `/jobs/{id}/explain` shows; empty: none.
+    progress: Option<String>,
 }
 
 /// Change a job that has not ended, all or nothing. An array's update applies to the tasks that have not started.
@@ -69,6 +71,7 @@ pub async fn update(
         gpu: update.gpu.map(Gpus::rounded_up),
         gpu_hundredths: update.gpu.map_or(0, Gpus::hundredths),
         max_parallel: update.max_parallel,
+        progress: update.progress,
     };
     api.jobs.update_job(call, request).await.map_err(about("job", ids::job(&id)))?;
     Ok(Json(Job::from(&find(&api, call, id).await.map_err(HttpError::into_outcome_unknown)?)))

@@ -1,8 +1,10 @@
-//! `JobExecutionService`: submits, shows, cancels, retries and watches jobs.
+//! `JobExecutionService`: submits, starts, shows, marks, cancels, retries and watches jobs.
 
 mod events;
 mod glob;
 mod list;
+mod mark;
+mod start;
 mod submissions;
 mod summaries;
 mod tasks;

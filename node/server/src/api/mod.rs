@@ -4,7 +4,7 @@
 //! of messages. Handlers know nothing of HTTP or gRPC: [`crate::grpc`] and `hodei-http` call them, after
 //! [`crate::ports`] has authorized the request.
 //!
-//! The services do not use each other. Shared code is in [`call`], [`find`], [`paging`], [`privacy`], [`submit`],
+//! A service uses another one only to submit or start jobs. Shared code is in [`call`], [`find`], [`paging`], [`privacy`], [`submit`],
 //! [`explain`] and [`log_census`].
 //!
 //! A handler that the HTTP API calls is `#[boxed]`. Otherwise that crate would compile its body a second time.

@@ -4,14 +4,12 @@ mod list;
 mod restored;
 mod retry;
 mod run;
+mod start;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use async_recursion::async_recursion as boxed;
-use hodei_api_types::{
-    convert::{files::has_external_outputs, pipelines, submissions},
-    files::check_retry,
-};
+use hodei_api_types::convert::pipelines;
 use hodei_proto::v1::{
     CancelPipelineRequest, CancelPipelineResponse, CreatePipelineRequest, CreatePipelineResponse, GetPipelineRequest,
     GetPipelineResponse, HoldJobRequest, HoldJobResponse, PipelineJob, QueueJobResponse, RemovePipelineRequest,
@@ -22,7 +20,6 @@ use hodei_state::{
     State,
     command::Command,
     extensions::Extensions,
-    files::EXTERNAL_OUTPUTS_LEVEL,
     ids::PipelineId,
     job::Job,
     outcome::Outcome,
@@ -30,14 +27,14 @@ use hodei_state::{
 };
 use tonic::Status;
 
-pub use self::run::StoredFileOptions;
+pub use self::{run::StoredFileOptions, start::start_job};
 use super::{
     Call,
     files::Files,
     find, paging,
     submit::{parse_submission, submit},
 };
-use crate::{audit, definitions::image, describe, error, members::peers::warnings::Warnings, size};
+use crate::{describe, error, members::peers::warnings::Warnings, size};
 
 /// A pipeline with more jobs is shown without dependencies, because its graph would be unreadable.
 const MAX_GRAPH_JOBS: u32 = 1_000;
@@ -232,43 +229,10 @@ impl Pipelines {
         Ok(HoldJobResponse { id: job.to_string(), changed, position: Some(position) })
     }
 
-    /// Starts a held job, or runs an ended one again if the request says so.
-    ///
-    /// # Errors
-    /// Bad input, no such job, the job has ended, no quorum.
+    /// See [`start_job`].
     #[boxed]
-    pub async fn start_job(&self, call: Call, mut request: StartJobRequest) -> Result<StartJobResponse, Status> {
-        let (state, job) = find::job_to_change(&self.handle, call, request.job.as_ref()).await?;
-        if let Some(spec) = &mut request.spec
-            && let Some(old) = state.job(job).and_then(|job| state.submission(job))
-        {
-            call.check_read_job(&state, job)?;
-            // Refuse if the job has captured another user's environment variables. Otherwise the caller could guess
-            // their values: `apply` accepts a spec whose body is unchanged, which would confirm a correct guess.
-            state.check_env(call.caller, job).map_err(|refusal| error::refusal(&refusal))?;
-            submissions::check_immutable_fields(spec, old)?;
-            if has_external_outputs(spec) {
-                crate::definitions::check_level(&state, EXTERNAL_OUTPUTS_LEVEL)?;
-            }
-        }
-
-        let start = pipelines::start(request, job)?;
-        if start.rerun_if_ended {
-            check_retry(&state, start.request, job)?;
-        }
-        if let Some(spec) = &start.spec {
-            image::check_job(&state, spec)?;
-        }
-
-        match call.commit(&self.handle, Command::StartJob(Box::new(start))).await? {
-            (Outcome::Submitted { job, .. }, position) => {
-                restored::note_delay(&state, &[job]);
-                let id = job.to_string();
-                audit::record_created(&id);
-                Ok(StartJobResponse { id, position: Some(position) })
-            }
-            (other, _) => Err(error::internal(format!("unexpected outcome of starting a job: {other:?}"))),
-        }
+    pub async fn start_job(&self, call: Call, request: StartJobRequest) -> Result<StartJobResponse, Status> {
+        start_job(&self.handle, call, request).await
     }
 }
 

@@ -8,7 +8,8 @@ use hodei_common::background::Background;
 use hodei_proto::v1::{
     ConfigureSchedulerRequest, ConfigureSchedulerResponse, GetAvailableWorkersRequest, GetAvailableWorkersResponse,
     GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulerConfigRequest, GetSchedulerConfigResponse,
-    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetSharesRequest, GetSharesResponse, WorkerAttempt,
+    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetSharesRequest, GetSharesResponse, JobSelector,
+    JobSubmission, ScheduleJobRequest, ScheduleJobResponse, WorkerAttempt,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -18,7 +19,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Call, ResponseStream, explain::Explainer, find, log_census::LogCensus, paging};
+use super::{Call, ResponseStream, explain::Explainer, find, jobs::Jobs, log_census::LogCensus, paging};
 use crate::{describe, error, members::peers::warnings::Warnings, notifier, size};
 
 /// Maximum number of attempts listed for one worker.
@@ -28,6 +29,7 @@ const MAX_ATTEMPTS: usize = 10_000;
 #[derive(Clone)]
 pub struct Scheduler {
     handle: Handle,
+    jobs: Jobs,
     explainer: Explainer,
     census: LogCensus,
     warnings: Arc<Warnings>,
@@ -38,12 +40,26 @@ impl Scheduler {
     #[must_use]
     pub fn new(
         handle: Handle,
+        jobs: Jobs,
         explainer: Explainer,
         census: LogCensus,
         warnings: Arc<Warnings>,
         background: Background,
     ) -> Self {
-        Self { handle, explainer, census, warnings, background }
+        Self { handle, jobs, explainer, census, warnings, background }
+    }
+
+    /// Submits a job, waits briefly for its worker, and explains the job.
+    pub async fn schedule_job(&self, call: Call, request: ScheduleJobRequest) -> Result<ScheduleJobResponse, Status> {
+        let submission = JobSubmission { job: request.job, features: request.features, ..JobSubmission::default() };
+        let submitted = self.jobs.submit_job(call, submission).await?;
+        let worker_id = self.jobs.wait_for_worker(call, &submitted.id).await.unwrap_or_default();
+
+        // The job is committed, so an error must not claim that the request had no effect.
+        let job = Some(JobSelector { text: submitted.id.clone() });
+        let decision = self.explainer.answer(GetSchedulingDecisionRequest { job, spec: None }, call).await;
+        let decision = decision.map_err(|status| error::outcome_unknown(status.message()))?;
+        Ok(ScheduleJobResponse { job: Some(submitted), worker_id, decision: Some(decision) })
     }
 
     /// What the whole queue waits for.

@@ -44,6 +44,7 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         Command::StartJob(start) => start.job.to_string(),
         Command::SetPriority(set) => set.job.to_string(),
         Command::UpdateJob(update) => update.job.to_string(),
+        Command::MarkJob(mark) => mark.job.to_string(),
         Command::AddEntries(add) => add.array.to_string(),
         Command::CreatePipeline(create) => create.pipeline.to_string(),
         Command::CancelPipeline { pipeline, .. } => pipeline.to_string(),

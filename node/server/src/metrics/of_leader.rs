@@ -54,6 +54,8 @@ const ENDS: &[(&str, &str)] = &[
     ("cancelled", "cancelled"),
     ("completed", "skipped"),
     ("cancelled", "skipped"),
+    ("completed", "marked"),
+    ("failed", "marked"),
     ("timeout", "timeout"),
 ];
 
@@ -285,6 +287,7 @@ fn reason(end: EndReason) -> &'static str {
         EndReason::SecretUnavailable => "secret_unavailable",
         EndReason::Evicted(_) => "taken_back",
         EndReason::Skipped(_) => "skipped",
+        EndReason::Marked(_) => "marked",
     }
 }
 

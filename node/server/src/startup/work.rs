@@ -169,12 +169,13 @@ pub fn start(
     };
 
     let summaries = Summaries { explainer: explainer.clone(), terminals: terminals.clone() };
+    let jobs = Jobs::new(files.clone(), summaries, warnings.clone(), background.clone());
     Ok(Work {
-        jobs: Jobs::new(files.clone(), summaries, warnings.clone(), background.clone()),
+        jobs: jobs.clone(),
         pipelines,
         files,
         logs: Logs::new(handle.clone(), hub.clone(), archive, warnings.clone(), background.clone()),
-        scheduler: Scheduler::new(handle, explainer.clone(), census.clone(), warnings, background.clone()),
+        scheduler: Scheduler::new(handle, jobs, explainer.clone(), census.clone(), warnings, background.clone()),
         workers: Workers::new(gateway, census.clone()),
         peer: JobParts { hub, bundles, census, flusher, leader, explainer, terminals, background: background.clone() },
         sources,

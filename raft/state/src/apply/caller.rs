@@ -133,6 +133,7 @@ fn required_right(command: &Command) -> Right<'_> {
         }
         Command::RetryJob { of, .. } => Right::Owner(OwnedObject::TeamJob(*of)),
         Command::PrepareTask { array, .. } => Right::Owner(OwnedObject::TeamJob(*array)),
+        Command::MarkJob(mark) => Right::Owner(OwnedObject::TeamJob(mark.job)),
         Command::HoldJob { job, .. } => Right::Owner(OwnedObject::Job(*job)),
         Command::StartJob(start) => Right::Owner(OwnedObject::Job(start.job)),
         Command::SetPriority(set) => Right::Owner(OwnedObject::Job(set.job)),

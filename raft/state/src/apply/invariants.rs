@@ -52,6 +52,10 @@ pub fn check(state: &State) -> Vec<Violation> {
         let has_ended = state.attempt(*job, *attempt).is_some_and(|attempt| !attempt.is_live());
         violations.check(has_ended, || format!("attempt {attempt} of {job} has usage, but no end"));
     }
+    for (job, _) in state.reported_progress.iter() {
+        let is_unfinished = state.job(*job).is_some_and(|job| !job.state.is_terminal());
+        violations.check(is_unfinished, || format!("job {job} has progress after its end"));
+    }
 
     check_pipelines(state, &mut violations);
     check_arrays(state, &mut violations);

@@ -109,6 +109,7 @@ impl State {
 
             Command::SubmitJob(submission) => self.submit_job(context, submission),
             Command::CancelJob { job, reason } => self.cancel_job(context, *job, reason),
+            Command::MarkJob(mark) => self.mark_job(context, mark),
             Command::RemoveJobs { jobs } => self.remove_jobs(context, jobs),
             Command::RemoveNotification { number, result, extensions: _ } => {
                 Ok(self.remove_notification(*number, *result))

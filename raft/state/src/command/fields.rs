@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     Command, CreateKey, CreatePipeline, JobFinished, PauseSchedule, PutLimit, PutSchedule, PutTemplate, ScheduleFired,
-    StartJob, SubmitWithOptions,
+    StartJob, SubmitWithOptions, UpdateJob,
 };
 use crate::{
     format::extensions::{CommandFields, Extensions, fields},
@@ -143,6 +143,10 @@ command_fields! {
     StartJob in StartJob(command) => command.extensions, StartJob {
         /// The checkpoint from which an ended job resumes when it is run again.
         1, level 7, pub RESUME: Resume;
+    };
+    UpdateJob in UpdateJob(command) => command.extensions, UpdateJob {
+        /// The job's new [progress](crate::progress). An empty string deletes it.
+        1, level 8, pub PROGRESS: String;
     };
     PutSchedule in PutSchedule(command) => command.extensions, PutSchedule {
         /// The current time by the wall clocks of a majority of nodes. The schedule's `next` due time was computed from

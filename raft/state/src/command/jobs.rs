@@ -7,6 +7,7 @@ use crate::format::extensions::Extensions;
 use crate::model::{
     gpu_fraction::{self, GpuFraction},
     ids::JobId,
+    mark::Mark,
     spec::{Body, JobSpec},
 };
 
@@ -46,6 +47,15 @@ pub struct SetPriority {
     pub extensions: Extensions,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MarkJob {
+    pub job: JobId,
+    pub mark: Mark,
+    /// At most 256 bytes; may be empty.
+    pub reason: String,
+    pub extensions: Extensions,
+}
+
 /// Changes a job that has not ended. A field that is `None` stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateJob {
@@ -61,7 +71,7 @@ pub struct UpdateJob {
     /// 0 means unlimited.
     pub max_parallel: Option<u32>,
     pub clearance: Clearance,
-    pub extensions: Extensions,
+    pub extensions: Extensions<Self>,
 }
 
 impl UpdateJob {

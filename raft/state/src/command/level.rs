@@ -33,6 +33,7 @@ use crate::model::{
     ids::Role,
     job::{Deadline, Eviction, Reason, StartFailure},
     limit::{EACH_USER, EACH_USER_LEVEL},
+    mark::MARK_LEVEL,
     notification::NOTIFICATIONS_LEVEL,
     request::ONCE_LEVEL,
     spec::{Body, Extras, JobSpec, OutputPolicy},
@@ -157,6 +158,7 @@ impl Command {
             Self::PrepareTask { .. } => crate::model::array::PREPARED_TASKS_LEVEL,
             Self::StartRound { .. } => 5,
             Self::ChangeScheduler(_) => 6,
+            Self::MarkJob(_) => MARK_LEVEL,
             Self::Once(once) => once.command.feature_level().max(ONCE_LEVEL),
         }
     }
@@ -234,6 +236,7 @@ fn reason_level(reason: &Reason) -> u32 {
         Reason::ExitedAfterKill { .. } | Reason::Skipped { .. } | Reason::Timeout { deadline: Deadline::Start } => 3,
         Reason::OutputsMissing { .. } | Reason::SecretUnavailable { .. } => 4,
         Reason::Evicted { eviction: Eviction::RoundEnded, .. } => 5,
+        Reason::Marked { .. } => MARK_LEVEL,
         Reason::CouldNotStart { cause, .. } => match cause {
             StartFailure::NotFound
             | StartFailure::NotPermitted

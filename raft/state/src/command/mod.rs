@@ -40,7 +40,7 @@ use crate::model::{
 
 pub use access::{AccessCommand, CreateKey, UsersChange};
 pub use cas::{AddCa, CaChange};
-pub use jobs::{Clearance, PutLimit, RemoveByName, SetPriority, SubmitJob, UpdateJob};
+pub use jobs::{Clearance, MarkJob, PutLimit, RemoveByName, SetPriority, SubmitJob, UpdateJob};
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
 pub use once::Once;
 pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitWithOptions};
@@ -515,6 +515,8 @@ pub enum Command {
     /// Applies an unsafe command, unless it was accepted before under the same id ([`crate::request`]). Needs feature
     /// level 8.
     Once(Box<Once>),
+    /// Ends a held or waiting job without running it ([`crate::mark`]). Needs feature level 8.
+    MarkJob(Box<MarkJob>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

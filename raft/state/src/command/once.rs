@@ -41,6 +41,7 @@ impl Command {
             Self::UpdateJob(_) | Self::SetPriority(_) => Some("update job"),
             Self::HoldJob { .. } => Some("hold job"),
             Self::StartJob(_) => Some("start job"),
+            Self::MarkJob(_) => Some("mark job"),
 
             // An agent's own drain belongs to its session, and ends with it.
             Self::DrainWorker(drain) if drain.session.is_some() => None,

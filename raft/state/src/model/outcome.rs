@@ -66,6 +66,8 @@ pub enum Outcome {
         /// Whether the file was already the newest version before this command.
         existing: bool,
     },
+    /// The job has ended with the result that the user gave it. Needs feature level 8.
+    Marked { job: JobId },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -212,6 +214,9 @@ pub enum Refusal {
     /// The object belongs to another user, or the secret is restricted to other users. Needs feature level 4.
     #[error("{reason}")]
     Forbidden { reason: String },
+    /// Needs feature level 8.
+    #[error("job {job} cannot be marked: {reason}")]
+    NotMarkable { job: JobId, reason: String },
 }
 
 impl From<InvalidField> for Refusal {

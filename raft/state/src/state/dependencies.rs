@@ -37,7 +37,8 @@ impl State {
         self.pipeline(pipeline?)?.progress()
     }
 
-    /// Whether a job has failed and `allow_failure` excuses the failure. A job that never ran is not excused.
+    /// Whether a job has failed and `allow_failure` excuses the failure. A job that never ran is not excused,
+    /// unless a user has marked it.
     #[must_use]
     pub fn is_allowed_failure(&self, job: &Job) -> bool {
         let Some(options) = self.job_options(job.id).filter(|_| is_failure(job.state)) else { return false };
@@ -49,7 +50,7 @@ impl State {
         // An array has no attempts of its own, so only `started_at` shows that it has run.
         let has_run = (job.attempt > 0 || job.started_at.is_some()) && !could_not_start;
         // Jobs from before `ANCESTRY_LEVEL` are excused even if they never ran.
-        (has_run || !options.has_ancestry())
+        (has_run || job.mark().is_some() || !options.has_ancestry())
             && options.dependency_state().is_some_and(|dependent| dependent.allow_failure)
     }
 
@@ -154,7 +155,8 @@ impl State {
     #[must_use]
     pub fn failures_before(&self, job: JobId, max: usize) -> Option<Vec<&Job>> {
         // A follow-up step gets the same list as the first of its handlers that has run.
-        let has_run = |handler: &JobId| self.job(*handler).is_some_and(|job| job.started_at.is_some());
+        let has_run =
+            |handler: &JobId| self.job(*handler).is_some_and(|job| job.started_at.is_some() || job.mark().is_some());
         let handler = self.handlers_followed_by(job).into_iter().find(has_run).unwrap_or(job);
         let options = self.job_options(handler)?;
         let dependencies =

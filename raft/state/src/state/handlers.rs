@@ -22,11 +22,12 @@ const MAX_SEARCHED: usize = 10_000;
 const MAX_TASKS_SEARCHED: u32 = 1_000;
 
 impl State {
-    /// Whether a job may have had a process. A worker that was lost may have started one without reporting it.
+    /// Whether a job may have had a process. A worker that was lost may have started one without reporting it. A job
+    /// that is marked as succeeded counts too, because a user has done its work.
     #[must_use]
     pub fn may_have_started(&self, job: &Job) -> bool {
         let Some(array) = self.array(job.id) else {
-            return job.started_at.is_some() || self.attempts(job.id).any(Attempt::may_have_started);
+            return job.has_done_work() || self.attempts(job.id).any(Attempt::may_have_started);
         };
 
         let task = |position| self.task_job(job.id, array.number(position)?);
@@ -71,7 +72,7 @@ impl State {
         }
 
         // A rollback may itself be a step. When it has ended, the remaining steps of its handler must still run.
-        let started = self.pipeline_jobs(pipeline.id, None).filter(|job| job.started_at.is_some());
+        let started = self.pipeline_jobs(pipeline.id, None).filter(|job| job.has_done_work());
         let mut handlers = started.filter(|job| rolls_back(job.id)).flat_map(|job| self.handlers_followed_by(job.id));
         handlers.any(|handler| followed.contains(&handler))
     }

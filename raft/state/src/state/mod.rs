@@ -22,6 +22,7 @@ mod notifications;
 mod pipelines;
 mod prepared_tasks;
 mod prices;
+mod progress;
 pub mod providers;
 mod registry;
 mod repeats;

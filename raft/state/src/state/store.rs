@@ -349,6 +349,7 @@ impl State {
         self.count_in_array(id, before, after);
         if has_just_ended {
             self.cancel_prepared_tasks(id);
+            self.delete_progress(id);
         }
         if after.is_terminal() {
             self.mark_for_settling(id);

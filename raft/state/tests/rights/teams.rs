@@ -104,7 +104,7 @@ fn only_members_add_work_to_a_team_and_it_keeps_its_team() {
 }
 
 #[test]
-fn members_read_cancel_and_retry_and_nothing_else() {
+fn members_read_cancel_mark_and_retry_and_nothing_else() {
     let mut world = lab();
     for command in [job(1, "build"), job(2, "test"), pipeline(5, Extensions::default()), schedule(), template(1)] {
         world.apply(ANA, of_team("web", command));
@@ -114,12 +114,13 @@ fn members_read_cancel_and_retry_and_nothing_else() {
     assert!(!world.state.may_read_job(Viewer { caller: ADMIN, is_admin: false }, JobId(1)));
     assert!(world.state.check_owner(BOB, OwnedObject::Terminal(JobId(1))).is_err());
     let hold = Command::HoldJob { job: JobId(2), extensions: Extensions::default() };
-    for command in [hold, cancel(3), schedule(), template(2), Command::RemoveSchedule(named("nightly"))] {
+    for command in [hold, cancel(3), mark(3), schedule(), template(2), Command::RemoveSchedule(named("nightly"))] {
         assert!(refusal(&world, BOB, &command).ends_with("belongs to ana"), "{command:?}");
     }
     let cancel_all =
         Command::CancelPipeline { pipeline: PipelineId(5), reason: String::new(), extensions: Extensions::default() };
-    for command in [cancel(1), Command::RetryJob { job: JobId(10), of: JobId(1) }, start(1, None), cancel_all] {
+    for command in [cancel(1), Command::RetryJob { job: JobId(10), of: JobId(1) }, start(1, None), mark(2), cancel_all]
+    {
         assert!(refusal(&world, EVE, &command).ends_with("belongs to ana"), "{command:?}");
         world.apply(BOB, command);
     }

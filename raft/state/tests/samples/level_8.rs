@@ -2,6 +2,7 @@
 //! next level gets its own.
 
 mod arrays;
+mod marks;
 mod requests;
 
 use hodei_state::{
@@ -12,7 +13,7 @@ use hodei_state::{
 use super::{ADMIN, History};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "76430f7fe8b199def872446ce06584a3";
+pub const HASH: &str = "c165b8f7c8b8827cb2c59f33c507420f";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
@@ -27,5 +28,6 @@ pub fn history() -> Vec<(u64, Envelope)> {
 
     arrays::add(&mut history);
     requests::add(&mut history);
+    marks::add(&mut history);
     history.entries
 }

@@ -20,6 +20,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             ("n1", Command::ReachTime { now: WallTime(arguments.word(0)?.parse()?), extensions: Extensions::default() })
         }
         "update" => ("u1", super::updates::update(arguments)?),
+        "mark" => ("u1", super::updates::mark(arguments)?),
         "limit-timeouts" => ("a1", super::updates::limit_timeouts(arguments)?),
         "priority" => {
             let (job, priority) = (names::job(arguments.word(0)?)?, arguments.word(1)?.parse()?);

@@ -1,12 +1,13 @@
-//! Lines about updates of jobs, and about timeouts.
+//! Lines about updates and marks of jobs, and about timeouts.
 
 use std::{error::Error, str::FromStr};
 
 use hodei_scheduler::{LeaderMemory, reserving_job};
 use hodei_state::{
     Now, State,
-    command::{Clearance, Command, PutLimit, UpdateJob},
+    command::{Clearance, Command, MarkJob, PutLimit, UpdateJob},
     extensions::Extensions,
+    mark::Mark,
 };
 
 use super::{names, parse::Arguments};
@@ -14,7 +15,13 @@ use super::{names, parse::Arguments};
 type Parsed<T> = Result<T, Box<dyn Error>>;
 
 /// update J [timeout=MS|none] [priority=N] [cpu=N] [memory=N] [gpu=N [hundredths=N]] [parallel=N] [clearance=unchecked|admin]
+/// [progress=TEXT]
 pub(super) fn update(arguments: &Arguments<'_>) -> Parsed<Command> {
+    let mut extensions = Extensions::default();
+    if let Some(text) = free_text(arguments, "progress")? {
+        extensions = extensions.with(UpdateJob::PROGRESS, &text);
+    }
+
     Ok(Command::UpdateJob(Box::new(UpdateJob {
         job: names::job(arguments.word(0)?)?,
         timeout_ms: arguments.text("timeout").map(timeout).transpose()?,
@@ -29,8 +36,26 @@ pub(super) fn update(arguments: &Arguments<'_>) -> Parsed<Command> {
             Some("admin") => Clearance::Administrator,
             _ => Clearance::Unreserved,
         },
-        extensions: Extensions::default(),
+        extensions,
     })))
+}
+
+/// mark J succeeded|failed [reason=TEXT]
+pub(super) fn mark(arguments: &Arguments<'_>) -> Parsed<Command> {
+    let mark = match arguments.word(1)? {
+        "succeeded" => Mark::Succeeded,
+        "failed" => Mark::Failed,
+        other => return Err(format!("unknown mark {other}").into()),
+    };
+    let job = names::job(arguments.word(0)?)?;
+    let reason = free_text(arguments, "reason")?.unwrap_or_default();
+    Ok(Command::MarkJob(Box::new(MarkJob { job, mark, reason, extensions: Extensions::default() })))
+}
+
+/// The value of `KEY=TEXT`, repeated as often as `times=N` says.
+fn free_text(arguments: &Arguments<'_>, key: &str) -> Parsed<Option<String>> {
+    let times = arguments.number("times", 1)?;
+    Ok(arguments.text(key).map(|text| text.repeat(times)))
 }
 
 /// limit-timeouts NAME [default=MS|none] [max=MS|none]

@@ -4,11 +4,14 @@
 use hodei_scheduler::{Liveness, Plan, plan};
 use hodei_state::{
     Now, State,
-    command::{Command, CreateToken, Envelope, Init, JobFinished, NodeHello, OpenSession, StartPipeline, UseToken},
+    command::{
+        Command, CreateToken, Envelope, Init, JobFinished, MarkJob, NodeHello, OpenSession, StartPipeline, UseToken,
+    },
     extensions::Extensions,
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
     job::{LogEnd, Reason},
     level::FEATURE_LEVEL,
+    mark::Mark,
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
     score::Choice,
@@ -143,6 +146,11 @@ impl Cluster {
 
     pub fn exit(&mut self, job: JobId, is_success: bool, writes: bool) {
         self.apply(NODE, Command::JobFinished(Box::new(self.result(job, is_success, writes))));
+    }
+
+    pub fn mark(&mut self, job: JobId, mark: Mark) {
+        let mark = MarkJob { job, mark, reason: String::new(), extensions: Extensions::default() };
+        self.apply(ADMIN, Command::MarkJob(Box::new(mark)));
     }
 
     pub fn result(&self, job: JobId, is_success: bool, writes: bool) -> JobFinished {

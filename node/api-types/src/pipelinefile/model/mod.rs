@@ -1,4 +1,5 @@
-//! Runs random pipeline files beside single jobs, with limits, the scheduler, random outcomes, cancels and retries.
+//! Runs random pipeline files beside single jobs, with limits, the scheduler, random outcomes, marks, cancels and
+//! retries.
 //! After each step, the core must agree with the [`reference`] on which jobs may start, and on how each job and
 //! pipeline have ended.
 //!

@@ -12,6 +12,7 @@ use hodei_state::{
     files::BundleInfo,
     ids::{JobId, PipelineId},
     level::FEATURE_LEVEL,
+    mark::Mark,
     pipeline::PipelineState,
 };
 
@@ -304,6 +305,15 @@ fn a_replacement_waits_for_the_jobs_that_decide_a_rollback_and_for_no_others() {
         case.cluster.schedule();
         case.replace();
         assert_eq!(case.finish(&[failing]), expected);
+    }
+}
+
+#[test]
+fn a_marked_deployment_is_rolled_back_only_if_it_was_marked_as_succeeded() {
+    for (mark, expected) in [(Mark::Succeeded, "back smoke"), (Mark::Failed, "")] {
+        let mut case = Case::new(TWO_STAGES);
+        case.cluster.mark(case.job("deploy"), mark);
+        assert_eq!(case.finish(&["smoke"]), expected);
     }
 }
 

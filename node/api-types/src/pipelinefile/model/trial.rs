@@ -15,6 +15,7 @@ use hodei_state::{
     extensions::Extensions,
     ids::{AttemptRef, JobId, PipelineId},
     job::JobState,
+    mark::Mark,
 };
 
 use super::{
@@ -30,6 +31,11 @@ pub type Made = BTreeMap<usize, BTreeMap<u32, u64>>;
 
 pub fn agree<T: PartialEq + Debug>(what: &str, product: &T, reference: &T) -> Checked {
     if product == reference { Ok(()) } else { Err(format!("{what}: {product:?}, but by the rules {reference:?}")) }
+}
+
+/// What a job makes of the results of its ancestors.
+fn work_hash(seen: &Made, is_success: bool, is_cancelled: bool) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((seen, is_success, is_cancelled))
 }
 
 pub struct Trial {
@@ -149,9 +155,14 @@ impl Trial {
         below.next().map_or(Ok(()), |(_, job)| Err(format!("{} runs below a failure", job.name)))
     }
 
+    fn results_of_ancestors(&self, at: usize) -> Made {
+        let mut results = self.results();
+        results.retain(|other, _| self.reference.any_ancestor(at, &|it| it == *other));
+        results
+    }
+
     pub fn exit(&mut self, cluster: &mut Cluster, at: usize, random: &mut Random) {
-        let mut seen = self.results();
-        seen.retain(|other, _| self.reference.any_ancestor(at, &|it| it == *other));
+        let seen = self.results_of_ancestors(at);
         let id = self.job_id(at);
         let job = &mut self.reference.jobs[at];
         let made = self.made.entry(at).or_default();
@@ -159,7 +170,7 @@ impl Trial {
         let is_cancelled = job.is_cancelled;
         let mut make = |task, fails_one_in| {
             let is_success = !(has_faults && random.one_in(fails_one_in));
-            made.insert(task, BuildHasherDefault::<DefaultHasher>::new().hash_one((&seen, is_success, is_cancelled)));
+            made.insert(task, work_hash(&seen, is_success, is_cancelled));
             is_success
         };
         if job.tasks.1.is_empty() {
@@ -174,6 +185,25 @@ impl Trial {
             is_cancelled || !is_success
         });
         job.exit(job.tasks.0.is_empty());
+    }
+
+    /// Marks a queued job as succeeded, if there is one. By the rules, that equals a run that writes no values.
+    pub fn mark_job(&mut self, cluster: &mut Cluster, random: &mut Random) {
+        let is_markable = |at: &usize| {
+            let job = &self.reference.jobs[*at];
+            let is_queued = cluster.state.pending().any(|queued| queued.id == self.job_id(*at));
+            is_queued && job.status == Status::Waiting && job.tasks.1.is_empty() && !job.writes
+        };
+        let markable: Vec<_> = (0..self.reference.jobs.len()).filter(is_markable).collect();
+        let Some(&at) = markable.get(random.below(markable.len().max(1))) else { return };
+
+        let seen = self.results_of_ancestors(at);
+        self.made.entry(at).or_default().insert(0, work_hash(&seen, true, false));
+        self.have_run.insert(at);
+        self.reference.jobs[at].has_run = true;
+        self.reference.jobs[at].exit(true);
+        self.reference.resume_replacement();
+        cluster.mark(self.job_id(at), Mark::Succeeded);
     }
 
     pub fn cancel_job(&mut self, cluster: &mut Cluster, random: &mut Random) {

@@ -8,6 +8,7 @@ use hodei_state::{
     extensions::Extensions,
     ids::{JobId, PipelineId},
     invariants,
+    mark::MARK_LEVEL,
     pipeline::{PipelineState, SCHEDULED_PIPELINES_LEVEL},
 };
 
@@ -106,6 +107,10 @@ impl World {
                         }
                     }
                 }
+                10..16 if self.setting.level >= MARK_LEVEL && !self.live.is_empty() => {
+                    let trial = self.random.below(self.live.len());
+                    self.live[trial].mark_job(&mut self.cluster, &mut self.random);
+                }
                 _ if choice < running.len() => {
                     self.live[running[choice].0].exit(&mut self.cluster, running[choice].1, &mut self.random);
                     self.live[running[choice].0].reference.resume_replacement();
@@ -116,7 +121,7 @@ impl World {
                 }
                 _ => {}
             }
-            // Jobs stay in the queue for some steps, where cancels find them.
+            // Jobs stay in the queue for some steps, where cancels and marks find them.
             is_rested = !self.random.one_in(4);
             self.lead(is_rested)?;
         }

@@ -3,7 +3,11 @@
 use hodei_api_types::json::CancelledJob;
 use hodei_proto::v1::{CancelJobRequest, CancelJobResponse};
 
-use super::{confirmation::Confirmation, get::get, selection::Jobs, selector};
+use super::{
+    confirmation::Confirmation,
+    selection::{Jobs, owners_to_confirm},
+    selector,
+};
 use crate::{
     Global,
     client::Client,
@@ -27,15 +31,8 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
-
-        // A name may refer to another user's job, so it may need a confirmation.
-        for text in self.jobs.jobs.iter().filter(|text| *text != "-" && confirm::can_prompt()) {
-            // Ignore a failed lookup: the cancel request below reports an unknown job.
-            if let Ok(job) = get(client, text, false).await
-                && job.name == *text
-            {
-                confirm::cancel(global, &format!("job {text}"), job.submitted_by.as_ref()).await?;
-            }
+        for (name, owner) in owners_to_confirm(client, &self.jobs.jobs).await {
+            confirm::cancel(global, &format!("job {name}"), owner.as_ref()).await?;
         }
 
         let jobs = self.jobs.into_selection(client).await?;

@@ -33,6 +33,7 @@ pub fn exit_code(job: &Job) -> u8 {
         "could_not_start" => COULD_NOT_START,
         // The job's command exited with 0, but the job has failed because a required output file is missing.
         "outputs_missing" => code::FAILURE,
+        "marked" if job.state() == JobState::Failed => code::FAILURE,
         _ if job.state() == JobState::Succeeded => 0,
         _ => code::INFRASTRUCTURE,
     }
@@ -61,6 +62,7 @@ mod tests {
         assert_eq!(code_of("could_not_start", None, None, "not_permitted"), 126);
         assert_eq!(code_of("could_not_start", None, None, "no_input"), 126);
         assert_eq!(code_of("outputs_missing", Some(0), None, ""), 1);
+        assert_eq!(code_of("marked", None, None, ""), 1);
         assert_eq!(code_of("worker_lost", None, None, ""), 125);
         assert_eq!(code_of("not_provisioned", None, None, ""), 125);
     }

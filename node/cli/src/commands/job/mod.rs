@@ -21,6 +21,7 @@ pub mod here;
 mod hold;
 mod list;
 mod logs;
+mod mark;
 pub mod merged;
 pub mod options;
 mod priority;
@@ -76,7 +77,7 @@ pub enum Command {
     Cancel(cancel::Args),
     /// Explain why a job is pending, or why its worker was chosen
     Explain(explain::Args),
-    /// Change the timeout, priority or resources of unfinished jobs
+    /// Change the timeout, priority, resources or progress of unfinished jobs
     Update(update::Args),
     /// Change the priority of an unfinished job
     #[command(hide = true)]
@@ -85,6 +86,8 @@ pub enum Command {
     Hold(hold::Args),
     /// Release held jobs
     Release(release::Args),
+    /// Mark held or waiting jobs as succeeded or failed, without running them
+    Mark(mark::Args),
     /// Retry finished jobs as new jobs
     Retry(retry::Args),
     /// Remove ended jobs with their output and files
@@ -115,6 +118,7 @@ impl Command {
             Self::Priority(args) => Box::pin(args.run(global)),
             Self::Hold(args) => Box::pin(args.run(global)),
             Self::Release(args) => Box::pin(args.run(global)),
+            Self::Mark(args) => Box::pin(args.run(global)),
             Self::Retry(args) => Box::pin(args.run(global)),
             Self::Remove(args) => Box::pin(args.run(global)),
             Self::Wait(args) => Box::pin(args.run(global)),

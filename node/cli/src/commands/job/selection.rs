@@ -11,12 +11,14 @@ use std::{
 use futures::{StreamExt as _, stream};
 use hodei_api_types::json;
 use hodei_client::bounded;
+use hodei_proto::v1::Identity;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::{get::get, job_help, task_of};
 use crate::{
     client::Client,
+    commands::confirm,
     exit::{self, CommandResult, Failure, code},
     output::{self, Format, Output},
 };
@@ -71,6 +73,21 @@ impl Jobs {
         let texts = selection.texts.into_iter().map(|job| task_of(&job, self.task)).collect();
         Ok(JobSelection { texts, ..selection })
     }
+}
+
+/// The arguments that are names of jobs, each with its job's owner. A name may refer to another user's job, so a
+/// command that ends jobs asks first ([`confirm`]). Empty if there is no terminal to ask on.
+pub async fn owners_to_confirm(client: &Client, texts: &[String]) -> Vec<(String, Option<Identity>)> {
+    let mut owners = Vec::new();
+    for text in texts.iter().filter(|text| *text != "-" && confirm::can_prompt()) {
+        // Ignore a failed lookup: the command's own request reports an unknown job.
+        if let Ok(job) = get(client, text, false).await
+            && job.name == *text
+        {
+            owners.push((job.name, job.submitted_by));
+        }
+    }
+    owners
 }
 
 fn read_ids(stdin: impl Read) -> Result<String, Failure> {

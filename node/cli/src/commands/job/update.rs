@@ -1,7 +1,10 @@
 //! `job update`.
 
-use hodei_api_types::jobfile::{Cores, Gpus, Size, units};
-use hodei_proto::v1::UpdateJobRequest;
+use hodei_api_types::{
+    convert::updates::is_only_progress,
+    jobfile::{Cores, Gpus, Size, units},
+};
+use hodei_proto::v1::{UpdateJobRequest, UpdateJobResponse, UpdateProgressRequest};
 use serde::Serialize;
 
 use super::{
@@ -50,6 +53,9 @@ struct Changes {
     /// Maximum number of an array's concurrent tasks, or `any`
     #[arg(long, value_name = "N", value_parser = max_parallel)]
     max_parallel: Option<u32>,
+    /// One line that `job explain` shows, unless the job writes its own progress. An empty text deletes it
+    #[arg(long, value_name = "TEXT")]
+    progress: Option<String>,
 }
 
 /// Parses a timeout for the request, in which 0 means none.
@@ -94,12 +100,28 @@ async fn update(client: &Client, job: String, changes: &Changes) -> Result<Confi
         gpu: changes.gpu.map(Gpus::rounded_up),
         gpu_hundredths: changes.gpu.map_or(0, Gpus::hundredths),
         max_parallel: changes.max_parallel,
+        progress: changes.progress.clone(),
     };
 
-    let answer = client.write(&request).await?;
+    let answer = send(client, request).await?;
     output::warn(&answer.warnings);
 
     let predicate = if answer.changed { "is updated" } else { "already has these values" };
     let updated = UpdatedJob { id: answer.id.clone(), changed: answer.changed };
     Ok(Confirmation::new(client, answer.id, predicate, updated).await)
+}
+
+/// Sends an update. A node of release 0.7.0 ignores the field `progress`, but rejects the RPC `UpdateProgress`, so that
+/// the client asks another node.
+async fn send(client: &Client, request: UpdateJobRequest) -> Result<UpdateJobResponse, Failure> {
+    let Some(progress) = request.progress.clone() else { return client.write(&request).await };
+    if is_only_progress(&request) {
+        return client.write(&UpdateProgressRequest { job: request.job, progress }).await;
+    }
+
+    let answer = client.write(&request).await?;
+    if !answer.knows_progress {
+        return Err(Failure::other("the job is updated, but the node runs an older version that ignores --progress"));
+    }
+    Ok(answer)
 }

@@ -113,7 +113,7 @@ pub struct Explanation {
     pub starting_worker: Option<WorkerId>,
     /// What an attempt pays where the job runs, or would run.
     pub price: Option<Price>,
-    /// The latest progress message of the job, if it runs.
+    /// The latest progress message of a running job, or else the one that a user has reported.
     pub progress: Option<String>,
     /// The limit that the job waits for.
     pub limit: Option<BlockingLimit>,
@@ -177,7 +177,7 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
             let gang = state.gang_of(id).filter(|_| job.state == JobState::Pending);
             let job = gang.and_then(|gang| state.job(gang)).unwrap_or(job);
 
-            Some(match standing(state, job) {
+            let mut explanation = match standing(state, job) {
                 JobStanding::Pending => explain_pending(
                     state,
                     memory,
@@ -187,7 +187,11 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
                     &demand_of(state, memory, now, job)?,
                 ),
                 standing => explain_not_pending(state, memory, standing),
-            })
+            };
+            if explanation.progress.is_none() {
+                explanation.progress = state.reported_progress(id).map(str::to_owned);
+            }
+            Some(explanation)
         }
     }
 }

@@ -1,9 +1,9 @@
-//! `UpdateJob`. The core checks and applies an update. This handler adds the checks that need more than the state: of
-//! the job's body, and of the leader's reservations.
+//! `UpdateJob` and `UpdateProgress`. The core checks and applies an update. This handler adds the checks that need more
+//! than the state: of the job's body, and of the leader's reservations.
 
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::convert::{limits, updates};
-use hodei_proto::v1::{Position, UpdateJobRequest, UpdateJobResponse};
+use hodei_proto::v1::{Position, UpdateJobRequest, UpdateJobResponse, UpdateProgressRequest};
 use hodei_state::{
     State,
     access::OwnedObject,
@@ -38,9 +38,23 @@ impl Jobs {
         let (outcome, position) = call.commit(&self.handle, command).await?;
 
         let changed = outcome != Outcome::Unchanged;
-        let mut warnings = self.update_warnings(job, position).await;
-        warnings.extend(started_tasks_warning(&self.handle.inspect(State::clone), job, &request));
-        Ok(UpdateJobResponse { id: job.to_string(), changed, position: Some(position), warnings })
+        let mut warnings = Vec::new();
+        if !updates::is_only_progress(&request) {
+            warnings = self.update_warnings(job, position).await;
+            warnings.extend(started_tasks_warning(&self.handle.inspect(State::clone), job, &request));
+        }
+        Ok(UpdateJobResponse { id: job.to_string(), changed, position: Some(position), warnings, knows_progress: true })
+    }
+
+    /// Stores the progress of a job that has not ended.
+    pub async fn update_progress(
+        &self,
+        call: Call,
+        request: UpdateProgressRequest,
+    ) -> Result<UpdateJobResponse, Status> {
+        let update =
+            UpdateJobRequest { job: request.job, progress: Some(request.progress), ..UpdateJobRequest::default() };
+        self.update_job(call, update).await
     }
 
     async fn update_command(&self, call: Call, state: &State, update: UpdateJob) -> Result<Command, Status> {

@@ -176,6 +176,7 @@ const EXPECTED: &str = "\
 /hodei.v1.ProviderManagementService/ListPools: user admin
 /hodei.v1.ProviderManagementService/RemovePool: admin
 /hodei.v1.ProviderManagementService/GetWorkerLogs: admin
+/hodei.v1.SchedulerService/ScheduleJob: user admin
 /hodei.v1.SchedulerService/GetQueueStatus: user admin
 /hodei.v1.SchedulerService/GetShares: user admin
 /hodei.v1.SchedulerService/GetAvailableWorkers: user admin
@@ -192,6 +193,11 @@ const EXPECTED: &str = "\
 /hodei.v1.JobExecutionService/SubmitJob: user admin
 /hodei.v1.JobExecutionService/SetPriority: user admin
 /hodei.v1.JobExecutionService/UpdateJob: user admin
+/hodei.v1.JobExecutionService/UpdateProgress: user admin
+/hodei.v1.JobExecutionService/StartJob: user admin
+/hodei.v1.JobExecutionService/AssignJob: user admin
+/hodei.v1.JobExecutionService/CompleteJob: user admin
+/hodei.v1.JobExecutionService/FailJob: user admin
 /hodei.v1.JobExecutionService/GetJob: user admin
 /hodei.v1.JobExecutionService/ListJobs: user admin
 /hodei.v1.JobExecutionService/CancelJob: user admin

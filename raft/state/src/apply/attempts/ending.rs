@@ -537,7 +537,7 @@ pub(in crate::apply) fn retry_budget(reason: &Reason, retry: &Retry) -> Option<R
         |code: i32| (retry.exit_codes.is_empty() || retry.exit_codes.contains(&code)).then_some(RetryBudget::Failure);
     match reason {
         reason if reason.is_success() || reason.is_declined_by_process() => None,
-        Reason::Cancelled { .. } | Reason::Skipped { .. } => None,
+        Reason::Cancelled { .. } | Reason::Skipped { .. } | Reason::Marked { .. } => None,
         Reason::Exited { code } | Reason::ExitedAfterKill { code } | Reason::OutputsMissing { code, .. } => {
             failure(*code)
         }

@@ -576,6 +576,7 @@ fn reason_to_record(reason: &Reason, cancel_requested: bool, eviction: Option<Ev
         Reason::NotProvisioned { .. }
         | Reason::Evicted { .. }
         | Reason::Skipped { .. }
+        | Reason::Marked { .. }
         | Reason::SecretUnavailable { .. } => {
             let expected = "a reason that an agent may report".to_owned();
             return Err(Refusal::Invalid { field: "reason".to_owned(), expected });

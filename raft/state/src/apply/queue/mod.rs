@@ -6,6 +6,7 @@ pub(super) mod files;
 pub(super) mod holding;
 pub(super) mod jobs;
 pub(super) mod limits;
+pub(super) mod marks;
 pub(super) mod prepared_tasks;
 pub(super) mod retries;
 pub(super) mod upcoming;

@@ -18,6 +18,7 @@ use crate::{
         limit::groups_of,
         outcome::{Outcome, Refusal},
         pipeline::JobOptions,
+        progress::MAX_PROGRESS_BYTES,
         timeout::{UPDATE_LEVEL, duration_text},
     },
     state::{State, index::allowed_ms},
@@ -53,11 +54,17 @@ impl State {
             self.check_new_timeout(job, new.timeout_ms, update.clearance)?;
         }
         let changed_array = self.array_with_max_parallel(id, update.max_parallel)?;
+        let progress = checked_progress(update)?;
 
         let mut outcome = Outcome::Unchanged;
         if let Some(priority) = update.priority {
             let set = SetPriority { job: id, priority, extensions: Extensions::default() };
             outcome = self.set_priority(context, &set)?;
+        }
+        // Progress emits no event, because frequent reports would displace all other events.
+        if let Some(text) = progress.filter(|text| text != self.reported_progress(id).unwrap_or_default()) {
+            self.set_progress(id, text);
+            outcome = Outcome::Done;
         }
         if !changes_resources && !changes_timeout && changed_array.is_none() {
             return Ok(outcome);
@@ -205,4 +212,12 @@ impl State {
             }
         }
     }
+}
+
+/// The progress that an update sets, if any.
+fn checked_progress(update: &UpdateJob) -> Result<Option<String>> {
+    let Some(text) = update.extensions.get(UpdateJob::PROGRESS)? else { return Ok(None) };
+    check(text.len() <= MAX_PROGRESS_BYTES, "progress", "at most 256 bytes")?;
+    check(!text.contains(char::is_control), "progress", "one line without control characters")?;
+    Ok(Some(text))
 }

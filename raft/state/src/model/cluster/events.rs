@@ -191,6 +191,8 @@ pub enum EndReason {
     OutputsMissing,
     /// See [`Reason::SecretUnavailable`]. Needs feature level 4.
     SecretUnavailable,
+    /// See [`Reason::Marked`]. Needs feature level 8.
+    Marked(Caller),
 }
 
 impl From<&Reason> for EndReason {
@@ -208,6 +210,7 @@ impl From<&Reason> for EndReason {
             Reason::Skipped { failed } => Self::Skipped(failed.is_some()),
             Reason::OutputsMissing { .. } => Self::OutputsMissing,
             Reason::SecretUnavailable { .. } => Self::SecretUnavailable,
+            Reason::Marked { by, .. } => Self::Marked(*by),
         }
     }
 }

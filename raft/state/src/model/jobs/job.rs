@@ -6,6 +6,7 @@ use crate::{
     format::extensions::{Extensions, RowExtensions, row_fields, trailer},
     model::{
         ids::{AttemptRef, Caller, JobId, Millis, NodeId, SessionId, WorkerId},
+        mark::Mark,
         price::Price,
         provider::ResolvedImage,
         score::Choice,
@@ -29,7 +30,7 @@ pub enum JobState {
     Scheduled,
     /// The process of the newest attempt runs.
     Running,
-    /// Terminal: exit code 0.
+    /// Terminal: exit code 0, or marked as succeeded.
     Succeeded,
     Failed,
     /// Terminal: a cancel was requested before the job ended.
@@ -87,6 +88,19 @@ impl Job {
         let live_or_next_attempt = self.attempt.saturating_add((self.state == JobState::Pending).into());
         let may_start_again = spec.retry.max_attempts == 0 || live_or_next_attempt < spec.retry.max_attempts;
         priority < 0 && spec.preemptible && self.retries.preemption < spec.retry.preemption && may_start_again
+    }
+
+    /// The result that a user has given the job, if it was marked.
+    pub(crate) fn mark(&self) -> Option<Mark> {
+        match self.reason.as_deref()? {
+            Reason::Marked { mark, .. } => Some(*mark),
+            _ => None,
+        }
+    }
+
+    /// Whether a process of the job has started, or a user has declared its work done.
+    pub(crate) fn has_done_work(&self) -> bool {
+        self.started_at.is_some() || self.mark() == Some(Mark::Succeeded)
     }
 }
 
@@ -362,6 +376,12 @@ pub enum Reason {
     SecretUnavailable {
         message: String,
     },
+    /// A user has ended the job without running it. Needs feature level 8.
+    Marked {
+        mark: Mark,
+        by: Caller,
+        reason: String,
+    },
 }
 
 const UNMATCHED_OUTPUT_PREFIX: &str = "nothing matches `";
@@ -369,7 +389,13 @@ const UNMATCHED_OUTPUT_PREFIX: &str = "nothing matches `";
 impl Reason {
     #[must_use]
     pub fn is_success(&self) -> bool {
-        matches!(self, Self::Exited { code: 0 } | Self::ExitedAfterKill { code: 0 } | Self::Skipped { failed: None })
+        matches!(
+            self,
+            Self::Exited { code: 0 }
+                | Self::ExitedAfterKill { code: 0 }
+                | Self::Skipped { failed: None }
+                | Self::Marked { mark: Mark::Succeeded, .. }
+        )
     }
 
     /// Whether the job failed only because a required output pattern matched no file. This is recognised by the prefix
@@ -426,6 +452,7 @@ impl Reason {
             | Self::SecretUnavailable { .. }
             | Self::CouldNotStart { .. }
             | Self::Skipped { .. }
+            | Self::Marked { .. }
             | Self::Timeout { deadline: Deadline::Backstop | Deadline::Start } => false,
         }
     }

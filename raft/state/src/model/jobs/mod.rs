@@ -7,6 +7,8 @@ pub mod files;
 pub mod gang;
 pub mod interactive;
 pub mod job;
+pub mod mark;
+pub mod progress;
 pub mod spec;
 pub mod start_time;
 pub mod timeout;

@@ -24,7 +24,7 @@ use crate::{
         },
         job,
         key::ApiKey,
-        limit, notification, pipeline,
+        limit, notification, pipeline, progress,
         provider::{self, name_key},
         registry, request, retention, schedule, secret, secret_link, secrets_key, team, template, usage,
     },
@@ -271,4 +271,6 @@ rows! {
     62, level 7, Checkpoints(job: JobId, number: u32) => checkpoints: Table<checkpoint::Checkpoints>;
     /// The outcome of an unsafe command, for its repeats.
     63, level 8, RequestOutcome(caller: Caller, id: RequestId) => request_outcomes: Table<request::RequestOutcome>;
+    /// The progress that a user has reported for an unfinished job.
+    64, level 8, Progress(job: JobId) => reported_progress: Table<progress::Progress>;
 }
