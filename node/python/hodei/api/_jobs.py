@@ -29,8 +29,11 @@ from ._target import StrPath
 Self = TypeVar("Self", bound="_Work")
 # The checkpoint from which a retry starts.
 Resume = Literal["newest", "previous", "none"]
+# The result that a user gives a job.
+Mark = Literal["succeeded", "failed"]
 
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
+MARK_ROUTES = {"succeeded": "complete", "failed": "fail"}
 # Nodes below this feature level may ignore the newer options of a retry.
 RETRY_OPTIONS_LEVEL = 7
 # The longest long poll that the API allows, in seconds.
@@ -217,16 +220,32 @@ class Job(_Work):
         memory: str | None = None,
         gpu: float | None = None,
         max_parallel: int | None = None,
+        progress: str | None = None,
         task: int | None = None,
     ) -> Self:
         """Changes the job atomically, like `job update`. `timeout="none"` removes the timeout, and `task` selects a running task."""
-        given = {"priority": priority, "cpu_cores": cpu, "memory_mb": memory, "gpu": gpu, "max_parallel": max_parallel}
+        given = {
+            "priority": priority,
+            "cpu_cores": cpu,
+            "memory_mb": memory,
+            "gpu": gpu,
+            "max_parallel": max_parallel,
+            "progress": progress,
+        }
         changes: Json = {name: value for name, value in given.items() if value is not None}
         if timeout is not None:
             changes["timeout"] = None if timeout == "none" else _options.duration(timeout)
 
         path = self._path if task is None else self._path + quote(f"[{task}]")
         self._connection.update("PATCH", path, changes)
+        return self
+
+    def mark(self: Self, result: Mark, *, reason: str = "") -> Self:
+        """Ends a held or waiting job without running it, like `job mark`. Raises `Conflict` if it runs, has ended or awaits other jobs."""
+        if result not in get_args(Mark):
+            raise InvalidRequest(f'result: expected "succeeded" or "failed", not {result!r}', code="invalid_argument", field="result")
+
+        self._info = self._connection.update("POST", f"{self._path}/{MARK_ROUTES[result]}", {"reason": reason})
         return self
 
     def logs(self, follow: bool = False) -> Iterator[str]:
