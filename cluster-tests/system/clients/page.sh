@@ -44,7 +44,7 @@ say "==> tests"
 finish fill || die "cannot create the jobs for the tests"
 HODEI_THINGS=$(tail -n 1 "$work/fill.log")
 export HODEI_THINGS
-(($# > 0)) || set -- sources pieces jobs lists starts owners words reading controls pages network log files sharing node
+(($# > 0)) || set -- sources pieces jobs approvals lists starts owners words reading controls pages network log files sharing node
 together=()
 for name; do [[ $name == sharing || $name == node ]] || together+=("$tests/$name.test.js"); done
 ((${#together[@]} == 0)) || node --test --test-concurrency=2 --test-reporter=spec "${together[@]}"

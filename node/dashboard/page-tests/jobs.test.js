@@ -173,7 +173,7 @@ describe("jobs", { concurrency: 3 }, () => {
   use("a held job starts, and is cancelled", "", async (page) => {
     const job = await run({ name: "starts", command: "exec sleep 600", hold: true }, "submitted");
     await page.go(`jobs/${job.id}`);
-    await page.getByText("It joins the queue when somebody starts it.").waitFor();
+    await page.getByText("Start runs it.").waitFor();
     await page.getByRole("button", { name: "Start" }).click();
     await page.locator(".head .status", { hasText: "Running" }).waitFor();
     await page.getByRole("button", { name: "Cancel" }).click();

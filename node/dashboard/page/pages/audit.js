@@ -21,6 +21,8 @@ const REQUESTS = {
   QueueJob: "submit job", QueueJobs: "submit jobs", Remove: "remove node", Renew: "renew certificate", Open: "open terminal of job",
   Upload: "upload files", UpdateWorkerStatus: "change worker", UnregisterWorker: "remove worker", SetPriority: "set priority of job",
   AddEntries: "add entries to job", StartRestored: "start restored jobs", PutResourceLimit: "save limit", Register: "register worker",
+  CompleteJob: "approve job", "POST /jobs/{id}/complete": "approve job",
+  FailJob: "reject job", "POST /jobs/{id}/fail": "reject job", UpdateProgress: "set progress of job",
   "POST /jobs": "submit job", "POST /execute": "submit job", "POST /assign-job": "start job", "POST /jobs/{id}/execute": "start job",
   "POST /jobs/{id}/priority": "set priority of job", "POST /bundles": "upload files", "POST /secrets/links": "link secret",
   "POST /secrets/users": "set secret users", "POST /users/{id}/tokens": "create token", "POST /cluster/test-alert": "test alerts",

@@ -9,6 +9,7 @@ import { commandLine, pairs, quote } from "../lib/command-line.js";
 import { checkpointFact, resumeButton } from "./checkpoints.js";
 import { attemptFiles, filesTab } from "./files.js";
 import { jobLog } from "./job-log.js";
+import { markButtons } from "./job-mark.js";
 import { updateButton } from "./job-update.js";
 import { liveUsage } from "./job-usage.js";
 import { cancelButton, duration, GROUPS, host, jobLink, retryButton, statusFilter } from "./jobs.js";
@@ -92,8 +93,8 @@ function actions(job, reload) {
       return "Started";
     });
     return [
-      job.status === "HELD" && button("Start", start, { class: "primary" }), updateButton(job, reload), again,
-      cancelButton("jobs", job.id, jobName(job)),
+      job.status === "HELD" && button("Start", start, { class: "primary" }), markButtons(job, reload),
+      updateButton(job, reload), again, cancelButton("jobs", job.id, jobName(job)),
     ];
   }
   if (!job.runs_alone) return null;

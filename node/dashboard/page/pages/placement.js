@@ -1,6 +1,7 @@
 // Why a job waits, or why it runs where it does.
 
 import { count, el, empty, facts, link, money, plural, pool, shape, span, start, startAgent, table, verdict } from "../lib/all.js";
+import { awaitsDecision } from "./job-mark.js";
 
 const SHAPE = { fits: "AVAILABLE", avoided: "AVAILABLE", unheard: "CONNECTING", no_room: "BUSY", set_aside: "SET_ASIDE", lacking: "LACKING", takes_none: "DRAINING" };
 // From 10,000 on, the server stops counting.
@@ -9,6 +10,7 @@ const MOST = 10_000;
 /** @param {Explanation | null} told @param {Job} job */
 export function placement(told, job) {
   if (!told) return null;
+  if (awaitsDecision(job)) return empty("The job is held.", "Start runs it. An approval or a rejection ends it without running it.");
   if (job.status === "HELD") return empty("The job is held.", "It joins the queue when somebody starts it.");
   if (told.standing !== "pending") return chosen(job.attempts.at(-1));
   const ahead = typeof told.ahead !== "number" ? null : told.ahead >= MOST ? `${count(MOST)} jobs or more` : plural(told.ahead, "job");
