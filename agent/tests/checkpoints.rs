@@ -129,7 +129,8 @@ async fn new_content_is_saved_at_the_end_only_after_a_clean_exit() {
 async fn a_stopped_shell_keeps_the_last_save_and_runs_no_further_command() {
     let world = World::new();
     for (shebang, code, saved) in [("", 0, "a: last"), ("", 1, ""), ("#!/bin/sh\n", 0, "a: last")] {
-        let program = SAVES_ON_SIGTERM.replace("exit 0", &format!("exit {code}"));
+        // The program must outlive its shell. A dying shell may still reap it, and the watchdog then gets no status.
+        let program = SAVES_ON_SIGTERM.replace("exit 0", &format!("sleep 0.5; exit {code}"));
         let key = world.cluster.run(job(&format!("{shebang}sh -c \"{program}\"; echo next >ckpt/a"))).await;
         world.until_logged(key, "ready").await;
 
