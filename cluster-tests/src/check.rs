@@ -295,9 +295,6 @@ pub fn check_with<'a>(evidence: &Evidence, checkers: impl IntoIterator<Item = &'
 }
 
 /// Runs all checkers, and returns the whole table as an error unless the verdict is valid.
-///
-/// # Errors
-/// If the evidence is malformed, or the verdict is not valid.
 pub fn require_valid(evidence: Result<Evidence, Malformed>) -> Result<Reports, String> {
     let reports = check_all(&evidence.map_err(|e| e.to_string())?);
     if reports.verdict() == Verdict::Valid { Ok(reports) } else { Err(reports.to_string()) }

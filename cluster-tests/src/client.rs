@@ -29,17 +29,11 @@ pub struct Client {
 
 impl Client {
     /// A client of the node at `address`, with the identity in `dir` (ca.pem, cert.pem, key.pem).
-    ///
-    /// # Errors
-    /// If the identity cannot be read or is not valid.
     pub fn new(address: impl Display, dir: &Path) -> Result<Self, Box<dyn Error>> {
         Self::with_identity(address, read(dir, "ca.pem")?, read(dir, "cert.pem")?, read(dir, "key.pem")?)
     }
 
     /// A client of the node at `address` that trusts `ca` and shows `certificate`. All arguments are PEM.
-    ///
-    /// # Errors
-    /// If the identity is not valid.
     pub fn with_identity(
         address: impl Display,
         ca: impl AsRef<[u8]>,
@@ -50,9 +44,6 @@ impl Client {
     }
 
     /// A client that trusts the CA in `dir` and shows no certificate.
-    ///
-    /// # Errors
-    /// If the CA cannot be read.
     pub fn without_identity(address: impl Display, dir: &Path) -> Result<Self, Box<dyn Error>> {
         Self::lazy(address, trust(read(dir, "ca.pem")?))
     }
@@ -89,17 +80,11 @@ impl Client {
     }
 
     /// Submits `spec` under a new id. `within` is the request's timeout.
-    ///
-    /// # Errors
-    /// The node's error.
     pub async fn submit(&self, spec: JobSpec, within: Duration) -> Result<String, Status> {
         self.submit_as(&Uuid::now_v7().to_string(), spec, within).await
     }
 
     /// Submits `spec` under `id`. `within` is the request's timeout.
-    ///
-    /// # Errors
-    /// The node's error.
     pub async fn submit_as(&self, id: &str, spec: JobSpec, within: Duration) -> Result<String, Status> {
         let message = QueueJobRequest { id: id.to_owned(), spec: Some(spec), idempotency_key: String::new() };
         let mut request = Request::new(message);

@@ -242,9 +242,6 @@ pub fn sweep(prefix: &str) {
 }
 
 /// Fills the file system with one file, to the last byte.
-///
-/// # Errors
-/// If the file cannot be made.
 pub fn fill(path: &Path) -> io::Result<()> {
     let mut filler = File::create(path)?;
     // Reserve space first, which is fast. The rest is written.

@@ -164,9 +164,6 @@ impl History {
 
     /// Writes one JSON object per line.
     ///
-    /// # Errors
-    /// If the file cannot be written.
-    ///
     /// # Panics
     /// If a client panicked while adding a record.
     pub fn write(&self, to: &Path) -> io::Result<()> {

@@ -230,9 +230,6 @@ fn pause(acks: &[u64], from: u64, to: u64) -> u64 {
 }
 
 /// Writes `report.md` and `timeline.svg`.
-///
-/// # Errors
-/// If a file cannot be written.
 pub fn write(to: &Path, summaries: &[Summary]) -> io::Result<()> {
     fs::create_dir_all(to)?;
     fs::write(to.join("report.md"), page(summaries))?;

@@ -169,9 +169,6 @@ impl<F: Fs> LogStore<F> {
     }
 
     /// Like [`LogStore::open`], but starts no threads. The caller performs the writes through [`WalStepper`].
-    ///
-    /// # Errors
-    /// See [`LogStore::open`].
     pub fn open_stepped(
         fs: &F,
         dir: &Path,

@@ -121,18 +121,12 @@ impl<'a> Page<'a> {
     }
 
     /// Removes the files of an earlier report, so that a run that fails leaves none.
-    ///
-    /// # Errors
-    /// If a file exists and cannot be removed.
     pub fn remove(dir: &Path) -> io::Result<()> {
         let files = PICTURE_FILES.into_iter().chain([REPORT_FILE]).map(|name| dir.join(name));
         files.filter(|file| file.exists()).try_for_each(fs::remove_file)
     }
 
     /// Writes the page, and beside it the plots and the first counterexample.
-    ///
-    /// # Errors
-    /// If a file cannot be written.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let plots = [latency::plot(self.evidence, &self.time), leader::plot(self.evidence, &self.time)];
         let anomaly = self.counterexamples.first().map(|example| anomaly::plot(example, &self.time));

@@ -25,9 +25,6 @@ const STDERR: &str = "err";
 /// Writes everything about a run into one folder, and seals the history. Removes the files of an earlier run from the
 /// folder. Witnesses have written to the directory `marks`, and the standard error of processes is in the directory
 /// `stderr`.
-///
-/// # Errors
-/// If a file cannot be read or written.
 pub fn write(folder: &Path, plan: &Plan, history: &History, [marks, stderr]: [&Path; 2]) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     let old = [parts(folder, PART)?, parts(folder, STDERR)?].concat();
@@ -57,9 +54,6 @@ pub fn write(folder: &Path, plan: &Plan, history: &History, [marks, stderr]: [&P
 }
 
 /// The history so far, with what witnesses have written to the directory `marks`.
-///
-/// # Errors
-/// If a file cannot be read, or the history is malformed.
 pub fn snapshot(history: &History, marks: &Path) -> io::Result<Evidence> {
     // The marks are read first, so that the history has the faults that explain them.
     let mut records = Vec::new();

@@ -106,9 +106,6 @@ pub(super) fn selector(id: &str) -> JobSelector {
 }
 
 /// Cancels a job.
-///
-/// # Errors
-/// The error of the answer.
 pub async fn cancel(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id: &str) -> Result<(), Status> {
     let open = context.history().invoke(proc, endpoint.id, id, Request::Cancel);
     let request = CancelJobRequest { job: Some(selector(id)), reason: "cancelled by a test".to_owned() };
@@ -123,9 +120,6 @@ pub async fn cancel(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id:
 
 /// Submits a job. The history shows `payload` in place of the specification. `run_ms` is how long the job runs, if it
 /// ends by itself.
-///
-/// # Errors
-/// The error of the answer.
 pub async fn queue(
     context: &RunContext,
     proc: u32,
@@ -141,9 +135,6 @@ pub async fn queue(
 }
 
 /// Submits a job. `asked` is what the history shows of the request.
-///
-/// # Errors
-/// The error of the answer.
 pub async fn queue_as(
     context: &RunContext,
     proc: u32,
@@ -188,9 +179,6 @@ pub async fn get(
 }
 
 /// Lists all jobs of a node.
-///
-/// # Errors
-/// The error of the answer.
 pub async fn list(context: &RunContext, proc: u32, endpoint: NodeEndpoint) -> Result<Vec<wire::Job>, Status> {
     let open = context.history().invoke(proc, endpoint.id, "", Request::List(Get::default()));
     let answer = pages(&context.client(endpoint, proc)).await;
@@ -201,9 +189,6 @@ pub async fn list(context: &RunContext, proc: u32, endpoint: NodeEndpoint) -> Re
 }
 
 /// Lists all jobs of a node without recording it. Returns the log position of the last page, too.
-///
-/// # Errors
-/// The error of the answer.
 pub async fn pages(client: &Client) -> Result<(Vec<wire::Job>, Option<Position>), Status> {
     let mut jobs = Vec::new();
     let mut page_token = String::new();

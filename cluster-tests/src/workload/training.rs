@@ -98,9 +98,6 @@ async fn read(context: &RunContext, proc: u32, rng: &mut SmallRng, id: &str) -> 
 }
 
 /// Reads a job without recording that: `wgl` judges only a few dozen reads of each job.
-///
-/// # Errors
-/// The error of the answer.
 pub async fn get(client: &Client, id: &str) -> Result<Job, Status> {
     let request = GetJobRequest { job: Some(jobs::selector(id)), ..GetJobRequest::default() };
     let answer = within(client.jobs().get_job(RunContext::ask(request))).await?;
@@ -108,9 +105,6 @@ pub async fn get(client: &Client, id: &str) -> Result<Job, Status> {
 }
 
 /// Downloads the first of these checkpoints, as a user or for an attempt.
-///
-/// # Errors
-/// The error of the answer.
 pub async fn download(
     channel: Channel,
     checkpoints: &[Checkpoint],

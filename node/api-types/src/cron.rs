@@ -43,9 +43,6 @@ impl CronSchedule {
     }
 
     /// Parses a stored expression and the name of a time zone. An empty name means UTC.
-    ///
-    /// # Errors
-    /// The expression or the time zone is invalid.
     pub fn new(cron: &str, timezone: &str) -> Result<Self, FieldError> {
         let cron = parse(cron).map_err(|expected| FieldError::new("cron", expected))?;
         let zone = if timezone.is_empty() { Ok(TimeZone::UTC) } else { TimeZone::get(timezone) };

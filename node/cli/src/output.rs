@@ -104,9 +104,6 @@ pub fn print_list<T: Serialize, const N: usize>(
 }
 
 /// Prints a line to stdout.
-///
-/// # Errors
-/// As [`print()`].
 pub fn line(text: &str) -> Result<(), Failure> {
     line_to_reader(text).map(drop)
 }

@@ -93,9 +93,6 @@ fn warn_of_expiry(user: &UserIdentity, state: &mut RenewalState, reason: &str) {
 }
 
 /// Asks the cluster for a new certificate and stores it.
-///
-/// # Errors
-/// As for [`Client::read`]; or the directory is not writable.
 pub async fn renew(client: &Client, user: &mut UserIdentity) -> Result<(), Failure> {
     let request = RenewRequest { csr_der: user.request()? };
     let RenewResponse { certificate_pem, ca_bundle_pem } = client.read(&request).await?;

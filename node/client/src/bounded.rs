@@ -28,9 +28,6 @@ pub fn read(source: impl Read, limit: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Reads a file, or stdin for `-`.
-///
-/// # Errors
-/// As [`read`].
 pub fn read_file_or_stdin(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     if path.as_os_str() == "-" { read(io::stdin().lock(), limit) } else { read_file(path, limit) }
 }

@@ -214,9 +214,6 @@ impl Client {
 
     /// Like [`Client::read`], for requests that each node answers from its local state. If the first response fails
     /// `is_healthy`, asks the other nodes for a response that passes. Falls back to the first response.
-    ///
-    /// # Errors
-    /// As [`Client::read`].
     pub async fn read_from_healthy_node<R: Rpc>(
         &self,
         request: &R,
@@ -248,9 +245,6 @@ impl Client {
     }
 
     /// As [`Client::write`], but `call` makes each try with a generated client, and can change the error of that try.
-    ///
-    /// # Errors
-    /// As [`Client::write`].
     pub fn write_with<'a, T, Fut>(&'a self, call: impl FnMut(Conn) -> Fut + Send + 'a) -> Reply<'a, T>
     where
         T: Send + 'static,
@@ -261,17 +255,11 @@ impl Client {
 
     /// Sends a request for a change that is not idempotent. It is repeated only if the last try certainly had no
     /// effect.
-    ///
-    /// # Errors
-    /// As [`Client::write`].
     pub fn write_once<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
         typed(self.call(RequestKind::WriteOnce, self.request_timeout, unary(request)))
     }
 
     /// Opens a stream on the first server that answers within the request timeout. The stream itself has no deadline.
-    ///
-    /// # Errors
-    /// As [`Client::read`].
     pub fn open<'a, T, Fut>(&'a self, mut call: impl FnMut(Conn) -> Fut + Send + 'a) -> Reply<'a, T>
     where
         T: Send + 'static,

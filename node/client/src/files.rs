@@ -42,9 +42,6 @@ impl Files {
     }
 
     /// Writes one file durably and with its checksum. Creates the file's directory if it is missing.
-    ///
-    /// # Errors
-    /// Bad input: not writable.
     pub fn write(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), Failure> {
         let path = self.join(name);
         let created = path.parent().map_or(Ok(Vec::new()), durable::create_directory);
@@ -86,9 +83,6 @@ impl Files {
     }
 
     /// Writes one TOML file durably.
-    ///
-    /// # Errors
-    /// Bad input: not writable.
     pub fn write_toml<T: Serialize>(&self, name: &str, value: &T) -> Result<(), Failure> {
         let text = toml::to_string(value).map_err(|error| Failure::other(format!("{name}: {error}")))?;
         self.write(name, text.as_bytes(), durable::PUBLIC)

@@ -90,9 +90,6 @@ impl KnownServers {
 }
 
 /// Deletes the cache beside `client_file`.
-///
-/// # Errors
-/// The file exists and cannot be deleted.
 pub fn forget(client_file: &Path) -> io::Result<()> {
     durable::remove(&path(client_file))
 }

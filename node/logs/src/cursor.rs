@@ -21,9 +21,6 @@ pub struct Cursor {
 impl Cursor {
     /// Reads the next frames with entries from `next` on. Returns nothing at the end of what is written. If `file` is
     /// not the file of the last call, reading starts at the frame with `next`.
-    ///
-    /// # Errors
-    /// The file cannot be read or is damaged.
     pub async fn read(&mut self, file: &Arc<LogFile>, next: u64) -> io::Result<Vec<LogBatch>> {
         if !self.file.as_ref().is_some_and(|current| Arc::ptr_eq(current, file)) {
             let seeking = file.clone();

@@ -124,9 +124,6 @@ impl LogFile {
 
     /// Like [`LogFile::open`]. `synced` is the length at which this process last synced the file; if the file still has
     /// that length, it is not synced again.
-    ///
-    /// # Errors
-    /// As [`LogFile::open`].
     pub fn open_synced(path: &Path, key: LogKey, kind: LogFileKind, synced: u64) -> io::Result<Self> {
         if let Some(parent) = path.parent() {
             std::fs::create_dir_all(parent)?;
@@ -460,9 +457,6 @@ impl ReplicationHandle {
 /// Reads the frames of a log, and notices damage.
 impl LogFile {
     /// The offset of the first frame with an entry at or after `sequence`. Blocking.
-    ///
-    /// # Errors
-    /// The file cannot be read.
     pub fn seek(&self, sequence: u64) -> io::Result<u64> {
         let end = self.progress().len;
         let checkpoint = self.index.before(sequence);
@@ -488,9 +482,6 @@ impl LogFile {
 
     /// Reads whole frames from `offset` on: about `max` bytes, but at least one frame if there is one. Returns the
     /// batches and the offset after them. Blocking.
-    ///
-    /// # Errors
-    /// The file cannot be read or is damaged.
     pub fn read(&self, offset: u64, max: usize) -> io::Result<(Vec<LogBatch>, u64)> {
         let end = self.progress().len;
         let mut offset = offset.max(FILE_HEADER);

@@ -30,9 +30,6 @@ pub struct Filter {
 
 impl Filter {
     /// `grep` is a regular expression, or empty. `stream` is 1 for stdout, 2 for stderr, and 0 for both.
-    ///
-    /// # Errors
-    /// The pattern or the stream number is invalid.
     pub fn new(grep: &str, stream: u32) -> Result<Self, Status> {
         let pattern =
             (!grep.is_empty()).then(|| RegexBuilder::new(grep).size_limit(MAX_REGEX_BYTES).build()).transpose();

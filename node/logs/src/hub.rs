@@ -114,9 +114,6 @@ pub enum OpenMode {
 impl Hub {
     /// Starts the log plane with its files below `dir` and its tasks in `background`. Removes the caches of earlier
     /// processes.
-    ///
-    /// # Errors
-    /// The directory cannot be created.
     pub fn start(
         node: NodeId,
         dir: &Path,

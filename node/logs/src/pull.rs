@@ -24,9 +24,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Streams a log until the reader disconnects, the log is complete or the node stops. Without `follow`, the stream ends
 /// after the entries that this node has now.
-///
-/// # Errors
-/// The job id or the filter is invalid.
 pub fn serve(hub: &Hub, request: &PullLogRequest) -> Result<mpsc::Receiver<Result<PullLogResponse, Status>>, Status> {
     let job = from_proto::id(&request.job_id, "job_id")?;
     let filter = Filter::new(&request.grep, request.stream)?;

@@ -13,9 +13,6 @@ use super::file::LogFile;
 const READ_CHUNK_BYTES: usize = 256 << 10;
 
 /// The sequence at which the last `lines` lines of both streams start, or 1 if the log has fewer lines. Blocking.
-///
-/// # Errors
-/// The file cannot be read or is damaged.
 pub fn start_sequence(file: &LogFile, lines: u64) -> io::Result<u64> {
     let tally = file.progress().tally;
     let mut lookback = lines;

@@ -10,9 +10,6 @@ const CONTENT: &[u8] = b"written by hodei-node store check\n";
 
 impl Store {
     /// Writes, reads, lists and deletes a test object. The name `object` must be unique.
-    ///
-    /// # Errors
-    /// The first step that fails.
     pub fn check(&self, object: &str) -> StoreFuture<'_, ()> {
         let name = format!("{DIRECTORY}/{object}");
         Box::pin(async move {

@@ -98,9 +98,6 @@ impl<'de> Deserialize<'de> for Setting {
 
 impl StoreConfig {
     /// Validates the syntax of all fields, without network or disk access.
-    ///
-    /// # Errors
-    /// Names the first invalid field and the expected value.
     pub fn check(&self) -> Result<(), String> {
         let invalid = |expected: &str| Err(format!("to: {:?}: expected {expected}", self.to));
 

@@ -31,8 +31,6 @@ static CALLS: Semaphore = Semaphore::const_new(MAX_CALLS);
 
 /// Opens stores and runs their calls. The simulation provides its own implementation.
 pub trait Backend: Debug + Send + Sync {
-    /// # Errors
-    /// The store's configuration is invalid.
     fn open(&self, config: &StoreConfig) -> Result<Box<dyn ObjectStore>, String>;
 
     /// Runs a call to completion, and holds the permit until all of the call's work has finished.

@@ -74,9 +74,6 @@ pub struct Store {
 
 impl Store {
     /// Validates the configuration and credentials, without network or disk access.
-    ///
-    /// # Errors
-    /// Names the invalid field and the expected value.
     pub fn open(config: &StoreConfig) -> Result<Self, String> {
         config.check()?;
         config.check_environment()?;
@@ -257,9 +254,6 @@ impl Store {
 
     /// Whether the store is a directory that lacks this subdirectory, which suggests that its file system is not
     /// mounted.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
     pub fn lacks_directory(&self, name: &str) -> StoreFuture<'_, bool> {
         let Some(path) = self.config.directory().map(|root| root.join(name)) else {
             return Box::pin(async { Ok(false) });

@@ -67,9 +67,6 @@ pub struct SealedWriter(Builder<zstd::Encoder<'static, age::stream::StreamWriter
 
 impl SealedWriter {
     /// Creates an archive that only its owner may read.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn create(path: &Path, recipients: &Recipients) -> io::Result<Self> {
         let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         let encryptor = recipients.encryptor().map_err(io::Error::other)?;
@@ -78,17 +75,11 @@ impl SealedWriter {
     }
 
     /// Adds a small file.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn add(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
         self.append(name, content.len() as u64, content)
     }
 
     /// Adds a file from the disk.
-    ///
-    /// # Errors
-    /// The file cannot be read, or the archive cannot be written.
     pub fn add_file(&mut self, name: &str, file: &Path) -> io::Result<()> {
         let file = File::open(file)?;
         let len = file.metadata()?.len();
@@ -104,9 +95,6 @@ impl SealedWriter {
     }
 
     /// Finishes the archive. It is not synced, because it only waits to be uploaded.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn finish(self) -> io::Result<()> {
         let buffer = self.0.into_inner()?.finish()?.finish()?;
         buffer.into_inner().map(drop).map_err(io::IntoInnerError::into_error)

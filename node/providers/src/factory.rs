@@ -115,9 +115,6 @@ impl Settings {
     }
 
     /// The content of a secret.
-    ///
-    /// # Errors
-    /// If the setting is missing.
     pub fn secret(&self, name: &str) -> Result<&Secret, Failure> {
         self.secret.get(name).ok_or_else(|| refused(format!("{name}: expected the name of a secret")))
     }

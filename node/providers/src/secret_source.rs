@@ -102,9 +102,6 @@ struct Response {
 }
 
 /// Reads a value from the source `command`. Dropping the future kills the source.
-///
-/// # Errors
-/// See [`SourceError`].
 pub async fn get(command: &Path, node: &CallingNode, get: GetRequest<'_>) -> Result<SourceValues, SourceError> {
     let stdout = run(command, "get", &Request { node, get: Some(get) }).await?;
     let invalid = |_| SourceError::Unavailable(r#"invalid response: expected {"value": STRING} on stdout"#.to_owned());

@@ -150,17 +150,11 @@ impl DataDir {
     }
 
     /// Writes the node's identity, which marks the directory as prepared.
-    ///
-    /// # Errors
-    /// Bad input: not writable.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), Failure> {
         self.write_toml("identity.toml", identity)
     }
 
     /// Changes `identity.toml` and returns the new identity. Concurrent updates are serialized.
-    ///
-    /// # Errors
-    /// The file cannot be read or written.
     pub fn update_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<Identity, Failure> {
         let _guard = self.identity_lock.lock();
         let missing = || Failure::other(format!("{} is missing", self.join("identity.toml").display()));

@@ -164,9 +164,6 @@ async fn task_of(handle: &Handle, state: &State, array: JobId, number: u32) -> T
 }
 
 /// The entry of a task; `None` if its array has no entries.
-///
-/// # Errors
-/// The entry cannot be read.
 pub async fn entry(handle: &Handle, state: &State, array: JobId, number: u32) -> io::Result<Option<String>> {
     let position = state.array(array).and_then(|array| array.position(number));
     let Some((entries, at)) = position.and_then(|position| state.entries_at(array, position)) else { return Ok(None) };

@@ -87,9 +87,6 @@ impl KeyRing {
     }
 
     /// The value of a secret.
-    ///
-    /// # Errors
-    /// See [`UnsealError`].
     pub fn open(&self, state: &State, secret: &Secret) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
         let purpose = Purpose::Secret { name: &secret.name, version: secret.id };
         self.find(state, secret.key)?.open(purpose, state.sealed_value(secret.id))
@@ -104,9 +101,6 @@ impl KeyRing {
     }
 
     /// The private key of the CA with this certificate.
-    ///
-    /// # Errors
-    /// See [`UnsealError`].
     pub fn open_ca_key(
         &self,
         state: &State,

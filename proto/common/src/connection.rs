@@ -81,9 +81,6 @@ impl<T: Unpin> Connection<T> {
 
     /// Waits for the peer's first bytes without consuming them. The result is empty if the peer has closed the
     /// connection.
-    ///
-    /// # Errors
-    /// The connection is broken.
     pub async fn peek(&mut self) -> io::Result<&[u8]> {
         if self.peeked.is_empty() {
             let mut first = vec![0; PEEK_BYTES];

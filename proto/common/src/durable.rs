@@ -22,9 +22,6 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 }
 
 /// Like [`write()`], for an existing file. Keeps its owner, group and mode, because root may renew another user's file.
-///
-/// # Errors
-/// See [`write()`].
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let old = fs::metadata(path)?;
     // The process id keeps the temporary files of concurrent processes apart.
@@ -64,9 +61,6 @@ fn create_synced(path: &Path, bytes: &[u8], mode: u32, owner: Option<(u32, u32)>
 }
 
 /// Removes a file. Succeeds if the file does not exist.
-///
-/// # Errors
-/// Any other error of the file system.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -76,9 +70,6 @@ pub fn remove(path: &Path) -> io::Result<()> {
 
 /// Creates a directory and its parents durably. Only their owner may enter them. Returns the directories that did not
 /// exist before, innermost first.
-///
-/// # Errors
-/// Errors of the file system.
 pub fn create_directory(path: &Path) -> io::Result<Vec<PathBuf>> {
     if path.is_dir() {
         return Ok(Vec::new());
@@ -106,9 +97,6 @@ pub fn remove_created_directories(created: &[PathBuf]) {
 }
 
 /// Syncs a directory, so that creating, renaming and removing its entries is durable.
-///
-/// # Errors
-/// Errors of the file system.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }

@@ -9,9 +9,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Returns a future that resolves when this process's terminal is closed. From this call on, SIGHUP has no other
 /// effect.
-///
-/// # Errors
-/// The signal cannot be handled.
 pub fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     ignore_unless_terminal()?;
 
@@ -26,9 +23,6 @@ pub fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
 }
 
 /// Ignores SIGHUP from now on if this process has no terminal. Needs a runtime.
-///
-/// # Errors
-/// The signal cannot be handled.
 pub fn ignore_unless_terminal() -> io::Result<()> {
     if !has_terminal() && !is_ignored() {
         // Tokio's handler stays installed after the stream is dropped.

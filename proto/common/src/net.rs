@@ -28,9 +28,6 @@ pub fn connect(address: &str) -> Connecting<'_> {
 }
 
 /// Disables Nagle's algorithm, so that short messages are not delayed.
-///
-/// # Errors
-/// The connection is broken.
 pub fn socket(tcp: TcpStream) -> io::Result<Socket> {
     tcp.set_nodelay(true)?;
     Ok(Box::new(tcp))

@@ -102,9 +102,6 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Checks that a PEM file is complete, and returns its normalized content.
-///
-/// # Errors
-/// Says what is wrong with the text.
 pub fn check_complete(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
     let text = std::str::from_utf8(bytes).map_err(|_| "it is not text")?;
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");

@@ -5,9 +5,6 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair, PublicKeyData as _};
 use crate::sha256;
 
 /// Creates a CSR for `key`. The CSR has no names: the issuer chooses them.
-///
-/// # Errors
-/// If signing fails.
 pub fn create(key: &KeyPair) -> Result<Vec<u8>, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

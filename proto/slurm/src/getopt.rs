@@ -115,18 +115,12 @@ impl ParsedArgs {
     }
 
     /// Parses the last value of an option.
-    ///
-    /// # Errors
-    /// A message that names the option and its value.
     pub fn read<T, E: fmt::Display>(&self, name: &str, parse: fn(&str) -> Result<T, E>) -> Result<Option<T>, String> {
         self.get(name).map(|value| parse(value).map_err(|problem| format!("--{name}={value}: {problem}"))).transpose()
     }
 }
 
 /// Splits `words` into the options of `table` and operands.
-///
-/// # Errors
-/// Names the first invalid word.
 pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<ParsedArgs, Error> {
     let mut parsed = ParsedArgs::default();
     let mut words = words.iter();

@@ -10,9 +10,6 @@ const WORLD_PREFIXES: &str = "PMI_FD PMI_ID PMI_JOBID PMI_PORT PMI_RANK PMI_SIZE
     PMIX_SERVER_ OMPI_COMM_WORLD_";
 
 /// Whether this value of `--mpi` makes a step one MPI world. A world serves all protocols at once.
-///
-/// # Errors
-/// If the value is unknown.
 pub fn is_enabled(value: &str) -> Result<bool, &'static str> {
     match value {
         "none" => Ok(false),

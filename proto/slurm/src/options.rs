@@ -173,9 +173,6 @@ impl Command {
     }
 
     /// Splits a command line into options and the operands that follow them.
-    ///
-    /// # Errors
-    /// Names the first invalid word.
     pub fn parse(self, words: &[String]) -> Result<ParsedArgs, getopt::Error> {
         let mut options = self.options();
         match getopt::parse(&options, words, Until::FirstOperand) {

@@ -297,9 +297,6 @@ pub struct Query {
 impl Query {
     /// Parses the arguments of `sacct`. `format` replaces the default format. `read_time` parses times like
     /// `now-2days`.
-    ///
-    /// # Errors
-    /// If an argument is invalid.
     pub fn parse(
         words: &[String],
         format: Option<&str>,

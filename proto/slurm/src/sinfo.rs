@@ -184,9 +184,6 @@ pub struct Query {
 
 impl Query {
     /// Parses the arguments of `sinfo`.
-    ///
-    /// # Errors
-    /// If an argument is invalid.
     pub fn parse(words: &[String]) -> Result<Self, String> {
         let parsed = getopt::parse(&OPTIONS, words, Until::End).map_err(|error| error.to_string())?;
         if let Some(operand) = parsed.operands.first() {
@@ -198,9 +195,6 @@ impl Query {
     }
 
     /// Renders the output.
-    ///
-    /// # Errors
-    /// If the format or the sort order is invalid.
     pub fn render(&self, cluster: &Cluster, clock: &Clock) -> Result<String, String> {
         let format = self.format(cluster)?;
         let mut groups = self.groups(cluster, &format);

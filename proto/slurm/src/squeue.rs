@@ -162,9 +162,6 @@ pub struct Query {
 
 impl Query {
     /// Parses the arguments of `squeue`.
-    ///
-    /// # Errors
-    /// If an argument is invalid.
     pub fn parse(words: &[String]) -> Result<Self, String> {
         let mut parsed = getopt::parse(&OPTIONS, words, Until::End).map_err(|error| error.to_string())?;
         if let Some(operand) = parsed.operands.first().filter(|_| !parsed.has("jobs")) {

@@ -56,9 +56,6 @@ pub struct Wal<F: Fs = RealFs> {
 
 impl<F: Fs> Wal<F> {
     /// Opens the log in `dir`, or creates one, and starts its threads. Blocks.
-    ///
-    /// # Errors
-    /// See [`recover::open`].
     pub fn open(
         fs: &F,
         dir: &Path,
@@ -79,9 +76,6 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Like [`Wal::open`], but starts no threads. The caller performs the writes through [`WalStepper`].
-    ///
-    /// # Errors
-    /// See [`recover::open`].
     pub fn open_stepped(
         fs: &F,
         dir: &Path,

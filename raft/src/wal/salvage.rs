@@ -29,9 +29,6 @@ pub struct SalvagedLog {
 }
 
 /// Reads the log in `dir` as far as possible.
-///
-/// # Errors
-/// Only if the disk fails.
 pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<SalvagedLog, OpenError> {
     let names = match fs.list(dir) {
         Ok(names) => names,

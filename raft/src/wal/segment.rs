@@ -119,9 +119,6 @@ pub struct PreparedSegment<F> {
 
 /// Creates a file of at least `segment_bytes`, large enough for a record of `record_bytes`, and fills it durably with
 /// zeros.
-///
-/// # Errors
-/// If the disk fails.
 pub fn prepare<D: Fs>(
     fs: &D,
     dir: &Path,
@@ -173,9 +170,6 @@ pub(super) fn create_zeroed<D: Fs>(
 
 impl<F: File> PreparedSegment<F> {
     /// Removes the unused segment.
-    ///
-    /// # Errors
-    /// If the disk fails.
     pub fn discard<D: Fs<File = F>>(self, fs: &D) -> Result<(), Failure> {
         fs.remove(&self.path).map_err(Failure::write("remove an unused segment"))
     }
@@ -208,9 +202,6 @@ impl<F: File> PreparedSegment<F> {
 }
 
 /// Removes a segment and syncs the directory, so that segments disappear oldest first even if the machine crashes.
-///
-/// # Errors
-/// If the disk fails.
 pub fn remove<D: Fs>(fs: &D, dir: &Path, base: Lsn) -> Result<(), Failure> {
     fs.remove(&dir.join(name(base))).map_err(Failure::write("remove a segment"))?;
     fs.sync_dir(dir).map_err(Failure::sync("fsync of the log's directory"))

@@ -50,9 +50,6 @@ impl<F: Fs> WalStepper<F> {
     }
 
     /// Advances the high-water mark over the written groups, acknowledges them, and removes the segments they freed.
-    ///
-    /// # Errors
-    /// See [`WalStepper::write`].
     pub fn mark(&mut self) -> Result<(), Failure> {
         let Ok(first) = self.unmarked.try_recv() else { return Ok(()) };
         self.marker.mark(first, &self.unmarked)?;

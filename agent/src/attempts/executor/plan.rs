@@ -481,9 +481,6 @@ impl Plan {
     }
 
     /// Checks that this machine has the job's account, home directory, working directory and program. Blocking.
-    ///
-    /// # Errors
-    /// One of them is missing.
     pub fn check_machine(&self) -> Result<(), StartError> {
         let user = self.user()?;
         let ids = user.as_ref().map(|user| &user.ids);

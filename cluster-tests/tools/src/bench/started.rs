@@ -96,9 +96,6 @@ pub(super) async fn end_of(client: &Client, job: &str) -> JobState {
 }
 
 /// The program of the job: writes down the time at which its `main` began.
-///
-/// # Errors
-/// If the file cannot be written.
 pub fn witness(started: Duration, path: &Path) -> std::io::Result<()> {
     let mut file = fs::File::create(path)?;
     writeln!(file, "{}", started.as_nanos())

@@ -10,9 +10,6 @@ use hodei_state::{
 use super::{files, from_proto::FieldError, to_proto};
 
 /// Validates and converts a job's checkpoint options, if it has any.
-///
-/// # Errors
-/// The first invalid field.
 pub fn options(files: &v1::JobFiles) -> Result<Option<CheckpointOptions>, FieldError> {
     let interval_ms = Some(files.checkpoint_every_ms).filter(|ms| *ms > 0);
     if files.checkpoint.is_empty() {
@@ -57,9 +54,6 @@ pub fn to_wire(state: &State, checkpoints: &[Checkpoint]) -> Vec<v1::Checkpoint>
 }
 
 /// Converts the field `resume` of a request.
-///
-/// # Errors
-/// The value is unknown.
 pub fn resume(value: i32) -> Result<Resume, FieldError> {
     match v1::Resume::try_from(value) {
         Ok(v1::Resume::Newest) => Ok(Resume::Newest),
@@ -70,9 +64,6 @@ pub fn resume(value: i32) -> Result<Resume, FieldError> {
 }
 
 /// Parses `resume` as users write it.
-///
-/// # Errors
-/// The value is unknown.
 pub fn parse_resume(text: Option<&str>) -> Result<v1::Resume, FieldError> {
     match text {
         Some("newest") | None => Ok(v1::Resume::Newest),

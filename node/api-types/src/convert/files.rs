@@ -19,9 +19,6 @@ use super::{
 const MAX_FILE_NAME_BYTES: usize = 255;
 
 /// Parses a digest in hex.
-///
-/// # Errors
-/// The string is not a valid digest.
 pub fn digest(text: &str, field: &str) -> Result<Digest, FieldError> {
     let parsed = text.parse::<hodei_bundle::Digest>();
     parsed.map(|digest| digest.0).map_err(|_| FieldError::new(field, "the digest of an upload: 64 hexadecimal digits"))
@@ -125,9 +122,6 @@ pub fn check_directory(spec: &v1::JobSpec) -> Result<(), FieldError> {
 }
 
 /// Validates and converts the files of a job.
-///
-/// # Errors
-/// The first invalid field.
 pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, FieldError> {
     let input = |(at, input): (usize, &v1::Input)| {
         let job = id(&input.job_id, &format!("inputs[{at}].job"))?;
@@ -147,9 +141,6 @@ pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, FieldError> {
 }
 
 /// Validates the patterns and folders. Unlike [`job_files`], this does not need the ids of the upstream jobs.
-///
-/// # Errors
-/// The first invalid field.
 pub fn check_paths(files: &v1::JobFiles) -> Result<(), FieldError> {
     checkpoints::options(files)?;
 

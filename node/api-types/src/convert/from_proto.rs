@@ -66,9 +66,6 @@ pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T
 
 /// Validates a submission, and computes the digest by which a retried request is recognized. The digest covers the spec
 /// as it was received, before defaults are filled in.
-///
-/// # Errors
-/// The first invalid field.
 pub(super) fn submission(request: v1::QueueJobRequest) -> Result<SubmitJob, FieldError> {
     let job: JobId = id(&request.id, "id")?;
     let mut received = request.spec.ok_or_else(|| FieldError::new("command", "a command"))?;
@@ -93,9 +90,6 @@ pub fn digest(spec: &v1::JobSpec) -> [u8; 32] {
 }
 
 /// Checks a spec and fills in its defaults.
-///
-/// # Errors
-/// The first invalid field.
 pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, FieldError> {
     let has_external_outputs = super::files::has_external_outputs(&spec);
     let execution = Execution {
@@ -203,9 +197,6 @@ pub fn attempt(attempt: Option<&v1::AttemptRef>) -> Result<AttemptRef, FieldErro
 }
 
 /// Converts a list of attempts.
-///
-/// # Errors
-/// As for [`attempt`].
 pub fn attempts(list: &[v1::AttemptRef]) -> Result<Vec<AttemptRef>, FieldError> {
     list.iter().map(|one| attempt(Some(one))).collect()
 }
@@ -262,9 +253,6 @@ pub fn log_end(end: Option<&v1::LogEnd>) -> LogEnd {
 }
 
 /// The command that opens a new session of a worker.
-///
-/// # Errors
-/// The first invalid field.
 pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSession, FieldError> {
     let session: SessionId = id(&request.session_id, "session_id")?;
     let previous = Some(request.previous_session_id).filter(|previous| !previous.is_empty());
@@ -295,9 +283,6 @@ pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSes
 
 /// The command that drains or undrains a worker, and the worker's id. An agent can only do this to its own worker, and
 /// only in its own session.
-///
-/// # Errors
-/// The first invalid field.
 pub fn worker_status(
     request: v1::UpdateWorkerStatusRequest,
     caller: Caller,
@@ -344,9 +329,6 @@ fn capacity(capacity: v1::Capacity) -> Capacity {
 }
 
 /// The command that changes the scheduler's settings. The core validates the numeric values.
-///
-/// # Errors
-/// The backfill mode is unknown.
 pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Result<Command, FieldError> {
     let v1::ConfigureSchedulerRequest { bin_packing, spread, load, affinity, reliability, .. } = *request;
     let set_aside = SetAsideChange {
@@ -376,9 +358,6 @@ pub fn usage(stats: &v1::WorkerStats) -> Usage {
 }
 
 /// The job states that a request selects. An empty list means all states.
-///
-/// # Errors
-/// A state is unknown.
 pub fn states(states: &[i32]) -> Result<Vec<JobState>, FieldError> {
     use v1::JobState as Wire;
     let convert = |state: &i32| match Wire::try_from(*state) {

@@ -18,9 +18,6 @@ use super::{
 const DEFAULT_TTL_MS: u64 = 30 * 24 * 3_600_000;
 
 /// The command for a new key.
-///
-/// # Errors
-/// The first invalid field.
 pub fn create(request: v1::CreateKeyRequest) -> Result<CreateKey, FieldError> {
     let scope = match request.scope() {
         v1::KeyScope::Read => Scope::Read,

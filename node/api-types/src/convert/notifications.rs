@@ -10,9 +10,6 @@ use super::{events, from_proto::FieldError};
 use crate::reason::full_reason_text;
 
 /// Reads the field `notify` of a request.
-///
-/// # Errors
-/// The value is unknown.
 pub fn notify_on(name: &str) -> Result<Option<NotifyOn>, FieldError> {
     if name.is_empty() {
         return Ok(None);

@@ -27,9 +27,6 @@ use super::{
 const MAX_JOBS_SCANNED: usize = 1_000;
 
 /// The command that creates a pipeline. Its digest covers the request, except the id and the idempotency key.
-///
-/// # Errors
-/// The first invalid field.
 pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, FieldError> {
     let pipeline: PipelineId = id(&request.id, "id")?;
     let content = v1::CreatePipelineRequest {
@@ -60,9 +57,6 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Fiel
 }
 
 /// The command that starts a job.
-///
-/// # Errors
-/// The first invalid field.
 pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, FieldError> {
     let v1::StartJobRequest { id: request, job: _, again, spec, constraints } = request;
     let request: JobId = id(&request, "id")?;

@@ -17,9 +17,6 @@ use crate::{reason::reason_text, text::time};
 const MAX_LIVE_RUNS: usize = 1_000;
 
 /// Parses the policy for missed runs.
-///
-/// # Errors
-/// The policy is unknown.
 pub fn missed_policy(text: &str) -> Result<MissedRuns, FieldError> {
     match text {
         "" | "latest" => Ok(MissedRuns::Latest),
@@ -29,9 +26,6 @@ pub fn missed_policy(text: &str) -> Result<MissedRuns, FieldError> {
 }
 
 /// Parses the policy for a run that is due while the previous run is still live.
-///
-/// # Errors
-/// The policy is unknown.
 pub fn overlap_policy(text: &str) -> Result<Overlap, FieldError> {
     match text {
         "" | "skip" => Ok(Overlap::Skip),

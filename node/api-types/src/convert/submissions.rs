@@ -85,9 +85,6 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
 
 /// Validates and converts a submission. `pipeline` is the id of the pipeline that the request names. The digest covers
 /// the request, except the id and the idempotency key.
-///
-/// # Errors
-/// The first invalid field.
 pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -> Result<Submission, FieldError> {
     let v1::SubmitJobRequest { job, pipeline: pipeline_selector, description, hold, after_same_name } = request;
     let mut job = job.unwrap_or_default();
@@ -269,9 +266,6 @@ pub(super) fn show_deferred(wire: &mut v1::Job) {
 }
 
 /// Validates and converts a spec's queue, limits, start time and start deadline.
-///
-/// # Errors
-/// The first invalid field.
 pub fn queue_options(spec: &v1::JobSpec) -> Result<QueueOptions, FieldError> {
     let start_at = u64::try_from(spec.start_at_ms).map_err(|_| FieldError::new("start_at", "a time after 1970"))?;
     let queuing = QueueOptions {
@@ -301,9 +295,6 @@ fn task_set(tasks: &TaskSet) -> v1::Array {
 }
 
 /// Validates and converts an array. Returns its tasks, and the entries that the message itself contains.
-///
-/// # Errors
-/// The first invalid field.
 pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), FieldError> {
     let v1::Array { count, max_parallel, ids, max_fails, entries, entries_to_come } = array;
     let has_entries = !entries.is_empty() || entries_to_come.is_some();

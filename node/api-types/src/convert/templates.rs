@@ -19,9 +19,6 @@ pub fn template(state: &State, name: &str, version: &TemplateVersion) -> v1::Tem
 }
 
 /// Parses `NAME` or `NAME@VERSION`.
-///
-/// # Errors
-/// The version is not a number.
 pub fn template_and_version(text: &str) -> Result<(&str, Option<u32>), FieldError> {
     let Some((name, version)) = text.split_once('@') else { return Ok((text, None)) };
     let version =

@@ -35,9 +35,6 @@ pub fn team(state: &State, team: &Team) -> v1::Team {
 }
 
 /// Adds the charged team to a new pipeline's extension fields, unless `team` is empty.
-///
-/// # Errors
-/// The team name is invalid.
 pub fn with_charged_team(
     extensions: Extensions<CreatePipeline>,
     team: &str,
@@ -50,9 +47,6 @@ pub fn with_charged_team(
 }
 
 /// Adds a team to a command's extension fields, unless `team` is empty.
-///
-/// # Errors
-/// The team name is invalid.
 pub fn with_team<F: Fields>(
     extensions: Extensions<F>,
     field: Field<F, String>,

@@ -62,9 +62,6 @@ pub fn check_inherited_outputs(state: &State, jobs: impl IntoIterator<Item = Job
 
 /// Checks that the cluster still has the files that a retry of the job `of` needs. `id` is the retry's id. If that job
 /// already exists, the request is a duplicate, and passes so that it gets the same response as the original.
-///
-/// # Errors
-/// As [`check_available`] and [`check_inherited_outputs`].
 pub fn check_retry(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
     if state.job(id).is_some() || state.job(of).is_none_or(|job| !job.state.is_terminal()) {
         return Ok(());

@@ -520,9 +520,6 @@ impl<'de> Deserialize<'de> for JobFile {
 impl JobFile {
     /// Checks for mistakes that the protobuf message could not represent: an explicit zero or empty string, or a
     /// command or an array that is specified in two ways. Also validates the paths of inputs and outputs.
-    ///
-    /// # Errors
-    /// The first invalid field.
     pub fn check(&self) -> Result<(), JobFileError> {
         self.spelling.check()?;
         self.reject_local_keys()?;

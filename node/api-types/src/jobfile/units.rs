@@ -52,9 +52,6 @@ pub fn duration_ms(text: &str) -> Result<u64, UnitError> {
 /// Parses a size such as `512M` to mebibytes, rounded up. K, M, G and T (also with `i` or `iB`) are powers of 1,024.
 /// KB, MB, GB and TB are powers of 1,000, as their names say. B is bytes. Each number except 0 needs a unit, because a
 /// number alone could mean anything.
-///
-/// # Errors
-/// The string is not a size.
 pub fn size_mb(text: &str) -> Result<u64, UnitError> {
     const MIB: u64 = 1 << 20;
     let bad = UnitError(SIZE);

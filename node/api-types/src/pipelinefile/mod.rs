@@ -201,18 +201,12 @@ pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Pla
 }
 
 /// Parses the file of an existing pipeline, in the dialect with which it was started.
-///
-/// # Errors
-/// As for [`parse`].
 pub fn parse_source(source: &v1::PipelineSource) -> Result<Plan, JobFileError> {
     parse_again(source, Purpose::Retry)
 }
 
 /// Like [`parse_source`], but jobs get only the dependencies that the file names. The plan is for display, and must not
 /// be run.
-///
-/// # Errors
-/// As for [`parse`].
 pub fn parse_graph(source: &v1::PipelineSource) -> Result<Plan, JobFileError> {
     parse_again(source, Purpose::Graph)
 }

@@ -111,9 +111,6 @@ impl Run {
     }
 
     /// Creates a retry that reruns all jobs. Like a first run, it does not roll back the effects of earlier runs.
-    ///
-    /// # Errors
-    /// As for [`Run::new`].
     pub fn retry_all(state: &State, of: PipelineId, plan: Plan, source: PipelineSource) -> Result<Self, JobFileError> {
         let source = PipelineSource {
             done: Vec::new(),
@@ -284,9 +281,6 @@ impl Run {
     }
 
     /// The submissions of the jobs, for a cluster of this feature level.
-    ///
-    /// # Errors
-    /// The first invalid field.
     pub fn submissions(&self, pipeline: PipelineId, level: u32) -> Result<Vec<Submission>, FieldError> {
         let uses_values = uses_values(&self.plan);
         let ids: Vec<_> = self.plan.jobs.iter().map(|job| planned_job_id(pipeline, &job.name)).collect();

@@ -36,9 +36,6 @@ impl PlannedJob {
 
     /// Builds the job's submission, without its dependencies. `id_at` maps a position to a job id, and `id_by_name`
     /// maps the job name of an input to its id.
-    ///
-    /// # Errors
-    /// The first invalid field.
     pub fn submission(
         &self,
         id: JobId,

@@ -43,8 +43,6 @@ impl BundleList {
 pub type TakeFiles<'a> = &'a mut (dyn FnMut(&[File]) -> Result<bool, Failure> + Send);
 
 impl Client {
-    /// # Errors
-    /// As [`Client::read`].
     pub fn list_bundles(&self, files: FileSelector) -> Reply<'_, BundleList> {
         let mut listing = BundleListing { files, list: BundleList::default() };
         Box::pin(async move { self.transfer(&mut listing).await.map(|()| listing.list) })

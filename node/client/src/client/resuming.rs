@@ -47,9 +47,6 @@ impl<'a, R: StreamRpc> ResumingStream<'a, R> {
     }
 
     /// Opens the stream if it is closed, and waits for its next item.
-    ///
-    /// # Errors
-    /// The stream cannot be opened; see [`Client::read`].
     pub async fn next(&mut self, request: impl Fn() -> R) -> Result<StreamItem<R::Response>, Failure> {
         loop {
             if let Some(next) = self.receive().await {

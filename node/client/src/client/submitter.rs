@@ -73,9 +73,6 @@ impl Submitter {
     }
 
     /// Waits for space in the queue, and submits a job. All tries use the request's id, so only one job is created.
-    ///
-    /// # Errors
-    /// As [`Client::write`].
     pub async fn submit(&self, request: QueueJobRequest) -> Result<QueueJobResponse, Failure> {
         let ended = || Failure::other("the submission stream is closed");
         let (answer, answered) = oneshot::channel();

@@ -138,9 +138,6 @@ impl Service<http::Uri> for MonitoredConnector {
 }
 
 /// A channel that connects when it is first used, and again when the connection broke.
-///
-/// # Errors
-/// The address or the name is malformed.
 pub fn lazy_channel(address: &str, name: &str, config: watch::Receiver<Arc<ClientConfig>>) -> io::Result<Channel> {
     Ok(http2::endpoint(address, Keepalive::FAST)?.connect_with_connector_lazy(Connector::new(address, name, config)?))
 }

@@ -15,9 +15,6 @@ pub const NOTE_KEY: &str = "hodei-note";
 pub const REQUEST_ID_KEY: &str = "hodei-request-id";
 
 /// Converts the [address](hodei_common::address::parse) of a node to `host:port`.
-///
-/// # Errors
-/// Bad input: the address is malformed.
 pub fn with_default_port(server: &str) -> Result<String, Failure> {
     let bad = || Failure::bad_input(format!("server {server:?}: expected HOST:PORT, for example 10.0.0.1:50051"));
     hodei_common::address::parse(server).ok_or_else(bad)

@@ -37,9 +37,6 @@ pub fn client_config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientCon
 }
 
 /// Converts CA certificates into trust anchors.
-///
-/// # Errors
-/// A certificate is invalid.
 pub fn roots(cas: Vec<CertificateDer<'static>>) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
     for ca in cas {

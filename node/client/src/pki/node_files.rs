@@ -58,9 +58,6 @@ impl NodeFiles {
     }
 
     /// The TLS configuration to connect as the node itself.
-    ///
-    /// # Errors
-    /// The node's files are missing or damaged.
     pub fn as_node(&self) -> Result<Arc<ClientConfig>, Failure> {
         self.connect_with(&require_pem(&self.files, "pki/node.pem")?, &require_pem(&self.files, "pki/node.key")?)
     }

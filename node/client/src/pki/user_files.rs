@@ -17,9 +17,6 @@ pub struct IdentityPem {
 }
 
 /// Reads `ca.pem`, `cert.pem` and `key.pem`.
-///
-/// # Errors
-/// Bad input: a file is missing or damaged.
 pub fn read_files(dir: &Path) -> Result<IdentityPem, Failure> {
     let read = |name: &str| {
         let path = dir.join(name);

@@ -205,9 +205,6 @@ pub struct Statuses {
 }
 
 /// Parses a comma-separated list of statuses.
-///
-/// # Errors
-/// A status is unknown.
 pub fn parse_statuses(text: &str) -> Result<Statuses, HttpError> {
     let all = (1..=7).filter_map(|number| JobState::try_from(number).ok());
     let held = std::iter::once((HELD, JobState::Pending));

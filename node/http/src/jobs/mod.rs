@@ -254,9 +254,6 @@ pub async fn create(
 }
 
 /// Submits a job.
-///
-/// # Errors
-/// Invalid input, an unknown pipeline, a refusal by the core, or no quorum.
 pub async fn submit(
     api: &Api,
     call: Call,
@@ -394,9 +391,6 @@ impl NewJob {
 }
 
 /// The job with this full id.
-///
-/// # Errors
-/// The job does not exist, or there is no quorum.
 pub async fn find(api: &Api, call: Call, id: String) -> Result<v1::Job, HttpError> {
     find_with(api, call, id, JobExtras::default()).await
 }
@@ -419,9 +413,6 @@ pub fn parse_path_id(id: &str) -> Result<String, HttpError> {
 }
 
 /// Like [`parse_path_id`], but also accepts a task as `ID[NUMBER]`. The task need not have started.
-///
-/// # Errors
-/// As [`parse_path_id`].
 pub fn job_or_task(id: &str) -> Result<String, HttpError> {
     let (job, task) = id.split_at(id.find('[').unwrap_or(id.len()));
     Ok(parse_path_id(job)? + task)

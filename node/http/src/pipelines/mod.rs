@@ -306,9 +306,6 @@ pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> 
 }
 
 /// The pipeline with this full id.
-///
-/// # Errors
-/// The pipeline does not exist, or there is no quorum.
 pub async fn find(api: &Api, call: Call, id: String) -> Result<Pipeline, HttpError> {
     let request = GetPipelineRequest { pipeline: id.clone(), limit: 1, page_token: String::new() };
     let response = api.pipelines.get_pipeline(call, request).await;

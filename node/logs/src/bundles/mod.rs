@@ -134,9 +134,6 @@ struct Shared {
 
 impl Bundles {
     /// Opens the bundle store beside the logs of `hub`, and removes stale partial uploads. Its tasks stop with the hub.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
     pub fn start(hub: &Hub, peers: Arc<dyn BundlePeers>) -> io::Result<Self> {
         let (small, queue) = mpsc::channel(upload::QUEUE_CAPACITY);
         let shared = Shared {

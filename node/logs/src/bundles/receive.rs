@@ -223,9 +223,6 @@ impl Bundles {
     }
 
     /// Stores copies of small bundles for another node.
-    ///
-    /// # Errors
-    /// Bad input, or no disk space.
     pub fn store_small_copies(&self, request: CopySmallBundlesRequest) -> BoxFuture<'_, Result<(), Status>> {
         let small = |request: UploadRequest| {
             let small = SmallBundle { info: named_bundle(&request)?, bytes: request.data };

@@ -85,9 +85,6 @@ impl Bundles {
     }
 
     /// Uploads a bundle that this node has packed.
-    ///
-    /// # Errors
-    /// As for an `Upload`.
     pub fn put_file(
         &self,
         summary: Summary,
@@ -115,9 +112,6 @@ impl Bundles {
     }
 
     /// Makes a small bundle durable on two nodes. The caller must commit a command that records it within a minute.
-    ///
-    /// # Errors
-    /// As for an `Upload`.
     pub fn store_small(&self, info: BundleInfo, bytes: Bytes) -> BoxFuture<'_, Result<StoredBundle, Status>> {
         async move {
             let second = self.ingest_small(SmallBundle { info, bytes }, Flush::Immediate).await?;
@@ -128,9 +122,6 @@ impl Bundles {
     }
 
     /// Commits the row of a bundle from [`Self::store_small`] in a command of its own.
-    ///
-    /// # Errors
-    /// No quorum.
     pub fn commit(&self, stored: StoredBundle, user: Option<UserId>) -> BoxFuture<'_, Result<(), Status>> {
         self.add(stored.info, Uploader { user, ..Uploader::default() }, stored.holders).boxed()
     }

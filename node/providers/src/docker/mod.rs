@@ -115,9 +115,6 @@ impl Docker {
     }
 
     /// Removes the agent's volume, unless a container uses it. The next worker reinstalls the agent.
-    ///
-    /// # Errors
-    /// If the engine does not answer.
     pub async fn remove_agent_volume(&self) -> Result<(), Failure> {
         agent::remove_volume(&self.connect().await?, self.settings.agent.volume()).await;
         Ok(())

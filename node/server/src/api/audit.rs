@@ -56,9 +56,6 @@ impl Audit {
     }
 
     /// A page of the lines of all nodes, and the nodes whose lines are missing.
-    ///
-    /// # Errors
-    /// Bad input.
     #[boxed]
     pub async fn read_audit(&self, call: Call, request: ReadAuditRequest) -> Result<ReadAuditResponse, Status> {
         let PageToken { start, skipped } = PageToken::of(&request)?;
@@ -99,9 +96,6 @@ impl Audit {
     }
 
     /// Scans this node's audit files.
-    ///
-    /// # Errors
-    /// The files cannot be read.
     pub async fn scan_audit(&self, _: Call, request: ScanAuditRequest) -> Result<ScanAuditResponse, Status> {
         let request = ScanAuditRequest { limit: request.limit.clamp(1, MAX_LIMIT), ..request };
         let directory = self.directory.clone();

@@ -165,9 +165,6 @@ impl Call {
     }
 
     /// As [`Call::propose`], but a refusal is an error.
-    ///
-    /// # Errors
-    /// As [`Call::propose`], or the command is refused.
     pub async fn commit(self, handle: &Handle, command: Command) -> Result<(Outcome, Position), Status> {
         match self.propose(handle, command).await? {
             (Outcome::Refused(refusal), _) => Err(error::refusal(&refusal)),

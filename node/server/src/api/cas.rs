@@ -54,9 +54,6 @@ impl Cas {
     }
 
     /// Lists all CAs, oldest first.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn list_cas(&self, call: Call, _: ListCasRequest) -> Result<ListCasResponse, Status> {
         let view = call.view(&self.handle, false).await?;
@@ -92,9 +89,6 @@ impl Cas {
     }
 
     /// Returns the signing request for an intermediate CA.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn request_ca(&self, call: Call, _: RequestCaRequest) -> Result<RequestCaResponse, Status> {
         let state = call.view(&self.handle, false).await?.state;

@@ -117,9 +117,6 @@ impl Explainer {
     }
 
     /// Explains a job or a spec to a user.
-    ///
-    /// # Errors
-    /// Bad input, an unknown job, no quorum.
     pub async fn answer(
         &self,
         request: GetSchedulingDecisionRequest,

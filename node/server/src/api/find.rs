@@ -72,9 +72,6 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
 /// As [`State::find_job`], but adds a note to the response if the job that a name selects could surprise the caller:
 /// the job is another user's, another user has a newer job of that name, or the caller has other live jobs of that
 /// name.
-///
-/// # Errors
-/// As [`State::find_job`].
 pub fn select_job(state: &State, text: &str, caller: Caller) -> Result<JobId, SelectError> {
     let found = state.find_job(text, caller);
     let (name, job_or_array) = match &found {
@@ -235,9 +232,6 @@ pub enum JobLocation {
 
 /// As [`job`], but looks up full ids and array tasks in the archive if the state lacks them. After a restore, the
 /// archive also takes precedence for jobs that ran after the backup.
-///
-/// # Errors
-/// As [`job`], or the archive cannot be read.
 pub async fn job_or_archived(
     state: &State,
     selector: Option<&JobSelector>,

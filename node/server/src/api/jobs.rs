@@ -72,9 +72,6 @@ impl Jobs {
     }
 
     /// Submits a job. The client chooses the job's id, so the request is idempotent.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     pub fn queue_job(
         &self,
         call: Call,
@@ -127,9 +124,6 @@ impl Jobs {
     }
 
     /// Shows a job with its attempts.
-    ///
-    /// # Errors
-    /// No such job, no quorum.
     #[boxed]
     pub async fn get_job(&self, call: Call, request: GetJobRequest) -> Result<GetJobResponse, Status> {
         let View { state, position } = call.view(&self.handle, request.stale).await?;
@@ -202,17 +196,11 @@ impl Jobs {
     }
 
     /// Lists jobs, newest first, in pages.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     pub async fn list_jobs(&self, call: Call, request: ListJobsRequest) -> Result<ListJobsResponse, Status> {
         self.page(call, list::Query::parse(request)?).await
     }
 
     /// As [`Jobs::list_jobs`], with an additional filter and a fixed page size.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     #[boxed]
     pub async fn find_jobs(
         &self,
@@ -241,9 +229,6 @@ impl Jobs {
     }
 
     /// Lists the tasks of an array, in pages.
-    ///
-    /// # Errors
-    /// Bad input, no such array, no quorum.
     #[boxed]
     pub async fn list_tasks(&self, call: Call, request: ListTasksRequest) -> Result<ListTasksResponse, Status> {
         let view = call.view(&self.handle, false).await?;
@@ -263,9 +248,6 @@ impl Jobs {
     }
 
     /// Adds entries to an array.
-    ///
-    /// # Errors
-    /// Bad input, no such array, no quorum.
     pub async fn add_entries(&self, call: Call, request: AddEntriesRequest) -> Result<AddEntriesResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let array = find::job(&state, request.array.as_ref(), call.caller)?;
@@ -274,9 +256,6 @@ impl Jobs {
     }
 
     /// Cancels a job, an array or a task.
-    ///
-    /// # Errors
-    /// No such job, a refused command, no quorum.
     #[boxed]
     pub async fn cancel_job(&self, call: Call, request: CancelJobRequest) -> Result<CancelJobResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
@@ -303,16 +282,11 @@ impl Jobs {
         }
     }
 
-    /// # Errors
-    /// See [`super::retention::remove_job`].
     pub async fn remove_job(&self, call: Call, request: v1::RemoveJobRequest) -> Result<v1::RemoveJobResponse, Status> {
         super::retention::remove_job(&self.files, call, request).await
     }
 
     /// Submits a job again as a new one.
-    ///
-    /// # Errors
-    /// Bad input, no such job, a refused command, no quorum.
     #[boxed]
     pub async fn retry_job(&self, call: Call, request: RetryJobRequest) -> Result<RetryJobResponse, Status> {
         let job: JobId = from_proto::id(&request.id, "id")?;
@@ -398,9 +372,6 @@ impl Jobs {
     }
 
     /// Up to `limit` events, newest first. With `before`, only events before that position.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     #[boxed]
     pub async fn newest_events(
         &self,
@@ -416,9 +387,6 @@ impl Jobs {
     }
 
     /// Sends each job immediately and after every change, until all of them have ended.
-    ///
-    /// # Errors
-    /// Bad input, no such job, no quorum.
     #[boxed]
     pub async fn watch_jobs(
         &self,

@@ -30,18 +30,12 @@ impl Keys {
     }
 
     /// Creates a key that acts for a caller with a certificate.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     pub async fn create_key(&self, call: Call, request: CreateKeyRequest) -> Result<CreateKeyResponse, Status> {
         self.create_key_with_parent(call, None, request).await
     }
 
     /// Creates a key for a caller that may have authenticated with the API key `parent`. The calling code must have
     /// checked that the new key's scope is no wider than the parent's.
-    ///
-    /// # Errors
-    /// As [`Keys::create_key`].
     #[boxed]
     pub async fn create_key_with_parent(
         &self,
@@ -66,9 +60,6 @@ impl Keys {
     }
 
     /// Lists the caller's keys, or all keys for an administrator. Expired and revoked keys stay listed for a week.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     #[boxed]
     pub async fn list_keys(&self, call: Call, request: ListKeysRequest) -> Result<ListKeysResponse, Status> {
         let after: Option<KeyId> = paging::parse_token(&request.page_token)?;

@@ -64,9 +64,6 @@ impl Limits {
     }
 
     /// Lists the limits that were set.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn list_limits(&self, call: Call, _: ListLimitsRequest) -> Result<ListLimitsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
@@ -76,9 +73,6 @@ impl Limits {
     }
 
     /// Removes a configured limit.
-    ///
-    /// # Errors
-    /// No such limit, the caller may not change it, no quorum.
     #[boxed]
     pub async fn remove_limit(&self, call: Call, request: RemoveLimitRequest) -> Result<RemoveLimitResponse, Status> {
         let mut position = None;

@@ -64,9 +64,6 @@ impl Logs {
     }
 
     /// Streams a job's output so far and, with `follow`, new output as it arrives.
-    ///
-    /// # Errors
-    /// No such job or attempt, no quorum.
     #[boxed]
     pub async fn subscribe_logs(
         &self,
@@ -116,9 +113,6 @@ impl Logs {
     }
 
     /// Sends the output of several jobs. An array stands for its tasks.
-    ///
-    /// # Errors
-    /// Bad input, no such job, no quorum.
     #[boxed]
     pub async fn merge_logs(&self, call: Call, request: MergeLogsRequest) -> Result<ResponseStream<MergedLog>, Status> {
         let MergeLogsRequest { jobs, follow, since_ms, label, pipeline, grep, stream, tail, attempt, without_job_ends } =
@@ -164,9 +158,6 @@ impl Logs {
     }
 
     /// The output of one attempt so far.
-    ///
-    /// # Errors
-    /// As [`Logs::subscribe_logs`].
     #[boxed]
     pub async fn read(&self, call: Call, request: SubscribeLogsRequest, filter: Filter) -> Result<Output, Status> {
         let request = SubscribeLogsRequest { follow: false, ..request };

@@ -116,9 +116,6 @@ impl Metrics {
     }
 
     /// Aggregates a metric over a time range and all nodes.
-    ///
-    /// # Errors
-    /// Bad input.
     #[boxed]
     pub async fn get_aggregated_metrics(
         &self,
@@ -135,9 +132,6 @@ impl Metrics {
     }
 
     /// Aggregates a metric over all nodes, for each step of a time range.
-    ///
-    /// # Errors
-    /// Bad input.
     #[boxed]
     pub async fn get_time_series_metrics(
         &self,
@@ -210,9 +204,6 @@ impl Metrics {
 type Peer = PeerServiceClient<Channel>;
 
 /// The metrics that a request names.
-///
-/// # Errors
-/// An unknown metric.
 pub fn find(request: &StreamMetricsRequest) -> Result<Vec<&'static Metric>, Status> {
     request.metrics.iter().map(|name| query::find(name, "metrics")).collect()
 }

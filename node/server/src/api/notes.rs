@@ -26,9 +26,6 @@ pub fn add(note: &str) {
 }
 
 /// Runs a handler, and adds its notes to the response's headers.
-///
-/// # Errors
-/// The handler's error.
 pub async fn attach<B, E>(answering: impl Future<Output = Result<Response<B>, E>>) -> Result<Response<B>, E> {
     let noting = async {
         let mut response = answering.await?;

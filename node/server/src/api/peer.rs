@@ -167,9 +167,6 @@ impl Peer {
     }
 
     /// This node's copies of many small logs.
-    ///
-    /// # Errors
-    /// Bad input.
     pub async fn pull_small_logs(
         &self,
         _: Call,
@@ -179,9 +176,6 @@ impl Peer {
     }
 
     /// Reports the length of this node's copy of each log.
-    ///
-    /// # Errors
-    /// Bad input.
     pub async fn measure_logs(&self, _: Call, request: MeasureLogsRequest) -> Result<MeasureLogsResponse, Status> {
         self.jobs.census.measure_here(request).await
     }
@@ -223,9 +217,6 @@ impl Peer {
     }
 
     /// Stores second copies of the calling node's logs.
-    ///
-    /// # Errors
-    /// None.
     pub async fn copy_logs(
         &self,
         _: Call,
@@ -247,9 +238,6 @@ impl Peer {
     }
 
     /// Stores copies of small bundles.
-    ///
-    /// # Errors
-    /// Bad input, no disk space.
     pub async fn copy_small_bundles(
         &self,
         _: Call,
@@ -259,17 +247,11 @@ impl Peer {
     }
 
     /// Ranges of this node's copies of bundles.
-    ///
-    /// # Errors
-    /// Bad input.
     pub async fn pull_bundles(&self, _: Call, request: ReadBundlesRequest) -> Result<PullBundlesResponse, Status> {
         self.jobs.bundles.serve(request).await
     }
 
     /// The newest values of this node's metrics.
-    ///
-    /// # Errors
-    /// An unknown metric.
     pub async fn current_metrics(
         &self,
         _: Call,
@@ -280,9 +262,6 @@ impl Peer {
     }
 
     /// This node's partial aggregates for a time series.
-    ///
-    /// # Errors
-    /// Bad input.
     pub async fn metric_parts(
         &self,
         _: Call,
@@ -293,9 +272,6 @@ impl Peer {
     }
 
     /// Probes a provider's engine on this node's machine.
-    ///
-    /// # Errors
-    /// No quorum.
     pub async fn inspect_provider(
         &self,
         call: Call,
@@ -306,9 +282,6 @@ impl Peer {
     }
 
     /// Asks an engine on this node's machine for its capabilities, or for a worker's output.
-    ///
-    /// # Errors
-    /// The engine fails; no quorum.
     pub async fn query_engine(&self, call: Call, request: QueryEngineRequest) -> Result<QueryEngineResponse, Status> {
         let view = self.handle.read(call.deadline).await.map_err(error::read)?;
         self.inspector.query_for_peer(&view.state, &request).await

@@ -54,9 +54,6 @@ impl Pipelines {
     }
 
     /// Creates a pipeline without jobs. The client chooses the id, so the request is idempotent.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn create_pipeline(
         &self,
@@ -73,9 +70,6 @@ impl Pipelines {
     }
 
     /// Shows a pipeline with its jobs, newest first, in pages.
-    ///
-    /// # Errors
-    /// Bad input, no such pipeline, no quorum.
     #[boxed]
     pub async fn get_pipeline(&self, call: Call, request: GetPipelineRequest) -> Result<GetPipelineResponse, Status> {
         let limit = paging::parse_limit(request.limit)?;
@@ -113,8 +107,6 @@ impl Pipelines {
         })
     }
 
-    /// # Errors
-    /// See [`super::retention::remove_pipeline`].
     pub async fn remove_pipeline(
         &self,
         call: Call,
@@ -180,9 +172,6 @@ impl Pipelines {
     }
 
     /// Cancels a pipeline as a newer run would, for a caller that has no such run to submit.
-    ///
-    /// # Errors
-    /// An unknown pipeline, no permission, no quorum.
     pub async fn cancel_as_replaced(&self, call: Call, request: CancelPipelineRequest) -> Result<(), Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let pipeline = find::pipeline(&state, &request.pipeline, call.caller)?.id;
@@ -190,9 +179,6 @@ impl Pipelines {
     }
 
     /// Submits a job, optionally held or as part of a pipeline. The request is idempotent.
-    ///
-    /// # Errors
-    /// Bad input, no such pipeline, a refused command, no quorum.
     #[boxed]
     pub async fn submit_job(&self, call: Call, mut request: SubmitJobRequest) -> Result<QueueJobResponse, Status> {
         Box::pin(self.files.reuse_uploads_of_job(call, request.job.as_mut())).await?;
@@ -247,9 +233,6 @@ fn remaining_rollbacks(state: &State, id: PipelineId) -> Vec<String> {
 
 /// Resolves a submission's pipeline, if it names one. A full id is not looked up, because the pipeline may be gone by
 /// the time a submission is retried.
-///
-/// # Errors
-/// No such pipeline, no quorum.
 pub async fn resolve_pipeline(handle: &Handle, call: Call, selector: &str) -> Result<Option<PipelineId>, Status> {
     if selector.is_empty() {
         return Ok(None);

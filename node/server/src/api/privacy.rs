@@ -62,9 +62,6 @@ impl Call {
     }
 
     /// The bundles among these that the caller may neither read nor give to a job.
-    ///
-    /// # Errors
-    /// No quorum.
     pub async fn private_bundles(self, handle: &Handle, mut digests: Vec<Digest>) -> Result<Vec<Digest>, Status> {
         let viewer = self.viewer();
         handle.inspect(|state| {

@@ -47,9 +47,6 @@ impl Providers {
     }
 
     /// Adds a provider or replaces its settings, then probes its engine. A failed probe becomes the provider's error.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn register_provider(
         &self,
@@ -99,9 +96,6 @@ impl Providers {
     }
 
     /// Lists the providers.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn list_providers(&self, call: Call, _: ListProvidersRequest) -> Result<ListProvidersResponse, Status> {
         let view = call.view(&self.handle, false).await?;
@@ -115,9 +109,6 @@ impl Providers {
     }
 
     /// One provider with its workers.
-    ///
-    /// # Errors
-    /// No such provider, no quorum.
     #[boxed]
     pub async fn get_provider_health(
         &self,
@@ -169,9 +160,6 @@ impl Providers {
     }
 
     /// Sets a provider's state, which decides whether it may provision workers.
-    ///
-    /// # Errors
-    /// Bad input, no such provider, no quorum.
     #[boxed]
     pub async fn update_provider(
         &self,
@@ -201,9 +189,6 @@ impl Providers {
     }
 
     /// Adds a pool, or changes it.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn set_pool(&self, call: Call, request: SetPoolRequest) -> Result<SetPoolResponse, Status> {
         let pool: v1::Pool = request.pool.ok_or_else(|| error::invalid("pool", "a pool"))?;
@@ -257,9 +242,6 @@ impl Providers {
     }
 
     /// Lists the pools.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn list_pools(&self, call: Call, _: ListPoolsRequest) -> Result<ListPoolsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
@@ -269,9 +251,6 @@ impl Providers {
     }
 
     /// Removes a pool. Its workers are released when they are idle.
-    ///
-    /// # Errors
-    /// No such pool, no quorum.
     #[boxed]
     pub async fn remove_pool(&self, call: Call, request: RemovePoolRequest) -> Result<RemovePoolResponse, Status> {
         let command = Command::RemovePool { pool: request.name, extensions: Extensions::default() };

@@ -91,9 +91,6 @@ pub async fn remove_job(files: &Files, call: Call, request: RemoveJobRequest) ->
 }
 
 /// As [`remove_job`], for a pipeline with all of its jobs.
-///
-/// # Errors
-/// As [`remove_job`].
 #[boxed]
 pub async fn remove_pipeline(
     files: &Files,
@@ -304,9 +301,6 @@ fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) ->
 }
 
 /// Changes the retention policy, and returns the new settings.
-///
-/// # Errors
-/// Bad input, no quorum.
 #[boxed]
 pub async fn configure(handle: &Handle, call: Call, request: SetRetentionRequest) -> Result<Retention, Status> {
     let SetRetentionRequest { age_ms, count } = request;

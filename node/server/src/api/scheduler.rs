@@ -77,9 +77,6 @@ impl Scheduler {
     }
 
     /// The queues, teams and users that have jobs or recent usage, in the order of fair share.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn get_shares(&self, call: Call, _: GetSharesRequest) -> Result<GetSharesResponse, Status> {
         let mut response = self.explainer.shares(call.deadline).await?;
@@ -92,9 +89,6 @@ impl Scheduler {
     }
 
     /// Streams a job's scheduling explanation whenever it changes, until the job has ended.
-    ///
-    /// # Errors
-    /// Bad input, no such job, no quorum.
     pub async fn scheduling_decision_stream(
         &self,
         call: Call,
@@ -104,9 +98,6 @@ impl Scheduler {
     }
 
     /// Lists workers, or shows one with its attempts.
-    ///
-    /// # Errors
-    /// Bad input, no such worker, no quorum.
     #[boxed]
     pub async fn get_available_workers(
         &self,
@@ -160,9 +151,6 @@ impl Scheduler {
     }
 
     /// Explains why a job waits or runs where it does, or what would become of a job with this spec.
-    ///
-    /// # Errors
-    /// Bad input, no such job, no quorum.
     #[boxed]
     pub async fn get_scheduling_decision(
         &self,
@@ -201,9 +189,6 @@ impl Scheduler {
     }
 
     /// Changes the scheduler's settings.
-    ///
-    /// # Errors
-    /// A refused command, no quorum.
     pub async fn configure_scheduler(
         &self,
         call: Call,

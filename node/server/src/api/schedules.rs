@@ -80,9 +80,6 @@ impl Schedules {
     }
 
     /// Adds or replaces a schedule. Its job or pipeline is validated now, with the schedule's parameter values.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn put_schedule(&self, call: Call, request: PutScheduleRequest) -> Result<GetScheduleResponse, Status> {
         let PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms, team } =
@@ -174,9 +171,6 @@ impl Schedules {
     }
 
     /// Lists the schedules.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn list_schedules(&self, call: Call, _: ListSchedulesRequest) -> Result<ListSchedulesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
@@ -189,9 +183,6 @@ impl Schedules {
     }
 
     /// Returns a schedule with its job or pipeline definition.
-    ///
-    /// # Errors
-    /// No such schedule, no quorum.
     #[boxed]
     pub async fn get_schedule(&self, call: Call, request: GetScheduleRequest) -> Result<GetScheduleResponse, Status> {
         self.describe(call, call.view(&self.handle, false).await?, &request.name).await
@@ -369,17 +360,11 @@ impl Schedules {
     }
 
     /// Checks that the run that is due at `at` would be accepted now.
-    ///
-    /// # Errors
-    /// As for [`Schedules::start`].
     pub async fn check_run(&self, call: Call, state: &State, name: &str, at: WallTime) -> Result<(), Status> {
         self.submit_run(call, state, name, at, at, RunMode::DryRun).await.map(drop)
     }
 
     /// Cancels a run that the schedule's next run replaces. A pipeline that is rolling back after a failure continues.
-    ///
-    /// # Errors
-    /// No quorum.
     pub async fn cancel(&self, call: Call, name: &str, run: Run) -> Result<(), Status> {
         let id = self.handle.inspect(|state| state.newest_of_run(name, run));
 
@@ -401,9 +386,6 @@ impl Schedules {
     }
 
     /// Pauses or resumes a schedule.
-    ///
-    /// # Errors
-    /// No such schedule, no quorum.
     #[boxed]
     pub async fn pause_schedule(
         &self,
@@ -424,9 +406,6 @@ impl Schedules {
     }
 
     /// Removes a schedule. Runs that have started continue.
-    ///
-    /// # Errors
-    /// No such schedule, no quorum.
     #[boxed]
     pub async fn remove_schedule(
         &self,
@@ -439,9 +418,6 @@ impl Schedules {
     }
 
     /// Shows when a schedule would be due.
-    ///
-    /// # Errors
-    /// Bad input.
     #[allow(clippy::unused_async, reason = "all handlers are async")]
     #[boxed]
     pub async fn test_schedule(&self, _: Call, request: TestScheduleRequest) -> Result<TestScheduleResponse, Status> {

@@ -46,9 +46,6 @@ impl Secrets {
     }
 
     /// Gives a secret a new value.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     pub async fn put_secret(&self, call: Call, request: PutSecretRequest) -> Result<PutSecretResponse, Status> {
         let put = self.seal_value(call, request).await?;
         self.commit_put(call, Command::PutSecret(Box::new(put))).await
@@ -74,9 +71,6 @@ impl Secrets {
     }
 
     /// Lists the secrets without their values.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn list_secrets(&self, call: Call, _: ListSecretsRequest) -> Result<ListSecretsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
@@ -96,9 +90,6 @@ impl Secrets {
     }
 
     /// Removes a secret.
-    ///
-    /// # Errors
-    /// No such secret, a refused command, no quorum.
     pub async fn remove_secret(
         &self,
         call: Call,
@@ -125,9 +116,6 @@ impl Secrets {
     }
 
     /// Lists which attempts were given which secrets, newest first, in pages.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     pub async fn list_secret_uses(
         &self,
         call: Call,

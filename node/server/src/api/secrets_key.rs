@@ -67,9 +67,6 @@ impl SecretsKeys {
     }
 
     /// Shows the newest secrets key, and how many secrets and CA keys are already encrypted with it.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn get_secrets_key(&self, call: Call, _: GetSecretsKeyRequest) -> Result<SecretsKeyStatus, Status> {
         self.status(call.view(&self.handle, false).await?).await

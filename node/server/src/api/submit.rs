@@ -57,9 +57,6 @@ pub(super) fn parse_submission(
 }
 
 /// Commits a submission. A retry creates no second job, but adds any array entries that are still missing.
-///
-/// # Errors
-/// A refused command, no quorum.
 pub fn submit(
     handle: &Handle,
     call: Call,
@@ -181,9 +178,6 @@ pub(super) async fn fit_warning(handle: &Handle, job: JobId, submitted: Position
 
 /// Applies `create` and then `jobs` to a copy of the state, to detect a refusal before anything is written or
 /// cancelled.
-///
-/// # Errors
-/// The first refusal; no quorum.
 pub(super) async fn dry_run(
     handle: &Handle,
     call: Call,
@@ -279,9 +273,6 @@ async fn abort_incomplete_array(handle: &Handle, call: Call, job: JobId, status:
 }
 
 /// Adds entries to an array, starting at position `first`. Returns how many are still missing.
-///
-/// # Errors
-/// Bad input, a refused command, no quorum.
 pub async fn add_entries(
     handle: &Handle,
     call: Call,

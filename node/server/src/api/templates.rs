@@ -45,9 +45,6 @@ impl Templates {
     }
 
     /// Adds a version of a template. The file is validated as far as possible without parameter values.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn put_template(&self, call: Call, request: PutTemplateRequest) -> Result<PutTemplateResponse, Status> {
         let PutTemplateRequest { name, file, team } = request;
@@ -83,9 +80,6 @@ impl Templates {
     }
 
     /// Lists the newest version of each template.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn list_templates(&self, call: Call, _: ListTemplatesRequest) -> Result<ListTemplatesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
@@ -96,9 +90,6 @@ impl Templates {
     }
 
     /// A version of a template with its file.
-    ///
-    /// # Errors
-    /// No such template, no quorum.
     #[boxed]
     pub async fn get_template(&self, call: Call, request: GetTemplateRequest) -> Result<GetTemplateResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
@@ -122,9 +113,6 @@ impl Templates {
     }
 
     /// Removes a template with all versions.
-    ///
-    /// # Errors
-    /// No such template, no quorum.
     #[boxed]
     pub async fn remove_template(
         &self,

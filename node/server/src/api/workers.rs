@@ -85,9 +85,6 @@ impl Workers {
     }
 
     /// Starts or cancels the drain of a worker.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     #[boxed]
     pub async fn update_worker_status(
         &self,
@@ -100,9 +97,6 @@ impl Workers {
     }
 
     /// Closes the session of the calling agent, or removes the worker that a user names.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     pub async fn unregister_worker(
         &self,
         call: Call,

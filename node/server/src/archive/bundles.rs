@@ -22,9 +22,6 @@ fn placed(bundle: &v1::Bundle, owner: JobId, folder: String) -> PlacedBundle {
 impl Archive {
     /// Lists the input bundles of a job or an array if `inputs` is true, and otherwise its output bundles. They are in
     /// unpacking order. `may_use` says whether this job may use the outputs of another job.
-    ///
-    /// # Errors
-    /// The store cannot be read, or an object is damaged.
     pub async fn bundles_of(
         &self,
         archived: &ArchivedJob,

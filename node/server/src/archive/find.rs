@@ -94,9 +94,6 @@ impl PackObject {
 
 impl Archive {
     /// The job, array or task with this id.
-    ///
-    /// # Errors
-    /// The store cannot be read, or the object is damaged.
     pub async fn job(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
         if let Some(job) = self.open_standalone(id).await? {
             return Ok(Some(job));
@@ -110,9 +107,6 @@ impl Archive {
 
     /// Like [`Archive::job`], but falls back to the first task if `id` is an array without a record of its own. That
     /// happens if the array was removed before it was archived.
-    ///
-    /// # Errors
-    /// As [`Archive::job`].
     pub async fn any_record(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
         if let Some(job) = self.job(id).await? {
             return Ok(Some(job));
@@ -153,9 +147,6 @@ impl Archive {
     }
 
     /// Finds a task by its number. `retry_of` is the array that `array` retries, if any.
-    ///
-    /// # Errors
-    /// As [`Archive::job`].
     pub async fn task(
         &self,
         array: JobId,
@@ -166,9 +157,6 @@ impl Archive {
     }
 
     /// Up to `limit` tasks of an archived array, starting at number `from`. Tasks that never started have no record.
-    ///
-    /// # Errors
-    /// As [`Archive::job`].
     pub async fn task_page(&self, array: &ArchivedJob, from: u32, limit: usize) -> Result<Vec<(u32, v1::Job)>, Status> {
         let mut tasks = self.tasks(array.id, array.retry_of(), from..=u32::MAX).await?;
         let mut jobs = Vec::new();

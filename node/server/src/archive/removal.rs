@@ -11,9 +11,6 @@ const PARALLEL_DELETIONS: usize = 4;
 impl Archive {
     /// Deletes a job, or an array with its tasks. An object is deleted before the object that refers to it, so that a
     /// retry can still find the rest.
-    ///
-    /// # Errors
-    /// The store cannot be read or changed.
     pub async fn remove(&self, id: JobId) -> Result<(), Status> {
         for object in self.packs_near(id).await?.into_iter().filter(|pack| pack.name.array == id) {
             let pack = self.pack(&object).await?;

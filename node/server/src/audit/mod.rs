@@ -83,9 +83,6 @@ impl Log {
     }
 
     /// Runs a request's handler, and logs the request only if it fails authentication or authorization.
-    ///
-    /// # Errors
-    /// Never.
     pub async fn audit_if_refused(
         &self,
         actor: Actor,
@@ -104,9 +101,6 @@ impl Log {
     }
 
     /// Answers a request that changes something, and logs its result.
-    ///
-    /// # Errors
-    /// Never.
     pub async fn audit(
         &self,
         actor: Actor,

@@ -101,9 +101,6 @@ impl From<Excerpt> for ScanAuditResponse {
 }
 
 /// The earliest lines in `directory` that match the request. Blocks.
-///
-/// # Errors
-/// The directory or one of its files cannot be read.
 pub fn scan(directory: &Path, node: NodeId, request: &ScanAuditRequest) -> io::Result<Excerpt> {
     scan_within(directory, node, request, SCAN_BUDGET_BYTES)
 }

@@ -276,9 +276,6 @@ impl Backups {
     }
 
     /// The backups of this cluster, oldest first, with their sizes.
-    ///
-    /// # Errors
-    /// The store cannot be read.
     async fn names(&self, store: &Store) -> Result<Vec<(BackupName, u64)>, String> {
         let listed = store.list(&self.cluster.to_string()).await;
         let mut names = names::of(&listed.map_err(|error| error.to_string())?);

@@ -36,9 +36,6 @@ pub struct ArchiveConfig {
 
 impl ArchiveConfig {
     /// Validates the settings without any I/O.
-    ///
-    /// # Errors
-    /// The first setting that is wrong, and what was expected.
     pub fn read(ArchiveSettings { to, keep, credentials, settings }: ArchiveSettings) -> Result<Self, String> {
         let place = StoreConfig { to, settings, credentials };
         place.check().map_err(|reason| format!("archive.{reason}"))?;

@@ -49,9 +49,6 @@ pub struct BackupConfig {
 
 impl BackupConfig {
     /// Validates the settings. Does not check that the store is reachable.
-    ///
-    /// # Errors
-    /// The first setting that is wrong, and what was expected.
     pub fn read(settings: BackupSettings) -> Result<Self, String> {
         let BackupSettings { to, recipients, every, keep, credentials, settings } = settings;
         let duration = |field: &str, text: Option<String>, default: Duration, minimum: Duration| {

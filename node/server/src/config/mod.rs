@@ -152,9 +152,6 @@ fn fingerprint<'a>(place: &'a StoreConfig, more: impl IntoIterator<Item = &'a st
 impl Config {
     /// Merges the sources and validates the result. `flags` come from the command line and environment variables, and
     /// `file` is the configuration file. Also returns these two sources unmerged.
-    ///
-    /// # Errors
-    /// A setting is invalid. The message names it.
     pub fn load(flags: Settings, file: Option<&Path>) -> Result<(Self, Sources), Failure> {
         let sources = Sources::read(flags, file)?;
         let data_dir = sources.data_dir().unwrap_or_else(|| default_data_dir(hodei_common::machine_dir::find));
@@ -282,9 +279,6 @@ pub enum AdvertisedAddress {
 
 /// Binds a listening socket. With `wait_for_address`, retries until this machine has the address: after a reboot, a
 /// VPN, a slow DHCP server or DNS may come up later than the node.
-///
-/// # Errors
-/// The address cannot be bound.
 pub async fn bind(flag: &str, address: &str, wait_for_address: bool) -> Result<TcpListener, Failure> {
     let mut has_warned = false;
     loop {

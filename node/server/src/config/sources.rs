@@ -134,9 +134,6 @@ impl Sources {
     }
 
     /// Saves these settings in the data directory of a new node.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
     pub fn save(&self, dir: &Files) -> Result<(), Failure> {
         dir.write_toml(SAVED_SETTINGS_FILE, &Self { flags: self.flags.persistent(), file: self.file.persistent() })
     }

@@ -23,9 +23,6 @@ pub struct Web {
 
 impl Web {
     /// Checks the settings.
-    ///
-    /// # Errors
-    /// The first invalid setting, and what was expected.
     pub fn check(&self) -> Result<(), String> {
         if let Some(name) = self.http_names.iter().find(|name| Host::named(name).is_none()) {
             return Err(format!("http_names: {name:?}: expected a host name or IP address, without a port"));

@@ -77,9 +77,6 @@ impl Source {
     }
 
     /// The uploads that a schedule has to keep for its runs: its own, and those that its job file names.
-    ///
-    /// # Errors
-    /// The file or a digest is invalid.
     pub fn uploads(&self) -> Result<Vec<Digest>, Status> {
         if self.is_pipeline() {
             return Ok(digests(&self.bundles)?);
@@ -155,9 +152,6 @@ impl Source {
 }
 
 /// The stored work of a schedule, with its template unresolved.
-///
-/// # Errors
-/// The work cannot be read.
 pub async fn work(handle: &Handle, state: &State, schedule: &str) -> Result<ScheduledWork, Status> {
     let body = state.scheduled_work(schedule).ok_or_else(|| error::internal("a schedule without work"))?;
     let bytes = handle.body(body).await.map_err(error::internal)?;
@@ -166,9 +160,6 @@ pub async fn work(handle: &Handle, state: &State, schedule: &str) -> Result<Sche
 
 /// The submission of a scheduled job file. The job's name defaults to the schedule's name. The file's idempotency key
 /// is not used, because it would make all runs one job.
-///
-/// # Errors
-/// The file is invalid.
 pub fn job(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<Submission, Status> {
     let parse = if source.has_current_dialect { jobfile::parse } else { jobfile::parse_stored };
     let mut spec = parse(&source.file).map_err(bad_file)?.into_spec();
@@ -217,17 +208,11 @@ impl Missing {
 }
 
 /// Validates a file as its submission would.
-///
-/// # Errors
-/// The file is invalid.
 pub async fn check(state: &State, source: Source) -> Result<Missing, Status> {
     check_as(state, source, Rules::Current).await
 }
 
 /// As [`check`], but accepts what an earlier release has stored.
-///
-/// # Errors
-/// The file is invalid.
 pub async fn check_stored(state: &State, source: Source) -> Result<Missing, Status> {
     check_as(state, source, Rules::Stored).await
 }

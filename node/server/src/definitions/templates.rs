@@ -14,9 +14,6 @@ use tonic::Status;
 use crate::error;
 
 /// Finds a template version by a reference: `NAME` for the newest version, or `NAME@VERSION`.
-///
-/// # Errors
-/// There is no such template or version.
 pub fn find<'a>(state: &'a State, reference: &str) -> Result<&'a TemplateVersion, Status> {
     let (name, version) = templates::template_and_version(reference)?;
     let mut versions = state.template_versions(name).rev();
@@ -73,17 +70,11 @@ pub fn check_secret_users(state: &State, spec: &JobSpec, owner: Caller, author: 
 }
 
 /// The file of the referenced template version.
-///
-/// # Errors
-/// There is no such template or version.
 pub async fn file(handle: &Handle, state: &State, reference: &str) -> Result<String, Status> {
     text(handle, find(state, reference)?).await
 }
 
 /// The file of a version.
-///
-/// # Errors
-/// The file cannot be read.
 pub async fn text(handle: &Handle, version: &TemplateVersion) -> Result<String, Status> {
     let bytes = handle.body(&version.file).await.map_err(error::internal)?;
     String::from_utf8(bytes.to_vec()).map_err(error::internal)

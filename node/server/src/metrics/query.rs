@@ -49,9 +49,6 @@ pub struct Query {
 
 impl Query {
     /// Validates a query that returns one value for each step of its time range.
-    ///
-    /// # Errors
-    /// The query or the step length is invalid.
     pub fn with_steps(query: Option<MetricQuery>, step_ms: u64, now_ms: i64) -> Result<Self, Status> {
         let query = Self::single_step(query, now_ms)?;
         let span = query.until_ms - query.since_ms;
@@ -71,9 +68,6 @@ impl Query {
     }
 
     /// Validates a query that aggregates its whole time range as a single step.
-    ///
-    /// # Errors
-    /// The query is invalid.
     pub fn single_step(query: Option<MetricQuery>, now_ms: i64) -> Result<Self, Status> {
         let query = query.unwrap_or_default();
         let aggregation = query.aggregation();

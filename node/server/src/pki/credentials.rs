@@ -104,9 +104,6 @@ impl Credentials {
     }
 
     /// Issues a new certificate, writes it to disk, and returns the credentials with it. Blocking.
-    ///
-    /// # Errors
-    /// The certificate cannot be issued or written.
     pub fn renewed(&self, dir: &DataDir) -> Result<Self, Failure> {
         let failed = |error: PkiError| Failure::other(format!("{}: {error}", dir.join("pki").display()));
         let key_pair = KeyPair::from_pem(&self.key_pem).map_err(|error| failed(error.into()))?;
@@ -121,9 +118,6 @@ impl Credentials {
     }
 
     /// Writes `ca` to disk, and returns the credentials with a certificate that it has issued. Blocking.
-    ///
-    /// # Errors
-    /// The certificate cannot be issued, or a file cannot be written.
     pub fn renewed_with_ca(&self, ca: Arc<SigningCa>, dir: &DataDir) -> Result<Self, Failure> {
         write_ca(dir, &ca)?;
         Self { ca, ..self.clone() }.renewed(dir)
@@ -169,9 +163,6 @@ impl Credentials {
 
 /// Writes `pki/ca.key` and `pki/ca.pem`. The key file comes first: it includes its chain, so it also works with the old
 /// `ca.pem` after a crash in between. Blocking.
-///
-/// # Errors
-/// The directory is not writable.
 pub fn write_ca(dir: &DataDir, ca: &SigningCa) -> Result<(), Failure> {
     dir.write("pki/ca.key", ca.key_pem().as_bytes(), durable::SECRET)?;
     dir.write("pki/ca.pem", ca.bundle_pem().as_bytes(), durable::PUBLIC)

@@ -79,18 +79,12 @@ pub fn peer<T>(request: &tonic::Request<T>) -> Result<Peer, Status> {
 }
 
 /// The certificates that the client has presented.
-///
-/// # Errors
-/// As [`peer`].
 pub fn chain<T>(request: &tonic::Request<T>) -> Result<Chain, Status> {
     let info = request.extensions().get::<ConnInfo>();
     info.map(|info| info.chain.clone()).ok_or_else(|| error::unauthenticated("a client certificate is required"))
 }
 
 /// The rights of the caller, for an RPC that takes requests from a stream.
-///
-/// # Errors
-/// As [`peer`].
 pub fn rights<T>(request: &tonic::Request<T>) -> Result<AccessCheck, Status> {
     let rights = request.extensions().get::<AccessCheck>();
     rights.cloned().ok_or_else(|| error::unauthenticated("a client certificate is required"))

@@ -64,9 +64,6 @@ impl Agents {
     }
 
     /// Opens the agent binary with this hash; `None` if it is neither installed nor cached.
-    ///
-    /// # Errors
-    /// A file cannot be read or written.
     pub async fn open(&self, architecture: &str, sha256: &str) -> io::Result<Option<tokio::fs::File>> {
         let is_name = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
         if !is_name(architecture) || !is_name(sha256) {

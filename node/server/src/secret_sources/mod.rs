@@ -98,9 +98,6 @@ impl Deadline {
 
 impl Sources {
     /// `data_dir` holds the certificate that sources may log in with. The caller must spawn [`Sources::monitor`].
-    ///
-    /// # Errors
-    /// The working directory is unknown.
     pub fn new(handle: Handle, dialer: Arc<dyn Dialer>, warnings: Arc<Warnings>, data_dir: &Path) -> io::Result<Self> {
         // Use absolute paths, because a source's executable runs in another working directory.
         let directory = absolute(secret_source::directory())?;
@@ -147,9 +144,6 @@ impl Sources {
     }
 
     /// Calls the source on this node for another node.
-    ///
-    /// # Errors
-    /// As [`Sources::read`].
     pub async fn read_for_peer(
         &self,
         request: &FetchLinkedSecretRequest,

@@ -85,9 +85,6 @@ fn may_lack_owner_file(record: Option<&OwnerRecord>, me: &Owner, identity: &Iden
 }
 
 /// Records that the log in `wal/` is this node's. Call this after [`check`] has passed and this start is counted.
-///
-/// # Errors
-/// The directory cannot be written.
 pub fn record(dir: &DataDir, identity: &Identity) -> Result<(), Failure> {
     let me = Owner::new(identity.cluster_id, identity.node_id);
     // Write the log's own file first, because the other file says that it exists.
@@ -98,9 +95,6 @@ pub fn record(dir: &DataDir, identity: &Identity) -> Result<(), Failure> {
 }
 
 /// Allows a log without an owner file, because a new log is about to take its place.
-///
-/// # Errors
-/// The directory cannot be written.
 pub fn forget(dir: &DataDir) -> Result<(), Failure> {
     durable::remove(&dir.join(RECORD_FILE)).map_err(|error| dir.not_writable(&error))
 }

@@ -84,18 +84,12 @@ impl Node {
     }
 
     /// The address at which others will reach this new node.
-    ///
-    /// # Errors
-    /// See [`AdvertisedAddress::find`].
     #[boxed]
     pub async fn advertised_address(&self, members: &[String], timeout: Duration) -> Result<String, Failure> {
         self.reach().find(members, None, Some(timeout)).await
     }
 
     /// Saves the settings of a new node, so that later starts need only its data directory.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
     pub fn save_settings(&self) -> Result<(), Failure> {
         self.sources.save(&self.dir)
     }

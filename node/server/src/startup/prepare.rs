@@ -30,9 +30,6 @@ use crate::{
 };
 
 /// Creates a cluster: its id, its CA, node 1 and the first administrator.
-///
-/// # Errors
-/// Bad input: the directory is not writable.
 pub fn found_cluster(dir: &DataDir) -> Result<Identity, Failure> {
     let cluster = ClusterId(Uuid::now_v7().as_u128());
     let ca = SigningCa::create(cluster).map_err(certificate_error)?;
@@ -41,9 +38,6 @@ pub fn found_cluster(dir: &DataDir) -> Result<Identity, Failure> {
 }
 
 /// Creates node 1 of a cluster whose CA and first administrator exist already.
-///
-/// # Errors
-/// Bad input: the directory is not writable.
 pub fn found_cluster_with(
     dir: &DataDir,
     cluster: ClusterId,
@@ -73,9 +67,6 @@ pub fn found_cluster_with(
 }
 
 /// Writes the identity of the first administrator to `admin/`, and returns the record that the founder needs.
-///
-/// # Errors
-/// Bad input: the directory is not writable.
 pub fn write_admin(dir: &Files, ca: &SigningCa, cluster: ClusterId) -> Result<Founder, Failure> {
     let (admin, key) = new_admin(dir, ca, cluster)?;
     Ok(Founder { admin, admin_key: base32::encode(&key), tokens: Vec::new() })

@@ -102,9 +102,6 @@ pub async fn become_only_member(dir: &DataDir, identity: &Identity, salvaged: Sa
 }
 
 /// Finishes an interrupted recovery if the new replica is complete. Otherwise throws the new replica away.
-///
-/// # Errors
-/// The directory cannot be written.
 pub fn resume(dir: &DataDir) -> Result<(), Failure> {
     if dir.join(COMPLETE).exists() {
         install(dir).map_err(|error| dir.not_writable(&error))?;
@@ -148,9 +145,6 @@ fn put_in_place(new: &Path, part: &Path) -> io::Result<()> {
 }
 
 /// Deletes the files of an unfinished recovery.
-///
-/// # Errors
-/// The directory cannot be written.
 pub fn discard(dir: &DataDir) -> Result<(), Failure> {
     match fs::remove_dir_all(dir.join(RECOVERING)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(dir.not_writable(&error)),

@@ -69,9 +69,6 @@ struct Admission {
 }
 
 /// Finishes a replacement that was interrupted after the cluster had answered.
-///
-/// # Errors
-/// The directory cannot be read or written.
 pub fn resume(dir: &DataDir, identity: Identity) -> Result<Identity, Failure> {
     match dir.read_toml::<Progress>(PROGRESS_FILE)? {
         Some(Progress { answer: Some(answer), .. }) => adopt_new_identity(dir, &identity, &answer),
@@ -146,9 +143,6 @@ pub async fn obtain_new_identity(
 }
 
 /// Deletes the files of a replacement in progress.
-///
-/// # Errors
-/// The directory cannot be written.
 pub fn forget(dir: &DataDir) -> Result<(), Failure> {
     // Remove the progress file first, so that it never exists without its key.
     for name in [PROGRESS_FILE, KEY_FILE] {
@@ -239,9 +233,6 @@ fn read_new_key(dir: &DataDir, answer: &Admission) -> Result<String, Failure> {
 }
 
 /// Moves directories of the replica to `damaged/`, where they overwrite earlier ones of the same name.
-///
-/// # Errors
-/// The disk cannot be written.
 pub fn move_to_damaged(dir: &DataDir, parts: &[&str]) -> io::Result<()> {
     let damaged_dir = dir.join(DAMAGED);
     durable::create_directory(&damaged_dir)?;

@@ -81,9 +81,6 @@ pub struct Work {
 
 /// Starts all parts, which run until `stop` is cancelled. They keep logs and bundles in the data directory `dir`, and
 /// decrypt secrets with `key_ring`. Needs a tokio runtime.
-///
-/// # Errors
-/// The log directory cannot be created.
 pub fn start(
     handle: Handle,
     members: Arc<dyn Members>,

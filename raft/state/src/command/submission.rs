@@ -135,9 +135,6 @@ impl Submission {
     }
 
     /// Checks the checkpoint options, and that the job's other options allow checkpoints.
-    ///
-    /// # Errors
-    /// Names the first invalid field.
     pub fn check_checkpoint(&self) -> Result<(), InvalidField> {
         let Some(options) = &self.checkpoint else { return Ok(()) };
         options.check()?;

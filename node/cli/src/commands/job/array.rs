@@ -147,9 +147,6 @@ pub async fn progress(client: &Client, jobs: &[String]) -> Option<String> {
 
 /// Prints the output and the progress of all tasks until the array has ended. With `is_bare`, prints only the output,
 /// without task names.
-///
-/// # Errors
-/// The cluster rejects a request, or the output cannot be written.
 pub async fn follow_tasks(client: &Client, id: &str, is_bare: bool) -> Result<hodei_proto::v1::Job, Failure> {
     let ids = [id.to_owned()];
     let merged = MergedLogs { is_bare, ..MergedLogs::following([id.to_owned()]) };

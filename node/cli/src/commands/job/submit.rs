@@ -157,9 +157,6 @@ impl Args {
 
 /// Submits a job, followed by its entries if it is a large array. Retries use the same job id, so only one job is
 /// created, whichever servers they reach.
-///
-/// # Errors
-/// As for [`Client::write`]; or an upstream job is unknown.
 pub async fn submit(client: &Client, message: SubmitJobRequest) -> Result<QueueJobResponse, Failure> {
     let answer = submit_quietly(client, message).await?;
     output::warn(&answer.warnings);

@@ -121,9 +121,6 @@ async fn wait(client: &Client, selectors: &[String], fetch: &Fetch) -> Result<Ve
 }
 
 /// Waits until jobs have ended, through outages of the cluster. Returns the ended jobs in the same order.
-///
-/// # Errors
-/// The cluster rejects the request.
 pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job>, Failure> {
     let ids: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
     let mut restarts = Restarts::after(&jobs);

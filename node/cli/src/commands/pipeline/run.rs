@@ -267,9 +267,6 @@ impl Run {
 }
 
 /// Starts a pipeline with this id and follows it to its end. A signal cancels it.
-///
-/// # Errors
-/// As for [`Client::write`], or the output cannot be written.
 pub async fn run(
     global: &Global,
     client: &Client,

@@ -22,9 +22,6 @@ const TEST_ALERT_TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::fr
 
 impl Cluster {
     /// Lists the findings as this node knows them. This needs no quorum.
-    ///
-    /// # Errors
-    /// Never.
     pub async fn list_findings(&self, call: Call, _: ListFindingsRequest) -> Result<ListFindingsResponse, Status> {
         tokio::join!(self.probe_members(), self.parts.doctor.inspect_definitions());
         let Findings(findings) = call.redact(&self.handle.view().state, Findings(self.parts.doctor.findings()));
@@ -32,9 +29,6 @@ impl Cluster {
     }
 
     /// Runs the alert command on every member, because any of them may become the leader. This needs no quorum.
-    ///
-    /// # Errors
-    /// Never.
     pub async fn test_alerts(&self, _: Call, _: TestAlertsRequest) -> Result<TestAlertsResponse, Status> {
         self.probe_members().await;
         let members = self.handle.inspect(member_ids);
@@ -64,17 +58,11 @@ impl Cluster {
     }
 
     /// Runs this node's alert command, on behalf of the node that handles `TestAlerts`.
-    ///
-    /// # Errors
-    /// Never.
     pub async fn deliver_test_alert(&self, _: Call, _: DeliverTestAlertRequest) -> Result<AlertDelivery, Status> {
         Ok(self.parts.doctor.test_alert().await)
     }
 
     /// The settings, the metrics and the newest log lines of this node.
-    ///
-    /// # Errors
-    /// Never.
     pub async fn get_node_report(&self, _: Call, _: GetNodeReportRequest) -> Result<GetNodeReportResponse, Status> {
         Ok(GetNodeReportResponse {
             node_id: self.myself.node,

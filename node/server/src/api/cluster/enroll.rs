@@ -20,9 +20,6 @@ use crate::{api::Call, audit, error, pki::request::Request};
 
 impl Cluster {
     /// Enrolls the holder of a token. A retry with the same token, nonce and key succeeds again, with the same id.
-    ///
-    /// # Errors
-    /// Bad input, a token that is not valid, no quorum.
     pub async fn enroll(&self, by: Instant, request: EnrollRequest) -> Result<EnrollResponse, Status> {
         let busy = || error::unavailable("too many concurrent enrollments");
         let _permit = timeout_at(by, self.enrollments.acquire()).await.map_err(|_| busy())?.map_err(|_| busy())?;

@@ -24,9 +24,6 @@ pub struct IssuedToken {
 
 impl Cluster {
     /// Creates an agent or user token, and generates its id and secret for the client. The secret is not stored.
-    ///
-    /// # Errors
-    /// As [`Cluster::create_token`].
     #[boxed]
     pub async fn issue_token(&self, call: Call, request: CreateTokenRequest) -> Result<IssuedToken, Status> {
         let id = TokenId(Uuid::now_v7().as_u128());
@@ -44,9 +41,6 @@ impl Cluster {
     }
 
     /// Whether a worker that has never connected is reserved.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn has_reserved(&self, call: Call, worker: WorkerId) -> Result<bool, Status> {
         let state = call.view(&self.handle, false).await?.state;

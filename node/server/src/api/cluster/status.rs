@@ -68,9 +68,6 @@ impl Cluster {
     }
 
     /// Changes how long ended jobs are kept.
-    ///
-    /// # Errors
-    /// See [`retention::configure`].
     pub async fn set_retention(&self, call: Call, request: SetRetentionRequest) -> Result<Retention, Status> {
         retention::configure(&self.handle, call, request).await
     }

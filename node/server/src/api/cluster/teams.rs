@@ -17,9 +17,6 @@ use crate::{
 
 impl Cluster {
     /// Creates a team, or replaces its members.
-    ///
-    /// # Errors
-    /// Bad input, an unknown user, no quorum.
     #[boxed]
     pub async fn put_team(&self, call: Call, request: PutTeamRequest) -> Result<PutTeamResponse, Status> {
         let PutTeamRequest { name, members } = request;
@@ -34,9 +31,6 @@ impl Cluster {
     }
 
     /// Adds a user to a team, or removes the user from it.
-    ///
-    /// # Errors
-    /// No such team or user, no quorum.
     #[boxed]
     pub async fn set_team_member(&self, call: Call, request: SetTeamMemberRequest) -> Result<PutTeamResponse, Status> {
         let SetTeamMemberRequest { team, user, member } = request;
@@ -64,9 +58,6 @@ impl Cluster {
     }
 
     /// Lists the teams.
-    ///
-    /// # Errors
-    /// No quorum.
     #[boxed]
     pub async fn list_teams(&self, call: Call, _: ListTeamsRequest) -> Result<ListTeamsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
@@ -77,9 +68,6 @@ impl Cluster {
     }
 
     /// Removes a team.
-    ///
-    /// # Errors
-    /// No such team, no quorum.
     #[boxed]
     pub async fn remove_team(&self, call: Call, request: RemoveTeamRequest) -> Result<RemoveTeamResponse, Status> {
         let before = call.view(&self.handle, false).await?.state;

@@ -28,9 +28,6 @@ const MAX_WARNINGS: usize = 1_000;
 
 impl Cluster {
     /// Creates a token.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     pub async fn create_token(&self, call: Call, request: CreateTokenRequest) -> Result<CreateTokenResponse, Status> {
         let (binding, user) = self.binding(call, &request).await?;
         let requested_role = match (request.role(), &user) {
@@ -118,9 +115,6 @@ impl Cluster {
     }
 
     /// Lists tokens, in pages.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     pub async fn list_tokens(&self, call: Call, request: ListTokensRequest) -> Result<ListTokensResponse, Status> {
         let after: Option<TokenId> = paging::parse_token(&request.page_token)?;
         let view = call.view(&self.handle, false).await?;
@@ -134,9 +128,6 @@ impl Cluster {
     }
 
     /// Revokes a token.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     pub async fn revoke_token(&self, call: Call, request: RevokeTokenRequest) -> Result<RevokeTokenResponse, Status> {
         let command = Command::RevokeToken { token: token_id(&request.id)? };
         let (_, position) = self.commit(call, command).await?;

@@ -31,9 +31,6 @@ use crate::{
 
 impl Cluster {
     /// Lists users and administrators, in pages.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     #[boxed]
     pub async fn list_users(&self, call: Call, request: ListUsersRequest) -> Result<ListUsersResponse, Status> {
         let after = paging::parse_token_with(&request.page_token, parse_caller)?;
@@ -46,9 +43,6 @@ impl Cluster {
     }
 
     /// Revokes a user or an administrator.
-    ///
-    /// # Errors
-    /// Bad input, a refused command, no quorum.
     pub async fn revoke_user(&self, call: Call, request: RevokeUserRequest) -> Result<RevokeUserResponse, Status> {
         let before = call.view(&self.handle, false).await?.state;
         let user = find::user(&before, &request.id, "id").map_err(|status| match status.code() {
@@ -95,9 +89,6 @@ impl Cluster {
     }
 
     /// Sets or clears a user's Unix account.
-    ///
-    /// # Errors
-    /// No such user, bad input, no quorum.
     #[boxed]
     pub async fn set_account(&self, call: Call, request: SetAccountRequest) -> Result<SetAccountResponse, Status> {
         let state = call.view(&self.handle, false).await?.state;
@@ -110,9 +101,6 @@ impl Cluster {
     }
 
     /// Sets or removes the team that a user's jobs are charged to by default.
-    ///
-    /// # Errors
-    /// No such user or team, no quorum.
     #[boxed]
     pub async fn set_default_team(
         &self,
@@ -142,9 +130,6 @@ impl Cluster {
     }
 
     /// Transfers the objects that one user owns to another user.
-    ///
-    /// # Errors
-    /// No such user, no quorum.
     #[boxed]
     pub async fn transfer_work(
         &self,
@@ -169,9 +154,6 @@ impl Cluster {
     }
 
     /// Sets the rights mode, which decides who may read and change jobs, pipelines, schedules, templates and limits.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     #[boxed]
     pub async fn set_rights(&self, call: Call, request: SetRightsRequest) -> Result<SetRightsResponse, Status> {
         let rights = request.rights.parse().map_err(|_| error::invalid("rights", "private, owners or shared"))?;

@@ -23,9 +23,6 @@ const RESPONSE_BUFFER: usize = 4;
 
 impl Explainer {
     /// Sends a job's explanation immediately and after every change, until the job has ended.
-    ///
-    /// # Errors
-    /// As [`Explainer::answer`].
     pub async fn follow(
         &self,
         mut request: GetSchedulingDecisionRequest,

@@ -11,9 +11,6 @@ use crate::{describe, error};
 
 impl Explainer {
     /// The shares of all queues, teams and users.
-    ///
-    /// # Errors
-    /// No quorum.
     pub async fn shares(&self, by: Instant) -> Result<GetSharesResponse, Status> {
         let view = self.handle.read(by).await.map_err(error::read)?;
         let leadership = *self.handle.leadership().borrow();

@@ -91,9 +91,6 @@ impl Files {
     }
 
     /// The files that a selector names. Their bundles are read lazily.
-    ///
-    /// # Errors
-    /// As [`Files::list_bundles`].
     #[boxed]
     pub async fn contents(&self, call: Call, selector: Option<FileSelector>) -> Result<Contents, Status> {
         Ok(Contents::new(self.listing(call, selector).await?, self.bundles.clone()))

@@ -14,9 +14,6 @@ use crate::{api::Call, error};
 
 impl Files {
     /// Applies [`Files::reuse_uploads`] to a job whose idempotency key matches an earlier submission.
-    ///
-    /// # Errors
-    /// As [`Files::reuse_uploads`].
     pub async fn reuse_uploads_of_job(&self, call: Call, job: Option<&mut QueueJobRequest>) -> Result<(), Status> {
         let Some(QueueJobRequest { spec: Some(spec), idempotency_key: key, .. }) = job else { return Ok(()) };
         let Some(files) = spec.files.as_mut().filter(|files| !files.bundles.is_empty() && !key.is_empty()) else {

@@ -69,9 +69,6 @@ pub struct Query {
 
 impl Query {
     /// Checks a request.
-    ///
-    /// # Errors
-    /// The first field that is wrong.
     pub fn parse(request: ListJobsRequest) -> Result<Self, Status> {
         if request.limit > MAX_LIMIT {
             return Err(error::invalid("limit", "at most 1,000,000"));

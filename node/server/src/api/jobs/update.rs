@@ -23,9 +23,6 @@ use crate::{
 
 impl Jobs {
     /// Changes a job that has not ended.
-    ///
-    /// # Errors
-    /// Bad input, no such job, a refused command, no quorum.
     #[boxed]
     pub async fn update_job(&self, call: Call, request: UpdateJobRequest) -> Result<UpdateJobResponse, Status> {
         let (state, selected) = find::job_to_change(&self.handle, call, request.job.as_ref()).await?;

@@ -57,9 +57,6 @@ impl Jobs {
     /// Waits until an awaited job has ended or has more ended tasks, and returns all such jobs. The result is empty if
     /// `until` passes first.
     /// Once the response covers a million tasks, the remaining jobs are left for the next request.
-    ///
-    /// # Errors
-    /// Bad input, no quorum, or the archive cannot be read.
     #[boxed]
     pub async fn wait(&self, call: Call, awaited: Vec<AwaitedJob>, until: Instant) -> Result<Vec<JobProgress>, Status> {
         if awaited.is_empty() || awaited.len() > MAX_JOBS {

@@ -18,9 +18,6 @@ const MAX_SEARCHED: usize = 10_000;
 
 impl Pipelines {
     /// Lists pipelines, newest first, in pages.
-    ///
-    /// # Errors
-    /// Bad input, no quorum.
     #[boxed]
     pub async fn list_pipelines(
         &self,

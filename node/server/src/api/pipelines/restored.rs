@@ -41,9 +41,6 @@ pub(super) fn note_delay(state: &State, jobs: &[JobId]) {
 
 impl Pipelines {
     /// Starts as many jobs as the deadline allows, oldest first. Administrators start all jobs, users their own.
-    ///
-    /// # Errors
-    /// No quorum.
     pub async fn start_restored(&self, call: Call, _: StartRestoredRequest) -> Result<StartRestoredResponse, Status> {
         let state = call.view(&self.handle, false).await?.state;
         let may_start = |owner| call.is_admin() || owner == call.caller;

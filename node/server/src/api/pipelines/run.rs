@@ -89,9 +89,6 @@ impl Pipelines {
 
     /// Runs the pipeline file of a schedule, which an earlier release may have stored. Each job gets the variables
     /// `env`, also in a retry.
-    ///
-    /// # Errors
-    /// As for [`Pipelines::run_pipeline`].
     pub async fn run_scheduled(
         &self,
         call: Call,

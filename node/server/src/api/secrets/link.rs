@@ -86,9 +86,6 @@ impl Secrets {
     }
 
     /// Reads a linked secret from its external source, on behalf of another node.
-    ///
-    /// # Errors
-    /// Bad input.
     pub async fn fetch_linked_secret(
         &self,
         call: Call,

@@ -21,9 +21,6 @@ use crate::{
 
 impl Secrets {
     /// Gives a secret a new value, and replaces its users.
-    ///
-    /// # Errors
-    /// Bad input, an unknown user, a refused command, no quorum.
     #[boxed]
     pub async fn put_restricted_secret(
         &self,
@@ -44,9 +41,6 @@ impl Secrets {
     }
 
     /// Changes which users' jobs may use a secret.
-    ///
-    /// # Errors
-    /// Bad input, an unknown secret or user, no quorum.
     #[boxed]
     pub async fn set_secret_users(
         &self,

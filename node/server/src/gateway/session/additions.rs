@@ -29,9 +29,6 @@ use crate::describe;
 const MAX_FAILURES: usize = 50;
 
 /// Adds the variables that tell a job its teams, its pipeline, what has failed before it, and which task or rank it is.
-///
-/// # Errors
-/// The task's entry cannot be read.
 pub async fn add_variables(handle: &Handle, state: &State, job: JobId, spec: &mut v1::JobSpec) -> io::Result<()> {
     let task = state.task(job);
     let submitted_job = task.map_or(job, |(array, _)| array);

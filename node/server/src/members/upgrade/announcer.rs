@@ -46,9 +46,6 @@ pub struct Announcer {
 
 impl Announcer {
     /// Creates the announcer of a node that has just started. `previous_start` is its last start counter.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
     pub fn start(
         dir: &DataDir,
         identity: &Identity,
@@ -102,9 +99,6 @@ impl Announcer {
 
     /// Writes a higher feature level to disk, and then announces it. From then on the previous release does
     /// not start in this directory. Blocking.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
     pub(super) fn announce_level(&self, dir: &DataDir, level: u32) -> Result<(), Failure> {
         let written = dir.update_identity(|identity| {
             if identity.level < level {
@@ -117,9 +111,6 @@ impl Announcer {
     }
 
     /// Announces this node's address with a start counter above `known`, the highest that others have seen. Blocking.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
     pub fn announce_address(&self, dir: &DataDir, address: &str, known: u64) -> Result<(), Failure> {
         // Persist the counter first: the next start must use a higher one than any that was announced.
         let written = dir.update_identity(|identity| identity.count_start(known))?;

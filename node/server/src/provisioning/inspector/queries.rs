@@ -45,9 +45,6 @@ impl Inspector {
     }
 
     /// Answers a query that another node has relayed.
-    ///
-    /// # Errors
-    /// As [`Self::worker_logs`].
     pub async fn query_for_peer(
         &self,
         state: &State,

@@ -106,9 +106,6 @@ pub(crate) struct NotificationCounters {
 }
 
 /// Checks that a string is a single plain address. A mailer can take it neither for an option, nor for a file or a pipe.
-///
-/// # Errors
-/// If it is not.
 pub fn check_email(email: &str) -> Result<(), InvalidField> {
     let is_part = |part: &str, punctuation: &str| {
         part.starts_with(|first: char| first.is_ascii_alphanumeric())

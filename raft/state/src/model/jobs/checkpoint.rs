@@ -44,8 +44,6 @@ pub struct CheckpointOptions {
 }
 
 impl CheckpointOptions {
-    /// # Errors
-    /// Names the first invalid field.
     pub fn check(&self) -> Result<(), InvalidField> {
         let is_inside = self.directory.split('/').all(|name| !["", ".", ".."].contains(&name));
         check(is_inside, "checkpoint", "a subdirectory of the job's directory, such as ckpt")?;

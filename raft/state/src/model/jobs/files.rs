@@ -271,9 +271,6 @@ impl JobFiles {
     }
 
     /// Checks counts and sizes, but not the syntax of patterns.
-    ///
-    /// # Errors
-    /// Names the first invalid field.
     pub fn check(&self) -> Result<(), InvalidField> {
         check_bundles(&self.bundles)?;
 

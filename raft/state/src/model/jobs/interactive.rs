@@ -35,9 +35,6 @@ pub struct Terminal {
 
 impl Interactive {
     /// Validates the submitted options.
-    ///
-    /// # Errors
-    /// Names the first invalid field.
     pub fn check(&self) -> Result<(), InvalidField> {
         let is_kind = |kind: &str| kind.len() <= MAX_KIND_BYTES && kind.chars().all(|letter| letter.is_ascii_graphic());
         check(

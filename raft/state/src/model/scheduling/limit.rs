@@ -314,9 +314,6 @@ impl QueueOptions {
     }
 
     /// Validates the submitted options.
-    ///
-    /// # Errors
-    /// Names the first invalid field.
     pub fn check(&self) -> Result<(), InvalidField> {
         const NAME: &str = "1 to 63 letters, digits, _, . or -";
         check(self.queue.as_deref().is_none_or(is_valid_name), "queue", NAME)?;

@@ -53,9 +53,6 @@ pub struct Outage {
 
 /// Validates a link. A source's name may not contain `/` or `.`, so it can neither escape the directory of sources nor
 /// name a configuration file there.
-///
-/// # Errors
-/// The first field that is invalid.
 pub fn validate(source: &str, reference: &str) -> Result<(), InvalidField> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
     let is_name = (1..=MAX_SOURCE_BYTES).contains(&source.len()) && source.bytes().all(is_allowed);

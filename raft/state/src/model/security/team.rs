@@ -50,9 +50,6 @@ pub fn team_id(name: &str) -> UserId {
 }
 
 /// Validates a team's name. `field` is the path for the error message.
-///
-/// # Errors
-/// If the name is invalid.
 pub fn check_team_name(name: &str, field: &str) -> Result<(), InvalidField> {
     check(is_valid_name(name), field, "1 to 63 letters, digits, _, . or -")
 }

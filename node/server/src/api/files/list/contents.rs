@@ -227,9 +227,6 @@ impl Contents {
     }
 
     /// Finds an entry by its path, including the folder. If several bundles have it, the last wins, as in unpacking.
-    ///
-    /// # Errors
-    /// As [`Contents::page`].
     #[boxed]
     pub async fn find(mut self, path: PathBuf, by: Instant) -> Result<Option<(OpenBundle, Index, Entry)>, Status> {
         read_indexes(by, move || {

@@ -146,9 +146,6 @@ impl Listing {
     }
 
     /// The inputs or the outputs of a task whose job is not in the state.
-    ///
-    /// # Errors
-    /// As [`Listing::of_job`].
     pub fn of_task(
         state: State,
         array: JobId,
@@ -170,9 +167,6 @@ impl Listing {
     }
 
     /// The uploads of a pipeline's jobs, without duplicates.
-    ///
-    /// # Errors
-    /// As [`Listing::of_job`].
     pub fn of_pipeline_inputs(state: State, pipeline: PipelineId) -> Result<Self, Status> {
         let mut parts = Vec::new();
         let mut seen = BTreeSet::new();
@@ -186,9 +180,6 @@ impl Listing {
     }
 
     /// The outputs of a pipeline's jobs, with a folder for each job.
-    ///
-    /// # Errors
-    /// An archived bundle is malformed.
     pub fn of_pipeline_outputs(
         state: State,
         pipeline: PipelineId,
@@ -234,9 +225,6 @@ impl Listing {
     }
 
     /// Lists the bundles of an archived job.
-    ///
-    /// # Errors
-    /// A bundle is malformed.
     pub fn of_bundles(state: State, bundles: Vec<PlacedBundle>) -> Result<Self, Status> {
         Ok(Self::new(state, archived_parts(bundles, "")?, 0))
     }
