@@ -12,7 +12,6 @@ use std::{
 ///
 /// # Panics
 /// If the binary is missing. The message says how to build it.
-#[must_use]
 pub fn locate(name: &str) -> PathBuf {
     find(name).unwrap_or_else(|why| panic!("{why}"))
 }
@@ -33,7 +32,6 @@ const BUILD_HINT: &str = "run `cargo build --workspace --bins`, or set HODEI_BIN
 ///
 /// # Panics
 /// If the binary is missing or has no failpoints. The message says how to build it.
-#[must_use]
 pub fn with_failpoints(name: &str) -> PathBuf {
     find_with_failpoints(name).unwrap_or_else(|why| panic!("{why}"))
 }

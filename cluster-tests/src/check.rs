@@ -117,7 +117,6 @@ pub struct Finding {
 
 impl Finding {
     /// Whether a test of real processes passes in spite of it.
-    #[must_use]
     pub fn is_excused(&self) -> bool {
         self.is_delay && !timing::is_enforced()
     }
@@ -140,7 +139,6 @@ pub struct Report {
 
 impl Report {
     /// The worst verdict of all findings.
-    #[must_use]
     pub fn verdict(&self) -> Verdict {
         self.findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Valid)
     }
@@ -220,7 +218,6 @@ pub struct Checker {
 }
 
 impl Checker {
-    #[must_use]
     pub fn check(&self, evidence: &Evidence) -> Report {
         let mut judge =
             Judge { evidence, judged: 0, findings: Vec::new(), remark: String::new(), judged_promises: Vec::new() };
@@ -275,13 +272,11 @@ pub const CHECKERS: &[Checker] = checkers! {
 pub struct Reports(pub Vec<Report>);
 
 /// Runs all checkers. The verdict is unknown if the run names a promise that no checker could judge.
-#[must_use]
 pub fn check_all(evidence: &Evidence) -> Reports {
     check_with(evidence, CHECKERS)
 }
 
 /// Like [`check_all`], with some of the checkers.
-#[must_use]
 pub fn check_with<'a>(evidence: &Evidence, checkers: impl IntoIterator<Item = &'a Checker>) -> Reports {
     let mut reports = Reports(checkers.into_iter().map(|checker| checker.check(evidence)).collect());
     let judged: BTreeSet<&str> = reports.0.iter().flat_map(|report| report.judged_promises.iter().copied()).collect();
@@ -302,13 +297,11 @@ pub fn require_valid(evidence: Result<Evidence, Malformed>) -> Result<Reports, S
 
 impl Reports {
     /// Whether a test passes with these reports. Delays count only if [`timing::is_enforced`].
-    #[must_use]
     pub fn pass_a_test(&self) -> bool {
         self.0.iter().flat_map(|report| &report.findings).all(Finding::is_excused)
     }
 
     /// The worst verdict of all checkers.
-    #[must_use]
     pub fn verdict(&self) -> Verdict {
         self.0.iter().map(Report::verdict).max().unwrap_or(Verdict::Valid)
     }

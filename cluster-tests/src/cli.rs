@@ -43,7 +43,6 @@ pub struct Output {
 
 impl Output {
     /// Standard output as text, without surrounding white space.
-    #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.stdout).trim().to_owned()
     }
@@ -67,7 +66,6 @@ impl Output {
 
 impl Cli {
     /// A user without servers and without an identity, whose home is `<dir>/home`.
-    #[must_use]
     pub fn nobody(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -131,7 +129,6 @@ impl Cli {
     }
 
     /// The command `hodei-node ARGS` with servers, identity and a clean environment.
-    #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = match &self.binaries {
             Some(binaries) => clean_from("hodei-node", &self.dir, binaries),
@@ -211,26 +208,22 @@ impl Cli {
     }
 
     /// Starts a command without waiting for its end.
-    #[must_use]
     pub fn spawn(&self, name: &str, args: &[&str]) -> Proc {
         Proc::spawn(name, &mut self.command(args), &self.dir)
     }
 }
 
 /// A command with a clean environment: without `HODEI_*`, and with a home directory below `dir`.
-#[must_use]
 pub fn clean(binary: &str, dir: &Path) -> Command {
     with_clean_environment(&binaries::locate(binary), dir)
 }
 
 /// Like [`clean`], with the binary in the directory `binaries`.
-#[must_use]
 pub fn clean_from(binary: &str, dir: &Path, binaries: &Path) -> Command {
     with_clean_environment(&binaries.join(binary), dir)
 }
 
 /// Like [`clean`], with failpoints if there are any.
-#[must_use]
 pub fn with_failpoints(binary: &str, dir: &Path, failpoints: Option<&Failpoints>) -> Command {
     let Some(failpoints) = failpoints else { return clean(binary, dir) };
     let mut command = with_clean_environment(&binaries::with_failpoints(binary), dir);
@@ -252,7 +245,6 @@ fn with_clean_environment(program: &Path, dir: &Path) -> Command {
 }
 
 /// The exit code as a shell reports it.
-#[must_use]
 pub fn exit_code(status: std::process::ExitStatus) -> i32 {
     use std::os::unix::process::ExitStatusExt;
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))

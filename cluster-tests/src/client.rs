@@ -59,12 +59,10 @@ impl Client {
     }
 
     /// The connection, for services that have no method here.
-    #[must_use]
     pub fn channel(&self) -> Channel {
         self.channel.clone()
     }
 
-    #[must_use]
     pub fn jobs(&self) -> JobExecutionServiceClient<Channel> {
         JobExecutionServiceClient::new(self.channel.clone())
     }
@@ -74,7 +72,6 @@ impl Client {
         LogStreamServiceClient::new(self.channel.clone()).max_decoding_message_size(64 << 20)
     }
 
-    #[must_use]
     pub fn cluster(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::new(self.channel.clone())
     }
@@ -116,7 +113,6 @@ fn read(dir: &Path, name: &str) -> io::Result<Vec<u8>> {
 }
 
 /// A job that executes `cmd args`, with defaults for everything else.
-#[must_use]
 pub fn shell(cmd: &str, args: &[&str]) -> JobSpec {
     let args = args.iter().map(|&arg| arg.to_owned()).collect();
     let kind = wire::command::Kind::Shell(Shell { cmd: cmd.to_owned(), args });
@@ -179,13 +175,11 @@ impl Log {
     }
 
     /// The bytes of one stream, of all attempts in order.
-    #[must_use]
     pub fn bytes(&self, kind: u32) -> Vec<u8> {
         self.entries.iter().filter(|entry| entry.kind == kind).flat_map(|entry| entry.data.clone()).collect()
     }
 
     /// Whether the sequence of every attempt is 1, 2, 3 … without a gap, a repetition or a gap record.
-    #[must_use]
     pub fn is_contiguous(&self) -> bool {
         let mut expected = (0, 1);
         self.entries.iter().all(|entry| {

@@ -15,7 +15,6 @@ impl Clock {
     ///
     /// # Panics
     /// If this machine has no libfaketime.
-    #[must_use]
     pub fn new(dir: &Path, name: &str) -> Self {
         clock::ready().unwrap_or_else(|why| panic!("{why}"));
         let new = Self(dir.join(name).with_extension("clock"));
@@ -29,7 +28,6 @@ impl Clock {
     }
 
     /// The environment variables with which a process uses this clock.
-    #[must_use]
     pub fn env(&self) -> Vec<(String, String)> {
         clock::faked(&self.0)
     }

@@ -115,7 +115,6 @@ impl Cluster {
     ///
     /// # Panics
     /// If no temporary directory can be created.
-    #[must_use]
     pub fn empty() -> Self {
         let dir = tempfile::Builder::new().prefix("hodei-test-").tempdir().expect("a temporary directory");
         Self {
@@ -237,19 +236,16 @@ impl Cluster {
     }
 
     /// The directory of the cluster. Tests may put their own files there.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// The addresses of all nodes whose process runs.
-    #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.iter().filter(|node| node.process.is_some()).map(|node| node.address.to_string()).collect()
     }
 
     /// The directory with the administrator's identity, which `init` created.
-    #[must_use]
     pub fn admin(&self) -> PathBuf {
         self.admin.clone().unwrap_or_else(|| self.nodes[0].data.join("admin"))
     }
@@ -267,13 +263,11 @@ impl Cluster {
     }
 
     /// The administrator's command line, with all running nodes as servers.
-    #[must_use]
     pub fn cli(&self) -> Cli {
         Cli::nobody(self.dir.path()).with_identity(self.admin()).at(self.addresses()).env(&self.env)
     }
 
     /// The administrator's command line, with one node as its only server.
-    #[must_use]
     pub fn cli_at(&self, node: usize) -> Cli {
         self.cli().at([self.nodes[node].address.to_string()])
     }
@@ -282,7 +276,6 @@ impl Cluster {
     ///
     /// # Panics
     /// If the administrator's identity is not usable.
-    #[must_use]
     pub fn client(&self, node: usize) -> Client {
         Client::new(self.nodes[node].address, &self.admin()).expect("the administrator's identity is usable")
     }
@@ -291,7 +284,6 @@ impl Cluster {
     ///
     /// # Panics
     /// If the administrator's identity is not usable.
-    #[must_use]
     pub fn client_at(&self, address: SocketAddr) -> Client {
         Client::new(address, &self.admin()).expect("the administrator's identity is usable")
     }
@@ -347,7 +339,6 @@ impl Cluster {
     }
 
     /// The index of the node with this Raft id, found by the address in `status`.
-    #[must_use]
     pub fn index_of(&self, status: &Value, id: &Value) -> Option<usize> {
         let member = status["nodes"].as_array()?.iter().find(|member| &member["id"] == id)?;
         self.nodes.iter().position(|node| member["address"] == node.address.to_string())
@@ -420,38 +411,32 @@ impl Cluster {
     }
 
     /// The processes of all jobs of this cluster's agents, found by the environment that the agent gave them.
-    #[must_use]
     pub fn job_processes(&self) -> Vec<Pid> {
         processes::of_jobs(&self.agents)
     }
 
     /// The processes of one agent's jobs.
-    #[must_use]
     pub fn job_processes_of(&self, agent: usize) -> Vec<Pid> {
         processes::of_jobs(&self.agents[agent..=agent])
     }
 
     /// The processes of one agent's jobs, with their watchdogs and guardians.
-    #[must_use]
     pub fn left_of(&self, agent: usize) -> Vec<Pid> {
         let within = |name| processes::named_within(name, &self.agents[agent].data);
         [self.job_processes_of(agent), within("hodei-watchdog"), within("hodei-guardian")].concat()
     }
 
     /// The watchdogs of this cluster's agents. Each works in a directory below its agent's.
-    #[must_use]
     pub fn watchdogs(&self) -> Vec<Pid> {
         processes::named_within("hodei-watchdog", self.dir.path())
     }
 
     /// The guardians of this cluster's watchdogs.
-    #[must_use]
     pub fn guardians(&self) -> Vec<Pid> {
         processes::named_within("hodei-guardian", self.dir.path())
     }
 
     /// The indexes of the nodes whose process was started and not killed.
-    #[must_use]
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|&index| self.nodes[index].process.is_some()).collect()
     }

@@ -65,7 +65,6 @@ impl Disk {
     ///
     /// # Panics
     /// If the image cannot be created or mounted.
-    #[must_use]
     pub fn new(dir: &Path, name: &str, mib: u64) -> Self {
         let disk = Self { image: dir.join(format!("{name}.img")), at: dir.join(name), memory: None };
         let image = File::create(&disk.image).expect("an image can be made");
@@ -80,7 +79,6 @@ impl Disk {
     ///
     /// # Panics
     /// If the image cannot be created or mounted.
-    #[must_use]
     pub fn in_memory(dir: &Path, name: &str, mib: u64) -> Self {
         let memory = dir.join(format!("{name}.memory"));
         fs::create_dir_all(&memory).expect("a mount point can be made");
@@ -115,7 +113,6 @@ impl Disk {
         self.restore_power();
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.at
     }
@@ -170,7 +167,6 @@ impl Disk {
     ///
     /// # Panics
     /// If control groups are not permitted.
-    #[must_use]
     pub fn slow_down(&self, process: Pid, writes_per_second: u32) -> Group {
         let device = fs::metadata(&self.at).expect("it is mounted").dev();
         Group::slow(process, device, writes_per_second)

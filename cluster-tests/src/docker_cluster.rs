@@ -171,7 +171,6 @@ impl DockerCluster {
     ///
     /// # Panics
     /// If the program is missing.
-    #[must_use]
     pub fn run(&self, arguments: &[&str]) -> Output {
         self.command(false).args(arguments).output().expect("the command line runs")
     }
@@ -190,13 +189,11 @@ impl DockerCluster {
     ///
     /// # Panics
     /// If it fails.
-    #[must_use]
     pub fn json(&self, arguments: &[&str]) -> Value {
         serde_json::from_str(&self.ok(&[arguments, &["--output", "json"]].concat())).expect("the output is JSON")
     }
 
     /// Submits a script that runs in an image. Returns the job's id.
-    #[must_use]
     pub fn submit(&self, image: &str, script: &str) -> String {
         self.ok(&["job", "submit", "--output", "quiet", "--image", image, "--", "sh", "-c", script])
     }
@@ -227,14 +224,12 @@ impl DockerCluster {
     }
 
     /// The directory with the files of the user and the nodes.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 }
 
 /// The provider's setting that names the agent's binary.
-#[must_use]
 pub fn agent_setting() -> String {
     format!("agent={}", binaries::locate("static-agent").display())
 }

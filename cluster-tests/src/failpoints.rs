@@ -17,14 +17,12 @@ pub struct Failpoints {
 
 impl Failpoints {
     /// The failpoints of the process `name`. All processes with the same `dir` share one list of deaths.
-    #[must_use]
     pub fn of(dir: &Path, name: &str) -> Self {
         Self { orders: dir.join(format!("{name}.failpoints")), ended: dir.join("failpoints-ended") }
     }
 
     /// The environment variables for the process. They also keep the process's logs small, so that snapshots and new
     /// segments come every few seconds. Failpoints that are set for this test process apply as well.
-    #[must_use]
     pub fn environment(&self) -> [(&'static str, String); 3] {
         let inherited = env::var("FAILPOINTS").map(|inherited| format!("{inherited};")).unwrap_or_default();
         [
@@ -64,7 +62,6 @@ impl Failpoints {
     }
 
     /// How many processes have ended at a failpoint so far.
-    #[must_use]
     pub fn ended_at(&self, site: &str) -> usize {
         let ended = fs::read_to_string(&self.ended).unwrap_or_default();
         ended.lines().filter(|line| line.split_once(' ').is_some_and(|(at, _)| at == site)).count()

@@ -67,7 +67,6 @@ impl Controller {
     }
 
     /// Whether new groups have this controller. In version 2, this call enables it; the freezer is built in.
-    #[must_use]
     pub fn is_there(self) -> bool {
         if is_version_2() && self != Self::Freezer {
             return fs::write(self.dir().join("cgroup.subtree_control"), format!("+{}", self.name())).is_ok();
@@ -105,7 +104,6 @@ impl Group {
     ///
     /// # Panics
     /// If the kernel refuses.
-    #[must_use]
     pub fn around(process: Pid, controller: Controller, (file, value): (&str, &str)) -> Self {
         static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
         assert!(controller.is_there(), "the cgroup controller {} is not available", controller.name());
@@ -121,7 +119,6 @@ impl Group {
     }
 
     /// Permits at most `writes_per_second` writes to the disk `device`.
-    #[must_use]
     pub fn slow(process: Pid, device: u64, writes_per_second: u32) -> Self {
         let (major, minor) = (nix::sys::stat::major(device), nix::sys::stat::minor(device));
         let (file, key) = by_version(("blkio.throttle.write_iops_device", ""), ("io.max", "wiops="));
@@ -134,7 +131,6 @@ impl Group {
     ///
     /// # Panics
     /// If the kernel refuses.
-    #[must_use]
     pub fn with_cpu(process: Pid, percent: u32) -> Self {
         let group = Self::around(
             process,
@@ -148,19 +144,16 @@ impl Group {
     }
 
     /// Stops a process without a signal that it could notice.
-    #[must_use]
     pub fn frozen(process: Pid) -> Self {
         Self::around(process, Controller::Freezer, freezer(true))
     }
 
     /// Permits no more memory. The kernel kills the process when it needs its next page.
-    #[must_use]
     pub fn starved(process: Pid) -> Self {
         Self::with_memory(process, 0)
     }
 
     /// Limits the memory that a process takes from now on. Without swap, the kernel kills it beyond that.
-    #[must_use]
     pub fn with_memory(process: Pid, bytes: u64) -> Self {
         Self::around(
             process,
@@ -169,7 +162,6 @@ impl Group {
         )
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.processes().is_empty()
     }

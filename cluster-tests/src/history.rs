@@ -52,7 +52,6 @@ pub use self::{
 ///
 /// # Panics
 /// Never: every Linux has this clock.
-#[must_use]
 pub fn now_ns() -> u64 {
     let clock = nix::time::ClockId::CLOCK_MONOTONIC;
     let now = nix::time::clock_gettime(clock).expect("every Linux has a monotonic clock");
@@ -139,7 +138,6 @@ impl History {
     ///
     /// # Panics
     /// If a client panicked while adding a record.
-    #[must_use]
     pub fn keys(&self, f: &str, kind: Kind) -> BTreeSet<String> {
         let matches = |record: &&Record| match &record.body {
             Body::Invoke(request) => (kind, f) == (Kind::Invoke, request.name()),

@@ -49,7 +49,6 @@ impl std::fmt::Debug for Kind {
 
 impl Kind {
     /// Whether a node's process may end because of this fault. Nodes must survive all other kinds.
-    #[must_use]
     pub fn ends_nodes(&self) -> bool {
         let survived: &[&str] = match self.class {
             Class::Network | Class::Agents | Class::Clock | Class::Lasting => return false,
@@ -165,13 +164,11 @@ pub struct Active {
 
 impl Active {
     /// Whether no other fault may happen at the same time.
-    #[must_use]
     pub fn is_alone(&self) -> bool {
         kinds().any(|kind| kind.alone && kind.name == self.fault.kind)
     }
 
     /// The nodes that it leaves without a majority.
-    #[must_use]
     pub fn minority(&self) -> &[u64] {
         &self.fault.minority
     }
@@ -183,14 +180,12 @@ impl Active {
     }
 
     /// The record for the end of the fault.
-    #[must_use]
     pub fn ended(&self) -> Fault {
         Fault { phase: Phase::End, missed: self.has_struck() == Some(false), ..self.fault.clone() }
     }
 
     /// Whether the fault has had its effect, such as a process that has died. `None` if the fault simply lasts for its
     /// time.
-    #[must_use]
     pub fn has_struck(&self) -> Option<bool> {
         self.undo.iter().find_map(|undo| match undo {
             Undo::Disarm { site, before, controls } => Some(controls.iter().any(|at| at.ended_at(site) > *before)),
@@ -201,7 +196,6 @@ impl Active {
     }
 
     /// The record for the beginning of the fault.
-    #[must_use]
     pub fn begun(&self) -> Fault {
         self.fault.clone()
     }

@@ -21,7 +21,6 @@ const ADDRESSES: u32 = 250;
 ///
 /// # Panics
 /// If something listens at each address.
-#[must_use]
 pub fn fresh() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let [.., high, low] = process::id().to_be_bytes();

@@ -71,7 +71,6 @@ impl Net {
     ///
     /// # Panics
     /// Without root, or if the kernel has no namespaces or no TAP devices.
-    #[must_use]
     pub fn new() -> Self {
         let before = own_namespace();
         unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace can be made");
@@ -159,7 +158,6 @@ impl Net {
     }
 
     /// A handle to add and remove faults from other threads.
-    #[must_use]
     pub fn links(&self) -> Links {
         self.switch.links()
     }
@@ -191,7 +189,6 @@ impl Net {
         }
     }
 
-    #[must_use]
     pub fn here(&self) -> Host {
         self.here.clone()
     }
@@ -213,7 +210,6 @@ impl Drop for Net {
 
 impl Host {
     /// The host's address, on a network that only exists within its [`Net`].
-    #[must_use]
     pub fn address(&self) -> Ipv4Addr {
         self.address_in(self.subnet.load(Ordering::Relaxed))
     }
@@ -227,7 +223,6 @@ impl Host {
     }
 
     /// The direction from this host to another one.
-    #[must_use]
     pub fn to(&self, other: &Self) -> Direction {
         (self.number, other.number)
     }

@@ -44,7 +44,6 @@ impl Proc {
         Self { name: name.to_owned(), child, stdout, stderr }
     }
 
-    #[must_use]
     pub fn pid(&self) -> Pid {
         Pid::from_raw(self.child.id().cast_signed())
     }
@@ -96,19 +95,16 @@ impl Proc {
         self.child.try_wait().expect("a child can be waited for").is_some()
     }
 
-    #[must_use]
     pub fn stdout(&self) -> Vec<u8> {
         fs::read(&self.stdout).unwrap_or_default()
     }
 
     /// The standard output so far, as text.
-    #[must_use]
     pub fn stdout_text(&self) -> String {
         String::from_utf8_lossy(&self.stdout()).into_owned()
     }
 
     /// The standard error so far, as text.
-    #[must_use]
     pub fn stderr_text(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.stderr).unwrap_or_default()).into_owned()
     }

@@ -7,7 +7,6 @@ use nix::unistd::Pid;
 use crate::Agent;
 
 /// The processes of these agents' jobs, found by the environment that the agent gave them.
-#[must_use]
 pub fn of_jobs(agents: &[Agent]) -> Vec<Pid> {
     let is_worker = |id: &[u8]| agents.iter().any(|agent| agent.worker.as_bytes() == id);
     let mut found = with_variable(|variable| variable.strip_prefix(b"HODEI_WORKER_ID=").is_some_and(is_worker));
@@ -25,21 +24,18 @@ pub fn with_variable(wanted: impl Fn(&[u8]) -> bool) -> Vec<Pid> {
 }
 
 /// The processes with this name whose working directory is `dir` or below it.
-#[must_use]
 pub fn named_within(name: &str, dir: &Path) -> Vec<Pid> {
     let is = |pid: &Pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.trim_end() == name);
     within(dir).into_iter().filter(is).collect()
 }
 
 /// The processes whose working directory is `dir` or below it.
-#[must_use]
 pub fn within(dir: &Path) -> Vec<Pid> {
     let is = |pid: &i32| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(dir));
     all().into_iter().filter(is).map(Pid::from_raw).collect()
 }
 
 /// Whether a signal has stopped the process, or its group of cgroup v2 is frozen.
-#[must_use]
 pub fn is_frozen(pid: i32) -> bool {
     let read = |path: String| fs::read_to_string(path).unwrap_or_default();
     let groups = read(format!("/proc/{pid}/cgroup"));
@@ -49,7 +45,6 @@ pub fn is_frozen(pid: i32) -> bool {
         || ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].into_iter().any(is_frozen_below)
 }
 
-#[must_use]
 pub fn all() -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect()

@@ -149,7 +149,6 @@ pub async fn start_again(cluster: &mut Cluster, nodes: usize) -> Option<(u64, St
 ///
 /// # Panics
 /// If the archive cannot be read, or if this machine has no libfaketime.
-#[must_use]
 pub fn unpack(release: &Path, name: &str) -> (Cluster, Record) {
     clock::ready().unwrap_or_else(|why| panic!("{why}"));
     let mut cluster = Cluster::empty();
@@ -176,7 +175,6 @@ fn read(file: &Path) -> Record {
 }
 
 /// The command line of the user that `fill` enrolled.
-#[must_use]
 pub fn user(cluster: &Cluster) -> Cli {
     cluster.cli().with_identity(cluster.dir().join("user"))
 }

@@ -72,7 +72,6 @@ struct Span {
 
 impl Summary {
     /// The summary of a run without a usable history.
-    #[must_use]
     pub fn without_evidence(seed: u64, why: &'static str) -> Self {
         Self {
             seed,
@@ -92,19 +91,16 @@ impl Summary {
         }
     }
 
-    #[must_use]
     pub fn seed(&self) -> u64 {
         self.seed
     }
 
     /// Whether the verdict of the run was valid.
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         self.valid
     }
 
     /// The summary of a run that was judged.
-    #[must_use]
     pub fn of(evidence: &Evidence, reports: &Reports) -> Self {
         let start = evidence.records().next().map_or(0, |(_, record)| record.t_ns);
         let end = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
@@ -183,13 +179,11 @@ fn is_reuse(note: &Note) -> bool {
     matches!(note, Note::Witness(Mark { mark: MarkKind::Start, is_reused: true, .. }))
 }
 
-#[must_use]
 pub fn kinds(summaries: &[Summary]) -> BTreeSet<&str> {
     summaries.iter().flat_map(|run| &run.faults).map(|span| span.kind.as_str()).collect()
 }
 
 /// The counts of these runs, as lines for `cluster-tests/system/reliability/counts.sh`.
-#[must_use]
 pub fn count_lines(summaries: &[Summary]) -> Vec<String> {
     let class = |name: &str| nemesis::kinds().find(|kind| kind.name == name).map(|kind| kind.class);
     let sum = |of: fn(&Summary) -> usize| summaries.iter().map(of).sum::<usize>();

@@ -183,7 +183,6 @@ pub struct RunResult {
 
 impl RunResult {
     /// Whether all promises were kept.
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         self.reports.verdict() == check::Verdict::Valid
     }

@@ -103,7 +103,6 @@ impl Plan {
     /// Plans each of these kinds once, in rounds of up to `overlap` faults at the same time. A kind that must be judged
     /// alone has a round of its own. Every second seed has small logs, because a run is otherwise too short for a
     /// snapshot.
-    #[must_use]
     pub fn of(scenario: &str, seed: u64, nodes: usize, kinds: &[&'static Kind], overlap: usize) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut steps = Vec::new();
@@ -150,7 +149,6 @@ impl Plan {
     }
 
     /// Reinstalls all nodes in turn, with no pause but the wait for `doctor`.
-    #[must_use]
     pub fn reinstalling(seed: u64, nodes: usize) -> Self {
         let step = Step { kind: nemesis::REINSTALL.to_owned(), at_ms: 0, for_ms: 0, seed };
         Self { steps: vec![step; nodes], ..Self::of("reinstall", seed, nodes, &[], 1) }
@@ -161,7 +159,6 @@ impl Plan {
     ///
     /// # Panics
     /// If a kind of fault does not exist.
-    #[must_use]
     pub fn jepsen(seed: u64) -> Self {
         let named = |name: &&str| nemesis::kinds().find(|kind| kind.name == *name).expect("the kind of fault exists");
         let mut kinds: Vec<_> = JEPSEN.iter().map(named).collect();
@@ -206,18 +203,15 @@ impl Plan {
         Ok(())
     }
 
-    #[must_use]
     pub fn has_lasting(&self, kind: &str) -> bool {
         self.lasting.iter().any(|name| name == kind)
     }
 
-    #[must_use]
     pub fn has_little_space(&self) -> bool {
         self.has_lasting("little_space")
     }
 
     /// Whether the nodes have an archive. It would hide the loss of a second copy, so most runs that may take a disk away have none.
-    #[must_use]
     pub fn has_archive(&self) -> bool {
         let takes_disk = |kind: &Kind| matches!(kind.class, Class::Membership | Class::Damage);
         let may_lose_disk =
@@ -230,39 +224,33 @@ impl Plan {
     }
 
     /// Whether a fault sets the clock of a node.
-    #[must_use]
     pub fn needs_clocks(&self) -> bool {
         let sets = |step: &Step| nemesis::kinds().any(|kind| kind.class == Class::Clock && kind.name == step.kind);
         self.steps.iter().any(sets)
     }
 
     /// Whether nodes and agents must be built with failpoints. Small logs need them, too.
-    #[must_use]
     pub fn needs_failpoints(&self) -> bool {
         self.small_logs || self.has_points()
     }
 
     /// Whether a fault looks for the [`long_job`](crate::workload::long_job).
-    #[must_use]
     pub fn needs_long_job(&self) -> bool {
         self.steps.iter().any(|step| matches!(step.kind.as_str(), "agent_paused" | "agent_killed_with_watchdogs"))
     }
 
     /// Whether a fault kills a process at a failpoint.
-    #[must_use]
     pub fn has_points(&self) -> bool {
         let names = |step: &Step| nemesis::kinds().any(|kind| kind.class == Class::Points && kind.name == step.kind);
         self.steps.iter().any(names)
     }
 
-    #[must_use]
     pub fn hits_leader(&self) -> bool {
         let names = |step: &Step| step.kind.ends_with("_leader") || step.kind.starts_with("leader_");
         self.changes_leader() || self.steps.iter().any(names)
     }
 
     /// Whether a fault forces the other nodes to elect a new leader.
-    #[must_use]
     pub fn changes_leader(&self) -> bool {
         !self.lasting.is_empty() || self.steps.iter().any(|step| DEPOSING.contains(&step.kind.as_str()))
     }
@@ -286,14 +274,12 @@ impl Plan {
     }
 
     /// How many operations must succeed at least.
-    #[must_use]
     pub fn least_operations(&self) -> usize {
         let ends = self.steps.iter().map(|step| step.at_ms + step.for_ms).max().unwrap_or(0);
         if self.lasting.is_empty() { OPERATIONS + usize::try_from(ends / 1_000).unwrap_or(0) } else { 0 }
     }
 
     /// How many nodes may join during the run: at most one for each fault that changes the membership.
-    #[must_use]
     pub fn joins(&self) -> usize {
         let joins =
             |step: &Step| nemesis::kinds().any(|kind| kind.class == Class::Membership && kind.name == step.kind);
@@ -321,7 +307,6 @@ impl Plan {
     /// A plan with this number of random faults that suit the number of nodes and need no failpoints. The first one hits an agent,
     /// because only a job that runs again can break S3. The last one makes another node lead. Every third seed adds a lasting
     /// fault, and leaves out those that take a disk away for good.
-    #[must_use]
     pub fn random(seed: u64, nodes: usize, faults: usize) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed ^ 0x5eed);
         let is_lasting = seed.is_multiple_of(3);

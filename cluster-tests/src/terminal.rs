@@ -30,7 +30,6 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    #[must_use]
     pub fn open() -> Self {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a terminal");
         grantpt(&master).and_then(|()| unlockpt(&master)).expect("a new terminal can be unlocked");

@@ -36,13 +36,11 @@ pub struct Mark {
 
 impl Witness {
     /// A witness whose files are in `dir` and begin with `name`.
-    #[must_use]
     pub fn new(dir: &Path, name: &str) -> Self {
         Self { file: dir.join(format!("{name}.witness")) }
     }
 
     /// A bash script that runs as long as `condition` holds, then exits with `code`.
-    #[must_use]
     pub fn script(&self, condition: &str, code: u8) -> String {
         let file = self.file.display();
         format!(
@@ -59,7 +57,6 @@ impl Witness {
     ///
     /// # Panics
     /// If a line is not a mark.
-    #[must_use]
     pub fn marks(&self) -> Vec<Mark> {
         let text = fs::read_to_string(&self.file).unwrap_or_default();
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
@@ -77,7 +74,6 @@ impl Witness {
     }
 
     /// The time of an attempt's last mark.
-    #[must_use]
     pub fn last_of(&self, attempt: u32) -> f64 {
         self.marks().iter().filter(|mark| mark.attempt == attempt).map(|mark| mark.at).fold(0.0, f64::max)
     }
@@ -95,14 +91,12 @@ impl Witness {
     }
 
     /// The time of an attempt's first mark; infinite if there is none.
-    #[must_use]
     pub fn first_of(&self, attempt: u32) -> f64 {
         let marks = self.marks();
         marks.iter().filter(|mark| mark.attempt == attempt).map(|mark| mark.at).fold(f64::INFINITY, f64::min)
     }
 
     /// How many attempts have started.
-    #[must_use]
     pub fn starts(&self) -> usize {
         self.marks().iter().filter(|mark| mark.what == "START").count()
     }
@@ -150,7 +144,6 @@ pub fn check_lines(out: &[u8]) {
 ///
 /// # Panics
 /// Never, after 1970.
-#[must_use]
 pub fn now() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later than 1970").as_secs_f64()
 }

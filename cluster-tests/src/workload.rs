@@ -67,7 +67,6 @@ pub struct Submitters {
 
 impl Submitters {
     /// Starts `count` clients, spread over the nodes.
-    #[must_use]
     pub fn start(cluster: &Cluster, count: usize) -> Self {
         let context = RunContext::new(0, cluster.admin(), Witnesses::default(), Capacity::default());
         let requires = ["set", "order"].map(str::to_owned).to_vec();
@@ -89,13 +88,11 @@ impl Submitters {
     }
 
     /// How many submissions were acknowledged so far.
-    #[must_use]
     pub fn acknowledged(&self) -> usize {
         self.history().keys("submit", Kind::Ok).len()
     }
 
     /// The history of the requests and answers.
-    #[must_use]
     pub fn history(&self) -> &History {
         self.context.history()
     }

@@ -71,7 +71,6 @@ pub mod requeue {
     pub const PREEMPTED: &str = "it is preempted for job ";
 
     /// Whether `reason` means that the job is requeued.
-    #[must_use]
     pub fn is_reason(reason: &str) -> bool {
         [DRAINED, WORKER_UNUSABLE, NO_CAPACITY].contains(&reason) || reason.starts_with(PREEMPTED)
     }

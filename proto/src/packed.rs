@@ -6,7 +6,6 @@ const ATTEMPT_BYTES: usize = 28;
 /// An attempt as `(job id, attempt number, fencing token)`. The fencing token is the log index of its assignment.
 pub type Attempt = (u128, u32, u64);
 
-#[must_use]
 pub fn pack(attempts: impl ExactSizeIterator<Item = Attempt>) -> Vec<u8> {
     let mut packed = Vec::with_capacity(attempts.len() * ATTEMPT_BYTES);
     for (job, number, fence) in attempts {
@@ -18,7 +17,6 @@ pub fn pack(attempts: impl ExactSizeIterator<Item = Attempt>) -> Vec<u8> {
 }
 
 /// Returns `None` if the input is truncated.
-#[must_use]
 pub fn unpack(mut packed: &[u8]) -> Option<Vec<Attempt>> {
     let mut attempts = Vec::with_capacity(packed.len() / ATTEMPT_BYTES);
     while !packed.is_empty() {

@@ -20,7 +20,6 @@ pub struct FoundingId(pub u64);
 
 impl FoundingId {
     /// Whether both ids are known and differ. Releases before 0.4.0 send no founding id.
-    #[must_use]
     pub fn differs_from(self, other: Self) -> bool {
         self.0 != 0 && other.0 != 0 && self != other
     }
@@ -45,7 +44,6 @@ pub struct Config {
 
 impl Config {
     /// Uses the defaults for everything but identity and directory.
-    #[must_use]
     pub fn new(node_id: NodeId, cluster_id: ClusterId, dir: PathBuf) -> Self {
         Self {
             node_id,

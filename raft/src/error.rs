@@ -120,7 +120,6 @@ impl StartError {
     /// Whether this replica has lost votes or entries that it had acknowledged. If so, retrying does not help, nothing
     /// on its disk is worth keeping, and the node can only rejoin as a new member. Data that is unreadable because a
     /// newer version wrote it does not count as lost.
-    #[must_use]
     pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Log(OpenError::Quarantined { reason, .. }) => *reason != Quarantine::Newer,
@@ -135,7 +134,6 @@ impl StartError {
     }
 
     /// The error code for operators.
-    #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
             Self::Io { .. } => STORAGE_IO,

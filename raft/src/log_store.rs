@@ -212,19 +212,16 @@ impl<F: Fs> LogStore<F> {
     }
 
     /// Returns an object that waits until the log is durable.
-    #[must_use]
     pub fn durable(&self) -> Durable<F> {
         Durable { store: self.clone() }
     }
 
     /// Bytes of the entries since the last purge.
-    #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.inner.wal.bytes()
     }
 
     /// The term of an entry in the log, or of the last purged entry.
-    #[must_use]
     pub fn term(&self, index: u64) -> Option<u64> {
         let purged = self.inner.wal.purged().filter(|purged| purged.index == index);
         self.inner.wal.term(index).or(purged.map(|purged| purged.term))
@@ -448,7 +445,6 @@ pub struct Durable<F: Fs = RealFs> {
 
 impl<F: Fs> Durable<F> {
     /// The last entry of the durable log, or the last purged one if that log is empty.
-    #[must_use]
     pub fn last(&self) -> Option<LogId> {
         self.store.inner.wal.durable().now().last.map(log_id)
     }

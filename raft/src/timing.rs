@@ -41,7 +41,6 @@ impl Timing {
 
     /// How long a node may be silent before it counts as unreachable: two election timeouts, so that one lost vote does
     /// not matter.
-    #[must_use]
     pub fn silence_limit(&self) -> Duration {
         self.election_max * 2
     }
@@ -100,7 +99,6 @@ impl LatencySamples {
     }
 
     /// The sustained latency: the minimum of the last few samples, or zero if there are too few.
-    #[must_use]
     pub fn sustained(&self) -> Duration {
         let newest = self.0.iter().rev().map(|(_, latency)| *latency).chain(std::iter::repeat(Duration::ZERO));
         newest.take(MAX_SAMPLES / 2).min().unwrap_or_default()

@@ -128,13 +128,11 @@ pub enum NextMessage {
 
 impl Attempt {
     /// Creates a new attempt, which waits for free capacity.
-    #[must_use]
     pub fn waiting(key: AttemptKey, request: ResourceRequest) -> Self {
         Self { request, ..Self::new(key, Log::new(), Phase::Waiting, None) }
     }
 
     /// Creates an attempt that an earlier agent process has started, and that is still running.
-    #[must_use]
     pub fn adopted(key: AttemptKey, log: Log, pid: u32, request: ResourceRequest, gpus: Vec<String>) -> Self {
         let attempt = Self { request, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
         attempt.state.lock().pid = pid;
@@ -142,13 +140,11 @@ impl Attempt {
     }
 
     /// An attempt found on disk that has ended, with its result if there is one.
-    #[must_use]
     pub fn recovered(key: AttemptKey, log: Log, result: Option<JobResult>) -> Self {
         Self::new(key, log, Phase::Ended, result)
     }
 
     /// An attempt found on disk whose outputs are still to be uploaded.
-    #[must_use]
     pub fn exited(key: AttemptKey, log: Log) -> Self {
         Self::new(key, log, Phase::Ending, None)
     }
@@ -177,7 +173,6 @@ impl Attempt {
     }
 
     /// The private directory of the job, once it has one.
-    #[must_use]
     pub fn private_dir(&self) -> Option<&Path> {
         self.private.get().map(PathBuf::as_path)
     }
@@ -187,7 +182,6 @@ impl Attempt {
         self.state.lock().orders = orders;
     }
 
-    #[must_use]
     pub fn orders(&self) -> Option<OrderSender> {
         self.state.lock().orders.clone()
     }
@@ -197,13 +191,11 @@ impl Attempt {
     }
 
     /// The mask for the job's secrets, if it is known yet.
-    #[must_use]
     pub fn mask(&self) -> Option<&Mask> {
         self.mask.get()
     }
 
     /// Hides the job's secrets in a message. File names may contain them.
-    #[must_use]
     pub fn masked(&self, message: &str) -> String {
         let mut message = message.as_bytes().to_vec();
         if let Some(mask) = self.mask() {
@@ -222,14 +214,12 @@ impl Attempt {
     }
 
     /// Whether the job is running, and may have a checkpoint to upload when it is stopped.
-    #[must_use]
     pub fn runs_with_checkpoints(&self) -> bool {
         let state = self.state.lock();
         state.has_checkpoints && state.phase == Phase::Running
     }
 
     /// Whether the attempt's result waits for an upload that takes a while.
-    #[must_use]
     pub fn is_uploading(&self) -> bool {
         let state = self.state.lock();
         state.is_upload_slow && state.phase == Phase::Ending
@@ -241,7 +231,6 @@ impl Attempt {
 
     /// The status of the job's file transfer or, if there is none, the progress that the job last wrote. Reads a small
     /// file.
-    #[must_use]
     pub fn progress(&self) -> Option<Progress> {
         let transfer = self.state.lock().transfer.clone();
         let text = match transfer {
@@ -253,7 +242,6 @@ impl Attempt {
     }
 
     /// The GPUs of the attempt. No other attempt gets them while this one lives, unless both have fractions.
-    #[must_use]
     pub fn gpus(&self) -> &[String] {
         self.gpus.get().map_or(&[], Vec::as_slice)
     }
@@ -294,20 +282,17 @@ impl Attempt {
     }
 
     /// Whether the watchdog has been ordered to start the attempt and has not reported the start.
-    #[must_use]
     pub fn is_about_to_start(&self) -> bool {
         let state = self.state.lock();
         state.is_ordered && state.phase == Phase::Starting
     }
 
     /// Whether the attempt must wait for a free [lane](super::roster), instead of being queued behind another job.
-    #[must_use]
     pub fn needs_own_lane(&self) -> bool {
         self.state.lock().needs_own_lane
     }
 
     /// The attempt's phase, and the number of its [lane](super::roster) if it has been assigned one.
-    #[must_use]
     pub fn lane(&self) -> (Phase, Option<usize>) {
         let state = self.state.lock();
         (state.phase, state.lane)
@@ -325,12 +310,10 @@ impl Attempt {
         }
     }
 
-    #[must_use]
     pub fn phase(&self) -> Phase {
         self.state.lock().phase
     }
 
-    #[must_use]
     pub fn has_result(&self) -> bool {
         self.state.lock().result.is_some()
     }
@@ -345,7 +328,6 @@ impl Attempt {
     }
 
     /// The main process of the job, if there is one.
-    #[must_use]
     pub fn pid(&self) -> Option<u32> {
         Some(self.state.lock().pid).filter(|pid| *pid > 0)
     }
@@ -356,13 +338,11 @@ impl Attempt {
     }
 
     /// The highest [memory sample](Self::record_memory) that this agent process has taken.
-    #[must_use]
     pub fn peak_memory_kib(&self) -> u64 {
         self.peak_memory_kib.load(Ordering::Relaxed)
     }
 
     /// Whether the attempt's record directory, which holds the agent's files about it, may exist on disk.
-    #[must_use]
     pub fn has_record(&self) -> bool {
         self.state.lock().has_record
     }
@@ -413,7 +393,6 @@ impl Attempt {
     }
 
     /// Whether the agent asks the leader to extend the lease of this attempt.
-    #[must_use]
     pub fn needs_lease(&self) -> bool {
         let state = self.state.lock();
         state.phase != Phase::Ended || state.result.is_some()
@@ -446,14 +425,12 @@ impl Attempt {
         state.must_send_result = false;
     }
 
-    #[must_use]
     pub fn is_released(&self) -> bool {
         self.state.lock().released.is_some()
     }
 
     /// Whether the attempt can be forgotten: it was released and has ended, and its log is durable on the nodes or has
     /// been kept for long enough.
-    #[must_use]
     pub fn can_be_forgotten(&self) -> bool {
         let state = self.state.lock();
         let Some(released) = state.released else { return false };
@@ -485,7 +462,6 @@ impl Attempt {
     }
 
     /// Subscribes to stop requests.
-    #[must_use]
     pub fn stop_requests(&self) -> watch::Receiver<StopRequest> {
         let mut stops = self.stop.subscribe();
         // A request from before the process was started counts too.
@@ -494,7 +470,6 @@ impl Attempt {
     }
 
     /// The attempt's status for the `Attach` message, with which the agent opens a stream to a node.
-    #[must_use]
     pub fn status(&self) -> AttemptStatus {
         let phase = match self.phase() {
             Phase::Waiting | Phase::Queued | Phase::Starting => WirePhase::Starting,
@@ -505,7 +480,6 @@ impl Attempt {
     }
 
     /// The next message about the attempt: its start, then its end, then its output.
-    #[must_use]
     pub fn next_message(&self) -> NextMessage {
         if let Some(kind) = self.next_event() {
             return NextMessage::Message(WorkerMessage { kind: Some(kind) });

@@ -51,7 +51,6 @@ impl Gpu {
 
 impl WorkerCapacity {
     /// `gpus` are the ids of the GPUs that attempts may use.
-    #[must_use]
     pub fn new(capacity: &Capacity, gpus: Vec<String>) -> Self {
         let Capacity { cpu_millis, memory_mb, storage_mb, .. } = *capacity;
         let total = ResourceRequest { cpu_millis, memory_mb, storage_mb, ..ResourceRequest::default() };
@@ -61,7 +60,6 @@ impl WorkerCapacity {
     }
 
     /// The memory that attempts may request together, in MiB.
-    #[must_use]
     pub fn memory_mb(&self) -> u64 {
         self.total.memory_mb
     }
@@ -71,7 +69,6 @@ impl WorkerCapacity {
         self.gpus = gpus.into_iter().map(|id| Gpu { id, warm: None, has_failed: false }).collect();
     }
 
-    #[must_use]
     pub fn gpu_count(&self) -> usize {
         self.gpus.len()
     }
@@ -83,7 +80,6 @@ impl WorkerCapacity {
     }
 
     /// Whether an attempt with this request would fit if nothing else ran.
-    #[must_use]
     pub fn could_hold(&self, request: &ResourceRequest) -> bool {
         self.total.cpu_millis >= request.cpu_millis
             && self.total.memory_mb >= request.memory_mb

@@ -44,7 +44,6 @@ pub struct HealthCheck {
 }
 
 impl HealthCheck {
-    #[must_use]
     pub fn new(command: String, shortage: ShortageMonitor) -> Self {
         shortage.record_health(Err("the first check is still running".to_owned()));
         Self { command, shortage, waiting: Mutex::default(), requested: Notify::new() }

@@ -163,7 +163,6 @@ impl LeaseTable {
     }
 
     /// The deadline of the attempt's lease; `None` if the attempt may not run now.
-    #[must_use]
     pub fn deadline(&self, key: AttemptKey, now: BootTime) -> Option<BootTime> {
         let lease = self.leases.get(&key)?;
         (lease.state == LeaseState::Running && lease.deadline > now).then_some(lease.deadline)
@@ -206,21 +205,18 @@ impl LeaseTable {
     }
 
     /// The earliest deadline of the running attempts.
-    #[must_use]
     pub fn next_deadline(&self) -> Option<BootTime> {
         self.leases.values().filter(|lease| lease.state == LeaseState::Running).map(|lease| lease.deadline).min()
     }
 
     /// The shortest lease duration of all attempts, which determines the heartbeat interval. Ended attempts count too,
     /// because their leases must last until the leader has their results.
-    #[must_use]
     pub fn shortest(&self) -> Option<Duration> {
         self.shortest
     }
 
     /// The longest lease duration of all attempts. After this time without a heartbeat, the leader considers all of
     /// the attempts lost.
-    #[must_use]
     pub fn longest(&self) -> Option<Duration> {
         self.leases.values().map(|lease| lease.lost_after).max()
     }

@@ -41,7 +41,6 @@ pub struct TreeHandle {
 }
 
 impl TreeHandle {
-    #[must_use]
     pub fn new(watchdog: OrderSender, cgroup: Option<Cgroup>) -> Self {
         Self { watchdog, cgroup, has_ended: Mutex::new(false) }
     }
@@ -106,7 +105,6 @@ impl LeaseKeeper {
         Ok(Self { leases, thread: Some(thread) })
     }
 
-    #[must_use]
     pub fn leases(&self) -> Leases {
         self.leases.clone()
     }
@@ -161,7 +159,6 @@ impl Leases {
     }
 
     /// Until when `key` may run; `None` if it may not run, or not any more.
-    #[must_use]
     pub fn deadline(&self, key: AttemptKey) -> Option<BootTime> {
         self.shared.state.lock().table.deadline(key, BootTime::now())
     }
@@ -208,13 +205,11 @@ impl Leases {
     }
 
     /// See [`LeaseTable::shortest`].
-    #[must_use]
     pub fn shortest(&self) -> Option<Duration> {
         self.shared.state.lock().table.shortest()
     }
 
     /// See [`LeaseTable::longest`].
-    #[must_use]
     pub fn longest(&self) -> Option<Duration> {
         self.shared.state.lock().table.longest()
     }

@@ -54,14 +54,12 @@ pub struct Decline {
 
 impl Decline {
     /// A decline because of a resource shortage, which `shortage` describes.
-    #[must_use]
     pub fn shortage(shortage: &str) -> Self {
         Self { reason: format!("the worker is short of resources: {shortage}"), is_shortage: true, no_capacity: false }
     }
 
     /// Converts a failed start into a decline. Returns `None` if the failure may be the job's fault, or if a process
     /// may have been started.
-    #[must_use]
     pub fn of(cause: &StartError) -> Option<Self> {
         match cause.kind {
             StartErrorKind::LeaseExpired | StartErrorKind::Withdrawn => Some(cause.message.clone().into()),
@@ -71,7 +69,6 @@ impl Decline {
     }
 
     /// A decline because no capacity became free in time.
-    #[must_use]
     pub fn no_capacity() -> Self {
         Self {
             reason: "timed out waiting for free capacity on the worker".to_owned(),
@@ -150,7 +147,6 @@ pub enum Outgoing {
 
 impl Roster {
     /// A roster that starts attempts as long as there is free capacity.
-    #[must_use]
     pub fn new(capacity: WorkerCapacity) -> Self {
         let inner = Inner { capacity, ..Inner::default() };
         Self { inner: Mutex::new(inner), wake: Notify::new(), changed: Notify::new() }
@@ -168,7 +164,6 @@ impl Roster {
         }
     }
 
-    #[must_use]
     pub fn gpu_count(&self) -> usize {
         self.inner.lock().capacity.gpu_count()
     }
@@ -239,7 +234,6 @@ impl Roster {
     }
 
     /// The recently declined attempts.
-    #[must_use]
     pub fn declined(&self) -> Vec<AttemptKey> {
         let inner = self.inner.lock();
         inner.recently_removed.iter().filter(|(_, decline)| decline.is_some()).map(|(key, _)| *key).collect()
@@ -256,7 +250,6 @@ impl Roster {
     }
 
     /// The attempts that wait for free capacity.
-    #[must_use]
     pub fn waiting(&self) -> Vec<AttemptKey> {
         self.inner.lock().waiting.iter().copied().collect()
     }
@@ -273,18 +266,15 @@ impl Roster {
     }
 
     /// The attempt, if it is in the roster.
-    #[must_use]
     pub fn get(&self, key: AttemptKey) -> Option<Arc<Attempt>> {
         self.inner.lock().attempts.get(&key).cloned()
     }
 
-    #[must_use]
     pub fn all(&self) -> Vec<Arc<Attempt>> {
         self.inner.lock().attempts.values().cloned().collect()
     }
 
     /// The attempts that are starting or running.
-    #[must_use]
     pub fn running(&self) -> Vec<Arc<Attempt>> {
         let inner = self.inner.lock();
         inner
@@ -301,7 +291,6 @@ impl Roster {
     }
 
     /// The attempts whose leases the agent renews by listing them in its heartbeats.
-    #[must_use]
     pub fn leased_attempts(&self) -> Vec<AttemptKey> {
         let inner = self.inner.lock();
         inner.attempts.values().filter(|attempt| attempt.needs_lease()).map(|attempt| attempt.key).collect()
@@ -350,7 +339,6 @@ impl Roster {
     }
 
     /// Whether attempts wait for free capacity or are queued.
-    #[must_use]
     pub fn is_busy(&self) -> bool {
         let inner = self.inner.lock();
         !inner.waiting.is_empty() || !inner.queued.is_empty()
@@ -392,20 +380,17 @@ impl Roster {
     }
 
     /// When the next heartbeat is due, if that is before its regular time.
-    #[must_use]
     pub fn heartbeat_at(&self) -> Option<Instant> {
         self.inner.lock().heartbeat_at
     }
 
     /// Returns the attempts to list in the heartbeat that is being sent, and clears any request for an early heartbeat.
-    #[must_use]
     pub fn take_heartbeat(&self) -> Vec<AttemptKey> {
         self.inner.lock().heartbeat_at = None;
         self.leased_attempts()
     }
 
     /// The latest progress of each running job.
-    #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
         self.all().iter().filter_map(|attempt| attempt.progress()).collect()
     }
@@ -447,7 +432,6 @@ impl Roster {
         }
     }
 
-    #[must_use]
     pub fn is_draining(&self) -> bool {
         self.inner.lock().draining
     }
@@ -595,7 +579,6 @@ impl Inner {
 /// The delay between a change of an attempt and the heartbeat that reports it. The delay grows with the number of
 /// attempts, because changes are then more frequent and heartbeats larger. It never postpones the regular heartbeat,
 /// so it cannot endanger a lease.
-#[must_use]
 pub fn change_delay(attempts: usize) -> Duration {
     CHANGE_DELAY_PER_ATTEMPT.saturating_mul(u32::try_from(attempts).unwrap_or(u32::MAX).max(1))
 }

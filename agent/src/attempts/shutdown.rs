@@ -46,7 +46,6 @@ pub struct Shutdown {
 
 impl Shutdown {
     /// A shutdown, and the sender with which to request it.
-    #[must_use]
     pub fn new() -> (watch::Sender<u32>, Self) {
         let (sender, requests) = watch::channel(0);
         (sender, Self { requests, requested_at: Arc::default() })
@@ -57,7 +56,6 @@ impl Shutdown {
         self.requested_at.get_or_init(Instant::now);
     }
 
-    #[must_use]
     pub fn is_requested(&self) -> bool {
         *self.requests.borrow() > 0
     }

@@ -47,13 +47,11 @@ pub struct CgroupRoot {
 
 impl CgroupRoot {
     /// Finds out where this process may create groups; `None` if it may not.
-    #[must_use]
     pub fn detect() -> Option<Self> {
         Self::detect_in(&Mounts::read())
     }
 
     /// The preferred directory in which this process may create cgroups.
-    #[must_use]
     pub fn detect_in(mounts: &Mounts) -> Option<Self> {
         Self::usable_in(mounts).next()
     }
@@ -70,12 +68,10 @@ impl CgroupRoot {
         mounts.candidates().into_iter().map(Self::at).filter(Self::is_usable)
     }
 
-    #[must_use]
     pub fn at(dir: PathBuf) -> Self {
         Self { dir }
     }
 
-    #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -127,7 +123,6 @@ impl CgroupRoot {
     }
 
     /// The cgroup version: `cgroup2` or `cgroup1`.
-    #[must_use]
     pub fn kind(&self) -> &'static str {
         if self.dir.join("cgroup.controllers").exists() { "cgroup2" } else { "cgroup1" }
     }
@@ -169,7 +164,6 @@ pub struct Mounts {
 
 impl Mounts {
     /// The groups and mounts of this process.
-    #[must_use]
     pub fn read() -> Self {
         let read = |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
         Self { mounts: read("mountinfo"), own: read("cgroup"), configured: None }
@@ -181,7 +175,6 @@ impl Mounts {
     }
 
     /// The `cgroup.procs` files that a process writes to in order to join all of these groups.
-    #[must_use]
     pub fn procs_files(&self) -> Vec<PathBuf> {
         let controllers = self.own.lines().filter_map(|line| line.split(':').nth(1)?.split(',').next());
         controllers.filter_map(|hierarchy| self.own_in(hierarchy)).map(|group| group.join("cgroup.procs")).collect()
@@ -213,13 +206,11 @@ impl Mounts {
 
     /// The parent of the jobs' cgroups in the hierarchy of the v1 controller `hierarchy`. An empty string selects
     /// cgroup v2.
-    #[must_use]
     pub fn jobs_parent(&self, hierarchy: &str) -> Option<PathBuf> {
         self.configured_in(hierarchy).or_else(|| self.own_in(hierarchy))
     }
 
     /// Whether `dir` is the v2 cgroup that `--cgroup` names.
-    #[must_use]
     pub fn is_configured(&self, dir: &Path) -> bool {
         self.configured_in("").is_some_and(|configured| configured == dir)
     }
@@ -286,19 +277,16 @@ struct Shared {
 }
 
 impl Cgroup {
-    #[must_use]
     pub fn at(dir: PathBuf) -> Self {
         Self { dir, shared: Arc::default() }
     }
 
     /// Whether the group was killed through this value or a clone of it. Some kernels also kill every process that is
     /// later created in such a group (seen with Linux 6.18), so it cannot be reused for another job.
-    #[must_use]
     pub fn was_killed(&self) -> bool {
         self.shared.was_killed.load(Ordering::Relaxed)
     }
 
-    #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -334,14 +322,12 @@ impl Cgroup {
         OpenOptions::new().write(true).open(self.dir.join("cgroup.freeze"))?.write_all(if frozen { b"1" } else { b"0" })
     }
 
-    #[must_use]
     pub fn is_frozen(&self) -> bool {
         let events = self.shared.events.read(self.dir.join("cgroup.events"));
         events.is_some_and(|events| events.lines().any(|line| line == "frozen 1"))
     }
 
     /// Kills processes until the group is empty. Returns false on a timeout, or if the group cannot be read.
-    #[must_use]
     pub fn kill_until_empty(&self) -> bool {
         let deadline = Instant::now() + EMPTY_GROUP_TIMEOUT;
         loop {
@@ -356,7 +342,6 @@ impl Cgroup {
     }
 
     /// Whether the group has no processes; `None` if it cannot be read.
-    #[must_use]
     pub fn is_empty(&self) -> Option<bool> {
         match self.shared.events.read(self.dir.join("cgroup.events")) {
             Some(events) => Some(events.lines().any(|line| line == "populated 0")),
@@ -369,7 +354,6 @@ impl Cgroup {
 
     /// The number of OOM kills in the group, minus the [excused](Self::excuse_oom_kills) ones; `None` if the group has
     /// no such counter.
-    #[must_use]
     pub fn oom_kills(&self) -> Option<u64> {
         self.all_oom_kills().map(|kills| if kills == 0 { 0 } else { kills.saturating_sub(self.excused()) })
     }

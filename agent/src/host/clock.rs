@@ -14,7 +14,6 @@ impl BootTime {
     /// Later than any other moment.
     pub const MAX: Self = Self(Duration::MAX);
 
-    #[must_use]
     pub fn now() -> Self {
         let now = clock_gettime(ClockId::CLOCK_BOOTTIME).expect("every Linux since 2.6.39 has CLOCK_BOOTTIME");
         Self(Duration::from(now))
@@ -26,7 +25,6 @@ impl BootTime {
     }
 
     /// The time from `earlier` to this moment; zero if `earlier` is in fact later.
-    #[must_use]
     pub fn duration_since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -44,7 +42,6 @@ pub struct ClockJumpDetector {
 const MIN_JUMP_MS: i64 = 2_000;
 
 impl ClockJumpDetector {
-    #[must_use]
     pub fn new() -> Self {
         Self { ahead_ms: ahead_ms() }
     }
@@ -83,7 +80,6 @@ pub async fn sleep_until(moment: BootTime) {
 }
 
 /// The wall clock in Unix milliseconds, for information only.
-#[must_use]
 pub fn wall_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)

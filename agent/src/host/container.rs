@@ -35,7 +35,6 @@ pub struct Container {
 
 impl Container {
     /// Reads this process's environment and directory; `None` unless a container engine has started it.
-    #[must_use]
     pub fn of_this_process() -> Option<Self> {
         // The parent is either the engine's init (pid 1) or outside the namespace (pid 0).
         let is_first = std::process::id() == 1 || getppid().as_raw() <= 1;
@@ -45,7 +44,6 @@ impl Container {
 
     /// The environment that the handler of an AWS Lambda function has passed on. Jobs do not use the function's
     /// directory, because it is read-only.
-    #[must_use]
     pub fn of_function() -> Self {
         Self { environment: image_variables(env::vars_os()), directory: None }
     }
@@ -60,7 +58,6 @@ fn image_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> BTr
 
 /// When this process was started, in clock ticks after boot, if it is the first process of a container. This value
 /// identifies the container among all others since the machine has booted.
-#[must_use]
 pub fn init_start_time() -> Option<u64> {
     if std::process::id() == 1 && is_in_container() { start_time(1) } else { None }
 }

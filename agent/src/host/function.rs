@@ -75,7 +75,6 @@ pub fn enter(agent: Pid) -> io::Result<()> {
 }
 
 /// Whether this process works without `prctl`. Safe between fork and exec.
-#[must_use]
 pub fn lacks_prctl() -> bool {
     INVOCATION.get().is_some()
 }
@@ -86,7 +85,6 @@ pub fn become_subreaper() -> nix::Result<()> {
 }
 
 /// The orphans that are still alive. Their children become orphans when they exit.
-#[must_use]
 pub fn orphans() -> Vec<Pid> {
     let Some(invocation) = INVOCATION.get() else { return Vec::new() };
     let mut seen = BTreeSet::from([Pid::this(), invocation.own_pid]);
@@ -104,7 +102,6 @@ pub fn orphans() -> Vec<Pid> {
 }
 
 /// Kills all processes of a job that has lost its watchdog. Returns whether none is left. Blocking.
-#[must_use]
 pub fn kill_orphans() -> bool {
     for _ in 0..KILL_ROUNDS {
         let orphans = orphans();

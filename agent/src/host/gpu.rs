@@ -112,7 +112,6 @@ pub fn parse(text: &str) -> Result<GpuSelection, String> {
 
 impl GpuSelection {
     /// The GPUs that jobs get. Blocking.
-    #[must_use]
     pub fn resolve(&self) -> Gpus {
         let root = Path::new("/");
         let visible = env::var(VISIBLE_DEVICES).ok();
@@ -228,20 +227,17 @@ fn value<'a>(information: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Whether one of the GPUs is a MIG instance, or is divided into such. Blocking.
-#[must_use]
 pub fn uses_mig(root: &Path, gpus: &Gpus) -> bool {
     let is_divided = |minor: &u32| !file_names(&root.join(format!("{CAPABILITIES_DIR}/gpu{minor}/mig"))).is_empty();
     gpus.ids.iter().any(|id| id.starts_with("MIG-")) || gpus.minors.values().any(is_divided)
 }
 
 /// The environment variables that restrict a job to its `assigned` GPUs.
-#[must_use]
 pub fn environment(assigned: &[String]) -> Vec<(String, String)> {
     environment_with_cuda_ids(assigned, assigned)
 }
 
 /// Like [`environment`], for a job that can open no other GPU. CUDA counts only the GPUs that it can open.
-#[must_use]
 pub fn isolated_environment(assigned: &[String]) -> Vec<(String, String)> {
     // CUDA counts in the order of the bus, so sorted indexes keep the two lists parallel.
     let mut assigned = assigned.to_vec();
@@ -250,7 +246,6 @@ pub fn isolated_environment(assigned: &[String]) -> Vec<(String, String)> {
 }
 
 /// Like [`environment`], if CUDA knows the GPUs under other ids than the machine does.
-#[must_use]
 pub fn environment_with_cuda_ids(assigned: &[String], cuda_ids: &[String]) -> Vec<(String, String)> {
     let machine_ids = if assigned.is_empty() { "void".to_owned() } else { assigned.join(",") };
     let variables = [

@@ -50,7 +50,6 @@ impl GpuIsolation {
     }
 
     /// Why the worker cannot take jobs; `None` while the device files of all its GPUs are known and exist.
-    #[must_use]
     pub fn shortage(&self) -> Option<String> {
         let gpus = self.gpus.borrow();
         let unknown = gpus.ids.iter().find(|id| !gpus.minors.contains_key(*id));

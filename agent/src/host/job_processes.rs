@@ -23,7 +23,6 @@ pub struct JobProcesses {
 
 impl JobProcesses {
     /// The processes of the job that has this main process.
-    #[must_use]
     pub fn of(main: u32) -> Self {
         let main = Pid::from_raw(main.cast_signed());
         let mut processes = Self { pids: Vec::new(), cpu_ms: 0 };
@@ -42,25 +41,21 @@ impl JobProcesses {
         processes
     }
 
-    #[must_use]
     pub fn has_multiple(&self) -> bool {
         self.pids.len() > 1
     }
 
     /// An upper bound of [`Self::memory_kib`] that is cheap to read.
-    #[must_use]
     pub fn resident_kib(&self) -> u64 {
         self.pids.iter().copied().filter_map(procfs::resident_kib).sum()
     }
 
     /// The highest peak memory of any single process.
-    #[must_use]
     pub fn largest_peak_kib(&self) -> u64 {
         self.pids.iter().copied().filter_map(procfs::peak_memory_kib).max().unwrap_or(0)
     }
 
     /// The total resident memory. Shared pages, such as those of forked workers, count once if the PSS is readable.
-    #[must_use]
     pub fn memory_kib(&self) -> u64 {
         if !self.has_multiple() {
             return self.resident_kib();
@@ -79,7 +74,6 @@ fn proportional_kib(pid: Pid) -> Option<u64> {
 }
 
 /// The roots of the job's process trees: its main process, and the other children of its watchdog.
-#[must_use]
 pub fn roots(main: Pid) -> Vec<Pid> {
     watchdog_of(main).map_or_else(|| vec![main], procfs::children_of_threads)
 }

@@ -33,7 +33,6 @@ impl Lifetime {
     pub const UNLIMITED: Self =
         Self { drain_at: BootTime::MAX, evict_at: BootTime::MAX, checkpoint_at: BootTime::MAX, end: BootTime::MAX };
 
-    #[must_use]
     pub fn new(start: BootTime, length: Duration, drain_timeout: Duration) -> Self {
         let for_jobs = length - (length / 10).min(MAX_MARGIN);
         let for_new_jobs = for_jobs - drain_timeout.min(length / 4);
@@ -47,7 +46,6 @@ impl Lifetime {
     }
 
     /// How long jobs may still run.
-    #[must_use]
     pub fn remaining(&self) -> Duration {
         self.evict_at.duration_since(BootTime::now())
     }
@@ -55,7 +53,6 @@ impl Lifetime {
 
 /// Subtracts from `--ends-in` the `seconds` that a provider's bootstrap script took to download the agent. This never
 /// reduces the lifetime to zero.
-#[must_use]
 pub fn after_bootstrap(length: Duration, seconds: u64) -> Duration {
     length.saturating_sub(Duration::from_secs(seconds.min(length.as_secs().saturating_sub(1))))
 }

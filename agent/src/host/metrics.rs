@@ -33,13 +33,11 @@ pub struct Metrics {
 
 impl Metrics {
     /// Free disk space is measured on the file system that contains `dir`.
-    #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         Self { cached: Arc::default(), dir }
     }
 
     /// The latest sample. If it is stale, a new one is taken in the background.
-    #[must_use]
     pub fn current(&self) -> Option<WorkerStats> {
         let mut cached = self.cached.lock();
         if cached.refreshed_at.is_none_or(|refreshed_at| refreshed_at.elapsed() >= SAMPLE_MAX_AGE) {
@@ -62,7 +60,6 @@ impl Metrics {
 }
 
 /// Memory and storage of this machine, or of the container that the agent is in, in MiB.
-#[must_use]
 pub fn capacity(dir: &Path) -> (u64, u64) {
     let storage = statvfs(dir).map_or(0, |fs| fs.blocks() * fs.fragment_size());
     (memory().0 >> 20, storage >> 20)
@@ -81,7 +78,6 @@ fn sample(dir: &Path, cpu: Option<(Duration, u64)>) -> WorkerStats {
 }
 
 /// The free and the total bytes of memory; `None` if unknown.
-#[must_use]
 pub fn free_memory() -> Option<(u64, u64)> {
     let (total, used) = memory();
     (total > 0).then(|| (total.saturating_sub(used), total))

@@ -23,7 +23,6 @@ pub struct KernelFile(OnceLock<Option<File>>);
 
 impl KernelFile {
     /// A file that is not open yet.
-    #[must_use]
     pub const fn new() -> Self {
         Self(OnceLock::new())
     }
@@ -70,38 +69,32 @@ impl Stat {
         self.0.split_whitespace().nth(field - 3)?.parse().ok()
     }
 
-    #[must_use]
     pub fn parent(&self) -> Option<Pid> {
         self.field(4).map(Pid::from_raw)
     }
 
     /// Whether the process has a handler for `signal`.
-    #[must_use]
     pub fn handles(&self, signal: Signal) -> bool {
         // The lowest bit is signal 1.
         self.field::<u64>(34).is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
     }
 
     /// Whether the thread is stopped or has exited.
-    #[must_use]
     pub fn is_halted(&self) -> bool {
         matches!(self.field(3), Some('T' | 'Z' | 'X'))
     }
 
     /// Whether all threads of the process have exited.
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         matches!(self.field(3), Some('Z' | 'X')) && self.field::<u32>(20) <= Some(1)
     }
 
     /// The size of the address space in bytes, and the resident pages.
-    #[must_use]
     pub fn sizes(&self) -> [u64; 2] {
         [23, 24].map(|field| self.field(field).unwrap_or(0))
     }
 
     /// The user and the system CPU time, including that of reaped children.
-    #[must_use]
     pub fn cpu_ms(&self) -> [u64; 2] {
         let ticks = |field| self.field::<u64>(field).unwrap_or(0);
         [14, 15].map(|own| (ticks(own) + ticks(own + 2)) * TICK_MS)
@@ -120,7 +113,6 @@ pub fn threads(pid: Pid) -> impl Iterator<Item = String> {
 }
 
 /// Like [`children_of`], but faster: it reads each thread's `children` file if the kernel provides it.
-#[must_use]
 pub fn children_of_threads(pid: Pid) -> Vec<Pid> {
     let lists: io::Result<String> =
         threads(pid).map(|thread| fs::read_to_string(format!("/proc/{thread}/children"))).collect();
@@ -130,19 +122,16 @@ pub fn children_of_threads(pid: Pid) -> Vec<Pid> {
     }
 }
 
-#[must_use]
 pub fn peak_memory_kib(pid: Pid) -> Option<u64> {
     read_kib(pid, "status", "\nVmHWM:")
 }
 
-#[must_use]
 pub fn resident_kib(pid: Pid) -> Option<u64> {
     read_kib(pid, "status", "\nVmRSS:")
 }
 
 /// The proportional set size (PSS), in which a shared page is divided among its processes. Reading it walks the page
 /// tables, may block on the process, and requires ptrace permission.
-#[must_use]
 pub fn proportional_kib(pid: Pid) -> Option<u64> {
     read_kib(pid, "smaps_rollup", "\nPss:")
 }
@@ -159,12 +148,10 @@ pub fn reset_peak_memory(pid: Pid) {
 }
 
 /// When a process was started, in clock ticks after boot.
-#[must_use]
 pub fn start_time(pid: i32) -> Option<u64> {
     stat_field(pid, 22)
 }
 
-#[must_use]
 pub fn boot_id() -> String {
     static ID: OnceLock<String> = OnceLock::new();
     let read = || fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
@@ -172,7 +159,6 @@ pub fn boot_id() -> String {
 }
 
 /// The children of any process. Reads all of `/proc`.
-#[must_use]
 pub fn children_of(process: Pid) -> Vec<Pid> {
     processes().filter(|pid| stat_field(pid, 4) == Some(process.as_raw())).collect()
 }

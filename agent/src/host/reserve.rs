@@ -36,7 +36,6 @@ pub struct DiskReserve {
 }
 
 impl DiskReserve {
-    #[must_use]
     pub fn of(root: &Path) -> Self {
         Self { dir: root.join(DIR_NAME) }
     }
@@ -81,7 +80,6 @@ impl DiskReserve {
 }
 
 /// Whether a write failed because there was no space.
-#[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -114,7 +114,6 @@ pub struct ShortageMonitor {
 
 impl ShortageMonitor {
     /// Takes the first measurement. `dir` is the parent of the jobs' directories.
-    #[must_use]
     pub fn new(
         dir: PathBuf,
         homes: PathBuf,
@@ -134,7 +133,6 @@ impl ShortageMonitor {
     }
 
     /// Describes the current shortage; empty if there is none. Starts a new measurement if the last one is stale.
-    #[must_use]
     pub fn current(&self) -> String {
         if let Some(shortage) = self.gpu_isolation.as_ref().and_then(GpuIsolation::shortage) {
             return shortage;
@@ -179,7 +177,6 @@ impl ShortageMonitor {
     }
 
     /// Whether an error was caused by a shortage of the machine.
-    #[must_use]
     pub fn is_shortage_error(error: &io::Error) -> bool {
         let shortage_errors = [Errno::ENOSPC, Errno::EDQUOT, Errno::EMFILE, Errno::ENFILE, Errno::EAGAIN];
         error.raw_os_error().is_some_and(|code| shortage_errors.contains(&Errno::from_raw(code)))
@@ -345,7 +342,6 @@ fn gauges(dir: &Path) -> Vec<Gauge> {
 }
 
 /// How many bytes the agent may write to the disk of `dir` without causing a shortage. Blocking.
-#[must_use]
 pub fn spare_disk_space(dir: &Path) -> u64 {
     let disk = gauges(dir).into_iter().find(|gauge| gauge.resource == DISK);
     disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(disk.threshold(true)))

@@ -48,7 +48,6 @@ impl Socket {
     }
 
     /// The end of a connection that this process has inherited.
-    #[must_use]
     pub fn inherited(descriptor: OwnedFd) -> Self {
         Self(descriptor)
     }
@@ -87,7 +86,6 @@ impl Socket {
     }
 
     /// Whether the other side still has its end open.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         let mut sources = [PollFd::new(self.0.as_fd(), PollFlags::empty())];
         matches!(poll(&mut sources, PollTimeout::ZERO), Ok(0))

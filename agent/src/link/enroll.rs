@@ -66,7 +66,6 @@ pub async fn enroll(pki: &Path, token: &str, servers: &[String], worker_id: &str
 /// Whether `token` differs from the token that this agent enrolled with. Only a new token shows that the operator
 /// wants a removed agent back: the old one may be reusable, and may still be in a unit file. False for agents of
 /// version 0.1.0, which did not record their token.
-#[must_use]
 pub fn is_new_token(pki: &Path, token: &Token) -> bool {
     let known = disk::read_if_there(&pki.join(TOKEN_FILE)).ok().flatten();
     known.is_some_and(|known| known != token.secret_hash())

@@ -63,13 +63,11 @@ pub struct IssueTime(Arc<AtomicI64>);
 
 impl IssueTime {
     /// The moment at which the certificate's validity starts.
-    #[must_use]
     pub fn of(certificate: &Certificate) -> Self {
         Self(Arc::new(certificate.validity.not_before.into()))
     }
 
     /// The age of the certificate in seconds; 0 if it is not known.
-    #[must_use]
     pub fn age(&self) -> u64 {
         match self.0.load(Ordering::Relaxed) {
             0 => 0,
@@ -80,7 +78,6 @@ impl IssueTime {
 
 impl Renewal {
     /// Each renewal updates `config`, the TLS configuration for new connections, and `issued`.
-    #[must_use]
     pub fn new(
         dir: Arc<DataDir>,
         servers: Vec<String>,

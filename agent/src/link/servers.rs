@@ -33,7 +33,6 @@ pub struct Servers {
 
 impl Servers {
     /// The servers that the operator named come first, then the remembered ones.
-    #[must_use]
     pub fn new(configured: Vec<String>, remembered: &[String]) -> Self {
         let mut servers = Self {
             configured,
@@ -89,24 +88,20 @@ impl Servers {
     }
 
     /// Whether the cluster has so many workers that its nodes have asked them to spread out their reconnects.
-    #[must_use]
     pub fn is_large(&self) -> bool {
         !self.reconnect_window.is_zero()
     }
 
     /// Whether there is more than one node.
-    #[must_use]
     pub fn has_alternative(&self) -> bool {
         self.rotation.all().len() > 1
     }
 
     /// Whether there is another node that has not failed since the last success.
-    #[must_use]
     pub fn has_untried(&self) -> bool {
         self.failures + 1 < self.rotation.all().len()
     }
 
-    #[must_use]
     pub fn current(&self) -> Option<String> {
         self.rotation.current().cloned()
     }

@@ -34,13 +34,11 @@ pub struct TlsDialer {
 
 impl TlsDialer {
     /// Connects with the newest configuration in the channel.
-    #[must_use]
     pub fn new(config: watch::Receiver<Arc<ClientConfig>>) -> Self {
         Self { config, removed_cas: watch::Sender::new(Vec::new()) }
     }
 
     /// The CAs that nodes have reported as removed. A change triggers a certificate renewal if the agent trusts one.
-    #[must_use]
     pub fn removed_cas(&self) -> watch::Receiver<RemovedCas> {
         self.removed_cas.subscribe()
     }

@@ -40,7 +40,6 @@ pub struct Batcher {
 
 impl Batcher {
     /// Continues from the progress that an earlier agent process has recorded.
-    #[must_use]
     pub fn resume(from: &Progress) -> Self {
         Self {
             totals: from.totals(),
@@ -93,7 +92,6 @@ impl Batcher {
     }
 
     /// Whether entries wait in an open batch.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         !self.open.lens.is_empty()
     }
@@ -110,13 +108,11 @@ impl Batcher {
     }
 
     /// The totals of all entries so far.
-    #[must_use]
     pub fn totals(&self) -> LogEnd {
         self.totals.end
     }
 
     /// The progress up to the end of the last closed batch.
-    #[must_use]
     pub fn progress(&self) -> Progress {
         self.closed
     }

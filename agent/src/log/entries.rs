@@ -6,7 +6,6 @@ use hodei_proto::v1::{AttemptRef, LogBatch, LogEnd};
 
 use super::batch::{GAP, STDERR};
 
-#[must_use]
 pub fn last_sequence_of(batch: &LogBatch) -> u64 {
     batch.first_sequence + batch.lens.len() as u64 - 1
 }
@@ -42,7 +41,6 @@ pub(super) fn starting_at(mut batch: LogBatch, from: u64) -> Option<LogBatch> {
 }
 
 /// Sets the attempt of a batch before it is sent.
-#[must_use]
 pub fn with_attempt(mut batch: LogBatch, attempt: &AttemptRef) -> LogBatch {
     batch.attempt = Some(attempt.clone());
     batch
@@ -58,7 +56,6 @@ pub struct Entry {
 }
 
 /// Splits a batch into its entries; `None` if its `lens` do not match its `kinds` or its `data`.
-#[must_use]
 pub fn entries(batch: &LogBatch) -> Option<Vec<Entry>> {
     let total: u64 = batch.lens.iter().map(|len| u64::from(*len)).sum();
     if batch.lens.len() != batch.kinds.len() || total != batch.data.len() as u64 {

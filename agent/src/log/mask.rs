@@ -67,7 +67,6 @@ impl Needle {
 }
 
 /// The patterns to search the output for, given the values of a job's secrets.
-#[must_use]
 pub fn patterns<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
     let mut literal = BTreeSet::new();
     let mut derived = BTreeSet::new();
@@ -207,7 +206,6 @@ impl Mask {
     }
 
     /// Whether the bytes contain a literal pattern of a secret.
-    #[must_use]
     pub fn matches(&self, bytes: &[u8]) -> bool {
         let Some(needles) = &self.0 else { return false };
         let mut matches = needles.automaton.find_overlapping_iter(bytes);
@@ -279,7 +277,6 @@ pub struct Masker {
 }
 
 impl Masker {
-    #[must_use]
     pub fn new(mask: Mask) -> Self {
         Self { mask, ..Self::default() }
     }

@@ -114,13 +114,11 @@ impl SpoolRange {
 
 impl Log {
     /// A log without entries, which is sent from its beginning.
-    #[must_use]
     pub fn new() -> Self {
         Self::with(Index::default(), 0, 0, Some(1))
     }
 
     /// A log found on disk. Nothing is sent until the gateway has named the first sequence that it needs.
-    #[must_use]
     pub fn recovered(index: Index, last: u64, final_sequence: u64) -> Self {
         Self::with(index, last, final_sequence, None)
     }
@@ -135,14 +133,12 @@ impl Log {
     }
 
     /// The sequence of the newest entry, in the spool or according to the job's result.
-    #[must_use]
     pub fn last_sequence(&self) -> u64 {
         let inner = self.inner.lock();
         inner.last.max(inner.final_sequence)
     }
 
     /// Whether `last` is the sequence of the newest published entry.
-    #[must_use]
     pub fn ends_at(&self, last: u64) -> bool {
         self.inner.lock().last == last
     }
@@ -153,13 +149,11 @@ impl Log {
     }
 
     /// Whether everything in the spool is durable on the nodes.
-    #[must_use]
     pub fn all_durable(&self) -> bool {
         let inner = self.inner.lock();
         inner.durable >= inner.last
     }
 
-    #[must_use]
     pub fn has_space(&self) -> bool {
         self.inner.lock().not_yet_durable.total() < MAX_UNDURABLE_BYTES
     }

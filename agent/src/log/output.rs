@@ -66,7 +66,6 @@ impl OutputBuffers {
 impl Output {
     /// Returns the in-memory files for reuse by the next job. This is allowed only if they were never passed to an
     /// agent and there were no patterns to mask.
-    #[must_use]
     pub fn into_buffers(self) -> OutputBuffers {
         OutputBuffers { buffers: self.buffers, progress: self.progress, mask: self.mask }
     }
@@ -79,7 +78,6 @@ impl Output {
     }
 
     /// The descriptors to send to an agent.
-    #[must_use]
     pub fn descriptors(&self) -> [BorrowedFd<'_>; 6] {
         let [out, err] = &self.pipes;
         let [out_buffer, err_buffer] = &self.buffers;
@@ -87,7 +85,6 @@ impl Output {
     }
 
     /// The output from the descriptors that an agent has received; `None` if there are more or fewer than expected.
-    #[must_use]
     pub fn from_descriptors(descriptors: Vec<OwnedFd>) -> Option<Self> {
         let [out, err, out_buffer, err_buffer, progress, mask] = <[OwnedFd; 6]>::try_from(descriptors).ok()?;
         let buffers = [out_buffer.into(), err_buffer.into()];

@@ -35,7 +35,6 @@ impl PendingBytes {
     }
 
     /// How many bytes wait for an acknowledgement.
-    #[must_use]
     pub fn total(&self) -> u64 {
         self.total
     }

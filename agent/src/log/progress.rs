@@ -39,13 +39,11 @@ pub struct Progress {
 }
 
 impl Progress {
-    #[must_use]
     pub fn totals(&self) -> LogTotals {
         let Self { last_sequence, lines, dropped, bytes, checksum, unfinished, .. } = *self;
         LogTotals { end: LogEnd { last_sequence, lines, dropped, bytes, checksum }, unfinished }
     }
 
-    #[must_use]
     pub fn of(totals: &LogTotals, unreported_drops: u64, consumed: [u64; 2]) -> Self {
         let LogEnd { last_sequence, lines, dropped, bytes, checksum } = totals.end;
         Self {

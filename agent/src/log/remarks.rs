@@ -34,7 +34,6 @@ impl Remarks {
         self.added.notified().await;
     }
 
-    #[must_use]
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut *self.lines.lock())
     }

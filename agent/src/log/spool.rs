@@ -72,7 +72,6 @@ pub struct Index {
 
 impl Index {
     /// The oldest sequence on disk.
-    #[must_use]
     pub fn first_available(&self) -> Option<u64> {
         self.chunks.front().map(|chunk| chunk.first)
     }
@@ -91,7 +90,6 @@ impl Index {
     }
 
     /// Where to begin reading to find `from`.
-    #[must_use]
     pub fn locate(&self, from: u64) -> Option<Location> {
         let at = self.chunks.partition_point(|chunk| chunk.first <= from).checked_sub(1)?;
         let chunk = &self.chunks[at];
@@ -101,7 +99,6 @@ impl Index {
     }
 
     /// The first sequence of the file after the one with `from`.
-    #[must_use]
     pub fn next_file_after(&self, from: u64) -> Option<u64> {
         let at = self.chunks.partition_point(|chunk| chunk.first <= from);
         self.chunks.get(at).map(|chunk| chunk.first)
@@ -139,7 +136,6 @@ pub struct Writer {
 
 impl Writer {
     /// A new spool in `dir`. The directory and the first file are created with the first entry.
-    #[must_use]
     pub fn new(dir: &Path) -> (Self, Index) {
         let writer =
             Self { dir: dir.to_owned(), file: None, cached: VecDeque::new(), chunk: 0, len: 0, buffer: Vec::new() };

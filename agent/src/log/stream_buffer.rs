@@ -70,7 +70,6 @@ impl StreamBuffer {
     }
 
     /// Whether more bytes may come.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         self.pipe.is_some() || self.bytes_read < self.bytes_moved
     }

@@ -36,7 +36,6 @@ impl Login {
     }
 
     /// The login of the agent's own user. A container may have a user without a name.
-    #[must_use]
     pub fn own() -> Self {
         static OWN: OnceLock<Login> = OnceLock::new();
         let look_up = || match users::by_id(geteuid()) {
@@ -78,7 +77,6 @@ impl Accounts {
     }
 
     /// The names of all users that jobs may run as. Empty if jobs may name any user.
-    #[must_use]
     pub fn names(&self) -> Vec<&str> {
         let Some(default_user) = &self.default_user else { return Vec::new() };
         [default_user].into_iter().chain(&self.allowed).map(String::as_str).collect()
@@ -93,7 +91,6 @@ impl Accounts {
     }
 
     /// The uids that any job may run as. A job that may run as root can also become every other user. Blocking.
-    #[must_use]
     pub fn uids(&self) -> BTreeSet<u32> {
         if self.default_user.is_none() {
             return [geteuid().as_raw()].into();

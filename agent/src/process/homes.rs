@@ -20,7 +20,6 @@ use crate::host::{
     job_dir::{User, gate},
 };
 
-#[must_use]
 pub fn path(homes: &Path, user: &User) -> PathBuf {
     gate::path(homes, Some(user)).join("home")
 }

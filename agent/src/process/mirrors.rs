@@ -53,14 +53,12 @@ pub struct Mirrors {
 
 /// The names of the top-level directories that a new sandbox replaces with mirrors, so that a generated account can be
 /// looked up by name.
-#[must_use]
 pub fn mirrored_dirs() -> &'static [&'static str] {
     let has_nscd = [NSCD_DIRECTORY, NSCD_CONFIG].iter().any(|path| Path::new(path).exists());
     if has_nscd { &["etc", "run"] } else { &["etc"] }
 }
 
 impl Mirrors {
-    #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         Self { dir, known: Mutex::default() }
     }

@@ -41,7 +41,6 @@ pub struct Values {
 impl Values {
     /// Reads the values. A later line replaces an earlier one with the same name. `mask` has the job's secrets; it is
     /// `None` if the job had secrets that are no longer known.
-    #[must_use]
     pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
         let mut values = Self { decline: decline(private, mask), ..Self::default() };
         let text = read_tail(private, VALUES_FILE, MAX_FILE_BYTES).and_then(|(bytes, is_whole)| {
@@ -93,7 +92,6 @@ impl Values {
     }
 
     /// Whether no value was rejected.
-    #[must_use]
     pub fn are_accepted(&self) -> bool {
         self.refusal.is_none()
     }
@@ -113,7 +111,6 @@ fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
 }
 
 /// The last line that a job wrote about its progress, with its secrets masked.
-#[must_use]
 pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
     let (mut bytes, is_whole) = read_tail(private, PROGRESS_FILE, 4 << 10).ok()?;
     mask.apply(&mut bytes);

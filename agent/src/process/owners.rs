@@ -58,7 +58,6 @@ struct CachedAccount {
 
 impl Owners {
     /// Keeps the table of uids, the homes and the mirrors in these directories.
-    #[must_use]
     pub fn new(table: PathBuf, homes: PathBuf, mirrors: PathBuf) -> Self {
         let map = fs::read_to_string("/proc/self/uid_map");
         let uids = if map.is_ok_and(|map| !is_mapped(&map, &UIDS)) { LOW_UIDS } else { UIDS };
@@ -166,7 +165,6 @@ impl Owners {
     }
 
     /// A generated account for testing the sandbox. Its uid is never given to an owner.
-    #[must_use]
     pub fn test_account(&self) -> Account {
         self.with_uid(self.uids.start, login_name(""))
     }

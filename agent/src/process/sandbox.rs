@@ -81,7 +81,6 @@ pub struct Layout {
 impl Layout {
     /// `work` has the private directories, and `homes` the generated homes. `named` is the job's working directory, or
     /// empty. Blocking.
-    #[must_use]
     pub fn new(account: Option<&Account>, work: &Path, homes: &Path, named: &Path) -> Self {
         let is_generated = account.is_some_and(|account| account.is_generated);
         let home = account.map_or_else(|| std::env::var_os("HOME"), |account| Some(account.home.clone().into()));
@@ -168,19 +167,16 @@ impl Sandbox {
 
     /// Whether earlier jobs have left nothing behind. Comparing sizes is enough, because root owns the initial entries,
     /// so other users cannot remove them.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.stores.iter().all(|(store, size)| store.size().is_ok_and(|now| now == *size))
     }
 
-    #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
     /// Whether a new sandbox with the same layout would be identical. A change of the machine's mounts is reported only
     /// once, so the caller must discard the sandbox when this returns false.
-    #[must_use]
     pub fn is_current(&self) -> bool {
         let changes = poll(&mut [PollFd::new(self.mounts.as_fd(), PollFlags::POLLPRI)], PollTimeout::ZERO);
         changes == Ok(0) && self.built.elapsed() < MAX_AGE
@@ -188,7 +184,6 @@ impl Sandbox {
 }
 
 /// Whether `path` is in a directory that a sandbox replaces with a private one.
-#[must_use]
 pub fn covers(path: &Path) -> bool {
     TEMP_DIRS.iter().chain([&SHARED_MEMORY]).any(|dir| path.starts_with(dir))
 }

@@ -39,7 +39,6 @@ pub struct Strays {
 
 impl Strays {
     /// Ignores `sessions`, which the caller signals in another way.
-    #[must_use]
     pub fn excluding(sessions: &[Pid]) -> Self {
         Self { signalled: sessions.to_vec() }
     }

@@ -53,56 +53,46 @@ pub enum StartErrorKind {
 
 impl StartErrorKind {
     /// Whether the failure may be specific to this machine.
-    #[must_use]
     pub fn may_be_machine_specific(self) -> bool {
         matches!(self, Self::NotFound | Self::NotPermitted | Self::NoAccount | Self::NoDirectory | Self::Unreachable)
     }
 }
 
 impl StartError {
-    #[must_use]
     pub fn not_found(message: impl Into<String>) -> Self {
         Self { kind: StartErrorKind::NotFound, message: message.into() }
     }
 
-    #[must_use]
     pub fn not_permitted(message: impl Into<String>) -> Self {
         Self { kind: StartErrorKind::NotPermitted, message: message.into() }
     }
 
-    #[must_use]
     pub fn no_directory(message: impl Into<String>) -> Self {
         Self { kind: StartErrorKind::NoDirectory, message: message.into() }
     }
 
-    #[must_use]
     pub fn no_account(name: &str) -> Self {
         Self { kind: StartErrorKind::NoAccount, message: format!("user {name}: not known on this machine") }
     }
 
-    #[must_use]
     pub fn lease_expired() -> Self {
         Self { kind: StartErrorKind::LeaseExpired, message: "its lease had already run out".to_owned() }
     }
 
     /// The start was cancelled while the job was still queued.
-    #[must_use]
     pub fn withdrawn() -> Self {
         Self { kind: StartErrorKind::Withdrawn, message: "its watchdog did not start it in time".to_owned() }
     }
 
-    #[must_use]
     pub fn watchdog_closed() -> Self {
         Self { kind: StartErrorKind::NoWatchdog, message: "its watchdog takes no further job".to_owned() }
     }
 
-    #[must_use]
     pub fn other(message: impl Into<String>) -> Self {
         Self { kind: StartErrorKind::Other, message: message.into() }
     }
 
     /// Classifies an I/O error on a path that the job specifies.
-    #[must_use]
     pub fn io(subject: &str, error: &io::Error) -> Self {
         let kind = match error.kind() {
             io::ErrorKind::NotFound => StartErrorKind::NotFound,
@@ -116,14 +106,12 @@ impl StartError {
 
     /// An I/O error on a resource that every job needs, which makes the worker pause. The error must not depend on the
     /// job's spec, or one job could stop all workers.
-    #[must_use]
     pub fn shortage(subject: &str, error: &io::Error) -> Self {
         Self { kind: StartErrorKind::Shortage, message: format!("{subject}: {error}") }
     }
 }
 
 /// Whether the error means that a file system is unavailable, as with a dead server or a broken disk.
-#[must_use]
 pub fn is_unreachable(error: &io::Error) -> bool {
     let unreachable_errors = [
         Errno::EIO,

@@ -14,7 +14,6 @@ pub fn write(private: &Path, timeout: Option<Duration>) -> io::Result<()> {
 }
 
 /// The current timeout of a job that started with `initial`. Only for processes that run as the job's user.
-#[must_use]
 pub fn read(private: &Path, initial: Option<Duration>) -> Option<Duration> {
     match fs::read_to_string(private.join(NAME)).ok().and_then(|text| text.parse().ok()) {
         None => initial,

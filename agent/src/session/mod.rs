@@ -175,7 +175,6 @@ struct StreamHistory {
 }
 
 impl<D: Dial> Session<D> {
-    #[must_use]
     pub fn new(shared: Arc<Shared>, dialer: Arc<D>, servers: Servers, registration: RegisterRequest) -> Self {
         let gpus = Mutex::new(shared.gpus.borrow().clone());
         Self {

@@ -26,7 +26,6 @@ const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 const LONG_BATCH_BYTES: usize = 64 << 10;
 
 /// The heartbeat interval, given the shortest lease duration of the agent's attempts.
-#[must_use]
 pub fn heartbeat_interval(shortest: Option<Duration>) -> Duration {
     shortest.map_or(HEARTBEAT_INTERVAL, |shortest| (shortest / 6).min(HEARTBEAT_INTERVAL))
 }

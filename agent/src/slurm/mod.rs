@@ -69,7 +69,6 @@ pub enum Role {
 
 impl Role {
     /// The role of an attempt with this environment; `None` if it is not part of a batch job.
-    #[must_use]
     pub fn of(variables: &BTreeMap<String, String>) -> Option<Self> {
         let is_holder = variables.get(variables::RANK).is_some_and(|rank| rank != "0");
         variables.contains_key(VARIABLE).then_some(if is_holder { Self::Holder } else { Self::Script })
@@ -77,7 +76,6 @@ impl Role {
 }
 
 /// Whether a job with this environment is the single task of an `srun`.
-#[must_use]
 pub fn is_single_task(variables: &BTreeMap<String, String>) -> bool {
     variables.contains_key(TASK_VARIABLE)
 }
@@ -95,14 +93,12 @@ pub fn main_process(
 
 /// The environment variable through which a batch job's processes, including those of `job exec`, find Slurm's
 /// commands.
-#[must_use]
 pub fn directory_variable(private: &Path) -> (String, String) {
     (DIRECTORY_VARIABLE.to_owned(), private.join(directory::NAME).to_string_lossy().into_owned())
 }
 
 /// Adjusts the end reason of an attempt for a batch job: a requeue takes precedence over a timeout, and an OOM kill
 /// takes precedence over the exit code.
-#[must_use]
 pub fn outcome(reason: Reason) -> Reason {
     match reason.kind.as_str() {
         "timeout" if reason.exit_code == Some(REQUEUE_CODE) => {
@@ -116,7 +112,6 @@ pub fn outcome(reason: Reason) -> Reason {
 }
 
 /// Runs a Slurm command or a batch subcommand if the arguments name one. Otherwise returns `None`.
-#[must_use]
 pub fn main() -> Option<ExitCode> {
     let words: Vec<OsString> = std::env::args_os().collect();
     let name = Path::new(words.first()?).file_name()?.to_str()?;

@@ -102,7 +102,6 @@ pub struct Config {
 
 impl Config {
     /// Parses flags and environment variables. Exits the process if they are invalid.
-    #[must_use]
     pub fn read() -> Self {
         let command = without_empty_variables(Self::command(), is_empty);
         let matches = command.try_get_matches().unwrap_or_else(|error| exit(&error));
@@ -130,32 +129,27 @@ impl Config {
     }
 
     /// The servers, each with a port. Empty ones are left out.
-    #[must_use]
     pub fn servers(&self) -> Vec<String> {
         self.server.iter().filter(|server| !server.is_empty()).cloned().collect()
     }
 
     /// The labels. If a key is given twice, the later value wins.
-    #[must_use]
     pub fn labels(&self) -> BTreeMap<String, String> {
         self.labels.iter().cloned().collect()
     }
 
     /// The users that jobs may run as.
-    #[must_use]
     pub fn accounts(&self) -> Accounts {
         Accounts { default_user: self.job_user.clone(), allowed: self.allow_users.clone() }
     }
 
     /// Whether a provider has provisioned this agent. Only providers set both variables with the worker id.
-    #[must_use]
     pub fn is_provisioned(&self) -> bool {
         let provided = std::env::var(PROVIDER_ID_VARIABLE).ok().and_then(|id| id.parse().ok());
         self.worker_id.is_some() && self.worker_id == provided
     }
 
     /// How many jobs may run at a time.
-    #[must_use]
     pub fn capacity(&self) -> u32 {
         if self.function { 1 } else { self.capacity.or(self.cpus).unwrap_or_else(cores) }
     }
@@ -175,7 +169,6 @@ fn is_empty(variable: &OsStr) -> bool {
 }
 
 /// The number of cores that this process may use.
-#[must_use]
 pub fn cores() -> u32 {
     std::thread::available_parallelism().ok().and_then(|cores| u32::try_from(cores.get()).ok()).unwrap_or(1)
 }

@@ -37,7 +37,6 @@ pub enum FinalContent {
 
 impl CheckpointDir {
     /// `None` if the job has no checkpoints.
-    #[must_use]
     pub fn of(spec: &JobSpec, user: Option<&User>) -> Option<Self> {
         let files = spec.files.as_ref().filter(|files| !files.checkpoint.is_empty())?;
         let rank = spec.env.get(RANK).filter(|_| spec.env.contains_key("HODEI_MAIN_PORT"));

@@ -109,7 +109,6 @@ impl DataDir {
     }
 
     /// Finds a subdirectory or ancestor of the data directory in which another user could replace the agent's files.
-    #[must_use]
     pub fn open_to_others(&self) -> Option<PathBuf> {
         let trusted_owners = [0, nix::unistd::geteuid().as_raw()];
         let is_open = |meta: fs::Metadata| is_writable_by_others(&meta) || !trusted_owners.contains(&meta.uid());
@@ -122,53 +121,44 @@ impl DataDir {
     }
 
     /// Certificates and keys.
-    #[must_use]
     pub fn pki(&self) -> PathBuf {
         self.root.join("pki")
     }
 
     /// One directory for each attempt that has output.
-    #[must_use]
     pub fn attempts(&self) -> PathBuf {
         self.root.join("attempts")
     }
 
     /// The jobs' private directories.
-    #[must_use]
     pub fn work(&self) -> PathBuf {
         self.root.join("work")
     }
 
     /// The records of all attempts.
-    #[must_use]
     pub fn journal(&self) -> &Journal {
         &self.journal
     }
 
-    #[must_use]
     pub fn slots(&self) -> PathBuf {
         self.root.join("slots")
     }
 
     /// Opens the store of the Unix accounts that an agent with `--isolate` generates for the owners of jobs.
-    #[must_use]
     pub fn owners(&self) -> Owners {
         Owners::new(self.root.join("users"), self.homes(), self.root.join("mirrors"))
     }
 
-    #[must_use]
     pub fn homes(&self) -> PathBuf {
         self.root.join("homes")
     }
 
     /// Disk space for the agent's own records.
-    #[must_use]
     pub fn reserve(&self) -> DiskReserve {
         DiskReserve::of(&self.root)
     }
 
     /// The directories of one attempt.
-    #[must_use]
     pub fn attempt_dirs(&self, key: AttemptKey) -> AttemptDirs {
         let name = key.dir_name();
         AttemptDirs { record: self.attempts().join(&name), private: self.work().join(name) }
@@ -200,7 +190,6 @@ impl DataDir {
     }
 
     /// Loads the saved facts about the cluster, or the defaults if they cannot be read.
-    #[must_use]
     pub fn known_cluster(&self) -> KnownCluster {
         let remembered = disk::read_json::<KnownCluster>(&self.root.join("state")).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the saved node addresses; using those of --server");

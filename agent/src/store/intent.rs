@@ -122,7 +122,6 @@ pub struct GpuShare {
 }
 
 impl GpuShare {
-    #[must_use]
     pub fn of(run: &RunJob) -> Option<Self> {
         let hundredths = run.spec.as_ref()?.resources.as_ref()?.gpu_hundredths;
         let owner = || run.owner.as_ref().and_then(|owner| owner.id.parse::<uuid::Uuid>().ok()).unwrap_or_default();
@@ -140,7 +139,6 @@ impl GpuShare {
 }
 
 impl ResourceRequest {
-    #[must_use]
     pub fn of(resources: Option<&Resources>) -> Self {
         let Some(&Resources { cpu_millis, memory_mb, storage_mb, gpu, .. }) = resources else { return Self::default() };
         let gpu = usize::try_from(gpu).unwrap_or(usize::MAX);
@@ -158,13 +156,11 @@ impl ResourceRequest {
     }
 
     /// Whether a job with this request can be queued behind a job that requests `other`, and reuse its capacity.
-    #[must_use]
     pub fn can_follow(&self, other: &Self) -> bool {
         self == other && !self.has_secrets && !self.has_inputs && self.warm.is_none() && self.gpu == 0
     }
 
     /// Whether a job asks for nothing but a slot.
-    #[must_use]
     pub fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
@@ -212,7 +208,6 @@ pub struct Outputs {
 
 impl Outputs {
     /// `None` if the job declares no outputs.
-    #[must_use]
     pub fn of(spec: &JobSpec, user: Option<&User>) -> Option<Self> {
         let files = spec.files.as_ref().filter(|files| !files.outputs.is_empty())?;
         Some(Self {
@@ -229,7 +224,6 @@ impl Outputs {
 }
 
 impl Intent {
-    #[must_use]
     pub fn new(
         key: AttemptKey,
         session: &str,
@@ -258,7 +252,6 @@ impl Intent {
     }
 
     /// Whether files are uploaded from the job's directory after the job has ended.
-    #[must_use]
     pub fn has_uploads(&self) -> bool {
         self.outputs.is_some() || self.checkpoint.is_some()
     }
@@ -282,19 +275,16 @@ impl Intent {
         Self { private: name.filter(|name| *name != self.key().dir_name()), ..self }
     }
 
-    #[must_use]
     pub fn private_dir(&self) -> String {
         self.private.clone().unwrap_or_else(|| self.key().dir_name())
     }
 
     /// The slot with the attempt's watchdog, if there is one.
-    #[must_use]
     pub fn slot(&self) -> Option<&str> {
         self.slot.as_deref()
     }
 
     /// Where the attempt's watchdog runs: below `slots` or, for version 0.1.0, in the record directory.
-    #[must_use]
     pub fn watchdog(&self, slots: &Path, record: &Path) -> WatchdogAddress {
         match &self.slot {
             Some(id) => WatchdogAddress { dir: slots.join(id), attempt: Some(self.key().full_name()) },
@@ -302,19 +292,16 @@ impl Intent {
         }
     }
 
-    #[must_use]
     pub fn key(&self) -> AttemptKey {
         AttemptKey { job: self.job, attempt: self.attempt, fence: self.fence }
     }
 
     /// The attempt's cgroup. It is created before the intent is written.
-    #[must_use]
     pub fn cgroup(&self) -> Option<Cgroup> {
         self.cgroup.clone().map(Cgroup::at)
     }
 
     /// Whether the attempt was started since this machine has booted.
-    #[must_use]
     pub fn is_of_this_boot(&self) -> bool {
         self.boot_id == boot_id()
     }
@@ -324,7 +311,6 @@ impl Intent {
     /// This holds if the old agent was the first process of one container and this agent is the first process of
     /// another, in the same boot. On another machine it proves nothing: the data directory may be a volume that was
     /// moved while the old container still runs.
-    #[must_use]
     pub fn ended_with_its_container(&self) -> bool {
         self.ended_before(container::init_start_time(), &boot_id())
     }
@@ -375,7 +361,6 @@ impl ProcessIdentity {
 
     /// Reads the identity from the `record` directory. Returns `None` if the file is missing or damaged, because a
     /// damaged file could name another process.
-    #[must_use]
     pub fn read(record: &Path) -> Option<Self> {
         disk::read_json(&record.join(PROCESS)).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot read the recorded pid of an attempt");
@@ -384,7 +369,6 @@ impl ProcessIdentity {
     }
 
     /// The process, if it still exists.
-    #[must_use]
     pub fn live_pid(&self) -> Option<Pid> {
         (self.pid > 1 && start_time(self.pid) == Some(self.started)).then(|| Pid::from_raw(self.pid))
     }

@@ -160,7 +160,6 @@ impl Journal {
     }
 
     /// All attempts, each with its intent and result if they were written.
-    #[must_use]
     pub fn attempts(&self) -> Vec<(AttemptKey, Option<Intent>, Option<JobResult>)> {
         let read = |(key, records): (&AttemptKey, &Records)| {
             let intent = records.intent.as_ref().and_then(|text| serde_json::from_slice(&text[1..]).ok());
@@ -171,13 +170,11 @@ impl Journal {
     }
 
     /// The short log that was stored with an attempt's result.
-    #[must_use]
     pub fn short_log(&self, key: AttemptKey) -> Option<LogBatch> {
         self.result_extensions(key)?.short
     }
 
     /// Whether an attempt's result is only [preliminary](Self::write_preliminary_result).
-    #[must_use]
     pub fn awaits_outputs(&self, key: AttemptKey) -> bool {
         self.result_extensions(key).is_some_and(|extensions| extensions.awaits_outputs)
     }
@@ -187,7 +184,6 @@ impl Journal {
         ResultExtensions::decode(&state.live.get(&key)?.result.as_ref()?[1..]).ok()
     }
 
-    #[must_use]
     pub fn session(&self) -> Uuid {
         *self.session.lock()
     }
@@ -199,7 +195,6 @@ impl Journal {
 
     /// The id of the previous agent process's session, if the journal lists every attempt that this session may have
     /// started. `None` if the journal was missing, damaged or a copy.
-    #[must_use]
     pub fn previous_session(&self) -> Option<Uuid> {
         self.previous
     }
@@ -215,7 +210,6 @@ impl Journal {
     }
 
     /// The attempts that waited for free capacity and never had a process.
-    #[must_use]
     pub fn waiting_attempts(&self) -> Vec<AttemptKey> {
         let state = self.shared.state.lock();
         state.live.iter().filter(|(_, records)| records.waiting.is_some()).map(|(key, _)| *key).collect()

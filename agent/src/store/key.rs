@@ -18,14 +18,12 @@ pub struct AttemptKey {
 
 impl AttemptKey {
     /// Parses an [`AttemptRef`]; `None` if it is missing or invalid.
-    #[must_use]
     pub fn from_wire(wire: Option<&AttemptRef>) -> Option<Self> {
         let wire = wire?;
         let job = Uuid::try_parse(&wire.job_id).ok()?;
         (wire.attempt > 0).then_some(Self { job, attempt: wire.attempt, fence: wire.fence })
     }
 
-    #[must_use]
     pub fn to_wire(self) -> AttemptRef {
         AttemptRef { job_id: self.job.to_string(), attempt: self.attempt, fence: self.fence }
     }
@@ -38,13 +36,11 @@ impl AttemptKey {
     }
 
     /// The name of the attempt's directories: `<job>-<attempt>`.
-    #[must_use]
     pub fn dir_name(self) -> String {
         format!("{}-{}", self.job, self.attempt)
     }
 
     /// The attempt's unique name: `<job>-<attempt>-<fence>`.
-    #[must_use]
     pub fn full_name(self) -> String {
         format!("{}-{}-{}", self.job, self.attempt, self.fence)
     }

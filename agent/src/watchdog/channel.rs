@@ -115,7 +115,6 @@ impl Channel {
         self.received.is_empty() && !self.has_unread_attempt()
     }
 
-    #[must_use]
     pub fn has_unread_attempt(&self) -> bool {
         spawn::readable_bytes(&self.theirs) > 0
     }

@@ -68,18 +68,15 @@ impl Dialogue {
     }
 
     /// The socket to poll, as long as a line is expected.
-    #[must_use]
     pub fn poll_fd(&self) -> Option<BorrowedFd<'_>> {
         (self.answer.is_none() && self.violation.is_none()).then(|| self.channel.as_fd())
     }
 
     /// When to check again whether the processes are frozen.
-    #[must_use]
     pub fn next_check(&self) -> Option<BootTime> {
         self.freezer.as_ref().map(|freezer| freezer.check_at)
     }
 
-    #[must_use]
     pub fn idle_timeout(&self) -> Duration {
         self.warmth.map_or(Duration::ZERO, |warmth| warmth.idle_timeout)
     }
@@ -121,7 +118,6 @@ impl Dialogue {
         }
     }
 
-    #[must_use]
     pub fn has_answered(&self) -> bool {
         self.answer.is_some()
     }

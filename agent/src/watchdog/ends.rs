@@ -84,13 +84,11 @@ impl UnconfirmedEnds {
     }
 
     /// Whether the agent has confirmed all ends.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
     /// When [`UnconfirmedEnds::sync`] must be called next.
-    #[must_use]
     pub fn next_sync(&self) -> Option<BootTime> {
         self.ends.iter().filter_map(|end| end.sync_at).min()
     }
@@ -120,7 +118,6 @@ impl UnconfirmedEnds {
     }
 
     /// Whether all final reports are written.
-    #[must_use]
     pub fn are_reports_written(&self) -> bool {
         self.writers.iter().all(JoinHandle::is_finished)
     }

@@ -118,7 +118,6 @@ pub struct PreliminaryReport {
 
 impl PreliminaryReport {
     /// `number` distinguishes the report from others in the same directory.
-    #[must_use]
     pub fn numbered(number: usize) -> Self {
         Self { name: format!("{PRELIMINARY_PREFIX}-{number}"), file: None }
     }

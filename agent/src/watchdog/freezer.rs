@@ -49,7 +49,6 @@ pub enum FreezeState {
 impl Freezer {
     /// Starts to freeze a process tree. The pids in `keep` come from the job and are not trusted, so only those found
     /// in the tree get a signal.
-    #[must_use]
     pub fn start(tree: &ProcessTree, keep: &[i32], now: BootTime) -> Option<Self> {
         let allowed: Vec<_> = keep.iter().copied().chain([tree.main_pid().cast_signed()]).map(Pid::from_raw).collect();
         let group = tree.cgroup().filter(|group| group.set_frozen(true).is_ok()).cloned();
@@ -83,13 +82,11 @@ impl Freezer {
     }
 
     /// Whether all frozen processes are still alive.
-    #[must_use]
     pub fn all_alive(&self) -> bool {
         self.members.iter().all(|pid| is_alive(*pid))
     }
 
     /// The resource usage of the frozen processes since their start, including the children that they have reaped.
-    #[must_use]
     pub fn usage(&self) -> Usage {
         let usage_of = |pid: &Pid| {
             let [user_ms, system_ms] = Stat::of(pid).map(|stat| stat.cpu_ms()).unwrap_or_default();

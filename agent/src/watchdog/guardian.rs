@@ -239,7 +239,6 @@ fn lock() -> io::Result<File> {
 
 /// Waits until the guardian in `dir` has exited, or until the timeout. Returns true if no guardian is running.
 /// Blocking.
-#[must_use]
 pub fn await_exit(dir: &Path, timeout: &RecoveryTimeout) -> bool {
     let file = match File::options().write(true).open(dir.join(LOCK)) {
         Ok(file) => file,
@@ -265,14 +264,12 @@ pub fn await_exit(dir: &Path, timeout: &RecoveryTimeout) -> bool {
 
 /// Whether the guardian in `dir` has cleaned up after its watchdog and verified that no process is left. This covers
 /// every job that the watchdog has ever run.
-#[must_use]
 pub fn confirmed_cleanup(dir: &Path) -> bool {
     dir.join(NOTHING_LEFT).exists()
 }
 
 /// The full name of the last attempt that the watchdog in `dir` started; empty if it started none. `None` if this is
 /// unknown: the watchdog may be alive, its guardian was killed, or the file is damaged.
-#[must_use]
 pub fn last_started(dir: &Path) -> Option<String> {
     disk::read_json(&dir.join(LAST_STARTED)).ok().flatten()
 }

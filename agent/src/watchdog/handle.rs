@@ -157,7 +157,6 @@ impl WatchdogHandle {
     }
 
     /// An [`OrderSender`] for an attempt, which is given by its full name.
-    #[must_use]
     pub fn orders(&self, attempt: Option<&str>) -> OrderSender {
         OrderSender { socket: Arc::clone(&self.socket), attempt: attempt.map(Arc::from) }
     }
@@ -197,7 +196,6 @@ impl WatchdogHandle {
 
     /// Subscribes to the reports about an attempt, given its full name. Call this before sending any order for the
     /// attempt. Needs the async runtime.
-    #[must_use]
     pub fn reports(&self, attempt: Option<&str>) -> Reports {
         let mut report_reader = self.report_reader.lock();
         if report_reader.is_none() {
@@ -213,19 +211,16 @@ impl WatchdogHandle {
         }
     }
 
-    #[must_use]
     pub fn is_alive(&self) -> bool {
         self.socket.is_open()
     }
 
     /// Whether a signal has stopped the watchdog.
-    #[must_use]
     pub fn is_stopped(&self) -> bool {
         Stat::of(self.pid).is_some_and(|stat| stat.is_halted())
     }
 
     /// Sends [`Order::Evict`]. Returns whether the watchdog has carried it out in time. Blocking.
-    #[must_use]
     pub fn evict(&self) -> bool {
         let Ok((ours, theirs)) = Socket::pair() else { return false };
         if self.orders(Some("")).send_with(&Order::Evict, &[theirs.as_fd()]).is_err() {

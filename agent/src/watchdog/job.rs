@@ -64,7 +64,6 @@ pub struct KeptOutput {
 impl KeptOutput {
     /// Checks that the [`Values`] that a job has written contain none of its secrets. Returns true if the values are
     /// accepted. Returns false if they are rejected, and for a job without secrets, whose values are not checked here.
-    #[must_use]
     pub fn check_values(&self) -> bool {
         let Some(private) = &self.private else { return false };
         Mask::read(&self.output.mask).is_ok_and(|mask| Values::read(private, Some(&mask)).are_accepted())
@@ -147,7 +146,6 @@ impl Job {
     }
 
     /// The job's output, if it was passed to an agent.
-    #[must_use]
     pub fn kept_output(&self) -> Option<KeptOutput> {
         (!self.is_unreported()).then(|| KeptOutput { output: Arc::clone(&self.output), private: self.private.clone() })
     }
@@ -158,31 +156,26 @@ impl Job {
     }
 
     /// Whether the job's start has not been reported to the agent yet.
-    #[must_use]
     pub fn is_unreported(&self) -> bool {
         self.report_at.is_some()
     }
 
     /// The poll timeout until the start report is due or until `next`, whichever comes first; `None` if the start was
     /// reported. Using the timer instead would cause a needless wake-up after each short job.
-    #[must_use]
     pub fn report_timeout(&self, next: BootTime) -> Option<PollTimeout> {
         let remaining = self.report_at?.min(next).duration_since(BootTime::now()) + Duration::from_millis(1);
         remaining.try_into().ok()
     }
 
-    #[must_use]
     pub fn groups(&self) -> Vec<Cgroup> {
         self.tree.cgroup().into_iter().chain(&self.limits).cloned().collect()
     }
 
-    #[must_use]
     pub fn has_output(&self) -> bool {
         self.output.pipes.iter().any(|pipe| spawn::readable_bytes(pipe) > 0)
     }
 
     /// Returns the output buffers if the next job can reuse them: no agent has received them, and they hold no secrets.
-    #[must_use]
     pub fn into_unused_memory(self) -> Option<OutputBuffers> {
         let is_unused = self.is_unreported() && self.private.is_none();
         Arc::into_inner(self.output).filter(|_| is_unused).map(Output::into_buffers)

@@ -88,7 +88,6 @@ struct Header {
 }
 
 impl Launch {
-    #[must_use]
     pub fn reuses_process(&self) -> bool {
         self.warm.is_some_and(|warmth| warmth.is_reused)
     }
@@ -231,7 +230,6 @@ impl LaunchQueue {
         OrderEffect::Removed
     }
 
-    #[must_use]
     pub fn is_next(&self, attempt: &str) -> bool {
         self.0.front().is_some_and(|queued| queued.attempt == attempt)
     }
@@ -242,7 +240,6 @@ impl LaunchQueue {
 }
 
 impl QueuedLaunch {
-    #[must_use]
     pub fn groups(&self) -> Vec<Cgroup> {
         self.launch.cgroup.iter().chain(&self.launch.limits).cloned().map(Cgroup::at).collect()
     }

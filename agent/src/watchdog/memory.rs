@@ -21,7 +21,6 @@ pub struct OomKills {
 impl OomKills {
     /// Reads the counters of the job's own `groups`, or else the counter of this process's cgroup. `is_alone` says that
     /// no other job, and no other large process, is in that cgroup at the same time.
-    #[must_use]
     pub fn baseline<'a>(groups: impl Iterator<Item = &'a Cgroup>, is_alone: bool) -> Self {
         // Cached, because the list of mounts is long, and this process never changes its cgroup.
         static ENCLOSING: OnceLock<Vec<Cgroup>> = OnceLock::new();
@@ -48,7 +47,6 @@ impl OomKills {
     }
 
     /// Whether the OOM killer has killed a process of the job. `status` is the exit status of the job's main process.
-    #[must_use]
     pub fn hit_job(&self, status: ExitStatus) -> bool {
         let has_risen = |(group, before): &(Cgroup, u64)| group.oom_kills().is_some_and(|now| now > *before);
         (self.are_exclusive || was_killed(status)) && self.counters.iter().any(has_risen)

@@ -12,7 +12,6 @@ const USUAL_MARGIN: i32 = 500;
 const MIN_MARGIN: i32 = 50;
 
 /// A job's request in thousandths of its worker's memory, rounded up. `None` if it requests none.
-#[must_use]
 pub fn requested_permille(requested_mb: u64, worker_mb: u64) -> Option<u16> {
     let part = requested_mb.saturating_mul(1_000).div_ceil(worker_mb.max(1)).min(1_000);
     u16::try_from(part).ok().filter(|part| *part > 0)

@@ -25,7 +25,6 @@ pub struct RecoveryTimeout {
 
 impl RecoveryTimeout {
     /// Starts the time limit now.
-    #[must_use]
     pub fn new() -> Self {
         let started_at = Instant::now();
         Self { started_at, until: Mutex::new(started_at + MAX_TIMEOUT) }
@@ -43,7 +42,6 @@ impl RecoveryTimeout {
     }
 
     /// How much time is left.
-    #[must_use]
     pub fn remaining(&self) -> Duration {
         self.until.lock().saturating_duration_since(Instant::now())
     }

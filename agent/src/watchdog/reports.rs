@@ -44,7 +44,6 @@ impl ReportReader {
     }
 
     /// Subscribes to future reports about `attempt`.
-    #[must_use]
     pub fn reports(&self, attempt: &str) -> Reports {
         let (sender, reports) = mpsc::channel(MAX_UNREAD_REPORTS);
         if let Some(subscribers) = &mut *self.subscribers.lock() {
@@ -57,7 +56,6 @@ impl ReportReader {
 
 impl Reports {
     /// A closed stream of reports, as if the watchdog had died.
-    #[must_use]
     pub fn none() -> Self {
         Self(mpsc::channel(1).1)
     }

@@ -29,7 +29,6 @@ pub struct SilenceDetector {
 
 impl SilenceDetector {
     /// Starts to observe the output. Call this when the main process has exited.
-    #[must_use]
     pub fn new(output: &Output, now: BootTime) -> Self {
         Self {
             written: written(output),
@@ -51,7 +50,6 @@ impl SilenceDetector {
     }
 
     /// When to check again.
-    #[must_use]
     pub fn next_check(&self) -> BootTime {
         self.check_at.min(self.deadline)
     }

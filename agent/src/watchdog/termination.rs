@@ -38,7 +38,6 @@ pub struct Termination {
 }
 
 impl Termination {
-    #[must_use]
     pub fn new(deadline: BootTime, timeout: Option<Duration>, grace: Duration, now: BootTime) -> Self {
         let timeout = timeout.map(|timeout| now.plus(timeout));
         Self {
@@ -54,19 +53,16 @@ impl Termination {
     }
 
     /// Until when the job may run.
-    #[must_use]
     pub fn deadline(&self) -> BootTime {
         self.deadline
     }
 
     /// The cause of the end if the job ended now.
-    #[must_use]
     pub fn cause(&self) -> &Cause {
         &self.cause
     }
 
     /// Whether [`Termination::due_signal`] has returned SIGKILL at least once.
-    #[must_use]
     pub fn has_killed(&self) -> bool {
         self.has_killed
     }
@@ -152,7 +148,6 @@ impl Termination {
     }
 
     /// When [`Termination::due_signal`] must be called next.
-    #[must_use]
     pub fn next_due(&self) -> BootTime {
         let deadline = (self.cause != Cause::LeaseLost).then_some(self.deadline);
         let timeout = self.timeout.filter(|_| self.kill_at.is_none());

@@ -46,7 +46,6 @@ pub struct Descendants {
 
 impl Descendants {
     /// The children of this process, and the cgroup that they are in, if there is one.
-    #[must_use]
     pub fn new(cgroup: Option<Cgroup>) -> Self {
         Self { cgroup, used: Cell::default() }
     }
@@ -66,7 +65,6 @@ impl Descendants {
     }
 
     /// Whether nothing is left. Reaps all children that have ended.
-    #[must_use]
     pub fn are_gone(&self) -> bool {
         reap_all(|usage| self.add_usage(usage))
             && self.cgroup.as_ref().is_none_or(|cgroup| cgroup.is_empty() == Some(true))
@@ -78,7 +76,6 @@ impl Descendants {
 
     /// Kills processes until none is left, however long that takes. False if the cgroup does not exist any more,
     /// because another process has killed and removed it. Blocking.
-    #[must_use]
     pub fn kill_until_gone(&self) -> bool {
         let mut backoff = POLL_BACKOFF;
         loop {
@@ -109,7 +106,6 @@ pub struct ProcessTree {
 
 impl ProcessTree {
     /// `main` must be a session leader.
-    #[must_use]
     pub fn new(main: Pid, cgroup: Option<Cgroup>) -> Self {
         Self {
             main,
@@ -120,7 +116,6 @@ impl ProcessTree {
         }
     }
 
-    #[must_use]
     pub fn main_pid(&self) -> u32 {
         self.main.as_raw().unsigned_abs()
     }
@@ -139,7 +134,6 @@ impl ProcessTree {
     }
 
     /// See [`LastSave::is_complete`]. The main process must have been reaped.
-    #[must_use]
     pub fn is_last_save_complete(&self) -> bool {
         self.last_save.as_ref().is_some_and(LastSave::is_complete)
     }
@@ -166,7 +160,6 @@ impl ProcessTree {
     }
 
     /// Whether the main process has received SIGCONT since it was last stopped.
-    #[must_use]
     pub fn main_was_continued(&self) -> bool {
         let peek = WaitPidFlag::WCONTINUED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         matches!(waitid(Id::Pid(self.main), peek), Ok(WaitStatus::Continued(_)))
@@ -187,7 +180,6 @@ impl ProcessTree {
     }
 
     /// Whether the main process died of SIGTERM, or exited with 143, which is how a shell reports that its child did.
-    #[must_use]
     pub fn main_ended_by_sigterm(&self) -> bool {
         matches!(
             waitid(Id::Pid(self.main), PEEK),
@@ -206,13 +198,11 @@ impl ProcessTree {
     }
 
     /// The wait(2) status and resource usage of the main process, once it is reaped.
-    #[must_use]
     pub fn main_exit(&self) -> Option<(i32, Usage)> {
         self.ended
     }
 
     /// The resource usage of all reaped processes except the main one.
-    #[must_use]
     pub fn orphan_usage(&self) -> Usage {
         self.descendants.used.get()
     }
@@ -232,12 +222,10 @@ impl ProcessTree {
     }
 
     /// Whether nothing is left, once the main process has been reaped.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.descendants.are_gone()
     }
 
-    #[must_use]
     pub fn cgroup(&self) -> Option<&Cgroup> {
         self.descendants.cgroup.as_ref()
     }
@@ -262,7 +250,6 @@ impl ProcessTree {
 }
 
 /// Reaps all children that have ended. Returns whether no child is left.
-#[must_use]
 pub fn no_child_is_left() -> bool {
     reap_all(|_| ())
 }
@@ -278,7 +265,6 @@ fn reap_all(mut add_usage: impl FnMut(Usage)) -> bool {
 }
 
 /// The children of this process according to `/proc`.
-#[must_use]
 pub fn children() -> Vec<Pid> {
     // The file can stay open, because this process does not fork a copy of itself after the first call.
     static LIST: KernelFile = KernelFile::new();

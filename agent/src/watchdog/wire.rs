@@ -168,19 +168,16 @@ impl WarmEnd {
 
 impl JobEnd {
     /// Whether the job or all its programs have exited with 0, and none of its processes was killed.
-    #[must_use]
     pub fn is_clean(&self) -> bool {
         (self.status().success() || self.is_last_save_complete) && !self.killed_others && !self.out_of_memory
     }
 
-    #[must_use]
     pub fn status(&self) -> ExitStatus {
         ExitStatus::from_raw(self.status)
     }
 }
 
 /// Whether the main process died of SIGKILL, or exited with 137, which is how a shell reports that its child did.
-#[must_use]
 pub fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(9) || status.code() == Some(137)
 }
@@ -192,7 +189,6 @@ pub fn send_message(socket: &Socket, message: &impl Serialize, descriptors: &[Bo
 
 /// Parses a report. Returns the full name of its attempt, the report, and the file descriptors that came with it;
 /// `None` if this version does not know the report. Watchdogs of version 0.1.0 do not name the attempt.
-#[must_use]
 pub fn parse_report(received: ReceivedMessage) -> Option<(Option<String>, Report, Vec<OwnedFd>)> {
     let ReceivedMessage { bytes, descriptors } = received;
     match serde_json::from_slice::<Addressed<String, Report>>(&bytes) {

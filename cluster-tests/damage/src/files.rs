@@ -398,13 +398,11 @@ pub const DIRECTORIES: &[Row] = &[
     agent("attempts", "the cluster knows to which worker each attempt belongs", AGENT, NOT_READ),
 ];
 
-#[must_use]
 pub fn directory(of: Of, path: &str) -> Option<&'static Row> {
     DIRECTORIES.iter().find(|row| row.of == of && row.path == path)
 }
 
 /// The row of a file, by its path below the data directory.
-#[must_use]
 pub fn row(of: Of, path: &str) -> Option<&'static Row> {
     FILES.iter().find(|row| row.of == of && fits(row.path.as_bytes(), path.as_bytes()))
 }

@@ -45,7 +45,6 @@ impl How {
     pub const ALL: [Self; 3] = [Self::Flip, Self::Truncate, Self::Zero];
 
     /// The name in histories and reports.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Flip => "flip",
@@ -85,7 +84,6 @@ pub const WHOLE: [&str; 3] = [MISSING, EMPTY, FOREIGN];
 
 /// The length of the part of a file that has been written. Files may be filled with zeros beforehand. At least 1 if the
 /// file is not empty.
-#[must_use]
 pub fn written(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(bytes.len().min(1), |last| last + 1)
 }
@@ -124,7 +122,6 @@ pub struct Seeded(u64);
 
 impl Seeded {
     /// The same seed gives the same numbers.
-    #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -141,7 +138,6 @@ impl Seeded {
 }
 
 /// Whether a file is to be damaged at every place.
-#[must_use]
 pub fn everything() -> bool {
     std::env::var("HODEI_DAMAGE").is_ok_and(|wanted| wanted == "all")
 }
@@ -152,7 +148,6 @@ fn wanted_places() -> usize {
 
 /// The places to damage: all places of a short file; otherwise the first, the last and some between, chosen from the
 /// seed.
-#[must_use]
 pub fn places(content: &[u8], seed: u64) -> Vec<usize> {
     let end = written(content);
     let wanted = wanted_places();
@@ -249,7 +244,6 @@ pub struct Matrix {
 
 impl Matrix {
     /// For the test `shown_by`, as [`FILES`] names it.
-    #[must_use]
     pub fn new(shown_by: &'static str) -> Self {
         Self { shown_by, counts: BTreeMap::new(), silent: Vec::new() }
     }

@@ -65,7 +65,6 @@ impl Engine {
     ///
     /// # Panics
     /// If the engine does not start. The message contains the end of its log.
-    #[must_use]
     pub fn start() -> Self {
         Self::with_gpus(0)
     }
@@ -74,7 +73,6 @@ impl Engine {
     ///
     /// # Panics
     /// If the engine does not start. The message contains the end of its log.
-    #[must_use]
     pub fn with_gpus(count: u32) -> Self {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         assert!(nix::unistd::geteuid().is_root(), "a Docker engine needs root");
@@ -153,7 +151,6 @@ impl Engine {
     }
 
     /// Where the engine listens.
-    #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.dir.join("socket")
     }
@@ -172,7 +169,6 @@ impl Engine {
     ///
     /// # Panics
     /// If the engine does not run.
-    #[must_use]
     pub fn inside(&self, program: &str) -> Command {
         self.enter(&["--net", "--mount", "--pid"], program)
     }
@@ -182,7 +178,6 @@ impl Engine {
     ///
     /// # Panics
     /// If the engine does not run.
-    #[must_use]
     pub fn on_network(&self, program: &str) -> Command {
         self.enter(&["--net"], program)
     }

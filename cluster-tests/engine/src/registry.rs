@@ -39,7 +39,6 @@ impl Registry {
     ///
     /// # Panics
     /// If the registry does not start or refuses the image.
-    #[must_use]
     pub fn start(engine: &Engine, image: &str) -> Self {
         let dir = engine.dir().join("registry");
         fs::create_dir_all(&dir).expect("a directory can be made");
@@ -71,7 +70,6 @@ impl Registry {
     }
 
     /// The name of an image in this registry.
-    #[must_use]
     pub fn name(&self, image: &str) -> String {
         format!("{ADDRESS}/{image}")
     }
@@ -82,7 +80,6 @@ impl Registry {
     }
 
     /// The user and the password that may pull.
-    #[must_use]
     pub const fn credential(&self) -> (&'static str, &'static str) {
         (USER, PASSWORD)
     }

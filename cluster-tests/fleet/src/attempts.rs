@@ -324,7 +324,6 @@ impl Attempts {
 }
 
 /// The argument of a job `sleep SECONDS`.
-#[must_use]
 pub fn sleep_duration(spec: &JobSpec) -> Option<Duration> {
     let command::Kind::Shell(shell) = spec.command.as_ref()?.kind.as_ref()? else { return None };
     let seconds = shell.args.first().filter(|_| shell.cmd == "sleep")?;

@@ -106,7 +106,6 @@ impl Worker {
         self
     }
 
-    #[must_use]
     pub fn tally(&self) -> SharedTally {
         Rc::clone(&self.tally)
     }

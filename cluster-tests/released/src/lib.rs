@@ -26,7 +26,6 @@ const KEEP: &str = "HODEI_KEEP_RELEASE";
 ///
 /// # Panics
 /// If there is none.
-#[must_use]
 pub fn releases() -> Vec<PathBuf> {
     let entries = fs::read_dir(env!("CARGO_MANIFEST_DIR")).expect("this crate's directory can be read");
     let folders = entries.flatten().map(|entry| entry.path()).filter(|path| path.join("wire.binpb").exists());
@@ -37,7 +36,6 @@ pub fn releases() -> Vec<PathBuf> {
 }
 
 /// The folder of a new release, if one is being made.
-#[must_use]
 pub fn kept_folder() -> Option<PathBuf> {
     env::var_os(KEEP).map(PathBuf::from)
 }
@@ -60,7 +58,6 @@ pub fn require(name: &str, now: &str) {
 }
 
 /// The lines of `released` that `now` does not have.
-#[must_use]
 pub fn lost<'a>(released: &'a str, now: &str) -> Vec<&'a str> {
     let now: BTreeSet<_> = now.lines().collect();
     released.lines().filter(|line| !now.contains(line)).collect()

@@ -17,13 +17,11 @@ impl Checker {
     }
 
     /// Whether this checker can find a violation in an unfinished history.
-    #[must_use]
     pub fn can_judge_early(&self) -> bool {
         EARLY_CHECKERS.contains(&self.name)
     }
 
     /// This checker's report, if an unfinished history is invalid however the run continues.
-    #[must_use]
     pub fn early_violation(&self, evidence: &Evidence) -> Option<Reports> {
         // Wait during two kinds of fault. Under a lasting one, the required progress may still come. In a freeze, the
         // recorded end will excuse the marks just before it.

@@ -97,7 +97,6 @@ impl Node {
     }
 
     /// The command `hodei-node VERB…` with this node's directory and address.
-    #[must_use]
     pub fn command(&self, verb: &[&str]) -> Command {
         let mut command = program("hodei-node", &self.dir, self.binaries.as_deref(), self.failpoints.as_ref());
         command.args(verb).arg("--data-dir").arg(&self.data);
@@ -137,19 +136,16 @@ impl Node {
         self.process().signal(Signal::SIGCONT);
     }
 
-    #[must_use]
     pub fn starts(&self) -> u32 {
         self.starts
     }
 
     /// Whether the node was started, and neither killed nor stopped since. It may have ended by itself.
-    #[must_use]
     pub fn is_started(&self) -> bool {
         self.process.is_some()
     }
 
     /// The standard error of the newest process.
-    #[must_use]
     pub fn stderr(&self) -> String {
         let file = self.dir.join(format!("{}.{}.err", self.name, self.starts));
         String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned()
@@ -166,7 +162,6 @@ impl Node {
 
 impl Agent {
     /// Whether a watchdog has left a final report about one of the agent's jobs.
-    #[must_use]
     pub fn has_left(&self) -> bool {
         let attempts = fs::read_dir(self.data.join("attempts")).into_iter().flatten().flatten();
         attempts.into_iter().any(|attempt| attempt.path().join("ended").exists())
@@ -195,7 +190,6 @@ impl Agent {
     }
 
     /// The agent's process id while it runs.
-    #[must_use]
     pub fn pid(&self) -> Option<Pid> {
         self.process.as_ref().map(Proc::pid)
     }

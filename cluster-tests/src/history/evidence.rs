@@ -76,7 +76,6 @@ pub enum Outcome<'a> {
 
 impl<'a> Op<'a> {
     /// The answer, if the operation took effect.
-    #[must_use]
     pub fn reply(&self) -> Option<&'a Reply> {
         match self.outcome {
             Outcome::Ok(reply) => Some(reply),
@@ -85,19 +84,16 @@ impl<'a> Op<'a> {
     }
 
     /// Whether the operation certainly took no effect.
-    #[must_use]
     pub fn failed(&self) -> bool {
         matches!(self.outcome, Outcome::Fail(_))
     }
 
     /// The record of the answer, or that of the request if there is no answer.
-    #[must_use]
     pub fn last_record(&self) -> RecordIndex {
         self.returned.unwrap_or(self.invoked)
     }
 
     /// Whether this operation was answered before `other` was requested.
-    #[must_use]
     pub fn precedes(&self, other: &Op<'_>) -> bool {
         self.to_ns.is_some_and(|to| to < other.from_ns)
     }
@@ -231,7 +227,6 @@ impl Evidence {
     }
 
     /// The description of the run. All its fields have their defaults if the history has none.
-    #[must_use]
     pub fn run(&self) -> &Run {
         &self.run
     }
@@ -244,13 +239,11 @@ impl Evidence {
 
     /// The time at which clients stopped following the cluster. Notes of flows do not count, because their final reads
     /// come later.
-    #[must_use]
     pub fn end_ns(&self) -> u64 {
         let last = self.records().rfind(|(_, record)| !matches!(record.body, Body::Note(Note::Flow(_))));
         last.map_or(0, |(_, record)| record.t_ns)
     }
 
-    #[must_use]
     pub fn record(&self, at: RecordIndex) -> &Record {
         &self.lines[at].record
     }
@@ -291,18 +284,15 @@ impl Evidence {
     }
 
     /// The file and line of a record, for messages.
-    #[must_use]
     pub fn line(&self, at: RecordIndex) -> String {
         let Line { file, number, .. } = self.lines[at];
         self.files.get(file).map_or_else(|| format!("line {number}"), |name| format!("{name}:{number}"))
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.lines.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }

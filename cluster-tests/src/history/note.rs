@@ -128,7 +128,6 @@ pub struct Fault {
 
 impl Fault {
     /// The kind of fault that was actually injected.
-    #[must_use]
     pub fn actual_kind(&self) -> &str {
         if self.instead.is_empty() { &self.kind } else { &self.instead }
     }

@@ -194,7 +194,6 @@ pub enum JobState {
 
 impl JobState {
     /// Whether a job in this state has ended.
-    #[must_use]
     pub fn is_terminal(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled | Self::Timeout)
     }
@@ -272,7 +271,6 @@ pub struct RegisterValue {
 
 impl Request {
     /// The field `f` of a record.
-    #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
             Self::Submit(_) => "submit",
@@ -293,7 +291,6 @@ impl Request {
 
 impl Reply {
     /// The field `f` of a record.
-    #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
             Self::Submit(_) => "submit",

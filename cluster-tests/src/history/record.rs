@@ -46,7 +46,6 @@ pub enum Body {
 
 impl Record {
     /// A record without a node and a log position.
-    #[must_use]
     pub fn new(t_ns: u64, proc: u32, key: &str, body: Body) -> Self {
         Self { t_ns, proc, key: key.to_owned(), body, node: None, term: None, index: None }
     }

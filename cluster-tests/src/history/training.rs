@@ -39,7 +39,6 @@ pub enum Content {
 }
 
 impl Content {
-    #[must_use]
     pub fn version(&self) -> Option<Version> {
         match self {
             Self::Whole(version) => Some(*version),

@@ -63,7 +63,6 @@ fn lasting(mut active: Active) -> Active {
 ///
 /// # Panics
 /// If there is no C compiler.
-#[must_use]
 pub fn with_slow_syncs(dir: &Path) -> Vec<(String, String)> {
     let [source, library, delay] =
         ["syncs.c", "syncs.so", SYNC_DELAY_FILE].map(|name| dir.join(name).display().to_string());

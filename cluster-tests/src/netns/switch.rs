@@ -150,7 +150,6 @@ impl Switch {
 
 impl Links {
     /// Adds faults to links. [`Links::remove_faults`] removes them by the returned number.
-    #[must_use]
     pub fn add_faults(&self, ways: Vec<(Direction, Link)>) -> u64 {
         self.change(|rules| {
             rules.next += 1;

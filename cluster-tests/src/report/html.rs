@@ -71,23 +71,19 @@ pub struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    #[must_use]
     pub fn new(evidence: &'a Evidence, reports: &'a Reports, setup: &'a Setup) -> Self {
         Self { evidence, reports, setup, time: TimeAxis::of(evidence), counterexamples: wgl::counterexamples(evidence) }
     }
 
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         matches!(self.status(), Status::Valid | Status::Slow)
     }
 
-    #[must_use]
     pub fn counterexamples(&self) -> &[Counterexample] {
         &self.counterexamples[..self.counterexamples.len().min(MAX_EXAMPLES)]
     }
 
     /// The verdict as a word, and a sentence or two about it.
-    #[must_use]
     pub fn verdict(&self) -> (&'static str, String) {
         let status = self.status();
         let with_status = self.reports.0.iter().filter(|report| self.status_of(report) == status);
@@ -107,7 +103,6 @@ impl<'a> Page<'a> {
     }
 
     /// The checkers' verdicts and worst findings, for a terminal.
-    #[must_use]
     pub fn table(&self) -> String {
         let mut table = String::new();
         for report in &self.reports.0 {

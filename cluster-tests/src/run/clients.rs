@@ -62,7 +62,6 @@ pub struct Readers {
 
 impl Readers {
     /// Polls each node.
-    #[must_use]
     pub fn polling(context: &RunContext) -> Self {
         Self::with_load(context, Load::Full)
     }
@@ -82,7 +81,6 @@ impl Readers {
 }
 
 impl Clients {
-    #[must_use]
     pub fn start(context: &RunContext) -> Self {
         Self::with_load(context, Load::Full)
     }
@@ -183,7 +181,6 @@ pub async fn recover(context: &RunContext, back: impl Future<Output = ()>, run_m
 }
 
 /// The attempts of the jobs that have not ended, as an inventory names them.
-#[must_use]
 pub fn live_attempts(found: &BTreeMap<String, Job>) -> Vec<String> {
     found.values().filter(|job| !is_over(job)).map(|job| format!("{}/{}", job.id, job.attempt)).collect()
 }

@@ -100,7 +100,6 @@ struct Inner {
 
 impl RunContext {
     /// `identity` is the directory of the identity that clients use. `offered` is what an agent offers to jobs.
-    #[must_use]
     pub fn new(seed: u64, identity: PathBuf, witnesses: Witnesses, offered: Capacity) -> Self {
         let inner = Inner {
             history: History::default(),
@@ -123,7 +122,6 @@ impl RunContext {
         Self { inner: Arc::new(inner) }
     }
 
-    #[must_use]
     pub fn history(&self) -> &History {
         &self.inner.history
     }
@@ -134,12 +132,10 @@ impl RunContext {
     }
 
     /// What an agent offers to jobs.
-    #[must_use]
     pub fn offered(&self) -> Capacity {
         self.inner.offered
     }
 
-    #[must_use]
     pub fn witnesses(&self) -> &Witnesses {
         &self.inner.witnesses
     }
@@ -148,7 +144,6 @@ impl RunContext {
         *self.lock_endpoints() = endpoints;
     }
 
-    #[must_use]
     pub fn endpoints(&self) -> Vec<NodeEndpoint> {
         self.lock_endpoints().clone()
     }
@@ -195,7 +190,6 @@ impl RunContext {
     ///
     /// # Panics
     /// Never: changing a list does not.
-    #[must_use]
     pub fn cut_sides(&self) -> Option<[Vec<NodeEndpoint>; 2]> {
         let minority = self.inner.minority.lock().expect("changing a list does not panic").clone();
         let (these, those): (Vec<_>, Vec<_>) =
@@ -209,7 +203,6 @@ impl RunContext {
     }
 
     /// The leader of the highest term that is known.
-    #[must_use]
     pub fn leader(&self) -> Option<u64> {
         self.inner.leader.lock().expect("comparing terms does not panic").map(|(_, leader)| leader)
     }
@@ -228,21 +221,18 @@ impl RunContext {
     }
 
     /// Whether every node was polled this often since [`RunContext::reset_polls`].
-    #[must_use]
     pub fn was_polled(&self, times: u32) -> bool {
         let node_polls = self.node_polls();
         self.endpoints().iter().all(|endpoint| polls(&node_polls, *endpoint).is_some_and(|polls| polls.times >= times))
     }
 
     /// Whether a node has answered no poll since it was last started.
-    #[must_use]
     pub fn is_starting(&self, node: u64) -> bool {
         let answered = self.node_polls().get(&node).map(|polls| polls.starts);
         self.endpoints().iter().any(|endpoint| endpoint.id == Some(node) && answered != Some(endpoint.starts))
     }
 
     /// Whether all nodes had the same state at their last polls since [`RunContext::reset_polls`].
-    #[must_use]
     pub fn have_same_state(&self) -> bool {
         let node_polls = self.node_polls();
         let states: Vec<_> =
@@ -266,7 +256,6 @@ impl RunContext {
     ///
     /// # Panics
     /// Never: replacing a name does not.
-    #[must_use]
     pub fn last_accepted(&self) -> Option<String> {
         self.inner.accepted.lock().expect("replacing a name does not panic").clone()
     }
@@ -283,7 +272,6 @@ impl RunContext {
     ///
     /// # Panics
     /// Never: comparing positions does not.
-    #[must_use]
     pub fn streams_agree(&self, streams: usize) -> bool {
         let stream_positions = self.inner.stream_positions.lock().expect("comparing positions does not panic");
         stream_positions.len() == streams
@@ -294,7 +282,6 @@ impl RunContext {
     ///
     /// # Panics
     /// If the identity cannot be used.
-    #[must_use]
     pub fn client(&self, endpoint: NodeEndpoint, lane: u32) -> Client {
         let mut clients = self.inner.clients.lock().expect("making a client does not panic");
         clients.entry((endpoint.address, lane % 16)).or_insert_with(|| self.new_client(endpoint)).clone()
@@ -304,13 +291,11 @@ impl RunContext {
     ///
     /// # Panics
     /// If the identity cannot be used.
-    #[must_use]
     pub fn new_client(&self, endpoint: NodeEndpoint) -> Client {
         Client::new(endpoint.address, &self.inner.identity).expect("the identity is usable")
     }
 
     /// The directory of the identity that clients use.
-    #[must_use]
     pub fn identity(&self) -> &Path {
         &self.inner.identity
     }
@@ -319,20 +304,17 @@ impl RunContext {
     ///
     /// # Panics
     /// If the certificate of the cluster's CA is missing.
-    #[must_use]
     pub fn client_without_identity(&self, endpoint: NodeEndpoint) -> Client {
         Client::without_identity(endpoint.address, &self.inner.identity).expect("there is a CA to trust")
     }
 
     /// A new process number for the history, and random numbers for that process.
-    #[must_use]
     pub fn process(&self) -> (u32, SmallRng) {
         let proc = self.inner.processes.fetch_add(1, Ordering::Relaxed);
         (proc, SmallRng::seed_from_u64(self.inner.seed ^ (u64::from(proc) << 32)))
     }
 
     /// Whether clients must begin nothing new.
-    #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.inner.quiet.load(Ordering::Relaxed)
     }
@@ -343,7 +325,6 @@ impl RunContext {
     }
 
     /// Whether all clients must end, those that read streams included.
-    #[must_use]
     pub fn is_over(&self) -> bool {
         self.inner.over.load(Ordering::Relaxed)
     }
@@ -357,7 +338,6 @@ impl RunContext {
         self.inner.cancelled.store(true, Ordering::Relaxed);
     }
 
-    #[must_use]
     pub fn has_cancelled(&self) -> bool {
         self.inner.cancelled.load(Ordering::Relaxed)
     }

@@ -155,7 +155,6 @@ impl World {
     }
 
     /// The directory for everything that the run writes.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -195,42 +194,35 @@ impl World {
     }
 
     /// A node's Raft id.
-    #[must_use]
     pub fn id(&self, node: usize) -> u64 {
         self.ids[node]
     }
 
-    #[must_use]
     pub fn ids(&self, nodes: &[usize]) -> Vec<u64> {
         nodes.iter().map(|&node| self.ids[node]).collect()
     }
 
-    #[must_use]
     pub fn workers(&self, agents: &[usize]) -> Vec<String> {
         agents.iter().map(|&agent| self.cluster.agents[agent].worker.clone()).collect()
     }
 
     /// The leader, as far as polls have shown it.
-    #[must_use]
     pub fn leader(&self) -> Option<usize> {
         let leader = self.context.leader()?;
         self.ids.iter().position(|&id| id == leader)
     }
 
     /// Nodes that run and that no fault affects.
-    #[must_use]
     pub fn free(&self) -> Vec<usize> {
         let is_free = |node: &usize| self.reserved[0][*node] == 0 && self.cluster.nodes[*node].is_started();
         (0..self.nodes.len()).filter(is_free).collect()
     }
 
     /// Agents that no fault affects.
-    #[must_use]
     pub fn free_agents(&self) -> Vec<usize> {
         (0..self.agents.len()).filter(|&agent| self.reserved[1][agent] == 0).collect()
     }
 
-    #[must_use]
     pub fn majority(&self) -> usize {
         self.nodes.len() / 2 + 1
     }
@@ -263,7 +255,6 @@ impl World {
     }
 
     /// Whether the clocks of nodes can be set.
-    #[must_use]
     pub fn has_clocks(&self) -> bool {
         self.clocks
     }

@@ -144,7 +144,6 @@ impl Flows {
     }
 
     /// Whether a flow was submitted after this time, and all its outputs were read correctly.
-    #[must_use]
     pub fn has_progressed(&self, since_ns: u64) -> bool {
         self.known().progress_ns > since_ns
     }

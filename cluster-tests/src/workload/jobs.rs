@@ -29,14 +29,12 @@ const MAX_READS: u32 = 6;
 const MAX_LOST_ATTEMPTS: u32 = 100;
 
 /// A job that does nothing, and that faults cannot make fail.
-#[must_use]
 pub fn nothing() -> JobSpec {
     patient(shell("true", &[]))
 }
 
 /// Gives a job the shortest lease, and so many retries that faults cannot make it fail. The job avoids the agents of
 /// [`late`], which run nothing.
-#[must_use]
 pub fn patient(spec: JobSpec) -> JobSpec {
     let retry = wire::Retry {
         infrastructure: Some(MAX_LOST_ATTEMPTS),
@@ -221,7 +219,6 @@ pub(super) fn view(job: &wire::Job) -> JobView {
 }
 
 /// Converts a state from the protocol's form to that of histories.
-#[must_use]
 pub fn state(state: i32) -> Option<JobState> {
     Some(match wire::JobState::try_from(state).ok()? {
         wire::JobState::Unspecified => return None,

@@ -63,7 +63,6 @@ const CURRENT_EXIT_CODE: i32 = 0;
 const LATE_EXIT_CODE: i32 = 3;
 
 /// A constraint that keeps a job away from the agents of this module.
-#[must_use]
 pub fn avoid_manual_agents() -> Constraint {
     Constraint { attribute: ROUND_LABEL.to_owned(), operator: "not_exists".to_owned(), value: String::new() }
 }

@@ -54,7 +54,6 @@ async fn is_over(client: &Client, id: &str) -> bool {
     }
 }
 
-#[must_use]
 pub fn runs_on(worker: &str) -> bool {
     let marker = format!("{MARKER}={worker}");
     !processes::with_variable(|variable| variable == marker.as_bytes()).is_empty()

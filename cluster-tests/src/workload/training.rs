@@ -33,7 +33,6 @@ const TIMEOUT_MS: u64 = 18_000;
 const SAVE_INTERVAL_MS: u64 = 10_000;
 const READ_INTERVAL: Duration = Duration::from_millis(700);
 
-#[must_use]
 pub fn spec(context: &RunContext) -> JobSpec {
     let Witnesses { program, dir } = context.witnesses();
     let mut spec = jobs::patient(shell(program, &[dir, "--train"]));
@@ -142,7 +141,6 @@ fn unpack(bundle: &[u8]) -> hodei_bundle::Result<Vec<u8>> {
 
 /// The file of a checkpoint: a header line that identifies it, followed by random bytes that are seeded with the
 /// header.
-#[must_use]
 pub fn encode(job: &str, Version { attempt, step }: Version) -> Vec<u8> {
     let header = format!("{attempt} {step} {job}\n").into_bytes();
     let mut weights = vec![0; SIZES[step as usize % SIZES.len()]];
@@ -150,7 +148,6 @@ pub fn encode(job: &str, Version { attempt, step }: Version) -> Vec<u8> {
     [header, weights].concat()
 }
 
-#[must_use]
 pub fn decode(job: &str, file: &[u8]) -> Content {
     let mut numbers = file.split(|byte| *byte == b' ').map_while(|word| str::from_utf8(word).ok()?.parse::<u32>().ok());
     let version = numbers.next().zip(numbers.next()).map(|(attempt, step)| Version { attempt, step });

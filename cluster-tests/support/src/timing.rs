@@ -4,7 +4,6 @@
 use std::{env, time::Duration};
 
 /// Whether `HODEI_TIMING` is 1.
-#[must_use]
 pub fn is_enforced() -> bool {
     env::var_os("HODEI_TIMING").is_some_and(|value| value == "1")
 }

@@ -1,7 +1,6 @@
 //! Amounts of resources as text, such as `2 cores` or `1.5 GiB`.
 
 /// Formats an amount of a resource. `what` is a resource name as in [`hodei_scheduler::verdict::Shortage::resource`].
-#[must_use]
 pub fn amount_text(what: &str, amount: u64) -> String {
     let pluralize =
         |count: String, noun: &str| if count == "1" { format!("1 {noun}") } else { format!("{count} {noun}s") };
@@ -15,7 +14,6 @@ pub fn amount_text(what: &str, amount: u64) -> String {
 }
 
 /// Formats a size, such as `512 MiB` or `1.5 GiB`.
-#[must_use]
 pub fn size_text(mib: u64) -> String {
     if mib < 1_024 { format!("{mib} MiB") } else { format!("{} GiB", trim_trailing_zeros(tenths(mib, 1_024))) }
 }

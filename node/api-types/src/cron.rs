@@ -51,7 +51,6 @@ impl CronSchedule {
     }
 
     /// The first due time after `at`, if any.
-    #[must_use]
     pub fn next_after(&self, at: WallTime) -> Option<WallTime> {
         let from = Timestamp::from_millisecond(i64::try_from(at.0).ok()?).ok()?.to_zoned_datetime(self.zone.clone());
         let next = self.cron.find_next_occurrence(&from, false).ok()?;
@@ -59,7 +58,6 @@ impl CronSchedule {
     }
 
     /// The latest due time after `since`, up to and including `until`.
-    #[must_use]
     pub fn last_between(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
         let from = Timestamp::from_millisecond(i64::try_from(until.0).ok()?).ok()?.to_zoned_datetime(self.zone.clone());
         let last = self.cron.find_previous_occurrence(&from, true).ok()?;
@@ -76,7 +74,6 @@ impl CronSchedule {
     }
 
     /// Describes a due time: its local time, and whether a clock change has shifted it.
-    #[must_use]
     pub fn describe(&self, at: WallTime) -> v1::DueTime {
         let at_ms = i64::try_from(at.0).unwrap_or(i64::MAX);
         let zoned = Timestamp::from_millisecond(at_ms).unwrap_or_default().to_zoned_datetime(self.zone.clone());
@@ -86,7 +83,6 @@ impl CronSchedule {
     }
 
     /// Up to `count` due times after `from`.
-    #[must_use]
     pub fn upcoming(&self, from: WallTime, count: usize) -> Vec<v1::DueTime> {
         let times = std::iter::successors(self.next_after(from), |last| self.next_after(*last));
         times.take(count).map(|at| self.describe(at)).collect()

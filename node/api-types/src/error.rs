@@ -134,7 +134,6 @@ fn truncate(text: &str) -> String {
 }
 
 /// The details of a status; `None` if it carries none.
-#[must_use]
 pub fn detail(status: &Status) -> Option<ErrorDetail> {
     let bytes = status.metadata().get_bin(DETAIL_KEY)?.to_bytes().ok()?;
     ErrorDetail::decode(bytes).ok()
@@ -147,7 +146,6 @@ pub fn to_request_error(status: &Status) -> RequestError {
 }
 
 /// The inverse of [`to_request_error`].
-#[must_use]
 pub fn from_request_error(RequestError { code, message, detail }: RequestError) -> Status {
     match detail {
         Some(detail) => with_detail(Code::from(code), message, &detail),
@@ -156,7 +154,6 @@ pub fn from_request_error(RequestError { code, message, detail }: RequestError) 
 }
 
 /// Whether the request had no effect and a retry would be rejected too.
-#[must_use]
 pub fn is_permanent(status: &Status) -> bool {
     status.code() != Code::Unavailable && detail(status).is_some_and(|detail| detail.not_done)
 }

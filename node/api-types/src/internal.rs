@@ -8,13 +8,11 @@ use crate::jobfile::Constraint;
 
 const AGENT_LABEL: &str = "hodei.agent";
 
-#[must_use]
 pub fn is_internal_label(key: &str) -> bool {
     key.starts_with("hodei.")
 }
 
 /// Whether Hodei adds this constraint itself: to require a recent agent, or to keep multi-machine jobs out of pools.
-#[must_use]
 pub fn is_internal_constraint(constraint: &v1::Constraint) -> bool {
     match constraint.attribute.strip_prefix("label.") {
         Some(AGENT_LABEL) => true,
@@ -24,14 +22,12 @@ pub fn is_internal_constraint(constraint: &v1::Constraint) -> bool {
 }
 
 /// A constraint as a user would write it.
-#[must_use]
 pub fn constraint_as_written(constraint: &v1::Constraint) -> String {
     let v1::Constraint { attribute, operator, value } = constraint.clone();
     Constraint { attribute, operator, value }.to_string()
 }
 
 /// Describes what a constraint requires of a worker.
-#[must_use]
 pub fn constraint_text(constraint: &v1::Constraint) -> String {
     let named =
         |name: &str| constraint_as_written(&v1::Constraint { attribute: name.to_owned(), ..constraint.clone() });

@@ -60,7 +60,6 @@ pub fn check(batch: &LogBatch) -> Result<(), MalformedBatch> {
 }
 
 /// Sequence of the last entry. The batch must not be empty.
-#[must_use]
 pub fn last_sequence(batch: &LogBatch) -> u64 {
     batch.first_sequence + batch.lens.len() as u64 - 1
 }
@@ -68,7 +67,6 @@ pub fn last_sequence(batch: &LogBatch) -> u64 {
 /// Whether appending the batch would silently skip entries, given that the sequence `next` is expected. A batch may
 /// start later only if its first entry is a [`GAP`] that accounts for all skipped entries. Otherwise they would never
 /// be requested again.
-#[must_use]
 pub fn leaves_hole(batch: &LogBatch, next: u64) -> bool {
     let missing = batch.first_sequence.saturating_sub(next);
     let gap_size = || entries(batch).next().map_or(0, |first| first.lost_lines());
@@ -76,7 +74,6 @@ pub fn leaves_hole(batch: &LogBatch, next: u64) -> bool {
 }
 
 /// The batch without the entries before `from`; `None` if nothing is left.
-#[must_use]
 pub fn from_sequence(batch: LogBatch, from: u64) -> Option<LogBatch> {
     if from <= batch.first_sequence {
         return Some(batch);
@@ -90,7 +87,6 @@ pub fn from_sequence(batch: LogBatch, from: u64) -> Option<LogBatch> {
 }
 
 /// Drops the leading entries that are older than `since_ms`; `None` if nothing is left.
-#[must_use]
 pub fn since(batch: LogBatch, since_ms: i64) -> Option<LogBatch> {
     let mut at = 0i64;
     let position = batch.times_ms.iter().position(|delta| {
@@ -101,7 +97,6 @@ pub fn since(batch: LogBatch, since_ms: i64) -> Option<LogBatch> {
 }
 
 /// Keeps only the entries before `sequence`. There must be at least one.
-#[must_use]
 pub fn before(batch: LogBatch, sequence: u64) -> LogBatch {
     let count = usize::try_from(sequence.saturating_sub(batch.first_sequence)).unwrap_or(usize::MAX);
     let count = count.min(batch.lens.len());
@@ -140,7 +135,6 @@ fn skip_entries(batch: LogBatch, skip: usize) -> LogBatch {
 }
 
 /// A batch with a single gap that replaces the lost entries `from..before`.
-#[must_use]
 pub fn gap(from: u64, before: u64, now_ms: i64) -> LogBatch {
     LogBatch {
         attempt: None,
@@ -162,7 +156,6 @@ pub struct Entry<'a> {
 
 impl Entry<'_> {
     /// The number of lost lines; 0 if it is unknown or the entry is not a gap.
-    #[must_use]
     pub fn lost_lines(&self) -> u64 {
         match <[u8; 8]>::try_from(self.data) {
             Ok(count) if self.kind == GAP => u64::from_le_bytes(count),

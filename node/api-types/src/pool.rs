@@ -159,7 +159,6 @@ impl From<Pull> for v1::PullPolicy {
 
 impl NewPool {
     /// Converts the settings to the protobuf message of the pool `name`.
-    #[must_use]
     pub fn into_proto(self, name: String) -> v1::Pool {
         let Self { cpu_millis, memory_mb, storage_mb, gpu, .. } = self;
         v1::Pool {
@@ -224,7 +223,6 @@ impl From<&v1::Pool> for Pool {
 }
 
 /// The command for a new or changed pool, with defaults filled in.
-#[must_use]
 pub fn put_command(pool: v1::Pool) -> PutPool {
     let pull = match pool.pull() {
         v1::PullPolicy::Unspecified | v1::PullPolicy::Missing => provider::Pull::Missing,
@@ -292,7 +290,6 @@ fn extension_fields(pool: &v1::Pool) -> PoolFields {
 }
 
 /// Converts a stored pool to its protobuf message.
-#[must_use]
 pub fn message(pool: &provider::Pool) -> v1::Pool {
     let pull = match pool.pull {
         provider::Pull::Missing => v1::PullPolicy::Missing,

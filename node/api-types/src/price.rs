@@ -6,25 +6,21 @@ const MILLION: f64 = 1e6;
 const HOUR_MS: f64 = 3.6e6;
 
 /// Rounds a price to millionths. `None` if it is negative, too high, not a number, or would be rounded to nothing.
-#[must_use]
 pub fn from_decimal(price: f64) -> Option<Price> {
     let is_valid = price == 0.0 || (to_decimal(Price(1))..=to_decimal(Price::MAX)).contains(&price);
     is_valid.then(|| Price((price * MILLION).round() as u64))
 }
 
-#[must_use]
 pub fn to_decimal(price: Price) -> f64 {
     price.0 as f64 / MILLION
 }
 
 /// Converts a [`Price`] times milliseconds to a cost with six decimal places.
-#[must_use]
 pub fn cost(price_ms: u128) -> f64 {
     (price_ms as f64 / HOUR_MS).round() / MILLION
 }
 
 /// Formats a cost with two decimal places, or with all of them if it would otherwise look free.
-#[must_use]
 pub fn cost_text(cost: f64) -> String {
     if cost > 0.0 && cost < 0.01 { cost.to_string() } else { format!("{cost:.2}") }
 }

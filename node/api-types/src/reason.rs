@@ -9,7 +9,6 @@ use hodei_proto::v1::{Attempt, GetSchedulingDecisionResponse, Reason};
 use crate::text::{FormatTime, label};
 
 /// Describes a blocker, given its name in the API. An unknown name is returned unchanged.
-#[must_use]
 pub fn blocker_text(blocker: &str) -> &str {
     match blocker {
         "backoff" => "its next attempt is not due yet",
@@ -53,7 +52,6 @@ pub fn blocker_text(blocker: &str) -> &str {
 
 /// Describes why a job is not allowed on the workers that would otherwise suit it. Returns `None` if the job waits for
 /// another reason, or if the caller may not see the workers.
-#[must_use]
 pub fn restriction_text(explanation: &GetSchedulingDecisionResponse) -> Option<String> {
     if explanation.blocker != "barred" {
         return None;
@@ -103,7 +101,6 @@ pub fn full_reason_text(reason: &Reason) -> String {
 }
 
 /// Describes why a job or an attempt ended, in the words that scripts match in piped output and in variables.
-#[must_use]
 pub fn reason_text(reason: &Reason) -> String {
     sentence(reason, &headline(reason), &named_message(reason))
 }
@@ -203,7 +200,6 @@ pub fn next_text(attempt: &Attempt, time: FormatTime) -> Option<String> {
 }
 
 /// Whether a cancelled job was killed because it outlasted its grace period.
-#[must_use]
 pub fn was_killed_after_grace(reason: &Reason) -> bool {
     const SIGKILL: i32 = 9;
     reason.kind == "cancelled" && reason.signal == Some(SIGKILL)

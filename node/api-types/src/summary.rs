@@ -30,7 +30,6 @@ pub struct Context {
     pub live: Option<v1::LiveUsage>,
 }
 
-#[must_use]
 pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -> v1::JobSummary {
     let wait = wait.filter(|_| job.state() == JobState::Pending);
     let total = job.attempts.last().and_then(|attempt| attempt.usage);
@@ -61,7 +60,6 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
 
 /// The label of a job in this [state](json::state). The dashboard uses the same labels
 /// (`node/dashboard/page/lib/status.js`).
-#[must_use]
 pub fn state_label(state: &str, is_held: bool, is_skipped: bool) -> &str {
     match state {
         _ if is_skipped => "Skipped",
@@ -167,7 +165,6 @@ fn gpu_text(gpu: &v1::GpuUsage) -> Option<String> {
 }
 
 /// Describes why a pending job waits.
-#[must_use]
 pub fn describe_wait(state: &State, wait: &Wait) -> v1::JobWait {
     let blocker = explanation::blocker(wait.blocker);
     let reason = match (&wait.misfit, &wait.limit) {
@@ -181,7 +178,6 @@ pub fn describe_wait(state: &State, wait: &Wait) -> v1::JobWait {
 }
 
 /// The warning for the submitter of a job that fits no worker or pool.
-#[must_use]
 pub fn misfit_warning(misfit: &Misfit) -> String {
     format!("the job fits no worker or pool: {}. It waits for a worker that fits", misfit_text(misfit))
 }
@@ -216,7 +212,6 @@ fn shortage_text(&Shortage { resource, needed, available }: &Shortage) -> String
 }
 
 /// A duration with at most two units, as the dashboard writes it (`node/dashboard/page/lib/format.js`).
-#[must_use]
 pub fn duration_text(ms: u64) -> String {
     let seconds = ms / 1_000;
     let minutes = seconds / 60;

@@ -7,7 +7,6 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 pub type FormatTime = fn(i64) -> Option<String>;
 
 /// Formats Unix milliseconds as RFC 3339 in UTC; `None` for 0.
-#[must_use]
 pub fn time(ms: i64) -> Option<String> {
     if ms == 0 {
         return None;
@@ -17,7 +16,6 @@ pub fn time(ms: i64) -> Option<String> {
 }
 
 /// The name of a role in the API.
-#[must_use]
 pub fn role(role: Role) -> &'static str {
     match role {
         Role::Node => "node",
@@ -29,19 +27,16 @@ pub fn role(role: Role) -> &'static str {
 }
 
 /// Formats an identity as `role/id`.
-#[must_use]
 pub fn role_and_id(identity: &Identity) -> String {
     format!("{}/{}", role(identity.role()), identity.id)
 }
 
 /// The name of a user or an administrator, if the identity has one.
-#[must_use]
 pub fn name(identity: Option<&Identity>) -> Option<String> {
     text(&identity?.name)
 }
 
 /// Formats an identity for tables: its name if it has one, and otherwise `role/id`.
-#[must_use]
 pub fn display_name(identity: &Identity) -> String {
     text(&identity.name).unwrap_or_else(|| role_and_id(identity))
 }

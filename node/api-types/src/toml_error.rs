@@ -1,7 +1,6 @@
 //! Error messages for hand-written TOML files.
 
 /// Describes a TOML error in one line, with its line and column.
-#[must_use]
 pub fn describe(text: &str, error: &toml::de::Error) -> String {
     let problem = error.message().lines().collect::<Vec<_>>().join(", ");
     match error.span().and_then(|span| text.get(..span.start)) {

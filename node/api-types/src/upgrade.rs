@@ -1,7 +1,6 @@
 //! Describes the progress of an upgrade to the user.
 
 /// Describes the offline and outdated nodes that block finalization; `None` if there are none.
-#[must_use]
 pub fn describe_blocking_nodes(offline: &[u64], outdated: &[u64]) -> Option<String> {
     let describe = |nodes: &[u64], singular: &str, plural: &str| match nodes {
         [] => None,

@@ -54,7 +54,6 @@ pub enum SetDefaultOutcome {
 }
 
 /// `$XDG_CONFIG_HOME/hodei`, by default below `~/.config`. `None` if there is no home directory.
-#[must_use]
 pub fn config_dir() -> Option<PathBuf> {
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_CONFIG_HOME").or_else(|| absolute("HOME").map(|home| home.join(".config")))?;
@@ -62,7 +61,6 @@ pub fn config_dir() -> Option<PathBuf> {
 }
 
 /// The path of the file. `None` if there is no home directory.
-#[must_use]
 pub fn path() -> Option<PathBuf> {
     Some(config_dir()?.join("client.toml"))
 }
@@ -138,7 +136,6 @@ fn write(path: &Path, header: &str, file: &ClientFile) -> io::Result<String> {
 }
 
 /// The shell command that makes later commands use a cluster other than the default.
-#[must_use]
 pub fn exports(servers: &[String], identity: &Path) -> String {
     format!("export HODEI_SERVER={} HODEI_IDENTITY={}", servers.join(","), identity.display())
 }

@@ -140,7 +140,6 @@ const NODE_FLAGS: &[Group] = &[
 ];
 
 /// Applies the tables to the whole command line.
-#[must_use]
 pub fn arrange(mut root: Command) -> Command {
     for (path, groups) in COMMAND_GROUPS {
         root = change(root, path, &|command| group_commands(command, groups));

@@ -92,7 +92,6 @@ pub struct Global {
 
 impl<C: Subcommand> Cli<C> {
     /// Parses flags and environment. Exits the process if they are invalid.
-    #[must_use]
     pub fn read() -> Self {
         let mut command = without_empty_variables(help::arrange(Self::command()), is_empty);
         let args = for_clap(&command, expand_slurm_symlink(std::env::args_os().collect()));

@@ -189,7 +189,6 @@ pub fn note_hidden_repeats(flag: &str) {
 }
 
 /// A record of CSV (RFC 4180), without its line end. A cell that a spreadsheet would run as a formula gets a `'` before it.
-#[must_use]
 pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
     let cell = |cell: T| {
         let cell = cell.as_ref();
@@ -217,7 +216,6 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
 /// | `-HOST` | only in a pipe |
 /// | `~VERSION` | unless the terminal is too narrow for the whole table. This mark comes first |
 /// | `CPU=FREE CPU` | as `CPU` in a pipe, and as `FREE CPU` on a terminal |
-#[must_use]
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     render_table(&header, &mut rows.into_iter().map(Vec::from))
 }
@@ -242,7 +240,6 @@ fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) ->
 
 /// Formats the non-empty fields of one object, one per line, with the values aligned at column `width`. A field named
 /// `+name` is shown only on a terminal, and `-name` only in a pipe.
-#[must_use]
 pub fn fields<const N: usize>(width: usize, fields: [(&str, String); N]) -> String {
     let shown = fields.into_iter().filter(|(_, value)| !value.is_empty());
     let lines = shown.filter_map(|(name, value)| Some(field(width, terminal::title(name)?, &value)));
@@ -250,7 +247,6 @@ pub fn fields<const N: usize>(width: usize, fields: [(&str, String); N]) -> Stri
 }
 
 /// One line of [`fields`].
-#[must_use]
 pub fn field(width: usize, name: &str, value: &str) -> String {
     format!("{name:<width$}{}", one_line(value))
 }
@@ -263,13 +259,11 @@ pub fn wrapped_field(width: usize, name: &str, value: &str) -> String {
 }
 
 /// Whether a terminal would hide this character, or take it as a command.
-#[must_use]
 pub fn is_hidden(c: char) -> bool {
     !matches!(c, '\'' | '"' | '\\') && c.escape_debug().len() > 1
 }
 
 /// Escapes control characters and invisible characters in an untrusted string, such as a file name.
-#[must_use]
 pub fn printable(text: &str) -> String {
     text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
         if is_hidden(c) {
@@ -282,7 +276,6 @@ pub fn printable(text: &str) -> String {
 }
 
 /// The placeholder for the content of a `redacted` job, pipeline or schedule.
-#[must_use]
 pub fn private_text(team: Option<&str>) -> String {
     format!("private to its owner{}", team.map(|team| format!(" and team {team}")).unwrap_or_default())
 }
@@ -318,13 +311,11 @@ pub fn owner_cell(name: Option<&str>, role_and_id: Option<&str>) -> String {
 }
 
 /// Formats milliseconds as a duration, such as `1h 30m`.
-#[must_use]
 pub fn span_text(ms: u64) -> String {
     humantime::format_duration(Duration::from_millis(ms)).to_string()
 }
 
 /// Formats an estimated duration in whole seconds, such as `about 1m 30s`.
-#[must_use]
 pub fn estimate_text(ms: u64) -> String {
     format!("about {}", span_text((ms.saturating_add(500) / 1_000).max(1) * 1_000))
 }

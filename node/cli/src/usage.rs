@@ -21,7 +21,6 @@ const FILE_EXTENSIONS: [&str; 4] = ["toml", "yaml", "yml", "json"];
 
 /// Shortens clap's error by omitting repetitions and misleading tips. `root` is the whole command tree. Returns `None`
 /// for `--help` and `--version`, which are not failures.
-#[must_use]
 pub fn failure(error: &clap::Error, root: &Command) -> Option<Failure> {
     let asked_for_help = matches!(
         error.kind(),

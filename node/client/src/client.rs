@@ -135,7 +135,6 @@ struct Route {
 
 impl Client {
     /// Creates a client. `servers` must not be empty.
-    #[must_use]
     pub fn new(servers: Vec<String>, tls: Arc<ClientConfig>, request_timeout: Duration) -> Self {
         Self {
             route: Mutex::new(Route { servers: Rotation::new(servers), channel: None, abandoned: None }),
@@ -180,7 +179,6 @@ impl Client {
     }
 
     /// The error of the latest try, while the cluster is not responding.
-    #[must_use]
     pub fn last_error(&self) -> Option<String> {
         self.last_error.lock().clone()
     }

@@ -79,7 +79,6 @@ impl Failure {
     }
 
     /// Converts a node's error response.
-    #[must_use]
     pub fn from_status(status: &Status) -> Self {
         let detail = error::detail(status);
         let exit = match (status.code(), detail.as_ref().map(|detail| detail.code.as_str())) {

@@ -20,17 +20,14 @@ pub struct Files {
 
 impl Files {
     /// Gives access to the files below `path`. Error messages refer to the directory as `description`.
-    #[must_use]
     pub fn new(description: &'static str, path: &Path) -> Self {
         Self { description, path: path.to_owned() }
     }
 
-    #[must_use]
     pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
         self.path.join(name)
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -39,7 +39,6 @@ struct ServersFile {
 
 impl KnownServers {
     /// Loads the cache beside `client_file`. A cache for other `configured` servers is ignored.
-    #[must_use]
     pub fn load(client_file: &Path, configured: &[String]) -> Self {
         let path = path(client_file);
         let cache = fs::read_to_string(&path).ok().and_then(|text| toml::from_str::<ServersFile>(&text).ok());
@@ -49,7 +48,6 @@ impl KnownServers {
     }
 
     /// All servers in the order to try: the one that responded last, the configured ones, then the other members.
-    #[must_use]
     pub fn all(&self) -> Vec<String> {
         let mut all = self.cache.of.clone();
         all.extend(self.cache.servers.iter().filter(|server| !self.cache.of.contains(server)).cloned());

@@ -59,7 +59,6 @@ pub struct Source {
 
 impl Source {
     /// Subscribes to the source's feed.
-    #[must_use]
     pub fn feed(&self) -> watch::Receiver<Feed> {
         self.feed.clone()
     }

@@ -163,25 +163,21 @@ impl LogFile {
         }
     }
 
-    #[must_use]
     pub fn key(&self) -> LogKey {
         self.key
     }
 
     /// The length of the prefix that recovery did not verify, because the index covers it.
-    #[must_use]
     pub fn unverified_len(&self) -> u64 {
         self.unverified_len
     }
 
     /// How far the file is written.
-    #[must_use]
     pub fn progress(&self) -> Progress {
         *self.progress.borrow()
     }
 
     /// Whether the file has lost entries that its progress counts, by truncation or damage. Readers must reopen it.
-    #[must_use]
     pub fn is_truncated(&self) -> bool {
         self.is_truncated.load(Ordering::Relaxed)
     }
@@ -192,7 +188,6 @@ impl LogFile {
         let _ = self.watch().wait_for(|progress| progress.failed).await;
     }
 
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<Progress> {
         self.progress.subscribe()
     }
@@ -516,7 +511,6 @@ impl LogFile {
 
     /// Reads all frames from `offset` on, if they have at most `max` bytes and are in the kernel's cache. Never waits
     /// for the disk. `None`: use [`LogFile::read`], which also deals with damage.
-    #[must_use]
     pub fn read_cached(&self, offset: u64, max: usize) -> Option<(Vec<LogBatch>, u64)> {
         let offset = offset.max(FILE_HEADER);
         let end = self.progress().len;

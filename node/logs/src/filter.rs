@@ -46,13 +46,11 @@ impl Filter {
     }
 
     /// Whether everything passes.
-    #[must_use]
     pub fn passes_all(&self) -> bool {
         self.pattern.is_none() && self.kind.is_none()
     }
 
     /// The `grep` and `stream` arguments that would recreate this filter.
-    #[must_use]
     pub fn to_arguments(&self) -> (String, u32) {
         (self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()).unwrap_or_default(), self.kind.unwrap_or(0))
     }
@@ -68,7 +66,6 @@ impl Filter {
 
 /// Whether `pattern` matches a line, either raw or as a terminal shows it: without control sequences and without text
 /// that a carriage return has overwritten.
-#[must_use]
 pub fn matches_line(pattern: &Regex, line: &[u8]) -> bool {
     static CONTROL_SEQUENCE: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:?]*[@-~]").expect("it is valid"));
@@ -93,7 +90,6 @@ pub struct LineMatcher {
 
 impl LineMatcher {
     /// The first batch must begin at the start of a line.
-    #[must_use]
     pub fn new(filter: Filter) -> Self {
         Self { filter, unfinished: [None, None], passed: 0 }
     }
@@ -214,7 +210,6 @@ pub struct TailBuffer {
 
 impl TailBuffer {
     /// Keeps `wanted` entries, or fewer if they exceed 64 MiB.
-    #[must_use]
     pub fn new(wanted: u64) -> Self {
         Self { wanted, ..Self::default() }
     }

@@ -38,7 +38,6 @@ impl From<LogKey> for hodei_proto::v1::AttemptRef {
 }
 
 /// The first bytes of a log's file.
-#[must_use]
 pub fn file_header(key: LogKey) -> Vec<u8> {
     header(MAGIC, VERSION, key)
 }
@@ -69,13 +68,11 @@ pub struct Header {
 }
 
 impl Header {
-    #[must_use]
     pub fn frame_len(&self) -> u64 {
         (FRAME_HEADER + self.len) as u64
     }
 
     /// Reads a header; `None` if it is incomplete or invalid.
-    #[must_use]
     pub fn read(bytes: &[u8]) -> Option<Self> {
         let word = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
         let len = word(0)? as usize;
@@ -104,7 +101,6 @@ pub fn write(batch: &LogBatch, flags: u32, out: &mut Vec<u8>) {
 }
 
 /// Reads the frame at the beginning of `bytes`; `None` if it is incomplete or damaged. The batch shares the bytes.
-#[must_use]
 pub fn read(bytes: &Bytes) -> Option<(Header, LogBatch)> {
     let header = Header::read(bytes)?;
     let end = FRAME_HEADER + header.len;

@@ -142,25 +142,21 @@ impl Hub {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    #[must_use]
     pub fn node(&self) -> NodeId {
         self.inner.node
     }
 
     /// The `usual` timeout, extended while the cluster responds slowly.
-    #[must_use]
     pub fn extend_timeout(&self, usual: Duration) -> Duration {
         usual + self.ledger().slack()
     }
 
     /// The replicated state, as the log plane sees it.
-    #[must_use]
     pub fn ledger(&self) -> &dyn Ledger {
         &*self.inner.ledger
     }
 
     /// Whether the logs take too much of this node's disk, as it was last measured.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.inner.is_full.load(Ordering::Relaxed)
     }
@@ -174,31 +170,26 @@ impl Hub {
     }
 
     /// Whether logs and bundles have used up their space, so that this node refuses uploads.
-    #[must_use]
     pub fn is_space_used_up(&self) -> bool {
         self.space().is_used_up()
     }
 
-    #[must_use]
     pub fn usage(&self) -> Usage {
         self.space().usage()
     }
 
     /// Whether the disk was too full for the largest logs at the last check.
-    #[must_use]
     pub fn is_disk_short(&self) -> bool {
         self.space().is_disk_short()
     }
 
     /// Whether this log must stop growing because the disk is nearly full, although smaller logs may still grow.
-    #[must_use]
     pub fn is_too_long(&self, file: &LogFile) -> bool {
         self.space().is_too_long(file.progress().len)
     }
 
     /// Returns true if the disk has no space for a log of `len` bytes to grow. The job is then listed in
     /// [`Hub::held_logs`].
-    #[must_use]
     pub fn hold_back(&self, job: JobId, len: u64) -> bool {
         let lacks_space = self.space().is_at_raft_reserve() || self.space().is_too_long(len);
         if lacks_space {
@@ -208,13 +199,11 @@ impl Hub {
     }
 
     /// The jobs whose agents deliver more output than this node has disk space for.
-    #[must_use]
     pub fn held_logs(&self) -> Vec<JobId> {
         self.space().held()
     }
 
     /// Whether the last disk check found no free space except the part that is reserved for Raft.
-    #[must_use]
     pub fn is_disk_used_up(&self) -> bool {
         self.space().is_at_raft_reserve()
     }

@@ -100,7 +100,6 @@ struct State {
 }
 
 impl Index {
-    #[must_use]
     pub fn new(key: LogKey, path: Option<PathBuf>) -> Self {
         Self { header: frame::header(MAGIC, VERSION, key), path, state: Mutex::default() }
     }
@@ -140,7 +139,6 @@ impl Index {
     }
 
     /// The last checkpoint before the entry with this sequence.
-    #[must_use]
     pub fn before(&self, sequence: u64) -> Option<Checkpoint> {
         let state = self.state.lock();
         let after = state.checkpoints.partition_point(|checkpoint| checkpoint.tally.last_sequence < sequence);

@@ -27,7 +27,6 @@ pub fn instruments() -> &'static Instruments {
 pub struct FollowerGuard(());
 
 impl FollowerGuard {
-    #[must_use]
     pub fn begin() -> Self {
         instruments().log_followers.inc();
         Self(())

@@ -80,7 +80,6 @@ pub struct Request {
 }
 
 /// Starts streaming the logs of several jobs: first the existing lines in time order, then new lines as they arrive.
-#[must_use]
 pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
     let Request { mut jobs, follow, future_jobs, since_ms, tail, attempt, filter, without_job_ends } = request;
     let state = hub.ledger().state();

@@ -18,27 +18,23 @@ pub struct Output {
 
 impl Output {
     /// Starts reading. Ignores `request.follow`: the reader never waits for future lines.
-    #[must_use]
     pub fn read(hub: &Hub, job: JobId, request: SubscribeLogsRequest, filter: Filter) -> Self {
         let request = SubscribeLogsRequest { follow: false, ..request };
         Self::of(subscribe::serve(hub, job, &request, filter), request.from_sequence)
     }
 
     /// The output in the events of a subscription that begins at `from_sequence`.
-    #[must_use]
     pub fn of(events: mpsc::Receiver<Result<LogEvent, Status>>, from_sequence: u64) -> Self {
         let next = from_sequence.max(1);
         Self { events, next, is_empty: next == 1 }
     }
 
     /// The output of a job that was never started.
-    #[must_use]
     pub fn none() -> Self {
         Self { events: mpsc::channel(1).1, next: 1, is_empty: true }
     }
 
     /// The sequence after the last entry that was read.
-    #[must_use]
     pub fn position(&self) -> u64 {
         self.next
     }

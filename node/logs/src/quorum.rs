@@ -28,7 +28,6 @@ pub struct QuorumTimer {
 }
 
 impl QuorumTimer {
-    #[must_use]
     pub fn new(quorum_loss: &QuorumLoss, now: Instant) -> Self {
         Self { last_data_at: now, quorum_loss: quorum_loss.subscribe() }
     }
@@ -38,7 +37,6 @@ impl QuorumTimer {
     }
 
     /// The later of `since` and the arrival of the last data.
-    #[must_use]
     pub fn quiet_since(&self, since: Instant) -> Instant {
         since.max(self.last_data_at)
     }

@@ -47,7 +47,6 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITE_FAILED: &str = "the disk write failed";
 
 /// The source of a log on this node. All readers of the log share it, and it ends with the last of them.
-#[must_use]
 pub fn of(hub: &Hub, key: LogKey) -> Arc<Source> {
     hub.source(key, start)
 }

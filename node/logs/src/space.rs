@@ -78,7 +78,6 @@ impl Disk {
         (self.size / 100 * MIN_FREE_PERCENT).max(self.raft_reserve() / 2)
     }
 
-    #[must_use]
     pub fn is_nearly_full(self) -> bool {
         self.free < self.reserve() + self.headroom()
     }

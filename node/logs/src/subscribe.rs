@@ -44,7 +44,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts serving a client. The job must exist in this node's applied state. A finished log is searched on its holder.
 /// With a filter, `tail` counts matching lines.
-#[must_use]
 pub fn serve(
     hub: &Hub,
     job: JobId,

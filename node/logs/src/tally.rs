@@ -38,7 +38,6 @@ pub enum Continuation {
 }
 
 impl Tally {
-    #[must_use]
     pub fn next(&self) -> u64 {
         self.last_sequence + 1
     }
@@ -71,7 +70,6 @@ impl Tally {
 
     /// Which part of a batch is new. Sequences before the batch may only be missing if it begins with a gap record that
     /// stands for all of them.
-    #[must_use]
     pub fn continues(&self, batch: LogBatch) -> Continuation {
         if log_entries::leaves_hole(&batch, self.next()) && !hodei_state::armed!("bug::hole-in-log-accepted") {
             return Continuation::Hole(self.next());
@@ -85,7 +83,6 @@ impl Tally {
     /// Whether these totals are exactly the figures that the agent reported, and the number of lost lines is known. The
     /// number of lines is not compared: agents of version 0.1.0 count them differently, and the checksum covers every
     /// entry.
-    #[must_use]
     pub fn matches(&self, end: &LogEnd) -> bool {
         !self.uncounted
             && (self.last_sequence, self.dropped, self.bytes, self.checksum)

@@ -30,7 +30,6 @@ impl UnreachableOutput {
     }
 
     /// The nodes that hold the missing output. Ignores lost attempts before `newest`, because the job has run again.
-    #[must_use]
     pub fn nodes(&self, newest: u32) -> Vec<String> {
         let mut nodes: Vec<_> =
             self.relevant_attempts(newest).flat_map(|attempt| attempt.holders.iter().cloned()).collect();
@@ -40,7 +39,6 @@ impl UnreachableOutput {
     }
 
     /// The error to report, if output is missing.
-    #[must_use]
     pub fn error(&self, newest: u32) -> Option<Status> {
         let attempt = self.relevant_attempts(newest).next()?.number;
         Some(status(attempt, &self.nodes(newest)))

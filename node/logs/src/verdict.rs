@@ -56,7 +56,6 @@ pub struct MissingEntriesTimer {
 }
 
 impl MissingEntriesTimer {
-    #[must_use]
     pub fn new(now: Instant) -> Self {
         Self { timeout: MISSING_ENTRIES_TIMEOUT, since: now, has_ended: false, has_cache_error: false }
     }
@@ -98,13 +97,11 @@ impl MissingEntriesTimer {
     }
 
     /// When the subscriber stops waiting, if nothing comes.
-    #[must_use]
     pub fn until(&self) -> Instant {
         self.since + self.timeout
     }
 
     /// Whether the subscriber has waited long enough.
-    #[must_use]
     pub fn is_over(&self, now: Instant) -> bool {
         now >= self.until()
     }
@@ -114,7 +111,6 @@ impl MissingEntriesTimer {
 ///
 /// This requires that the attempt ended recently, its worker still exists, and no `missing` holder is a member. The
 /// agent need not be connected, because it may be moving to another gateway.
-#[must_use]
 pub fn may_still_arrive(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
     let ended_recently =
         |end: &AttemptEnd| end.log.is_some() && state.stamp() < state.as_timer(end.at).plus(DELIVERY_TIMEOUT_MS);
@@ -126,7 +122,6 @@ pub fn may_still_arrive(state: &State, attempt: &Attempt, missing: &[NodeId]) ->
 
 /// Whether the missing entries of an attempt's log are expected from its agent: they [may come](may_still_arrive),
 /// and the agent has a stream.
-#[must_use]
 pub fn is_awaited(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
     let gateway = || state.log_location(attempt.id.job, attempt.id.attempt).gateway;
     may_still_arrive(state, attempt, missing) && gateway().is_some_and(|gateway| state.is_member(gateway))
@@ -134,7 +129,6 @@ pub fn is_awaited(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool 
 
 /// Whether the missing entries of a log were lost with removed nodes. Three things must hold: all holders were asked,
 /// every `missing` holder has left the cluster, and one of them is the last holder, which had the whole log.
-#[must_use]
 pub fn is_gone(state: &State, attempt: &Attempt, asked_all: bool, missing: &[NodeId]) -> bool {
     let last = || state.log_location(attempt.id.job, attempt.id.attempt).last;
     let left = missing.iter().all(|holder| !state.is_member(*holder));
@@ -166,7 +160,6 @@ pub enum Verdict {
 }
 
 /// Decides what a subscriber does after sending all available entries: finish the log, stop early, or wait for more.
-#[must_use]
 pub fn verdict(now: &ReadStatus<'_>) -> Verdict {
     let end = |complete: bool| Verdict::End { complete, missing: Vec::new(), gone: None };
     // `missing` is empty if everything that the holders have was read.

@@ -171,7 +171,6 @@ impl StoreConfig {
     }
 
     /// Masks the endpoint's user and password in a message.
-    #[must_use]
     pub fn redact(&self, text: &str) -> String {
         let user = self.settings.get("endpoint").and_then(|url| Some(url.0.split_once("://")?.1.rsplit_once('@')?.0));
         user.map_or_else(|| text.to_owned(), |user| text.replace(&format!("{user}@"), "***@"))

@@ -81,7 +81,6 @@ impl Store {
     }
 
     /// A store on a custom backend. The configuration is not validated.
-    #[must_use]
     pub fn with_backend(backend: Arc<dyn Backend>, config: &StoreConfig) -> Self {
         Self { config: config.clone(), backend }
     }

@@ -18,7 +18,6 @@ const COMPRESSION_LEVEL: i32 = 3;
 const MAX_KEY_FILE: u64 = 1 << 20;
 
 /// Generates a key. Returns the content of its key file, and its public key.
-#[must_use]
 #[expect(deprecated, reason = "the `age` tool in current Linux distributions reads only X25519 keys")]
 pub fn new_key() -> (String, String) {
     let key = x25519::Identity::generate();

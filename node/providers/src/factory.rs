@@ -101,7 +101,6 @@ pub struct Settings {
 
 impl Kind {
     /// The first of `names` that is not a setting of this kind.
-    #[must_use]
     pub fn unknown_setting<'a>(&self, mut names: impl Iterator<Item = &'a String>) -> Option<&'a str> {
         names.find(|name| self.settings.iter().all(|setting| setting.name != *name)).map(String::as_str)
     }
@@ -109,7 +108,6 @@ impl Kind {
 
 impl Settings {
     /// A setting's value, unless it is missing or empty.
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         self.plain.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
@@ -120,7 +118,6 @@ impl Settings {
     }
 
     /// The path of the agent binary: the setting `agent`, or the node's default.
-    #[must_use]
     pub fn agent(&self, context: &ProviderContext) -> PathBuf {
         self.get("agent").map_or_else(|| context.agent.clone(), |path| Path::new(path).to_owned())
     }

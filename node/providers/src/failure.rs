@@ -52,7 +52,6 @@ impl FailureKind {
     ];
 
     /// The name that users see, such as `image_missing`.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::ImageMissing => "image_missing",
@@ -73,7 +72,6 @@ impl FailureKind {
 
     /// Whether the image is at fault rather than the engine. If so, jobs with this image fail after a few retries, and
     /// other images are unaffected.
-    #[must_use]
     pub const fn is_image_fault(self) -> bool {
         matches!(self, Self::ImageMissing | Self::ImageDenied | Self::WrongArchitecture | Self::AgentFailed)
     }
@@ -95,7 +93,6 @@ pub struct Failure {
 
 impl Failure {
     /// Collapses the message to one line, and replaces control characters so that it is safe to print.
-    #[must_use]
     pub fn new(kind: FailureKind, message: impl AsRef<str>) -> Self {
         let line = message.as_ref().split_whitespace().collect::<Vec<_>>().join(" ");
         Self { kind, message: line.replace(char::is_control, "\u{fffd}") }

@@ -65,7 +65,6 @@ const SHUTDOWN_GRACE_PERIOD_SECS: i64 = 660;
 pub const KINDS: &[Kind] = &[docker::KIND, kubernetes::KIND, process::KIND, custom::KIND, firecracker::KIND];
 
 impl Kind {
-    #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         KINDS.iter().find(|kind| kind.name == name)
     }

@@ -60,7 +60,6 @@ pub struct WorkerEntry {
 
 impl ObservedWorker {
     /// The worker's failure, if its agent has exited with a nonzero code.
-    #[must_use]
     pub fn failure(&self) -> Option<Failure> {
         match self.phase {
             Phase::Exited(exit) if exit.code != 0 => {

@@ -9,7 +9,6 @@ use zeroize::Zeroizing;
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
     }

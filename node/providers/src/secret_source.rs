@@ -27,7 +27,6 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const REFUSED_PREFIX: &str = "refused:";
 
 /// The directory of this node's sources.
-#[must_use]
 pub fn directory() -> PathBuf {
     env::var_os(DIRECTORY_VARIABLE)
         .filter(|directory| !directory.is_empty())
@@ -50,7 +49,6 @@ pub enum SourceError {
 
 impl SourceError {
     /// Classifies a transient failure. A source signals throttling by quoting the HTTP status 429.
-    #[must_use]
     pub fn failed(reason: String) -> Self {
         let is_throttled =
             reason.split_whitespace().any(|word| word.trim_matches(['(', ')', '[', ']', ',', '.', ':']) == "429");

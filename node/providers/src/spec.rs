@@ -82,14 +82,12 @@ pub struct Size {
 }
 
 /// The name of a worker's container, Pod or machine.
-#[must_use]
 pub fn worker_name(worker: &str) -> String {
     format!("hodei-worker-{worker}")
 }
 
 impl WorkerSpec {
     /// The agent's environment, except for its data directory, which depends on the engine.
-    #[must_use]
     pub fn variables(&self) -> BTreeMap<String, String> {
         let mut variables = self.environment.clone();
         let servers: Vec<String> = self.addresses.iter().map(ToString::to_string).collect();
@@ -107,7 +105,6 @@ impl WorkerSpec {
         variables
     }
 
-    #[must_use]
     pub fn arguments(&self) -> Vec<String> {
         self.labels.iter().flat_map(|(key, value)| ["--label".to_owned(), format!("{key}={value}")]).collect()
     }

@@ -41,7 +41,6 @@ impl ClockWatch {
     }
 
     /// Whether the stamp lags behind the wall clock, so that a step may become due.
-    #[must_use]
     pub fn is_behind(&self) -> bool {
         self.lead.is_some()
     }

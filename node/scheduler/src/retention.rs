@@ -33,7 +33,6 @@ pub struct Retention {
 
 impl Retention {
     /// Reads the retention policy from the cluster's settings.
-    #[must_use]
     pub fn of(state: &State) -> Self {
         let Policy { age_ms, count, .. } = state.retention_policy();
         Self { age_ms, count, awaits_archive: state.archive_mark().is_some() }

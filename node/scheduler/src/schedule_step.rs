@@ -33,7 +33,6 @@ pub enum ScheduleStep {
 }
 
 /// Decides what to do about a schedule. `now` is the wall clock of a majority.
-#[must_use]
 pub fn step(state: &State, schedule: &Schedule, calendar: &impl Calendar, now: WallTime) -> ScheduleStep {
     if state.feature_level() >= TRACKING_LEVEL && !state.unsettled_runs(schedule).is_empty() {
         let settle = SettleRuns { name: schedule.name.clone(), now, extensions: Extensions::default() };

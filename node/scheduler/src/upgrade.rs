@@ -69,7 +69,6 @@ pub enum UpgradeStep {
 }
 
 /// The upgrade that is not finalized yet, if there is one. `advertised` is this node's feature level.
-#[must_use]
 pub fn pending(state: &State, advertised: u32, reachable: &ReachableMembers) -> Option<UnfinalizedUpgrade> {
     let supported = reachable.values().map(|member| member.supported_level).max()?;
     let level = supported.max(highest_level(state));
@@ -106,7 +105,6 @@ pub fn pending(state: &State, advertised: u32, reachable: &ReachableMembers) -> 
 
 /// The next step of the node `node`, whose feature level is `advertised`. `is_requested` means that an administrator
 /// has asked to finalize now.
-#[must_use]
 pub fn next(
     state: &State,
     node: NodeId,

@@ -45,7 +45,6 @@ pub async fn job(handle: &Handle, state: &State, job: JobId, reader: Option<Call
 }
 
 /// Describes a job without its command and values, so that no payload has to be read.
-#[must_use]
 pub fn brief_job(state: &State, job: JobId) -> Option<Job> {
     let row = state.job(job)?;
     let spec = state.submission(row).map(|submission| submissions::to_wire(submission, None));
@@ -85,7 +84,6 @@ fn add_saved_files(wire: &mut Job, state: &State, job: JobId) {
 }
 
 /// The resource usage of an ended attempt, if it was measured.
-#[must_use]
 pub fn usage(state: &State, job: JobId, attempt: u32) -> Option<AttemptUsage> {
     let usage = state.attempt_usage(job, attempt)?;
     Some(AttemptUsage { cpu_ms: usage.cpu_ms, peak_memory_kib: usage.peak_memory_kib })
@@ -181,14 +179,12 @@ pub async fn job_end(handle: &Handle, id: JobId) -> Option<JobEnd> {
 }
 
 /// The position of the state that an answer was read from.
-#[must_use]
 pub fn position(position: hodei_raft::Position) -> Position {
     Position { term: position.term, index: position.index }
 }
 
 /// A notice that jobs were removed before their retention period ended, for users who miss their results. `None` unless
 /// that has happened within the last day.
-#[must_use]
 pub fn early_removal(state: &State, now: Millis) -> Option<String> {
     let (at, shortage) = state.retention_policy().last_early_removal.filter(|(at, _)| now < at.plus(86_400_000))?;
     let reason = match shortage {

@@ -19,7 +19,6 @@ pub fn propose(error: ProposeError) -> Status {
 }
 
 /// The error with which a full cluster rejects new work.
-#[must_use]
 pub fn full(ClusterFull { reason, is_memory_short, .. }: &ClusterFull) -> Status {
     let resource = if *is_memory_short { "memory" } else { "disk space" };
     let message =

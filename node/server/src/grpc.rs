@@ -75,7 +75,6 @@ use crate::{
 };
 
 /// All gRPC services of a node: those of `services`, Raft's, health and reflection.
-#[must_use]
 pub fn routes(services: &Services, raft: &Handle, unready: health::ReadinessCheck) -> Routes {
     let Services { cluster, files, jobs, keys, limits, logs, metrics, pipelines, peer, providers, .. } = services;
     let Services { schedules, scheduler, secrets, templates, terminals, workers, .. } = services;

@@ -61,7 +61,6 @@ impl Write for BufferWriter {
 }
 
 /// The newest lines of this process's log, without colours.
-#[must_use]
 pub fn recent_lines() -> String {
     let kept: Vec<u8> = BUFFER.lock().iter().copied().collect();
     let text = String::from_utf8_lossy(&kept);

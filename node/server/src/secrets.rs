@@ -53,27 +53,23 @@ pub enum UnsealError {
 }
 
 impl KeyRing {
-    #[must_use]
     pub fn new(cluster: ClusterId, bytes: Zeroizing<[u8; KEY_BYTES]>) -> Self {
         let first = Arc::new(Key::new(cluster, bytes));
         Self { cluster, known: Mutex::new([(first.id, first.clone())].into()), first }
     }
 
     /// The first key. It may only be written to files of mode 0600 or sent to enrolling nodes.
-    #[must_use]
     pub fn first_key(&self) -> &[u8; KEY_BYTES] {
         &self.first.bytes
     }
 
     /// An id that distinguishes clusters founded from the same bootstrap files. It is the id of the first secrets key,
     /// which is random and shared by all members, exists in clusters of every release, and survives rotations.
-    #[must_use]
     pub fn founding(&self) -> hodei_raft::FoundingId {
         hodei_raft::FoundingId(u64::from_be_bytes(self.first.id))
     }
 
     /// Whether the ring has the newest key of a state, and the key of everything that is sealed in it.
-    #[must_use]
     pub fn has_keys_for(&self, state: &State) -> bool {
         self.newest(state).is_ok() && state.seals().all(|(_, key)| self.find(state, key).is_ok())
     }
@@ -147,7 +143,6 @@ impl KeyRing {
     }
 
     /// The secret of a worker's existing token, which may derive from an older key. `None` if there is no such token.
-    #[must_use]
     pub fn worker_secret(&self, state: &State, worker: WorkerId) -> Option<token::Secret> {
         let hash = state.token(TokenId(worker.0))?.secret_hash;
         let newest_first = state.secrets_keys().rev().flat_map(|key| [key.link.new_id(), key.link.old_id()]);

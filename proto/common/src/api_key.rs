@@ -14,7 +14,6 @@ const PREFIX: &str = "hodei-key-";
 pub struct ApiKey([u8; 32]);
 
 impl ApiKey {
-    #[must_use]
     pub fn random() -> Self {
         let mut bytes = [0; 32];
         rand::rng().fill_bytes(&mut bytes);
@@ -22,13 +21,11 @@ impl ApiKey {
     }
 
     /// The hash that the cluster stores.
-    #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         sha256(&self.0)
     }
 
     /// The key as a string. There is no `Display`, so that no key is logged by accident.
-    #[must_use]
     pub fn reveal(&self) -> String {
         format!("{PREFIX}{}", base32::encode(&self.0))
     }

@@ -14,13 +14,11 @@ pub struct Background {
 
 impl Background {
     /// Tasks are never aborted: each must exit on its own when `stop` is cancelled.
-    #[must_use]
     pub fn new(stop: CancellationToken) -> Self {
         Self { tasks: TaskTracker::new(), stop }
     }
 
     /// Cancelled when the node stops.
-    #[must_use]
     pub fn stop_token(&self) -> &CancellationToken {
         &self.stop
     }

@@ -2,7 +2,6 @@
 
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
-#[must_use]
 pub fn encode(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len().div_ceil(5) * 8);
     let mut buffer = 0u32;
@@ -24,7 +23,6 @@ pub fn encode(bytes: &[u8]) -> String {
 }
 
 /// Decodes exactly `N` bytes. Ignores the spare bits of the last digit.
-#[must_use]
 pub fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = Vec::with_capacity(N);
     let mut buffer = 0u32;

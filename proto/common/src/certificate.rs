@@ -85,14 +85,12 @@ impl Certificate {
         })
     }
 
-    #[must_use]
     pub fn id(&self) -> &str {
         parts(&self.uri).map_or("", |[_, _, id]| id)
     }
 }
 
 /// Splits an identity's URI into cluster, role and id.
-#[must_use]
 pub fn parts(uri: &str) -> Option<[&str; 3]> {
     let mut parts = uri.strip_prefix("spiffe://")?.split('/');
     let found = [parts.next()?, parts.next()?, parts.next()?];
@@ -102,20 +100,17 @@ pub fn parts(uri: &str) -> Option<[&str; 3]> {
 impl Validity {
     /// Whether to renew the certificate at this Unix time: because it is old, or because its start date is in the
     /// future, which means that the issuer's clock was wrong.
-    #[must_use]
     pub fn needs_renewal(&self, now: i64) -> bool {
         let renew_after = if self.role.is_human() { USER_RENEWAL_AGE } else { MACHINE_RENEWAL_AGE };
         now.saturating_sub(self.not_before) > renew_after || now < self.not_before
     }
 
     /// Whether the certificate must be rejected as expired at this Unix time. Only user certificates expire.
-    #[must_use]
     pub fn has_expired(&self, now: i64) -> bool {
         self.role.is_human() && self.not_after <= now
     }
 
     /// A time within the validity period. Verifying the certificate at this time checks everything but its dates.
-    #[must_use]
     pub fn valid_time(&self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(self.not_after).unwrap_or(0)))
     }

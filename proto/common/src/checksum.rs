@@ -8,14 +8,12 @@
 const BUFFER_BYTES: usize = 12 << 10;
 
 /// Adds an entry to the checksum: CRC32C over sequence (u64), kind (u8) and length (u32), little endian, and the data.
-#[must_use]
 pub fn add(checksum: u32, sequence: u64, kind: u8, data: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(checksum, &header(sequence, kind, data)), data)
 }
 
 /// [`add`] for many entries. They are copied into one buffer first, because a CRC is several times faster over long
 /// inputs.
-#[must_use]
 pub fn add_all<'a>(mut checksum: u32, entries: impl Iterator<Item = (u64, u8, &'a [u8])>) -> u32 {
     let mut buffer = Vec::new();
     for (sequence, kind, data) in entries {

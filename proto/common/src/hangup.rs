@@ -41,7 +41,6 @@ fn is_ignored() -> bool {
 }
 
 /// Whether a process ignores a signal. `process` is a pid or `self`.
-#[must_use]
 pub fn ignores(process: &str, signal: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

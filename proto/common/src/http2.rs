@@ -86,13 +86,11 @@ fn base_endpoint(authority: &str, keepalive: Keepalive) -> io::Result<Endpoint> 
 }
 
 /// A server for nodes and agents, whose loss must be noticed soon.
-#[must_use]
 pub fn internal_server() -> Server {
     server(Keepalive::INTERNAL_SERVER, CONNECTION_WINDOW)
 }
 
 /// A server for all callers but nodes and agents. Its connections survive a network outage of a minute ([`gap`]).
-#[must_use]
 pub fn public_server() -> Server {
     server(Keepalive::GAP_TOLERANT, PUBLIC_CONNECTION_WINDOW)
 }

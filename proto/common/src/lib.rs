@@ -73,14 +73,12 @@ pub const LACKS_HEALTH: &str = "a passing health check: ";
 
 /// The disk space that a worker needs for a job's files: their unpacked size plus the largest bundle, which stays on
 /// disk while it is unpacked.
-#[must_use]
 pub const fn disk_for_files(largest_download: u64, unpacked: u64) -> u64 {
     largest_download.saturating_add(unpacked)
 }
 
 /// Returns the SHA-256 of `bytes`.
 #[cfg(feature = "full")]
-#[must_use]
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     use sha2::Digest as _;
     sha2::Sha256::digest(bytes).into()

@@ -20,13 +20,11 @@ use std::{
 use crate::{durable, file_lock::FileLock};
 
 /// This machine's directory: `default_dir`, or one beside it.
-#[must_use]
 pub fn find(default_dir: &Path) -> PathBuf {
     Machine::this().find(default_dir)
 }
 
 /// Like [`find`], but first reserves `default_dir` for this machine if no machine has it.
-#[must_use]
 pub fn claim(default_dir: &Path) -> PathBuf {
     Machine::this().claim(default_dir)
 }

@@ -19,7 +19,6 @@ pub type Connecting<'a> = Pin<Box<dyn Future<Output = io::Result<Socket>> + Send
 static CONNECT: OnceLock<fn(&str) -> Connecting<'_>> = OnceLock::new();
 
 /// Connects to `address`, which is host:port. This has no deadline.
-#[must_use]
 pub fn connect(address: &str) -> Connecting<'_> {
     match CONNECT.get() {
         Some(connect) => connect(address),

@@ -20,7 +20,6 @@ pub enum ConnectError {
 
 impl ConnectError {
     /// Finds the reason in a connection's error, even if other errors wrap it.
-    #[must_use]
     pub fn from_error(error: &(dyn Error + 'static)) -> Self {
         match tls_error(error) {
             Some(rustls::Error::AlertReceived(alert)) if is_about_identity(alert) => Self::Identity(*alert),
@@ -56,7 +55,6 @@ fn not_accepted(alert: AlertDescription) -> String {
 
 /// Returns the text of the innermost error: `Connection refused` or `invalid peer certificate: …`, not `transport
 /// error`.
-#[must_use]
 pub fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {

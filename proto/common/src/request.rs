@@ -12,7 +12,6 @@ pub fn create(key: &KeyPair) -> Result<Vec<u8>, rcgen::Error> {
 }
 
 /// The SHA-256 of a key pair's SubjectPublicKeyInfo, in the form that the state stores.
-#[must_use]
 pub fn key_hash(key: &KeyPair) -> [u8; 32] {
     sha256(&key.subject_public_key_info())
 }

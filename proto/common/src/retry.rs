@@ -13,13 +13,11 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    #[must_use]
     pub const fn new(first: Duration, max: Duration) -> Self {
         Self { next: first, max }
     }
 
     /// What [`Backoff::next_delay`] will return.
-    #[must_use]
     pub const fn peek(&self) -> Duration {
         self.next
     }
@@ -45,17 +43,14 @@ pub struct Rotation {
 }
 
 impl Rotation {
-    #[must_use]
     pub const fn new(all: Vec<String>) -> Self {
         Self { all, current: 0 }
     }
 
-    #[must_use]
     pub fn all(&self) -> &[String] {
         &self.all
     }
 
-    #[must_use]
     pub fn current(&self) -> Option<&String> {
         self.all.get(self.current)
     }

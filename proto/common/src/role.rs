@@ -17,7 +17,6 @@ pub enum Role {
 
 impl Role {
     /// The name of the role in tokens, in certificates and on the command line.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -28,7 +27,6 @@ impl Role {
     }
 
     /// Whether the role is for humans rather than machines.
-    #[must_use]
     pub fn is_human(self) -> bool {
         matches!(self, Self::User | Self::Admin)
     }

@@ -22,7 +22,6 @@ pub struct Modes {
 }
 
 impl Modes {
-    #[must_use]
     pub const fn new() -> Self {
         Self { changed: BTreeSet::new(), partial: None }
     }
@@ -57,13 +56,11 @@ impl Modes {
     }
 
     /// The escape sequences that set these modes.
-    #[must_use]
     pub fn enter(&self) -> String {
         self.sequences(true)
     }
 
     /// The escape sequences that reset the changed modes to their defaults.
-    #[must_use]
     pub fn leave(&self) -> String {
         self.sequences(false)
     }

@@ -18,13 +18,11 @@ const LEN: usize = MARK.len() + 8;
 /// The error message for a missing or wrong checksum line.
 pub const BAD_CHECKSUM: &str = "its last line is not the checksum of the rest";
 
-#[must_use]
 pub fn seal(content: &[u8]) -> Vec<u8> {
     [content, &line(content), b"\n"].concat()
 }
 
 /// Returns the content of a sealed file, or `None` if the checksum does not match. The last newline may be missing.
-#[must_use]
 pub fn unseal(sealed: &[u8]) -> Option<&[u8]> {
     let sealed = sealed.strip_suffix(b"\n").unwrap_or(sealed);
     let (content, last) = sealed.split_at(sealed.len().checked_sub(LEN)?);

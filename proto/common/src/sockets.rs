@@ -22,14 +22,12 @@ pub struct TcpSocket {
 
 impl TcpSocket {
     /// Whether a process holds this socket, and it connects `local` to `remote`.
-    #[must_use]
     pub fn is_open_between(&self, local: SocketAddr, remote: SocketAddr) -> bool {
         self.inode != 0 && self.local == local && self.remote == remote
     }
 }
 
 /// The sockets with this local port. Blocking.
-#[must_use]
 pub fn on_port(port: u16) -> Vec<TcpSocket> {
     let mut sockets = Vec::new();
     for table in TABLES {

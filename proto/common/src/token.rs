@@ -25,7 +25,6 @@ pub struct Token {
 pub struct Secret([u8; SECRET_BYTES]);
 
 impl Secret {
-    #[must_use]
     pub fn random() -> Self {
         let mut bytes = [0; SECRET_BYTES];
         rand::rng().fill_bytes(&mut bytes);
@@ -33,32 +32,27 @@ impl Secret {
     }
 
     /// Wraps bytes that were derived from another secret.
-    #[must_use]
     pub const fn from_bytes(bytes: [u8; SECRET_BYTES]) -> Self {
         Self(bytes)
     }
 
     /// The hash that the cluster stores.
-    #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         sha256(&self.0)
     }
 }
 
 impl Token {
-    #[must_use]
     pub fn new(role: Role, ca_hash: [u8; 32], secret: Secret) -> Self {
         Self { role, ca_hash, secret }
     }
 
     /// The hash of the secret, by which the cluster finds the token.
-    #[must_use]
     pub fn secret_hash(&self) -> [u8; 32] {
         self.secret.hash()
     }
 
     /// The token as a string. There is no `Display`, so that no token is logged by accident.
-    #[must_use]
     pub fn reveal(&self) -> String {
         format!("hodei1.{}.{}.{}", self.role, base32::encode(&self.ca_hash), base32::encode(&self.secret.0))
     }

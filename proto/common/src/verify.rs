@@ -36,7 +36,6 @@ use crate::{certificate::Certificate, role::Role, sha256};
 pub const ANY_NODE: &str = "node.hodei.internal";
 
 /// The cryptography of TLS in nodes, agents and clients.
-#[must_use]
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it keeps the agent small")]
 pub fn crypto_provider() -> CryptoProvider {
     // rustls would prefer P-384, which adds two milliseconds to each handshake.
@@ -86,14 +85,12 @@ impl NodeVerifier {
     }
 
     /// A verifier that trusts the CA with this SHA-256, for a client that has only a token.
-    #[must_use]
     pub fn pinned(ca_hash: [u8; 32]) -> Arc<Self> {
         let crypto = Arc::new(provider_for_nodes());
         Arc::new(Self { trust: Trust::Pinned(ca_hash), crypto, mismatched: AtomicBool::new(false) })
     }
 
     /// Whether a node has presented a chain without the pinned CA.
-    #[must_use]
     pub fn mismatched(&self) -> bool {
         self.mismatched.load(Ordering::Relaxed)
     }

@@ -91,7 +91,6 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Batch {
     /// The value of [`VARIABLE`].
-    #[must_use]
     pub fn encode(&self) -> String {
         serde_json::to_string(self).expect("strings and numbers can be encoded")
     }

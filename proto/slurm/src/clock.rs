@@ -22,7 +22,6 @@ pub struct Clock<'a> {
 }
 
 impl<'a> Clock<'a> {
-    #[must_use]
     pub fn new(now: i64, local: &'a dyn Fn(i64) -> CivilTime) -> Self {
         Self { now, local, notation: None }
     }
@@ -33,13 +32,11 @@ impl<'a> Clock<'a> {
         Self { notation: Some(notation), ..self }
     }
 
-    #[must_use]
     pub fn local(&self, time: i64) -> CivilTime {
         (self.local)(time)
     }
 
     /// Formats a time as `2026-12-31T09:05:00`. Returns `absent` if there is no time.
-    #[must_use]
     pub fn show(&self, time: Option<i64>, absent: &str) -> String {
         let Some(time) = time else { return absent.to_owned() };
         if let Some(notation) = self.notation {
@@ -50,7 +47,6 @@ impl<'a> Clock<'a> {
     }
 
     /// The line above a long listing: `Thu Dec 31 09:05:00 2026`.
-    #[must_use]
     pub fn heading(&self) -> String {
         const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
         const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
@@ -75,7 +71,6 @@ impl CivilTime {
 }
 
 /// `00:01:05` or `2-00:01:05`, as in `sacct` and `scontrol`.
-#[must_use]
 pub fn duration(seconds: u64) -> String {
     let clock = format!("{:02}:{:02}:{:02}", seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
     match seconds / 86_400 {
@@ -85,7 +80,6 @@ pub fn duration(seconds: u64) -> String {
 }
 
 /// `1:05`, `3:01:05` or `2-00:01:05`, as in `squeue` and `sinfo`.
-#[must_use]
 pub fn short_duration(seconds: u64) -> String {
     match seconds {
         ..3_600 => format!("{}:{:02}", seconds / 60, seconds % 60),

@@ -51,12 +51,10 @@ impl JobRef {
         Some(Self { number: number(job)?, ranges, step })
     }
 
-    #[must_use]
     pub fn is_whole_job(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    #[must_use]
     pub fn has_task(&self, task: u32) -> bool {
         let task = u64::from(task);
         let has =
@@ -65,7 +63,6 @@ impl JobRef {
     }
 
     /// Whether this reference matches the row or one of the row's tasks.
-    #[must_use]
     pub fn matches(&self, row: &Row) -> bool {
         match &row.array {
             Some(array) if array.number == self.number => array.tasks.iter().any(|task| self.has_task(*task)),
@@ -123,7 +120,6 @@ impl Filter {
     }
 
     /// Whether a row matches by name, user, partition and account. These are the same for all tasks of a job.
-    #[must_use]
     pub fn matches_job(&self, row: &Row) -> bool {
         let has = |list: &[String], value: &String| list.is_empty() || list.contains(value);
         has(&self.names, &row.name)

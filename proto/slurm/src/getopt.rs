@@ -21,17 +21,14 @@ pub struct Opt {
 }
 
 impl Opt {
-    #[must_use]
     pub const fn switch(name: &'static str) -> Self {
         Self { name, alias: None, letter: None, takes: Takes::Nothing }
     }
 
-    #[must_use]
     pub const fn value(name: &'static str) -> Self {
         Self { takes: Takes::Value, ..Self::switch(name) }
     }
 
-    #[must_use]
     pub const fn optional_value(name: &'static str) -> Self {
         Self { takes: Takes::OptionalValue, ..Self::switch(name) }
     }
@@ -47,7 +44,6 @@ impl Opt {
         Self { alias: Some(alias), ..self }
     }
 
-    #[must_use]
     pub fn is_switch(&self) -> bool {
         self.takes == Takes::Nothing
     }
@@ -104,12 +100,10 @@ pub struct ParsedArgs {
 
 impl ParsedArgs {
     /// The last value of an option.
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         self.options.iter().rfind(|option| option.0 == name).map(|option| option.1.as_str())
     }
 
-    #[must_use]
     pub fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }

@@ -34,7 +34,6 @@ pub fn expand(text: &str) -> ParseResult<Vec<String>> {
 
 /// Compresses host names into a list with ranges, and keeps their order. Addresses are not compressed, because MPI
 /// libraries cannot parse ranges in them.
-#[must_use]
 pub fn compress(names: &[impl AsRef<str>]) -> String {
     let names: Vec<_> = names.iter().map(|name| split(name.as_ref())).collect();
     let share_prefix = |a: &(&str, &str), b: &(&str, &str)| a.0 == b.0 && !a.1.is_empty() && !b.1.is_empty();
@@ -46,7 +45,6 @@ pub fn compress(names: &[impl AsRef<str>]) -> String {
 }
 
 /// The key that sorts `n2` before `n10`.
-#[must_use]
 pub fn sort_key(name: &str) -> (String, usize, String) {
     let (prefix, digits) = split(name);
     (prefix.to_owned(), digits.len(), digits.to_owned())

@@ -16,7 +16,6 @@ pub const LIMITS: [Resource; 9] = [
 ];
 
 /// The soft limits of this process. `u64::MAX` means unlimited.
-#[must_use]
 pub fn soft_limits() -> Vec<u64> {
     LIMITS.map(|limit| getrlimit(limit).map_or(u64::MAX, |(soft, _)| soft)).into()
 }

@@ -19,7 +19,6 @@ pub fn is_enabled(value: &str) -> Result<bool, &'static str> {
 }
 
 /// Whether the variable describes a process as a rank of an MPI world.
-#[must_use]
 pub fn is_world_variable(name: &str) -> bool {
     WORLD_PREFIXES.split(' ').any(|prefix| name.starts_with(prefix))
 }

@@ -75,7 +75,6 @@ pub struct Cluster {
 
 impl Cluster {
     /// Builds the table from nodes, their partitions, and `extra_partitions`, which may have no nodes.
-    #[must_use]
     pub fn new(mut nodes: Vec<Node>, extra_partitions: Vec<String>) -> Self {
         nodes.sort_by_cached_key(|node| hostlist::sort_key(&node.name));
         let mut partitions: Vec<_> = nodes.iter().map(|node| node.partition.clone()).chain(extra_partitions).collect();

@@ -9,7 +9,6 @@ const DIGITS: usize = 8;
 
 /// The Slurm number of a job: the last eight digits of its id. If those are not a valid number, as for a job that was
 /// retried through the HTTP API, a number is computed from them. The cluster cannot look a job up by such a number.
-#[must_use]
 pub fn of_job(id: &str) -> u32 {
     let end = id.get(id.len().saturating_sub(DIGITS)..).unwrap_or_default();
     let derived = || u32::from_str_radix(end, 16).unwrap_or(0) % (NUMBERS.end - NUMBERS.start) + NUMBERS.start;
@@ -17,7 +16,6 @@ pub fn of_job(id: &str) -> u32 {
 }
 
 /// The job number of a task, for `%j` and for scratch directories. As in Slurm, the last task has the array's number.
-#[must_use]
 pub fn of_task(array: u32, task: u32, last_task: u32) -> u64 {
     u64::from(array) + u64::from(last_task.saturating_sub(task))
 }

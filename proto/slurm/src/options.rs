@@ -137,7 +137,6 @@ const UNSUPPORTED_NAMES: &str = "\
     task-epilog task-prolog thread-spec threads tres-bind tres-per-task uid wait-for-children x11";
 
 /// Whether Slurm may accept the option that Hodei has rejected. Otherwise the error is a mistake in both.
-#[must_use]
 pub fn is_unsupported(error: &getopt::Error) -> bool {
     if error.kind != OptionErrorKind::Unknown {
         return false;
@@ -152,13 +151,11 @@ pub fn is_unsupported(error: &getopt::Error) -> bool {
 }
 
 /// Whether any command has an option of this name.
-#[must_use]
 pub fn exists(name: &str) -> bool {
     OPTIONS.iter().any(|(option, _)| option.name == name)
 }
 
 impl Command {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Sbatch => "sbatch",
@@ -167,7 +164,6 @@ impl Command {
         }
     }
 
-    #[must_use]
     pub fn options(self) -> Vec<Opt> {
         OPTIONS.iter().filter(|(_, commands)| commands.contains(&self)).map(|(option, _)| *option).collect()
     }

@@ -4,7 +4,6 @@ const MAX_WIDTH: usize = 10;
 
 /// Expands a pattern into a file name. `value` is called with the letter and the width of each placeholder. If it
 /// returns `None`, the placeholder stays. A backslash anywhere in the pattern disables all placeholders.
-#[must_use]
 pub fn expand(pattern: &str, value: &dyn Fn(char, usize) -> Option<String>) -> String {
     if pattern.contains('\\') {
         return pattern.replace('\\', "");

@@ -40,17 +40,14 @@ const UNUSED_STATES: &str = "SUSPENDED S BOOT_FAIL BF CONFIGURING CF RESIZING RS
     REQUEUE_HOLD RH REVOKED RV SIGNALING SI SPECIAL_EXIT SE STAGE_OUT SO STOPPED ST";
 
 impl State {
-    #[must_use]
     pub fn name(self) -> &'static str {
         STATES[self as usize].1
     }
 
-    #[must_use]
     pub fn code(self) -> &'static str {
         STATES[self as usize].2
     }
 
-    #[must_use]
     pub fn has_ended(self) -> bool {
         !matches!(self, Self::Pending | Self::Running | Self::Completing)
     }
@@ -89,13 +86,11 @@ pub struct Array {
 
 impl Array {
     /// A task that has a row of its own.
-    #[must_use]
     pub fn task(number: u64, task: u32) -> Self {
         Self { number, tasks: vec![task], ..Self::default() }
     }
 
     /// Formats the task numbers as `3` or `3-4,6-9%2`.
-    #[must_use]
     pub fn task_list(&self) -> String {
         let range = |run: &[u32]| match run {
             [first, .., last] => format!("{first}-{last}"),
@@ -165,7 +160,6 @@ pub struct Row {
 
 impl Row {
     /// The id in Slurm's notation: `7` for a job, `7_3` for an array task, or `7_[3-9]` for several tasks.
-    #[must_use]
     pub fn id(&self) -> String {
         match &self.array {
             None => self.number.to_string(),
@@ -182,27 +176,23 @@ impl Row {
     }
 
     /// Whether the job ended so long ago that `squeue` and `scontrol` no longer show it.
-    #[must_use]
     pub fn is_forgotten(&self, now: i64) -> bool {
         self.state.has_ended() && self.ended_at.is_some_and(|end| now - end > MIN_JOB_AGE_SECONDS)
     }
 
     /// For how many seconds the last attempt has run.
-    #[must_use]
     pub fn elapsed(&self, now: i64) -> u64 {
         let start = self.started_at.filter(|_| self.state != State::Pending);
         start.map_or(0, |start| u64::try_from(self.ended_at.unwrap_or(now) - start).unwrap_or(0))
     }
 
     /// When the job ended, or when it will reach its time limit.
-    #[must_use]
     pub fn expected_end(&self) -> Option<i64> {
         let limit = i64::try_from(self.limit_seconds).ok().filter(|limit| *limit > 0);
         self.ended_at.or_else(|| Some(self.started_at?.saturating_add(limit?)))
     }
 
     /// Expands a file name pattern such as `%x-%4a.out` for this job. A placeholder stays until its value is known.
-    #[must_use]
     pub fn file_name(&self, pattern: &str) -> String {
         let task = self.array.as_ref().filter(|array| !array.is_range).and_then(|array| array.tasks.first());
         pattern::expand(pattern, &|letter, width| {

@@ -352,13 +352,11 @@ impl Query {
     }
 
     /// Whether the query shows a field that the cluster's brief job records lack, so that full records must be read.
-    #[must_use]
     pub fn needs_details(&self) -> bool {
         self.columns.iter().any(|(field, _)| field.name == "WorkDir")
     }
 
     /// The list of fields, if `--helpformat` was given.
-    #[must_use]
     pub fn help(&self) -> Option<String> {
         let line = |fields: &[Field]| {
             fields.iter().map(|field| format!("{:20}", field.name)).collect::<Vec<_>>().concat() + "\n"
@@ -367,7 +365,6 @@ impl Query {
     }
 
     /// Renders the output. `rows` must be in submission order.
-    #[must_use]
     pub fn render(&self, rows: &[Row], clock: &Clock) -> String {
         let mut rows = self.filter.select(rows.iter().filter(|row| self.is_in_period(row)));
         if self.parsed.has("array") {

@@ -14,7 +14,6 @@ const MAX_ARRAY_SIZE: u32 = 1_000_000;
 const NULL: &str = "(null)";
 
 /// A job's record in `scontrol show job`, with the empty line after it.
-#[must_use]
 pub fn show_job(row: &Row, clock: &Clock) -> String {
     let array =
         row.array.as_ref().map(|array| format!(" ArrayJobId={} ArrayTaskId={}", array.number, array.task_list()));
@@ -70,7 +69,6 @@ pub fn show_job(row: &Row, clock: &Clock) -> String {
 }
 
 /// A record of `scontrol show node`.
-#[must_use]
 pub fn show_node(node: &Node) -> String {
     let Node { name, cpus, memory_mb, gpus, .. } = node;
     let tres = |cpus: u64, memory_mb: u64, gpus: u64| {
@@ -101,7 +99,6 @@ pub fn show_node(node: &Node) -> String {
 }
 
 /// A record of `scontrol show partition`.
-#[must_use]
 pub fn show_partition(cluster: &Cluster, name: &str) -> String {
     let nodes: Vec<_> = cluster.nodes.iter().filter(|node| node.is_in(name)).collect();
     let sum = |amount: fn(&Node) -> u64| nodes.iter().map(|node| amount(node)).sum::<u64>();
@@ -126,13 +123,11 @@ fn record(lines: &[String]) -> String {
 }
 
 /// Joins each record into one line, for `--oneliner`.
-#[must_use]
 pub fn one_line_each(records: &str) -> String {
     records.replace("\n   ", " ").replace("\n\n", "\n")
 }
 
 /// The output of `scontrol show config`: the Slurm settings that also apply to Hodei.
-#[must_use]
 pub fn config(clock: &Clock) -> String {
     let settings = [
         ("AccountingStorageType", "accounting_storage/slurmdbd"),

@@ -7,7 +7,6 @@ use crate::{
 };
 
 /// Renders the report of one job or task. `now` is in Unix seconds.
-#[must_use]
 pub fn render(row: &Row, now: i64) -> String {
     let mut lines = vec![format!("Job ID: {}", row.number)];
     if row.array.is_some() {

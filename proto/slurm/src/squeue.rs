@@ -201,19 +201,16 @@ impl Query {
     }
 
     /// The jobs that the query names. Empty: all jobs.
-    #[must_use]
     pub fn jobs(&self) -> &[JobRef] {
         &self.filter.jobs
     }
 
     /// Whether the query shows a field that requires a job's script or environment.
-    #[must_use]
     pub fn needs_details(&self) -> bool {
         self.format.columns.iter().any(|column| DETAILS.contains(&column.field.name))
     }
 
     /// Whether the query shows a field that depends on the time limit.
-    #[must_use]
     pub fn shows_limits(&self) -> bool {
         self.format.columns.iter().any(|column| ["timelimit", "timeleft", "endtime"].contains(&column.field.name))
     }

@@ -117,7 +117,6 @@ pub fn exports(text: &str) -> Vec<String> {
 }
 
 /// Formats one number per machine as in `SLURM_TASKS_PER_NODE`: `4(x2),3`.
-#[must_use]
 pub fn per_machine(numbers: &[u64]) -> String {
     let run = |run: &[u64]| if run.len() == 1 { run[0].to_string() } else { format!("{}(x{})", run[0], run.len()) };
     numbers.chunk_by(u64::eq).map(run).collect::<Vec<_>>().join(",")
@@ -125,7 +124,6 @@ pub fn per_machine(numbers: &[u64]) -> String {
 
 /// Distributes tasks over machines, evenly by default. With `per_machine`, each machine gets that many tasks, as long
 /// as one task is left for each remaining machine.
-#[must_use]
 pub fn spread(tasks: u64, machines: u64, per_machine: Option<u64>) -> Vec<u64> {
     let mut left = tasks;
     let share = |remaining: u64| {

@@ -24,14 +24,12 @@ struct MedianClock {
 
 impl Handle {
     /// The stamp that a log entry proposed now would get, or `None` if this node is not the leader.
-    #[must_use]
     pub fn next_stamp(&self) -> Option<Millis> {
         self.stamp_after_steps(self.inner.replica.stepped_ms())
     }
 
     /// Like [`Handle::next_stamp`], but counts only the clock steps (forward jumps of the cluster's time) that `state`
     /// has applied. So the result is comparable with the timers in `state`, even if the time has jumped since.
-    #[must_use]
     pub fn next_stamp_of(&self, state: &State) -> Option<Millis> {
         self.stamp_after_steps(state.stepped_ms())
     }

@@ -28,7 +28,6 @@ impl fmt::Display for Unhealthy {
 
 impl Handle {
     /// If this node is unhealthy, returns the reason and how long it has been unhealthy.
-    #[must_use]
     pub fn unhealthy(&self) -> Option<(Unhealthy, Duration)> {
         let hangs = self.disk_hangs_for().map(|time| (Unhealthy::DiskHangs, time));
         hangs.or_else(|| self.inner.quorum.unconfirmed_for().map(|time| (Unhealthy::NoLeader, time)))
@@ -41,7 +40,6 @@ impl Handle {
     }
 
     /// The minimum latency of the last few writes to the log.
-    #[must_use]
     pub fn sustained_write_latency(&self) -> Duration {
         self.inner.peers.timeouts.writes.lock().latencies.sustained()
     }

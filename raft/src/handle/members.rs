@@ -253,7 +253,6 @@ impl Handle {
     }
 
     /// The leader, as far as this node knows. A node names itself as soon as it is elected.
-    #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         match *self.inner.leadership.borrow() {
             Leadership::Following { leader } => leader,

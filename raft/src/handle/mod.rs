@@ -147,19 +147,16 @@ impl std::fmt::Debug for Handle {
 }
 
 impl Handle {
-    #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.inner.config.node_id
     }
 
     /// The time to add to a timeout that was chosen for a LAN with fast disks, given the currently measured latency.
-    #[must_use]
     pub fn slack(&self) -> Duration {
         self.inner.peers.timeouts.slack()
     }
 
     /// The deadline for an operation that starts now: its `usual` timeout plus [`Handle::slack`].
-    #[must_use]
     pub fn deadline(&self, usual: Duration) -> Instant {
         Instant::now() + usual + self.slack()
     }
@@ -352,7 +349,6 @@ impl Handle {
     }
 
     /// Returns this node's local state, which may be stale.
-    #[must_use]
     pub fn view(&self) -> View {
         let replicated = self.inner.replica.replicated();
         View { state: replicated.state, position: replicated.applied.map(Position::from).unwrap_or_default() }
@@ -366,20 +362,17 @@ impl Handle {
 
     /// Wakes the receiver when a change to `topic` was applied; the value is the index of the entry. Several changes
     /// may cause one wake-up.
-    #[must_use]
     pub fn subscribe(&self, topic: Topic) -> watch::Receiver<u64> {
         let applied = self.inner.replica.with(|replicated| replicated.applied.map_or(0, |id| id.index()));
         self.inner.replica.topics.subscribe(topic, applied)
     }
 
     /// A subscription to a set of jobs, which is empty at first.
-    #[must_use]
     pub fn watch_jobs(&self) -> JobWatch {
         self.inner.replica.topics.jobs.subscribe()
     }
 
     /// Whether the members lack memory or disk space for more state. Check this before proposing new work.
-    #[must_use]
     pub fn full(&self) -> Option<ClusterFull> {
         self.inner.full.lock().clone()
     }
@@ -390,14 +383,12 @@ impl Handle {
     }
 
     /// Subscribes to changes of leadership.
-    #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.subscribe()
     }
 
     /// Subscribes to the submissions that this leader is about to propose on an idle cluster. The subscriber responds
     /// to each value with a proposal or with [`UpcomingEntry::release`]. The value is `None` while no entry waits.
-    #[must_use]
     pub fn upcoming(&self) -> watch::Receiver<Option<UpcomingEntry>> {
         self.inner.upcoming.subscribe()
     }

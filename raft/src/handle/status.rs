@@ -57,7 +57,6 @@ pub struct Status {
 
 impl Status {
     /// Whether a node is a voter or a learner.
-    #[must_use]
     pub fn has_member(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
     }

@@ -43,7 +43,6 @@ impl UpcomingEntry {
     }
 
     /// The state as it will be once the entry is committed.
-    #[must_use]
     pub fn next_state(&self) -> &State {
         &self.next
     }

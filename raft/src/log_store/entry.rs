@@ -47,19 +47,16 @@ pub struct CorruptEntry {
 }
 
 /// Converts a log id of openraft to one of the write-ahead log.
-#[must_use]
 pub fn id(log_id: &LogId) -> EntryId {
     EntryId { term: log_id.leader_id.term, index: log_id.index }
 }
 
 /// Converts a log id of the write-ahead log to one of openraft.
-#[must_use]
 pub fn log_id(id: EntryId) -> LogId {
     LogId { leader_id: CommittedLeaderId::new(id.term), index: id.index }
 }
 
 /// Encodes an entry's content. The commands of a batch are shared, not copied.
-#[must_use]
 pub fn encode(entry: &Entry) -> Body {
     match &entry.payload {
         EntryPayload::Blank => Body::new(&encode_versioned(&PayloadV1::Blank), Bytes::new()),

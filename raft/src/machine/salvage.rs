@@ -127,18 +127,15 @@ impl SalvagedReplica {
     }
 
     /// The salvaged state, still with the old members.
-    #[must_use]
     pub fn state(&self) -> &State {
         &self.replicated.state
     }
 
-    #[must_use]
     pub fn position(&self) -> Position {
         self.replicated.applied.map_or_else(Position::default, Position::from)
     }
 
     /// Descriptions of damaged or missing data, for the operator.
-    #[must_use]
     pub fn damage(&self) -> &[String] {
         &self.damage
     }

@@ -54,7 +54,6 @@ pub struct Service {
 
 impl Handle {
     /// The server side of `RaftService`. Mount it behind the node's authorisation layer, which authenticates callers.
-    #[must_use]
     pub fn service(&self) -> Service {
         Service { handle: self.clone() }
     }

@@ -40,13 +40,11 @@ pub(super) fn closed() -> io::Error {
 }
 
 impl Durable {
-    #[must_use]
     pub fn now(&self) -> DurablePoint {
         self.shared.state.lock().point
     }
 
     /// Subscribes to the durable point. The sender is dropped when the log closes.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<DurablePoint> {
         self.watch.clone()
     }

@@ -44,7 +44,6 @@ pub struct WrittenGroup<F> {
 
 impl<F: Fs> Engine<F> {
     /// The summary of the log up to the last record written.
-    #[must_use]
     pub fn summary(&self) -> &LogSummary {
         &self.summary
     }

@@ -67,13 +67,11 @@ impl<F> Index<F> {
     }
 
     /// The indexes of the entries in the log.
-    #[must_use]
     pub fn range(&self) -> Range<u64> {
         self.first..self.first + self.entries.len() as u64
     }
 
     /// The last entry, or the last purged one if the log is empty.
-    #[must_use]
     pub fn last(&self) -> Option<EntryId> {
         let index = self.range().end.wrapping_sub(1);
         self.entries.back().map(|entry| EntryId { term: entry.term, index }).or(self.purged)

@@ -126,7 +126,6 @@ pub enum Quarantine {
 
 impl Quarantine {
     /// The code in messages and in the documentation.
-    #[must_use]
     pub fn code(self) -> &'static str {
         match self {
             Self::Missing => "HODEI-STORAGE-010",
@@ -164,7 +163,6 @@ impl OpenError {
     }
 
     /// The error code for operators, if this is a quarantine.
-    #[must_use]
     pub fn code(&self) -> Option<&'static str> {
         match self {
             Self::Quarantined { reason, .. } => Some(reason.code()),

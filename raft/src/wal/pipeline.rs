@@ -168,49 +168,41 @@ impl<F: Fs> Wal<F> {
         Ok(lsn)
     }
 
-    #[must_use]
     pub fn range(&self) -> Range<u64> {
         self.index.lock().range()
     }
 
-    #[must_use]
     pub fn purged(&self) -> Option<EntryId> {
         self.index.lock().purged
     }
 
     /// The last entry, or the last purged one if the log is empty.
-    #[must_use]
     pub fn last(&self) -> Option<EntryId> {
         self.index.lock().last()
     }
 
     /// LSN of the last submitted record.
-    #[must_use]
     pub fn lsn(&self) -> Lsn {
         self.index.lock().lsn
     }
 
     /// The term of the entry at `index`, if the log has that entry.
-    #[must_use]
     pub fn term(&self, index: u64) -> Option<u64> {
         self.index.lock().entry(index).map(|entry| entry.term)
     }
 
     /// Bytes that the log's entries take in the segments.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.index.lock().bytes
     }
 
     /// Whether an entry can be read from its segment.
-    #[must_use]
     pub fn is_written(&self, index: u64) -> bool {
         self.index.lock().entry(index).is_some_and(|entry| entry.position.is_some())
     }
 
     /// Returns the first entries of `range` that fit into `max_bytes` together, but at least one if the log has any of
     /// them.
-    #[must_use]
     pub fn limit_to_bytes(&self, range: Range<u64>, max_bytes: u64) -> Range<u64> {
         self.index.lock().limit_to_bytes(range, max_bytes)
     }
@@ -221,7 +213,6 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Returns the last entry of each term in `range`.
-    #[must_use]
     pub fn term_ends(&self, range: Range<u64>) -> Vec<EntryId> {
         self.index.lock().term_ends(range)
     }
@@ -235,7 +226,6 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Returns a handle to read or await the durable point.
-    #[must_use]
     pub fn durable(&self) -> Durable {
         self.durable.clone()
     }

@@ -33,7 +33,6 @@ impl Body {
     ///
     /// # Panics
     /// If `head` is longer than 32 bytes.
-    #[must_use]
     pub fn new(head: &[u8], tail: Bytes) -> Self {
         let mut body = Self { head_len: head.len() as u8, tail, ..Self::default() };
         body.head[..head.len()].copy_from_slice(head);
@@ -41,19 +40,16 @@ impl Body {
     }
 
     /// Length in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         usize::from(self.head_len) + self.tail.len()
     }
 
     /// Whether the body has no bytes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns head and tail in one piece.
-    #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         if self.head_len == 0 {
             return self.tail.clone();
@@ -130,7 +126,6 @@ impl Record {
     }
 
     /// Approximate size in a segment, in bytes.
-    #[must_use]
     pub fn approximate_size(&self) -> usize {
         HEADER_BYTES + 20 + if let Self::Append { body, .. } = self { body.len() } else { 0 }
     }
@@ -165,7 +160,6 @@ impl Record {
     }
 
     /// Decodes a payload. The body of an entry shares the payload's memory.
-    #[must_use]
     pub fn decode(kind: u8, payload: &Bytes) -> Option<Self> {
         let (version, rest) = payload.split_first()?;
         if *version != VERSION {

@@ -97,13 +97,11 @@ fn decode_header(bytes: &[u8]) -> Result<(u32, LogSummary), BlockError> {
 }
 
 /// Returns the file name of the segment that follows the record `base`.
-#[must_use]
 pub fn name(base: Lsn) -> String {
     format!("{:020}.wal", base + 1)
 }
 
 /// Parses a segment's file name into its base: the LSN of the last record before the segment.
-#[must_use]
 pub fn base_of(name: &str) -> Option<Lsn> {
     let digits = name.strip_suffix(".wal").filter(|digits| digits.len() == 20)?;
     digits.parse::<u64>().ok()?.checked_sub(1)

@@ -32,13 +32,11 @@ pub enum Violation {
 
 impl LogSummary {
     /// An empty log whose chain starts from `genesis`.
-    #[must_use]
     pub fn empty(genesis: u128) -> Self {
         Self { lsn: 0, chain: genesis, vote: None, purged: None, live: 0..0 }
     }
 
     /// The index that the next entry must have. `None` if the log is empty and was never purged: it may start anywhere.
-    #[must_use]
     pub fn next_index(&self) -> Option<u64> {
         if self.live.is_empty() { self.purged.map(|purged| purged.index + 1) } else { Some(self.live.end) }
     }

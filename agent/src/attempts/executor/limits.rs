@@ -48,7 +48,6 @@ enum CgroupVersion {
 impl Limiter {
     /// Finds out where limits can be set. Moves this process to another group if that is necessary and does no harm.
     /// Blocking.
-    #[must_use]
     pub fn detect(mounts: &Mounts, root: Option<&CgroupRoot>) -> Self {
         let unified = root.filter(|root| root.kind() == "cgroup2");
         let limit_group = |controller: &str| {
@@ -62,7 +61,6 @@ impl Limiter {
     }
 
     /// The resources that can be limited, as the value of a worker label.
-    #[must_use]
     pub fn kinds(&self) -> &'static str {
         match (&self.memory, &self.cpu) {
             (Some(_), Some(_)) => "memory,cpu",

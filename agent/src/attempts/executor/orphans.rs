@@ -19,7 +19,6 @@ use crate::{
 /// Returns true only if it is proven that no process is left: the guardian has verified it, the cgroup is empty, the
 /// attempt's container has exited, or no orphans remain in AWS Lambda. An empty process group is no proof, because
 /// processes can leave it. A changed boot id is no proof either.
-#[must_use]
 pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, timeout: &RecoveryTimeout) -> bool {
     let guardian_exited = guardian::await_exit(&watchdog.dir, timeout);
     if guardian_exited && (guardian::confirmed_cleanup(&watchdog.dir) || intent.ended_with_its_container()) {
@@ -50,7 +49,6 @@ pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, 
 
 /// Whether a dead watchdog certainly never started this attempt. That is the case if the last attempt it started was
 /// another one, and it has written no report for this one.
-#[must_use]
 pub fn never_started(intent: &Intent, watchdog: &WatchdogAddress, record: &Path) -> bool {
     let Some(name) = &watchdog.attempt else { return false };
     let started_another = guardian::last_started(&watchdog.dir).is_some_and(|last| last != *name);

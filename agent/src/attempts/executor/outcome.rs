@@ -23,7 +23,6 @@ use crate::{
 const LEASE_LOST: &str = "the lease was lost";
 
 /// Builds the [`Reason`] for the end of an attempt that ran. It always includes the process's exit code or signal.
-#[must_use]
 pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
     let of_kind = |kind: &str| Reason { kind: kind.to_owned(), ..Reason::default() };
     let reason = match cause {
@@ -45,20 +44,17 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
     Reason { exit_code: status.code(), signal: status.signal(), ..reason }
 }
 
-#[must_use]
 pub fn is_success(reason: &Reason) -> bool {
     reason.kind == "exited" && reason.exit_code == Some(0)
 }
 
 /// Whether the attempt was evicted or lost, so that its job could not finish.
-#[must_use]
 pub fn is_interruption(reason: &Reason) -> bool {
     reason.kind == "worker_lost" || (reason.kind == "cancelled" && requeue::is_reason(&reason.message))
 }
 
 /// Whether files are uploaded for an attempt with this result. Call this before [`add_values`], which may change the
 /// reason to `could_not_start` although the job ran.
-#[must_use]
 pub fn needs_uploads(intent: &Intent, result: &JobResult) -> bool {
     match &result.reason {
         _ if !intent.has_uploads() => false,
@@ -69,7 +65,6 @@ pub fn needs_uploads(intent: &Intent, result: &JobResult) -> bool {
 }
 
 /// The resource usage of an attempt, if it ran. `sampled_kib` is the highest sample of its processes' total memory.
-#[must_use]
 pub fn usage(outcome: &AttemptOutcome, sampled_kib: u64) -> Option<AttemptUsage> {
     let AttemptOutcome::Ended(JobEnd { usage, .. }) = outcome else { return None };
     Some(AttemptUsage {
@@ -79,7 +74,6 @@ pub fn usage(outcome: &AttemptOutcome, sampled_kib: u64) -> Option<AttemptUsage>
 }
 
 /// Builds the [`Reason`] for an attempt whose process could not be started.
-#[must_use]
 pub fn could_not_start(error: StartError) -> Reason {
     let cause = match error.kind {
         StartErrorKind::NotFound => "not_found",
@@ -102,7 +96,6 @@ pub fn could_not_start(error: StartError) -> Reason {
 }
 
 /// The reason for an attempt whose exit status is unknown. It is only known that no process is left.
-#[must_use]
 pub fn lost(message: impl Into<String>) -> Reason {
     Reason { kind: "worker_lost".to_owned(), message: message.into(), ..Reason::default() }
 }

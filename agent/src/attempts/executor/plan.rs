@@ -159,7 +159,6 @@ pub struct ProcessSpec {
 
 impl Plan {
     /// The identity that a warm process must have to run this attempt; `None` if the job is not warm. Blocking.
-    #[must_use]
     pub fn identity(&self) -> Option<Identity> {
         if !warm::may_stay_warm(&self.job.spec) {
             return None;
@@ -358,7 +357,6 @@ impl Plan {
     }
 
     /// Whether the job's cgroup may have limits.
-    #[must_use]
     pub fn is_limited(&self) -> bool {
         self.job.spec.resources.as_ref().is_some_and(|resources| resources.memory_mb > 0 || resources.cpu_millis > 0)
     }
@@ -381,7 +379,6 @@ impl Plan {
     }
 
     /// The settings of the job that the agent needs while the job runs.
-    #[must_use]
     pub fn attempt_options(&self) -> AttemptOptions {
         let drop = self.job.spec.output_policy() == OutputPolicy::Drop;
         AttemptOptions {

@@ -30,7 +30,6 @@ const MAX_SHEBANG_BYTES: usize = 256;
 ///
 /// If the job has a checkpoint, the default shell survives SIGTERM. After a signal from outside, only the shell's exit
 /// code can show that the last save is complete.
-#[must_use]
 pub fn text(script: &Script, has_checkpoint: bool, find: impl Fn(&str) -> Option<PathBuf>) -> String {
     let content = &script.content;
     let trap = if has_checkpoint { AWAIT_COMMAND } else { "" };
@@ -48,7 +47,6 @@ pub fn text(script: &Script, has_checkpoint: bool, find: impl Fn(&str) -> Option
 
 /// The end to report for a job with a checkpoint. After a SIGTERM that Hodei has not sent, [`AWAIT_COMMAND`] may exit
 /// with 0 although it has skipped commands. That counts as death by SIGTERM, as in any other job. Blocking.
-#[must_use]
 pub fn reported_end(end: JobEnd, private: &Path) -> JobEnd {
     let is_success = end.cause == Cause::Exited && end.status().success();
     let was_terminated = || JobDir::open(private).and_then(|dir| dir.file(&format!("{SCRIPT}.terminated"))).is_ok();
@@ -57,14 +55,12 @@ pub fn reported_end(end: JobEnd, private: &Path) -> JobEnd {
 
 /// The part of `text` to write to the script file. A generated `#!` line is omitted, because it would shift the line
 /// numbers in error messages. It is kept if the script may execute its own file.
-#[must_use]
 pub fn file<'a>(script: &Script, text: &'a str) -> &'a str {
     let needs_shebang = text == script.content || SELF_REFERENCES.iter().any(|name| script.content.contains(name));
     text.split_once('\n').filter(|_| !needs_shebang).map_or(text, |(_, rest)| rest)
 }
 
 /// The interpreter that the first line of a script names, with its arguments. Empty if it names none.
-#[must_use]
 pub fn interpreter(text: &str) -> Vec<String> {
     let line = text.strip_prefix("#!").and_then(|rest| rest.lines().next()).unwrap_or_default();
     let line = &line[..line.floor_char_boundary(MAX_SHEBANG_BYTES)];
@@ -80,7 +76,6 @@ pub fn interpreter(text: &str) -> Vec<String> {
 
 /// Strips the leading `env` from a `#!` line such as `/usr/bin/env python3`, for images that lack `env`. Returns `None`
 /// if the line does not start with `env`, or if it passes options or variables to `env`.
-#[must_use]
 pub fn without_env(words: &[String]) -> Option<&[String]> {
     let (env, rest) = words.split_first()?;
     let is_plain = |word: &String| !word.starts_with('-') && !word.contains('=');

@@ -22,7 +22,6 @@ pub struct Secrets {
 
 impl Secrets {
     /// `missing` is the name of a secret that the node could not provide, or empty.
-    #[must_use]
     pub fn new(values: Vec<SecretValue>, missing: String) -> Self {
         Self { values, missing }
     }

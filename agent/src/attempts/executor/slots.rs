@@ -114,7 +114,6 @@ pub struct Workspace {
 
 impl Slots {
     /// Creates the slots' directories in `dir`, and the jobs' directories in `work`.
-    #[must_use]
     pub fn new(dir: PathBuf, work: PathBuf, program: Program, cgroups: Option<CgroupRoot>) -> Self {
         Self { dir, work, program, cgroups, lanes: Mutex::default() }
     }
@@ -186,7 +185,6 @@ impl Slots {
 
     /// Removes and returns the slots that have been idle for `idle_time`. The caller must
     /// [shut them down](Slot::shut_down).
-    #[must_use]
     pub fn remove_idle(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
         let lanes: Vec<_> = self.lanes.lock().values().cloned().collect();
         let unused = |lane: &CurrentSlot| lane.try_lock()?.take_if(|slot| slot.close_if_idle(idle_time));
@@ -283,7 +281,6 @@ impl Slot {
 
     /// Releases a [cleared](Workspace::clear) workspace. Returns whether the caller must [shut down](Self::shut_down)
     /// the slot.
-    #[must_use]
     pub fn release(&self, mut workspace: Workspace) -> bool {
         let mut state = self.state.lock();
         if workspace.warm_state.is_none()
@@ -298,7 +295,6 @@ impl Slot {
 
     /// Closes the slot after a job was abandoned, and preserves its directory for the next agent process. Returns
     /// whether the caller must [shut down](Self::shut_down) the slot.
-    #[must_use]
     pub fn abandon(&self) -> bool {
         let mut state = self.state.lock();
         state.is_closed = true;
@@ -307,7 +303,6 @@ impl Slot {
     }
 
     /// Closes the slot for further jobs. Returns whether the caller must [shut down](Self::shut_down) the slot.
-    #[must_use]
     pub fn close(&self) -> bool {
         let mut state = self.state.lock();
         let was_closed = std::mem::replace(&mut state.is_closed, true);
@@ -433,13 +428,11 @@ impl Workspace {
 }
 
 /// The prefix of the names of a slot's cgroups.
-#[must_use]
 pub fn group_name(id: &str) -> String {
     format!("slot-{id}")
 }
 
 /// The name of the directory in `work` that holds the temporary files of a slot's isolated jobs.
-#[must_use]
 pub fn scratch_name(id: &str) -> String {
     format!("{id}.tmp")
 }

@@ -77,7 +77,6 @@ impl Executor {
     }
 
     /// Whether this machine has the job's account, directories and program. Blocking.
-    #[must_use]
     pub fn can_start(&self, job: Job) -> bool {
         let key = AttemptKey { job: uuid::Uuid::nil(), attempt: 0, fence: 0 };
         self.plan(key, Arc::new(job), None).check_machine().is_ok()

@@ -50,14 +50,12 @@ const TASK_VARIABLES: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENT
 
 /// Whether a job's process may be kept warm. That is impossible in AWS Lambda, where the watchdog cannot tell which
 /// processes belong to the job.
-#[must_use]
 pub fn may_stay_warm(spec: &JobSpec) -> bool {
     !spec.warm.is_empty() && spec.secrets.is_empty() && spec.attended.is_none() && !function::lacks_prctl()
 }
 
 /// Hashes the job's `warm` key and owner for [`ResourceRequest::warm`]. The hash only guides the choice of GPUs;
 /// [`Identity`] decides which process an attempt gets.
-#[must_use]
 pub fn hash(spec: &JobSpec, owner: Option<&JobOwner>) -> Option<u64> {
     may_stay_warm(spec).then(|| {
         let mut hasher = DefaultHasher::new();
@@ -67,7 +65,6 @@ pub fn hash(spec: &JobSpec, owner: Option<&JobOwner>) -> Option<u64> {
 }
 
 /// The uploaded bundles that stay unpacked in a warm process's directory between attempts: all but the job's last one.
-#[must_use]
 pub fn retained_uploads(spec: &JobSpec) -> &[String] {
     spec.files.as_ref().and_then(|files| files.bundles.split_last()).map_or(&[], |(_, retained)| retained)
 }
@@ -83,7 +80,6 @@ pub struct Identity {
 }
 
 impl Identity {
-    #[must_use]
     pub fn new(
         spec: &JobSpec,
         owner: Option<JobOwner>,
@@ -180,7 +176,6 @@ impl WarmState {
 
 /// Takes the snapshot for [`WarmState::unpacked`]. Returns `None` if the uploads contain per-task files, which the next
 /// attempt cannot reuse. Blocking.
-#[must_use]
 pub fn snapshot(private: &Path, spec: &JobSpec, kept: &[PathBuf]) -> Option<(Vec<String>, Snapshot)> {
     let snapshot = Snapshot::take(private, kept).ok()?;
     let has_task_files = snapshot.contains(&Path::new(FOLDER).join(TASKS_FOLDER));
@@ -224,7 +219,6 @@ impl WarmProcesses {
     }
 
     /// Like [`Slots::remove_idle`], for the slots of warm processes.
-    #[must_use]
     pub fn remove_idle(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
         let Some(mut processes) = self.0.try_lock() else { return Vec::new() };
         processes.retain(|process| !process.slot.is_closed());

@@ -28,7 +28,6 @@ pub(super) struct Entry {
 
 impl Cache {
     /// Without a limit, the cache takes a fifth of the disk, and at most 20 GiB.
-    #[must_use]
     pub fn new(limit_mb: Option<u64>, disk_mb: u64) -> Self {
         let limit_mb = limit_mb.unwrap_or((disk_mb / 5).min(MAX_DEFAULT_LIMIT_MB));
         Self { limit: limit_mb.saturating_mul(1 << 20), entries: Mutex::default() }

@@ -94,13 +94,11 @@ impl From<io::Error> for TransferError {
 }
 
 /// The job's file settings; `None` if it has neither inputs nor outputs.
-#[must_use]
 pub fn of(spec: &JobSpec) -> Option<&JobFiles> {
     spec.files.as_ref().filter(|files| has_inputs(spec) || !files.outputs.is_empty())
 }
 
 /// Whether the job's directory must be filled before it starts. A checkpoint counts as an input.
-#[must_use]
 pub fn has_inputs(spec: &JobSpec) -> bool {
     let has_any =
         |files: &JobFiles| !files.bundles.is_empty() || !files.inputs.is_empty() || !files.checkpoint.is_empty();

@@ -92,7 +92,6 @@ pub struct RetryState<'a> {
 }
 
 impl Nodes {
-    #[must_use]
     pub fn new<D: Dial>(dialer: Arc<D>, servers: Servers) -> Self {
         let dial: Dialer = Box::new(move |server| {
             let dialer = Arc::clone(&dialer);

@@ -22,13 +22,11 @@ const PREFIX: &str = "of-";
 pub const ACCOUNT: &str = "account";
 
 /// The path of the directory in `parent` that only `user` can enter (the user's gate). `None` stands for root.
-#[must_use]
 pub fn path(parent: &Path, user: Option<&User>) -> PathBuf {
     parent.join(format!("{PREFIX}{}", user.map_or(0, |user| user.uid)))
 }
 
 /// Whether an entry of `work` or `homes` is a gate: the parent of one user's directories.
-#[must_use]
 pub fn is_gate(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
 }

@@ -150,7 +150,6 @@ impl JobDir {
 }
 
 /// The `work` directory that contains a job's private directory, skipping a per-user [`gate`] directory in between.
-#[must_use]
 pub fn work_dir_of(private: &Path) -> &Path {
     private.ancestors().skip(1).find(|dir| !gate::is_gate(dir)).expect("private directories are in the data directory")
 }
@@ -160,7 +159,6 @@ pub struct Entry(File);
 
 impl Entry {
     /// A path to this file that survives renames and replacements. It is valid as long as `self` exists.
-    #[must_use]
     pub fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
@@ -201,7 +199,6 @@ impl From<fs::Metadata> for Inode {
 
 impl PristineDir {
     /// `None` unless `path` is a directory with exactly `entries` entries.
-    #[must_use]
     pub fn of(path: &Path, entries: usize) -> Option<Self> {
         let dir = open(CWD, path, OFlags::DIRECTORY).ok()?;
         let inode = dir.metadata().ok()?.into();
@@ -227,7 +224,6 @@ impl PristineDir {
     }
 
     /// Whether `user` owns the directory. `None` stands for the agent's user.
-    #[must_use]
     pub fn is_owned_by(&self, user: Option<&User>) -> bool {
         let [_, uid, gid] = self.inode.access;
         user.map_or_else(|| uid == geteuid().as_raw(), |user| (uid, gid) == (user.uid, user.gid))

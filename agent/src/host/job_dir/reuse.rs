@@ -46,7 +46,6 @@ impl ReusableDir {
     }
 
     /// Whether `user` owns the directory. `None` stands for the agent's user.
-    #[must_use]
     pub fn is_owned_by(&self, user: Option<&User>) -> bool {
         self.private.pristine.is_owned_by(user)
     }

@@ -23,7 +23,6 @@ pub struct Size {
 
 /// The largest directory in `parents` or in their per-user [`gate`] directories. Only files on the first parent's file
 /// system count.
-#[must_use]
 pub fn largest(parents: &[&Path], metric: fn(Size) -> u64) -> Option<(PathBuf, Size)> {
     let device = fs::metadata(parents.first()?).ok()?.dev();
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());

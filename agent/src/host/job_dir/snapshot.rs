@@ -71,14 +71,12 @@ impl Snapshot {
         Ok(this)
     }
 
-    #[must_use]
     pub fn contains(&self, path: &Path) -> bool {
         path.iter().try_fold(self, |dir, name| dir.entries.get(Path::new(name))).is_some()
     }
 
     /// Removes entries that were added since the snapshot. Returns false if an entry of the snapshot has changed or is
     /// listed in `kept`.
-    #[must_use]
     pub fn restore(&self, path: &Path, kept: &[PathBuf]) -> bool {
         open(CWD, path, OFlags::PATH).and_then(|handle| self.restore_entry(&handle, kept)).unwrap_or(false)
     }

@@ -88,14 +88,12 @@ impl Settings {
 }
 
 /// Whether a process runs [`main`].
-#[must_use]
 pub fn is_main_process(pid: Pid) -> bool {
     let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     words.split(|byte| *byte == 0).nth(1) == Some(COMMAND.as_bytes())
 }
 
 /// Whether the program of the job with this private directory had failed, and the job was only kept for inspection.
-#[must_use]
 pub fn was_kept(private: &Path) -> bool {
     fs::symlink_metadata(private.join(KEPT_MARKER)).is_ok()
 }

@@ -17,7 +17,6 @@ pub struct OomKillBaseline(Vec<(Cgroup, u64)>);
 
 impl OomKillBaseline {
     /// Reads the counts of the job that `pid` belongs to.
-    #[must_use]
     pub fn job_of(pid: u32) -> Self {
         let groups = groups_of(pid).map(Cgroup::at);
         Self(groups.filter_map(|group| group.oom_kills().map(|kills| (group, kills))).collect())
@@ -55,7 +54,6 @@ pub struct GroupOomKillPause(Vec<PathBuf>);
 
 impl GroupOomKillPause {
     /// Pauses group OOM kills for the job that `pid` belongs to.
-    #[must_use]
     pub fn job_of(pid: u32) -> Self {
         Self::switch(groups_of(pid).map(|group| group.join("memory.oom.group")))
     }

@@ -41,7 +41,6 @@ pub(super) use self::{
 
 /// The entry point for fuzzers. Answers `input` as one connection to a world with three tasks and the id 0, whose
 /// barriers never block. Returns the replies up to the first invalid request.
-#[must_use]
 pub fn replay(input: &[u8]) -> Vec<u8> {
     let layout = Layout { id: 0, machine_of: vec![0, 0, 1], hostnames: vec!["n1".into(), "n2".into()], own_machine: 0 };
     let mut session = Session::new(&layout);

@@ -18,7 +18,6 @@ pub struct Lines {
 
 impl Lines {
     /// Line `number` of a stream (1 stdout, 2 stderr), without a newline. The filler has 0 to 47 bytes.
-    #[must_use]
     pub fn line(&self, stream: u32, number: u64) -> String {
         let Self { job, attempt } = self;
         let seed = crc32c::crc32c(format!("{job} {attempt} {stream} {number}").as_bytes());
@@ -28,7 +27,6 @@ impl Lines {
     }
 
     /// The number of a line, if it is an intact line of this attempt and stream.
-    #[must_use]
     pub fn number(&self, stream: u32, line: &[u8]) -> Option<u64> {
         let line = std::str::from_utf8(line).ok()?.trim_end_matches('\n');
         let mut fields = line.split(' ').skip(3);
@@ -54,7 +52,6 @@ pub struct PartBuilder {
 }
 
 impl PartBuilder {
-    #[must_use]
     pub fn new(lines: Lines) -> Self {
         Self { lines, open: None }
     }

@@ -43,7 +43,6 @@ pub enum Role {
 }
 
 /// One for each register and each job that is not linearizable.
-#[must_use]
 pub fn counterexamples(evidence: &Evidence) -> Vec<Counterexample> {
     let mut found = Vec::new();
     for (key, register) in objects(evidence, register::access) {

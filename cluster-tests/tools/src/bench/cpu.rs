@@ -21,13 +21,11 @@ pub struct CpuTime {
 
 impl Meter {
     /// A meter for these servers and this process.
-    #[must_use]
     pub fn new(servers: Vec<Pid>) -> Self {
         Self { servers }
     }
 
     /// The processor time since the servers were started.
-    #[must_use]
     pub fn read(&self) -> CpuTime {
         let servers = self.servers.iter().map(|pid| own(&pid.to_string())).sum();
         CpuTime { servers, clients: own("self") }
@@ -44,7 +42,6 @@ impl std::ops::Sub for CpuTime {
 
 /// The processor time of all threads of a process, in seconds, including threads that have ended. `process` is a
 /// process id or `self`. 0 if the process is gone.
-#[must_use]
 pub fn own(process: &str) -> f64 {
     let [own, _] = times(process);
     own
@@ -52,7 +49,6 @@ pub fn own(process: &str) -> f64 {
 
 /// The processor time of all descendants of a process, in seconds: of those that live, and of those that have ended and
 /// were waited for.
-#[must_use]
 pub fn of_descendants(process: &str) -> f64 {
     let [_, ended] = times(process);
     let tasks = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();

@@ -57,7 +57,6 @@ impl Etcd {
     }
 
     /// A meter for the processor time of the members.
-    #[must_use]
     pub fn meter(&self) -> Meter {
         Meter::new(self.members.iter().map(Proc::pid).collect())
     }
@@ -67,7 +66,6 @@ impl Etcd {
     ///
     /// # Panics
     /// Never: the addresses are valid.
-    #[must_use]
     pub fn clients(&self, count: usize, size: usize) -> Vec<EtcdClient> {
         (0..count)
             .map(|i| {

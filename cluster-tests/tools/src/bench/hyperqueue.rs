@@ -32,7 +32,6 @@ pub enum HyperQueue {
 }
 
 impl HyperQueue {
-    #[must_use]
     pub fn find() -> Option<Self> {
         let works = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
         if works(Command::new(HQ).arg("--version")) {

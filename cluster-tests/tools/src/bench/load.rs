@@ -140,30 +140,25 @@ pub async fn fill(client: &Client, jobs: u64) {
 }
 
 /// An empty histogram of microseconds, up to a minute.
-#[must_use]
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_max(60_000_000, 3).expect("the bounds are valid")
 }
 
 /// The median and the 99th percentile, in milliseconds.
-#[must_use]
 pub fn both(took: &Histogram<u64>) -> [f64; 2] {
     [0.5, 0.99].map(|quantile| millis(took.value_at_quantile(quantile)))
 }
 
-#[must_use]
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
-#[must_use]
 pub fn millis(micros: u64) -> f64 {
     micros as f64 / 1000.0
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
-#[must_use]
 pub fn to_f64(count: u64) -> f64 {
     count as f64
 }

@@ -14,7 +14,6 @@ use super::{load::millis, median};
 const SYNCS: usize = 200;
 
 /// Properties of the machine with their values.
-#[must_use]
 pub fn describe(dir: &Path) -> Vec<(String, String)> {
     let (median, worst) = sync_latency(dir);
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -27,7 +26,6 @@ pub fn describe(dir: &Path) -> Vec<(String, String)> {
 }
 
 /// The load averages over 1, 5 and 15 minutes.
-#[must_use]
 pub fn load() -> String {
     read("/proc/loadavg").split(' ').take(3).collect::<Vec<_>>().join(" ")
 }

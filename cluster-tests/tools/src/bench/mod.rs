@@ -46,7 +46,6 @@ pub mod submit;
 pub mod table;
 
 /// The median of some values; 0 if there are none.
-#[must_use]
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -122,7 +122,6 @@ pub async fn run(plan: &Plan) -> Figures {
 ///
 /// # Panics
 /// If `/bin/true` cannot be started.
-#[must_use]
 pub fn spawn_rate(jobs: u32) -> Round {
     let before = (cpu::own("self"), cpu::of_descendants("self"));
     let begun = Instant::now();
@@ -226,7 +225,6 @@ impl Round {
     }
 
     /// The time that a slot needs for one job, in milliseconds.
-    #[must_use]
     pub fn slot_ms(&self) -> f64 {
         f64::from(SLOTS) * 1000.0 / self.per_second
     }

@@ -105,7 +105,6 @@ pub fn witness(started: Duration, path: &Path) -> std::io::Result<()> {
 ///
 /// # Panics
 /// If the clock is before 1970.
-#[must_use]
 pub fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970")
 }

@@ -16,7 +16,6 @@ use super::{
 };
 
 /// A table with a header and aligned columns.
-#[must_use]
 pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(String::len);
@@ -36,7 +35,6 @@ pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-#[must_use]
 pub fn submissions(rows: &[Row]) -> String {
     let of = |row: &Row, get: fn(&Figures) -> f64| median(&row.rounds.iter().map(get).collect::<Vec<_>>());
     let cells = rows.iter().map(|row| {
@@ -59,7 +57,6 @@ pub fn submissions(rows: &[Row]) -> String {
 }
 
 /// The time from submission to the start of the process.
-#[must_use]
 pub fn started(figures: &StartLatency) -> String {
     let StartLatency { alone_ms, samples, p50_ms, p99_ms, max_ms } = figures;
     let times = [p50_ms, p99_ms, max_ms, alone_ms].map(|ms| format!("{ms:.2}"));
@@ -67,7 +64,6 @@ pub fn started(figures: &StartLatency) -> String {
     render(&["jobs", "median ms", "p99 ms", "max ms", "started directly ms"], &[row])
 }
 
-#[must_use]
 pub fn noop(figures: &noop::Figures) -> String {
     let of = |rounds: &[Round], get: fn(&Round) -> f64| median(&rounds.iter().map(get).collect::<Vec<_>>());
     let alone = of(&figures.spawn, Round::slot_ms);
@@ -97,7 +93,6 @@ pub fn noop(figures: &noop::Figures) -> String {
     )
 }
 
-#[must_use]
 pub fn images(figures: &Images) -> String {
     let base = |peer: &[f64]| median(peer).max(f64::MIN_POSITIVE);
     let row = |name: &str, values: &[f64], peer: &[f64]| {
@@ -116,7 +111,6 @@ pub fn images(figures: &Images) -> String {
     render(&["", "median ms", "p99 ms", "ratio"], &rows)
 }
 
-#[must_use]
 pub fn http(figures: &Http) -> String {
     let rate = |rounds: &[Figures]| median(&rounds.iter().map(|round| round.per_second).collect::<Vec<_>>());
     let (grpc, http) = (rate(&figures.grpc), rate(&figures.http));
@@ -132,7 +126,6 @@ pub fn http(figures: &Http) -> String {
 }
 
 /// Lines per second, compared with the first row.
-#[must_use]
 pub fn rates(rates: &[(&str, f64)]) -> String {
     let row =
         |&(name, rate): &(&str, f64)| vec![name.to_owned(), format!("{rate:.0}"), format!("{:.2}", rate / rates[0].1)];
@@ -140,7 +133,6 @@ pub fn rates(rates: &[(&str, f64)]) -> String {
 }
 
 /// Medians and 99th percentiles.
-#[must_use]
 pub fn delays(delays: &[(&str, [f64; 2])]) -> String {
     let rows = delays
         .iter()
@@ -148,7 +140,6 @@ pub fn delays(delays: &[(&str, [f64; 2])]) -> String {
     render(&["delay", "median ms", "p99 ms"], &rows.collect::<Vec<_>>())
 }
 
-#[must_use]
 pub fn backup(figures: &backup::Figures) -> String {
     let submission = |rounds: &[Histogram<u64>]| {
         let [usual, late] = [0, 1].map(|at| median(&rounds.iter().map(|took| both(took)[at]).collect::<Vec<_>>()));
@@ -166,7 +157,6 @@ pub fn backup(figures: &backup::Figures) -> String {
 }
 
 /// The time from the leader's death to the next write.
-#[must_use]
 pub fn failover(outages: &[Duration]) -> String {
     let ms: Vec<_> = outages.iter().map(|outage| outage.as_secs_f64() * 1000.0).collect();
     let worst = ms.iter().copied().fold(0.0, f64::max);

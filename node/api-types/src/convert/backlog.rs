@@ -12,7 +12,6 @@ use super::{explanation, gpu_fractions, to_proto};
 const MAX_CLASSES: usize = 100;
 
 /// Builds the response to `GetQueueStatus`.
-#[must_use]
 pub fn response(state: &State, position: v1::Position, backlog: &Backlog, now: Now) -> v1::GetQueueStatusResponse {
     let Backlog { counts, priorities, oldest, blocked, classes, omitted, capacity, used, workers, has_heartbeats } =
         backlog;

@@ -41,7 +41,6 @@ pub(super) fn with_options(files: Option<v1::JobFiles>, options: Option<Checkpoi
     Some(v1::JobFiles { checkpoint: directory, checkpoint_every_ms: interval_ms, ..files.unwrap_or_default() })
 }
 
-#[must_use]
 pub fn to_wire(state: &State, checkpoints: &[Checkpoint]) -> Vec<v1::Checkpoint> {
     let convert = |checkpoint: &Checkpoint| v1::Checkpoint {
         bundle: state.bundle(&checkpoint.digest).map(|bundle| files::bundle(&bundle.info)),

@@ -78,7 +78,6 @@ pub const KINDS: &[&str] = &[
     "cluster_rights_set",
 ];
 
-#[must_use]
 pub fn kind(event: &Event) -> &'static str {
     match event {
         Event::ClusterInitialised => "cluster_initialised",
@@ -146,7 +145,6 @@ pub fn kind(event: &Event) -> &'static str {
 }
 
 /// Whether `wanted` is this kind, or the kind's group.
-#[must_use]
 pub fn matches_kind(kind: &str, wanted: &str) -> bool {
     kind == wanted || group(kind) == wanted
 }
@@ -159,12 +157,10 @@ fn group(kind: &str) -> &str {
     }
 }
 
-#[must_use]
 pub fn position(position: EventPosition) -> v1::EventPosition {
     v1::EventPosition { index: position.index, offset: position.offset }
 }
 
-#[must_use]
 pub fn event(record: &EventRecord) -> v1::ExecutionEvent {
     let EventRecord { position, at, event } = record;
     let mut wire = v1::ExecutionEvent {

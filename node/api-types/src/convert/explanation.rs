@@ -20,7 +20,6 @@ const MAX_WORKERS: usize = 1_000;
 
 /// Changes the explanation of a spec that is not submitted yet, to say that a limit would block the job. Clears the
 /// chosen worker and the start estimate, because a free worker would not help.
-#[must_use]
 pub fn blocked_by_limit(
     state: &State,
     blocking: &BlockingLimit,
@@ -40,7 +39,6 @@ pub fn blocked_by_limit(
 
 /// Converts the scheduler's explanation of why a job waits or where it runs. `job` is `None` for a spec that is not
 /// submitted yet.
-#[must_use]
 pub fn response(
     state: &State,
     position: v1::Position,
@@ -229,7 +227,6 @@ fn large_inputs_note(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Optio
 }
 
 /// Converts a start estimate to the API name of its kind, and its time if it has one.
-#[must_use]
 pub fn start(start: StartEstimate) -> (&'static str, Option<Millis>) {
     match start {
         StartEstimate::Now => ("now", None),
@@ -251,7 +248,6 @@ fn standing(standing: &JobStanding) -> &'static str {
 }
 
 /// The name of a blocker in the API.
-#[must_use]
 pub fn blocker(blocker: Blocker) -> &'static str {
     match blocker {
         Blocker::Backoff { .. } => "backoff",
@@ -416,7 +412,6 @@ fn lack(lack: &Shortage) -> v1::Lack {
 }
 
 /// Why a worker was chosen for an attempt.
-#[must_use]
 pub fn choice(choice: &Choice) -> v1::Choice {
     v1::Choice { candidates: choice.candidates, score: Some(score(&choice.score)) }
 }

@@ -32,7 +32,6 @@ pub fn digests(bundles: &[String]) -> Result<Vec<Digest>, FieldError> {
     bundles.iter().enumerate().map(|(at, text)| digest(text, &format!("bundles[{at}]"))).collect()
 }
 
-#[must_use]
 pub fn hex(digest: &Digest) -> String {
     hodei_bundle::Digest(*digest).to_string()
 }
@@ -56,30 +55,25 @@ pub fn bundle_info(bundle: &v1::Bundle, field: &str) -> Result<BundleInfo, Field
     }
 }
 
-#[must_use]
 pub fn bundle_info_from_summary(Summary { digest, size, unpacked, files }: Summary) -> BundleInfo {
     BundleInfo { digest: digest.0, size, unpacked, files: u32::try_from(files).unwrap_or(u32::MAX) }
 }
 
-#[must_use]
 pub fn bundle(info: &BundleInfo) -> v1::Bundle {
     v1::Bundle { digest: hex(&info.digest), size: info.size, unpacked: info.unpacked, files: info.files }
 }
 
 /// A spec's bundles, inputs, outputs and checkpoint; `None` if it has none of them.
-#[must_use]
 pub fn of_spec(spec: &v1::JobSpec) -> Option<&v1::JobFiles> {
     spec.files.as_ref().filter(|files| **files != v1::JobFiles::default())
 }
 
 /// The files that a job was submitted with. A task has the files of its array.
-#[must_use]
 pub fn of_job(state: &State, job: JobId) -> Option<v1::JobFiles> {
     checkpoints::with_options(state.job_files(job).map(to_wire), state.checkpoint_options(job).cloned())
 }
 
 /// The file count and total size of a job's stored outputs, or those of an array's tasks.
-#[must_use]
 pub fn totals(state: &State, job: JobId) -> Option<v1::OutputTotals> {
     state.output_totals(job).map(|(files, bytes)| v1::OutputTotals { files, bytes })
 }
@@ -100,7 +94,6 @@ pub fn upstream_jobs(spec: &mut v1::JobSpec) -> impl Iterator<Item = &mut String
 }
 
 /// Whether a job takes outputs from a working directory that it names.
-#[must_use]
 pub fn has_external_outputs(spec: &v1::JobSpec) -> bool {
     !spec.working_directory.is_empty() && spec.files.as_ref().is_some_and(|files| !files.outputs.is_empty())
 }
@@ -170,7 +163,6 @@ pub fn check_paths(files: &v1::JobFiles) -> Result<(), FieldError> {
 }
 
 /// Warns about shell syntax in a job's patterns, which Hodei does not expand. Each warning begins with its field.
-#[must_use]
 pub fn pattern_warnings(spec: &v1::JobSpec) -> Vec<String> {
     let Some(files) = &spec.files else { return Vec::new() };
     let outputs = files.outputs.iter().map(|output| ("outputs", &output.path));

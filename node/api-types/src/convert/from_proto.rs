@@ -84,7 +84,6 @@ pub(super) fn submission(request: v1::QueueJobRequest) -> Result<SubmitJob, Fiel
 
 /// SHA-256 over the canonical bytes of a spec: maps are ordered, and unknown fields are not kept. So the same
 /// submission has the same digest on every node, whatever defaults a node fills in.
-#[must_use]
 pub fn digest(spec: &v1::JobSpec) -> [u8; 32] {
     Sha256::digest(spec.encode_to_vec()).into()
 }
@@ -241,7 +240,6 @@ pub fn reason(reason: v1::Reason, by: Caller) -> Result<Reason, FieldError> {
 }
 
 /// The size and checksum of a log. An absent message means an empty log.
-#[must_use]
 pub fn log_end(end: Option<&v1::LogEnd>) -> LogEnd {
     end.map_or_else(LogEnd::default, |end| LogEnd {
         last_sequence: end.last_sequence,
@@ -348,7 +346,6 @@ pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Result<Comma
 }
 
 /// Converts the machine load that an agent reports.
-#[must_use]
 pub fn usage(stats: &v1::WorkerStats) -> Usage {
     Usage {
         cpu_used_millis: stats.cpu_used_millis,

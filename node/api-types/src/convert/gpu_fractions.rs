@@ -6,7 +6,6 @@ use hodei_state::gpu_fraction::GpuFraction;
 use super::from_proto::FieldError;
 
 /// 0 if the job has no fraction.
-#[must_use]
 pub fn hundredths(spec: &v1::JobSpec) -> u32 {
     spec.resources.as_ref().map_or(0, |resources| resources.gpu_hundredths)
 }
@@ -22,7 +21,6 @@ pub fn from_wire(hundredths: u32) -> Result<Option<GpuFraction>, FieldError> {
     Ok(Some(GpuFraction::try_from(hundredths)?))
 }
 
-#[must_use]
 pub fn with_fraction(resources: v1::Resources, fraction: Option<GpuFraction>) -> v1::Resources {
     v1::Resources { gpu_hundredths: fraction.map_or(0, GpuFraction::hundredths), ..resources }
 }

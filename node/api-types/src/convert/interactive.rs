@@ -62,7 +62,6 @@ pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Interactive>, FieldError
     Ok(Some(interactive))
 }
 
-#[must_use]
 pub fn to_wire(interactive: &Interactive) -> v1::Attended {
     let Terminal { kind, rows, columns } = interactive.terminal.clone().unwrap_or_default();
     v1::Attended {

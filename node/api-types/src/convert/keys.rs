@@ -33,7 +33,6 @@ pub fn create(request: v1::CreateKeyRequest) -> Result<CreateKey, FieldError> {
 }
 
 /// Converts a key, without the hash of its secret.
-#[must_use]
 pub fn key(state: &State, key: &ApiKey) -> v1::ApiKey {
     v1::ApiKey {
         id: key.id.to_string(),
@@ -48,7 +47,6 @@ pub fn key(state: &State, key: &ApiKey) -> v1::ApiKey {
     }
 }
 
-#[must_use]
 pub fn scope(scope: Scope) -> v1::KeyScope {
     match scope {
         Scope::Read => v1::KeyScope::Read,

@@ -16,7 +16,6 @@ use hodei_state::{
 /// The name under which a limit is stored. A name that is too long or has special characters, such as a branch name, is
 /// sanitized and gets a hash suffix. A name that is empty or has a space, colon or control character is returned
 /// unchanged, for the core to validate.
-#[must_use]
 pub fn stored_name(name: &str) -> String {
     if is_valid_name(name) || name.is_empty() || name.contains(|c: char| c.is_ascii_control() || " :".contains(c)) {
         return name.to_owned();
@@ -29,7 +28,6 @@ pub fn stored_name(name: &str) -> String {
 }
 
 /// The command that sets a limit. `name` is its [`stored_name`], and `level` is the cluster's feature level.
-#[must_use]
 pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32) -> PutLimit {
     use v1::put_limit_request::Most;
     let limit = request.limit.unwrap_or_default();
@@ -65,7 +63,6 @@ pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32)
     PutLimit { name, running, weight: limit.weight, extensions }
 }
 
-#[must_use]
 pub fn limit(state: &State, limit: &Limit) -> v1::Limit {
     limit_with_usage(state, limit, Group::of_limit(&limit.name).ok())
 }
@@ -118,7 +115,6 @@ pub(super) fn blocking_limit(state: &State, blocking: &BlockingLimit) -> v1::Lim
 }
 
 /// A warning for the submitter if the job exceeds this limit on its own.
-#[must_use]
 pub fn warning(state: &State, blocking: &BlockingLimit) -> Option<String> {
     blocking.never_fits().then(|| blocking_limit_text(state, blocking))
 }
@@ -129,7 +125,6 @@ pub(crate) fn blocking_limit_text(state: &State, blocking: &BlockingLimit) -> St
 }
 
 /// A limit's display name. `user` is the name of the user whose jobs it counts, or empty.
-#[must_use]
 pub fn limit_display_name(name: &str, user: &str) -> String {
     match (name, user) {
         (_, "") => name.to_owned(),

@@ -18,7 +18,6 @@ pub fn notify_on(name: &str) -> Result<Option<NotifyOn>, FieldError> {
 }
 
 /// The reverse of [`notify_on`].
-#[must_use]
 pub fn to_wire(on: Option<NotifyOn>) -> String {
     on.map(NotifyOn::as_str).unwrap_or_default().to_owned()
 }
@@ -41,7 +40,6 @@ pub struct Message {
 
 impl Message {
     /// Uses the owner's current address, so that a corrected address also applies to undelivered notifications.
-    #[must_use]
     pub fn new(state: &State, notification: &Notification) -> Self {
         let Notification { work, name, owner, .. } = notification;
         let (kind, id, end_state) = match work {

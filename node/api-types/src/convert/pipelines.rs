@@ -77,7 +77,6 @@ pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, Field
     Ok(StartJob { job, request, rerun_if_ended: again, spec, constraints, extensions: Extensions::default() })
 }
 
-#[must_use]
 pub fn state(state: &State, pipeline: &Pipeline) -> v1::PipelineState {
     match state.pipeline_state(pipeline) {
         PipelineState::Created => v1::PipelineState::Created,
@@ -88,7 +87,6 @@ pub fn state(state: &State, pipeline: &Pipeline) -> v1::PipelineState {
     }
 }
 
-#[must_use]
 pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
     let wire = self::state(state, pipeline);
     let has_ended =
@@ -158,7 +156,6 @@ fn skipped_and_cancelled(state: &State, pipeline: &Pipeline) -> Option<(u32, u32
 }
 
 /// Converts a job to its short form in a pipeline.
-#[must_use]
 pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
     v1::PipelineJob {
         id: job.id.to_string(),
@@ -231,7 +228,6 @@ pub fn add_job_options(wire: &mut v1::Job, state: &State, job: &Job) {
 }
 
 /// Counts an array's tasks by state.
-#[must_use]
 pub fn array_status(array: &Array, has_ended: bool) -> v1::ArrayStatus {
     let TaskCounts { all, waiting, live, succeeded, failed, cancelled } = array.tasks;
     // While any rank of a gang is live, its waiting ranks count as running too.

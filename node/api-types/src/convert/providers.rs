@@ -11,14 +11,12 @@ use hodei_state::{
 use super::to_proto::ms;
 
 /// The command for a new or changed provider.
-#[must_use]
 pub fn put_provider(request: v1::RegisterProviderRequest) -> PutProvider {
     let v1::RegisterProviderRequest { name, kind, settings, node_id } = request;
     PutProvider { name, kind, settings, node: (node_id > 0).then_some(node_id), extensions: Extensions::default() }
 }
 
 /// Converts a provider's state; `None` if it is unspecified.
-#[must_use]
 pub fn state(state: v1::ProviderState) -> Option<ProviderState> {
     Some(match state {
         v1::ProviderState::Unspecified => return None,
@@ -29,7 +27,6 @@ pub fn state(state: v1::ProviderState) -> Option<ProviderState> {
 }
 
 /// Converts a provider, and counts its workers.
-#[must_use]
 pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
     let workers =
         state.provisioned_workers().filter(|worker| worker.provider == provider.name && worker.gone_at.is_none());
@@ -58,7 +55,6 @@ pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
 }
 
 /// Converts a provisioned worker.
-#[must_use]
 pub fn provisioned_worker(worker: &ProvisionedWorker) -> v1::MadeWorker {
     let (phase, failed) = match &worker.phase {
         _ if worker.gone_at.is_some() && !matches!(worker.phase, Phase::Failed { .. }) => ("gone", None),

@@ -36,7 +36,6 @@ pub fn overlap_policy(text: &str) -> Result<Overlap, FieldError> {
 }
 
 /// Converts a schedule, except its `work`: the file or template that it runs.
-#[must_use]
 pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedule {
     let name = &schedule.name;
     let outcomes = state.outcomes(schedule);
@@ -83,7 +82,6 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
 }
 
 /// Why a run failed, in one line.
-#[must_use]
 pub fn failure(state: &State, schedule: &str, run: Run) -> String {
     let chosen = state.schedule(schedule).and_then(|schedule| state.chosen_due_time(schedule, run));
     let due = time(wall_ms(chosen.unwrap_or(run.at))).unwrap_or_default();
@@ -103,7 +101,6 @@ pub fn failure(state: &State, schedule: &str, run: Run) -> String {
 }
 
 /// Converts a run of a schedule, including a missed or skipped one. `end` is `None` unless the run has ended.
-#[must_use]
 pub fn run(schedule: &str, Run { at, result }: Run, end: Option<RunEnd>) -> v1::ScheduleRun {
     let (name, has_id) = match result {
         RunResult::Job => ("job", true),

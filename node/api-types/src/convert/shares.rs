@@ -16,7 +16,6 @@ const MAX_ROWS: usize = 10_000;
 const DEFAULT_QUEUE_ROW: &str = "queue:default";
 
 /// Builds the response to `GetShares`. `queues` is `None` if no weight is set.
-#[must_use]
 pub fn response(state: &State, position: v1::Position, queues: Option<&[ShareNode]>) -> v1::GetSharesResponse {
     // A group holds only a hash of its name. Each queue and team in the tree has a weight, and thus a limit with that
     // name, except perhaps the default queue.

@@ -58,7 +58,6 @@ pub const FEATURES: [&str; 14] = [
 ];
 
 /// Which of [`FEATURES`] a spec uses.
-#[must_use]
 pub fn features(spec: &v1::JobSpec) -> Vec<String> {
     let has_start = spec.start_at_ms != 0 || spec.start_within_ms.is_some();
     let has_files = files::of_spec(spec).is_some();
@@ -180,7 +179,6 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
 }
 
 /// The inverse of [`submission`], except that array entries are omitted. `execution` is the job's decoded body.
-#[must_use]
 pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::JobSpec {
     let Submission { job, dependencies, queuing, .. } = submission;
     let Dependencies { jobs, when, .. } = dependencies.filter(|upstream| !upstream.jobs.is_empty()).unwrap_or_default();

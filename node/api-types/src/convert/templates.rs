@@ -11,7 +11,6 @@ use super::{
     to_proto::{ms, named_identity},
 };
 
-#[must_use]
 pub fn template(state: &State, name: &str, version: &TemplateVersion) -> v1::Template {
     let TemplateVersion { version, by, at, .. } = version;
     let team = state.template(name).and_then(Template::team).unwrap_or_default();

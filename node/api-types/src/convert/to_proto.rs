@@ -16,18 +16,15 @@ use hodei_state::{
 use crate::reason::{cause_text, worker_lost_text};
 
 /// An upgrade that is not finalized.
-#[must_use]
 pub fn pending_upgrade(pending: UnfinalizedUpgrade) -> v1::PendingUpgrade {
     let UnfinalizedUpgrade { level, begun, unreachable, outdated, manual_only, due_in_ms } = pending;
     v1::PendingUpgrade { feature_level: level, begun, off: unreachable, old: outdated, never: manual_only, due_in_ms }
 }
 
-#[must_use]
 pub fn attempt_ref(attempt: &AttemptRef) -> v1::AttemptRef {
     v1::AttemptRef { job_id: attempt.job.to_string(), attempt: attempt.attempt, fence: attempt.fence }
 }
 
-#[must_use]
 pub fn identity(caller: &Caller) -> v1::Identity {
     let (role, id) = match caller {
         Caller::Node(id) => (v1::Role::Node, id.to_string()),
@@ -39,12 +36,10 @@ pub fn identity(caller: &Caller) -> v1::Identity {
 }
 
 /// Converts an identity, including the user's current name.
-#[must_use]
 pub fn named_identity(state: &hodei_state::State, caller: &Caller) -> v1::Identity {
     v1::Identity { name: state.name_of(*caller).unwrap_or_default().to_owned(), ..identity(caller) }
 }
 
-#[must_use]
 pub fn role(role: Role) -> v1::Role {
     match role {
         Role::Node => v1::Role::Node,
@@ -55,7 +50,6 @@ pub fn role(role: Role) -> v1::Role {
 }
 
 /// Converts a job with its attempts. `spec` is `None` if the spec could not be read.
-#[must_use]
 pub fn job<'a>(job: &Job, attempts: impl Iterator<Item = &'a Attempt>, spec: Option<v1::JobSpec>) -> v1::Job {
     let attempts: Vec<v1::Attempt> = attempts.map(attempt).collect();
     let newest = attempts.last();
@@ -97,7 +91,6 @@ pub fn job<'a>(job: &Job, attempts: impl Iterator<Item = &'a Attempt>, spec: Opt
     }
 }
 
-#[must_use]
 pub fn state(state: JobState) -> v1::JobState {
     match state {
         JobState::Pending => v1::JobState::Pending,
@@ -110,7 +103,6 @@ pub fn state(state: JobState) -> v1::JobState {
     }
 }
 
-#[must_use]
 pub fn attempt(attempt: &Attempt) -> v1::Attempt {
     let end = attempt.end.as_ref();
     let (image_digest, pull_error) = attempt.image().map(|image| (image.digest, image.pull_error)).unwrap_or_default();
@@ -201,7 +193,6 @@ fn budget(budget: RetryBudget) -> &'static str {
 pub const OUT_OF_MEMORY: &str = "out_of_memory";
 
 /// Why a job or an attempt ended.
-#[must_use]
 pub fn reason(reason: &Reason) -> v1::Reason {
     let kind = |kind: &str| v1::Reason { kind: kind.into(), ..v1::Reason::default() };
     match reason {
@@ -266,14 +257,12 @@ pub fn named_reason(state: &hodei_state::State, end: &Reason) -> v1::Reason {
 }
 
 /// Why a job was skipped: because an upstream job failed if `failed` is true, and otherwise because of its condition.
-#[must_use]
 pub fn skipped(failed: bool) -> v1::Reason {
     let cause = if failed { "needs_failed" } else { "condition" };
     v1::Reason { kind: "skipped".into(), cause: cause.into(), ..v1::Reason::default() }
 }
 
 /// The size and checksum of a log.
-#[must_use]
 pub fn log_end(end: &LogEnd) -> v1::LogEnd {
     v1::LogEnd {
         last_sequence: end.last_sequence,
@@ -286,7 +275,6 @@ pub fn log_end(end: &LogEnd) -> v1::LogEnd {
 
 /// Converts a spec, including its defaults. `execution` is `None` if this node lacks the job's payload, and the result
 /// then has no command.
-#[must_use]
 pub fn spec(spec: &JobSpec, execution: Option<&Execution>) -> v1::JobSpec {
     let extras = spec.extras.as_deref().cloned().unwrap_or_default();
     v1::JobSpec {
@@ -369,27 +357,23 @@ pub(crate) fn constraint(constraint: &Constraint) -> v1::Constraint {
     }
 }
 
-#[must_use]
 pub fn weights(weights: &Weights) -> v1::SchedulerWeights {
     let Weights { bin_packing, spread, load, affinity, reliability } = *weights;
     v1::SchedulerWeights { bin_packing, spread, load, affinity, reliability }
 }
 
 /// Converts the policy that decides when a flapping worker temporarily gets no jobs, and for how long.
-#[must_use]
 pub fn set_aside_policy(policy: &SetAsidePolicy) -> v1::SetAsidePolicy {
     let SetAsidePolicy { flaps, window_ms, first_ms, longest_ms } = *policy;
     v1::SetAsidePolicy { flaps, window_ms, first_ms, longest_ms }
 }
 
-#[must_use]
 pub fn set_aside(set_aside: &SetAside) -> v1::WorkerSetAside {
     let SetAside { since, until, sessions, attempts } = *set_aside;
     v1::WorkerSetAside { since_ms: ms(since), until_ms: ms(until), sessions, attempts }
 }
 
 /// Converts a worker. The caller fills in `running` and `attempts`.
-#[must_use]
 pub fn worker(worker: &Worker) -> v1::Worker {
     v1::Worker {
         id: worker.id.to_string(),
@@ -425,7 +409,6 @@ pub fn worker(worker: &Worker) -> v1::Worker {
 }
 
 /// An attempt on a worker. `name` is the name of its job.
-#[must_use]
 pub fn worker_attempt(attempt: &Attempt, name: Option<String>) -> v1::WorkerAttempt {
     let state = if attempt.started_at.is_some() { v1::JobState::Running } else { v1::JobState::Scheduled };
     v1::WorkerAttempt {
@@ -451,7 +434,6 @@ pub(super) fn worker_state(state: WorkerState) -> &'static str {
     }
 }
 
-#[must_use]
 pub fn capacity(capacity: &Capacity) -> v1::Capacity {
     v1::Capacity {
         slots: capacity.slots,
@@ -463,19 +445,16 @@ pub fn capacity(capacity: &Capacity) -> v1::Capacity {
 }
 
 /// Converts a timestamp of the replicated state to Unix milliseconds.
-#[must_use]
 pub fn ms(at: Millis) -> i64 {
     i64::try_from(at.0).unwrap_or(i64::MAX)
 }
 
 /// A wall-clock time in Unix milliseconds, or 0 if there is none.
-#[must_use]
 pub fn wall_ms(at: impl Into<Option<WallTime>>) -> i64 {
     at.into().map_or(0, |at| i64::try_from(at.0).unwrap_or(i64::MAX))
 }
 
 /// Unix milliseconds, or 0 if there is no time.
-#[must_use]
 pub fn optional_ms(at: Option<Millis>) -> i64 {
     at.map_or(0, ms)
 }

@@ -45,7 +45,6 @@ pub fn update(job: JobId, request: &UpdateJobRequest) -> Result<UpdateJob, Field
 }
 
 /// Whether a request changes nothing that affects where or how the job runs.
-#[must_use]
 pub fn is_only_progress(request: &UpdateJobRequest) -> bool {
     let rest = UpdateJobRequest { job: None, progress: None, ..*request };
     rest == UpdateJobRequest::default()

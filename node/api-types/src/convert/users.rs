@@ -16,7 +16,6 @@ pub const FIRST_ADMIN: &str = "first-admin";
 
 /// Resolves an id to a name and a role. The role is unspecified if the user has not enrolled, or if the id belongs to a
 /// team. A team's name is `team:NAME`.
-#[must_use]
 pub fn user(state: &State, user: UserId) -> v1::Identity {
     if let Some(team) = state.team_with_id(user) {
         return v1::Identity { id: user.to_string(), name: format!("{PREFIX}{}", team.name), ..Default::default() };
@@ -27,7 +26,6 @@ pub fn user(state: &State, user: UserId) -> v1::Identity {
     }
 }
 
-#[must_use]
 pub fn team(state: &State, team: &Team) -> v1::Team {
     let mut members: Vec<_> = team.members.iter().map(|id| user(state, *id)).collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -60,7 +58,6 @@ pub fn with_team<F: Fields>(
 }
 
 /// The users who may use a secret; `None` if all users may.
-#[must_use]
 pub fn of_secret(state: &State, secret: &str) -> Option<v1::SecretUsers> {
     let users = state.secret_users(secret)?.iter().map(|id| user(state, *id));
     Some(v1::SecretUsers { users: users.collect() })
@@ -75,7 +72,6 @@ pub fn add_name(state: &State, identity: &mut v1::Identity) {
 
 /// Normalizes a user id, or a suffix of one, to lower-case hex digits without hyphens. Returns `None` if the string has
 /// other characters or fewer than four digits.
-#[must_use]
 pub fn id_digits(text: &str) -> Option<String> {
     let digits = text.to_ascii_lowercase().replace('-', "");
     (digits.len() >= 4 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())).then_some(digits)

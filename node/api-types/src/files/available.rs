@@ -75,13 +75,11 @@ pub fn check_retry(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
 }
 
 /// A bundle's name in messages: its folder if it has one, and otherwise its job.
-#[must_use]
 pub fn name_of_bundle(folder: &str, job: &str) -> String {
     if folder.is_empty() { format!("job {job}") } else { format!("{folder}/") }
 }
 
 /// A message that lists lost bundles by name; `None` if `names` is empty.
-#[must_use]
 pub fn describe_lost_bundles(names: &[String]) -> Option<String> {
     const MAX_NAMED: usize = 20;
     let more = if names.len() > MAX_NAMED { format!(" and {} more", names.len() - MAX_NAMED) } else { String::new() };

@@ -11,7 +11,6 @@
 //! collide or nest.
 
 /// The relative folder for the outputs of the job with this name.
-#[must_use]
 pub fn folder_of(name: &str) -> String {
     match name.split_once('/') {
         Some((job, combination)) => format!("{}/{}", file_name(job), file_name(combination)),

@@ -128,7 +128,6 @@ impl Ids {
     }
 
     /// The number of tasks.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.numbers.iter().map(|range| range.count as usize).sum()
     }
@@ -254,7 +253,6 @@ fn evenly_spaced_len(numbers: &[u32]) -> usize {
 }
 
 /// Formats task numbers in the syntax of [`parse_ids`].
-#[must_use]
 pub fn ids_text(ids: &[v1::TaskNumbers]) -> String {
     let range = |v1::TaskNumbers { first, step, count }: &v1::TaskNumbers| {
         let last = first.saturating_add(step.saturating_mul(count.saturating_sub(1)));

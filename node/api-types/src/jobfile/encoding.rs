@@ -47,7 +47,6 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, JobFileError>
 
 /// Changes CR LF to LF in a script whose lines all end with CR LF, because the program that wrote the job file has
 /// probably added the CRs. If any line ends with LF alone, the CRs are intended, and the script stays as it is.
-#[must_use]
 pub fn script(content: String) -> String {
     let is_all_crlf = !content.is_empty() && content.matches('\n').count() == content.matches("\r\n").count();
     if is_all_crlf { content.replace("\r\n", "\n") } else { content }

@@ -22,13 +22,11 @@ impl Default for Gpus {
 }
 
 impl Gpus {
-    #[must_use]
     pub fn of(resources: &v1::Resources) -> Self {
         GpuFraction::try_from(resources.gpu_hundredths).map_or(Self::Whole(resources.gpu), Self::Fraction)
     }
 
     /// The value of `gpu` in messages.
-    #[must_use]
     pub fn rounded_up(self) -> u32 {
         match self {
             Self::Whole(count) => count,
@@ -37,7 +35,6 @@ impl Gpus {
     }
 
     /// The value of `gpu_hundredths` in messages.
-    #[must_use]
     pub fn hundredths(self) -> u32 {
         match self {
             Self::Whole(_) => 0,
@@ -46,7 +43,6 @@ impl Gpus {
     }
 
     /// The value of `gpu_fraction` in JSON.
-    #[must_use]
     pub fn fraction(self) -> Option<f64> {
         (self.hundredths() > 0).then(|| f64::from(self.hundredths()) / f64::from(HUNDREDTHS_PER_GPU))
     }

@@ -587,7 +587,6 @@ impl JobFile {
     }
 
     /// The feature level that is required to store this file, because every node must be able to parse it later.
-    #[must_use]
     pub fn feature_level(&self) -> u32 {
         let has_exclusions = !self.exclude_outputs.is_empty();
         let has_hints = self.warm.is_some() || self.setup_timeout.is_some();
@@ -612,7 +611,6 @@ impl JobFile {
     }
 
     /// A warning if the script in `run` would continue after a failed command. It begins with the field.
-    #[must_use]
     pub fn script_warning(&self) -> Option<String> {
         self.loses_strict_mode.then(|| format!("run: {}", strict_mode::WARNING))
     }
@@ -635,7 +633,6 @@ impl JobFile {
 
     /// Converts the job to the spec that is sent, without the idempotency key. Does not check the spec:
     /// `convert::from_proto` does.
-    #[must_use]
     pub fn into_spec(mut self) -> v1::JobSpec {
         let ms = |duration: Option<Duration>| duration.map_or(0, |duration| duration.0);
         let keep_on_failure_ms = ms(self.keep_on_failure);
@@ -756,12 +753,10 @@ impl Retry {
 
 impl Constraint {
     /// A constraint that matches only the workers of this pool.
-    #[must_use]
     pub fn pool(name: String) -> Self {
         Self { attribute: format!("label.{}", Pool::LABEL), operator: "=".to_owned(), value: name }
     }
 
-    #[must_use]
     pub fn into_proto(self) -> v1::Constraint {
         v1::Constraint { attribute: self.attribute, operator: self.operator, value: self.value }
     }

@@ -9,7 +9,6 @@ use serde_json::Value;
 use super::{Command, Cores, Duration, Ids, JobFile, RawCommand, Size};
 
 /// The schema of a job file (JSON Schema, draft 2020-12), with a final newline.
-#[must_use]
 pub fn text() -> String {
     let schema = SchemaSettings::draft2020_12().into_generator().into_root_schema_for::<JobFile>();
     pretty_print(schema.into())

@@ -233,7 +233,6 @@ pub enum Details {
 }
 
 /// The position of an event as `INDEX.OFFSET`.
-#[must_use]
 pub fn position(event: &v1::ExecutionEvent) -> String {
     let position = event.position.unwrap_or_default();
     format!("{}.{}", position.index, position.offset)

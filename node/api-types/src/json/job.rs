@@ -276,7 +276,6 @@ pub struct StartedJob {
 }
 
 /// The name of a job state in JSON.
-#[must_use]
 pub fn state(state: JobState) -> &'static str {
     match state {
         JobState::Pending => "Pending",
@@ -291,7 +290,6 @@ pub fn state(state: JobState) -> &'static str {
 }
 
 /// The timeout that applies to a job: its own, or else the default of its limits.
-#[must_use]
 pub fn timeout_ms(job: &v1::Job) -> Option<u64> {
     [job.spec.as_ref()?.timeout_ms, job.default_timeout_ms].into_iter().find(|ms| *ms > 0)
 }

@@ -95,7 +95,6 @@ impl From<&v1::SecretUse> for SecretUse {
 
 impl RemovedSecret {
     /// The secret with this name.
-    #[must_use]
     pub fn new(name: String) -> Self {
         Self { name, removed: true }
     }

@@ -147,14 +147,12 @@ pub struct Rights {
 
 impl UserRef {
     /// The users who may use a secret; `None` if all users may.
-    #[must_use]
     pub fn list(users: Option<&v1::SecretUsers>) -> Option<Vec<Self>> {
         users.map(|list| list.users.iter().map(Self::from).collect())
     }
 }
 
 impl SecretUsers {
-    #[must_use]
     pub fn new(name: String, response: v1::SetSecretUsersResponse) -> Self {
         Self { name, users: UserRef::list(response.users.as_ref()), warnings: response.warnings }
     }

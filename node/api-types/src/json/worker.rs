@@ -156,7 +156,6 @@ pub struct RemovedWorker {
 }
 
 /// The state of a live attempt.
-#[must_use]
 pub fn attempt_state(attempt: &v1::WorkerAttempt) -> &'static str {
     if attempt.state() == JobState::Running { "Running" } else { "Scheduled" }
 }
@@ -186,7 +185,6 @@ impl From<&v1::WorkerAttempt> for WorkerAttempt {
 
 impl RemovedWorker {
     /// The worker with this id.
-    #[must_use]
     pub fn new(id: String) -> Self {
         Self { id, removed: true }
     }

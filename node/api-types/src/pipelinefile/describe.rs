@@ -25,7 +25,6 @@ struct TopLevelKeys {
 }
 
 /// Whether a file is meant as a pipeline file, and not as a job file.
-#[must_use]
 pub fn is_pipeline(text: &str) -> bool {
     read::read::<TopLevelKeys>(text, "pipeline", Dialect::Current).is_ok_and(|keys| keys.jobs.is_some())
 }

@@ -120,13 +120,11 @@ enum Purpose {
 
 impl Plan {
     /// The feature level from which all nodes can parse the plan's file.
-    #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.jobs.iter().map(|job| job.level).fold(self.level, u32::max)
     }
 
     /// Whether the pipeline or one of its jobs asks for a notification.
-    #[must_use]
     pub fn has_notifications(&self) -> bool {
         self.notify.is_some() || self.jobs.iter().any(|job| !job.spec.notify.is_empty())
     }

@@ -14,7 +14,6 @@ type ValuesByJob = BTreeMap<String, BTreeMap<String, String>>;
 
 impl Comparison {
     /// Evaluates the comparison for the upstream job's value. Returns `None` if there is neither a value nor a default.
-    #[must_use]
     pub fn evaluate(&self, value: Option<&str>) -> Option<bool> {
         value.or(self.default.as_deref()).map(|value| (value == self.operand) == self.is_equal)
     }

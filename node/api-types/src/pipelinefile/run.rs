@@ -242,7 +242,6 @@ impl Run {
     }
 
     /// The command that creates the pipeline in a cluster of this feature level.
-    #[must_use]
     pub fn create_command(
         &self,
         pipeline: PipelineId,

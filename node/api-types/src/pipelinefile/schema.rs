@@ -15,7 +15,6 @@ use crate::jobfile::{JobFile, schema::pretty_print};
 const WITHOUT_REFERENCES: [&str; 3] = ["Param", "ParamType", "Scalar"];
 
 /// The schema of a pipeline file (JSON Schema, draft 2020-12), with a final newline.
-#[must_use]
 pub fn text() -> String {
     let schema = SchemaSettings::draft2020_12().into_generator().into_root_schema_for::<File>();
     let mut schema = Value::from(schema);

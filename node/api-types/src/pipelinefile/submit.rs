@@ -16,7 +16,6 @@ use crate::convert::{from_proto::FieldError, submissions};
 
 impl PlannedJob {
     /// Whether the job or its `if` refers to values of other jobs.
-    #[must_use]
     pub fn reads_values(&self) -> bool {
         self.uses_values || !self.comparisons.is_empty() || self.condition.is_some()
     }

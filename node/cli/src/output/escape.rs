@@ -5,7 +5,6 @@
 use std::{borrow::Cow, fmt::Write as _};
 
 /// Escapes the text of a table cell or a field. Newlines and tabs are escaped too, because they could forge a row.
-#[must_use]
 pub fn one_line(text: &str) -> Cow<'_, str> {
     escape(text, is_control)
 }

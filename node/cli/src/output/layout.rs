@@ -124,7 +124,6 @@ fn folded_lines(folded: &[&Column], row: usize, max_width: usize) -> Vec<String>
 }
 
 /// Breaks text into lines at spaces. A word that is wider than a line stays whole, so that it can be copied.
-#[must_use]
 pub fn wrap(text: &str, max_width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {

@@ -7,7 +7,6 @@ use jiff::{Timestamp, tz::TimeZone};
 
 /// Whether stdout is a terminal.
 #[cfg(not(test))]
-#[must_use]
 pub fn is_terminal() -> bool {
     static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::IsTerminal::is_terminal(&std::io::stdout()));
     *IS_TERMINAL
@@ -20,7 +19,6 @@ thread_local! {
 
 /// False outside of [`as_on_terminal`], so that tests do not depend on their real stdout.
 #[cfg(test)]
-#[must_use]
 pub fn is_terminal() -> bool {
     IS_TERMINAL.get()
 }
@@ -35,7 +33,6 @@ pub fn as_on_terminal<T>(render: impl FnOnce() -> T) -> T {
 }
 
 /// The width of the terminal in columns. `None` if stdout is not a terminal, or its size is unknown.
-#[must_use]
 pub fn terminal_width() -> Option<usize> {
     if cfg!(test) {
         return None;
@@ -55,13 +52,11 @@ pub(super) fn title(marked: &str) -> Option<&str> {
 }
 
 /// Formats Unix milliseconds: local time on a terminal, or else RFC 3339 in UTC. Returns `None` for 0.
-#[must_use]
 pub fn time_text(ms: i64) -> Option<String> {
     json::time(ms).map(|at| shown_time(Some(&at)))
 }
 
 /// As [`time_text`], for an RFC 3339 timestamp. `None` gives an empty string.
-#[must_use]
 pub fn shown_time(at: Option<&String>) -> String {
     static ZONE: LazyLock<TimeZone> = LazyLock::new(local_zone);
     match at.filter(|_| is_terminal()).and_then(|at| at.parse().ok()) {
@@ -75,7 +70,6 @@ fn local_text(at: Timestamp, zone: &TimeZone) -> String {
 }
 
 /// Formats the duration between two RFC 3339 timestamps. `end` defaults to now. Without `start`, the result is empty.
-#[must_use]
 pub fn duration_between(start: Option<&String>, end: Option<&String>) -> String {
     let parse = |at: Option<&String>| at?.parse::<Timestamp>().ok();
     let Some(start) = parse(start) else { return String::new() };
@@ -84,7 +78,6 @@ pub fn duration_between(start: Option<&String>, end: Option<&String>) -> String 
 }
 
 /// The time zone in the variable `TZ`, or else that of the machine. Falls back to UTC.
-#[must_use]
 pub fn local_zone() -> TimeZone {
     let name = env::var("TZ").unwrap_or_else(|_| "/etc/localtime".to_owned());
     let name = name.trim_start_matches(':');

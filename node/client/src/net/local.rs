@@ -10,7 +10,6 @@ use tokio::{net::lookup_host, time::timeout};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-#[must_use]
 pub fn is_local(ip: IpAddr) -> bool {
     TcpListener::bind((ip, 0)).is_ok()
 }

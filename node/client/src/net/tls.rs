@@ -9,7 +9,6 @@ use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
 
 /// The TLS server name of the node with this id. Only that node's certificate contains it.
-#[must_use]
 pub fn node_name(id: u64) -> String {
     format!("{id}.{ANY_NODE}")
 }

@@ -25,7 +25,6 @@ struct Entry {
 impl AddressBook {
     /// Creates a book from the addresses that another node has reported, leaving out `me`. They get start counter 0, so
     /// any address that a node advertises itself replaces them.
-    #[must_use]
     pub fn of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a String)>, me: NodeId) -> Self {
         let mut book = Self::default();
         for (&node, address) in members {
@@ -54,7 +53,6 @@ impl AddressBook {
         self.members.remove(&node.to_string()).is_some()
     }
 
-    #[must_use]
     pub fn address(&self, node: NodeId) -> Option<&str> {
         self.members.get(&node.to_string()).map(|entry| entry.address.as_str())
     }

@@ -106,7 +106,6 @@ impl SigningCa {
     /// Whether the certificate `party` was issued by this CA, or by a successor that this CA has cross-signed and that
     /// is not removed. `others` is the rest of the peer's chain. This lets a lagging node accept certificates of CAs
     /// that it does not know yet.
-    #[must_use]
     pub fn vouches_for(&self, party: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> bool {
         let removed: Vec<_> = self.lineage.removed().map(|ca| public_key(ca)).collect();
         let others: Vec<_> = others.iter().filter(|other| !removed.contains(&public_key(other))).cloned().collect();
@@ -178,55 +177,46 @@ impl SigningCa {
     }
 
     /// The SHA-256 of the CA certificate, which tokens contain.
-    #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         sha256(self.der())
     }
 
-    #[must_use]
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.lineage.in_use
     }
 
-    #[must_use]
     pub fn lineage(&self) -> &Lineage {
         &self.lineage
     }
 
     /// The certificates of the external CAs above an intermediate.
-    #[must_use]
     pub fn external_issuers(&self) -> &[CertificateDer<'static>] {
         &self.lineage.external_issuers
     }
 
     /// When the CA certificate expires, in Unix seconds.
-    #[must_use]
     pub fn not_after(&self) -> i64 {
         x509_parser::parse_x509_certificate(self.der())
             .map_or(i64::MAX, |(_, certificate)| certificate.validity().not_after.timestamp())
     }
 
     /// This CA's certificate alone.
-    #[must_use]
     pub fn pem(&self) -> &str {
         &self.certificate_pem
     }
 
     /// The content of `ca.pem`: this CA, then the others that are not removed.
-    #[must_use]
     pub fn bundle_pem(&self) -> &str {
         &self.bundle_pem
     }
 
     /// The content of `ca.key`. With several CAs, the chain follows the private key, so that one write switches the CA
     /// in use. This is secret: only write it to files of mode 0600, or send it to enrolling nodes.
-    #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.key_pem
     }
 
     /// The private key without the chain.
-    #[must_use]
     pub fn bare_key_pem(&self) -> &str {
         self.key_pem.split_once("-----BEGIN CERTIFICATE").map_or(&self.key_pem, |(key, _)| key)
     }

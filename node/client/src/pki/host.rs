@@ -20,13 +20,11 @@ pub enum Host {
 
 impl Host {
     /// The host of `host:port`, or `None` if it is neither a DNS name nor an IP address.
-    #[must_use]
     pub fn of(address: &str) -> Option<Self> {
         Self::named(address.rsplit_once(':')?.0)
     }
 
     /// Parses a DNS name or an IP address, which may be in brackets.
-    #[must_use]
     pub fn named(host: &str) -> Option<Self> {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         match ServerName::try_from(host).ok()? {
@@ -44,7 +42,6 @@ impl Host {
     }
 
     /// Whether a certificate names this host.
-    #[must_use]
     pub fn is_named_by(&self, certificate: &[u8]) -> bool {
         let Ok((_, certificate)) = x509_parser::parse_x509_certificate(certificate) else { return false };
         let names = certificate.subject_alternative_name().ok().flatten();

@@ -30,7 +30,6 @@ pub struct Lineage {
 
 impl Lineage {
     /// The lineage of the CA in the row `in_use`.
-    #[must_use]
     pub fn of(state: &State, in_use: &ClusterCa) -> Self {
         let der = |bytes: &[u8]| CertificateDer::from(bytes.to_vec());
         let is_trusted = |ca: &ClusterCa| ca.state != CaState::Removed;
@@ -76,7 +75,6 @@ impl Lineage {
     }
 
     /// The CAs that are not removed, the one in use first.
-    #[must_use]
     pub fn trusted(&self) -> &[CertificateDer<'static>] {
         &self.trusted
     }
@@ -86,7 +84,6 @@ impl Lineage {
     }
 
     /// The CAs that a node accepts in a TLS handshake: all CAs, even removed ones, with the one in use first.
-    #[must_use]
     pub fn accepted(&self) -> Vec<CertificateDer<'static>> {
         self.trusted.iter().chain(self.removed()).cloned().collect()
     }
@@ -98,7 +95,6 @@ pub(super) fn public_key(certificate: &[u8]) -> Option<&[u8]> {
 }
 
 /// Whether the key of `ca` has signed `certificate`.
-#[must_use]
 pub fn has_signed(ca: &[u8], certificate: &[u8]) -> bool {
     match (x509_parser::parse_x509_certificate(ca), x509_parser::parse_x509_certificate(certificate)) {
         (Ok((_, ca)), Ok((_, certificate))) => certificate.verify_signature(Some(ca.public_key())).is_ok(),

@@ -28,7 +28,6 @@ pub fn save_address(dir: &Files, address: &str) -> Result<(), Failure> {
 }
 
 /// This node's last saved address.
-#[must_use]
 pub fn saved_address(dir: &Files) -> Option<String> {
     // A damaged file can be ignored, because the state also has the address.
     dir.read_toml::<AddressFile>(ADDRESS_FILE).ok().flatten().map(|saved| saved.address)

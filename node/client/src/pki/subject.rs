@@ -66,7 +66,6 @@ impl CertifiedIdentity {
 }
 
 /// The role that a caller's certificate gives it.
-#[must_use]
 pub fn role(caller: Caller) -> Role {
     match caller {
         Caller::Node(_) => Role::Node,

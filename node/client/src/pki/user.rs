@@ -45,13 +45,11 @@ impl UserIdentity {
     }
 
     /// Whether the certificate should be renewed now.
-    #[must_use]
     pub fn is_renewal_due(&self) -> bool {
         self.certificate.validity.needs_renewal(clock::unix_seconds())
     }
 
     /// Seconds until the certificate expires; negative afterwards.
-    #[must_use]
     pub fn seconds_left(&self) -> i64 {
         self.certificate.validity.not_after.saturating_sub(clock::unix_seconds())
     }

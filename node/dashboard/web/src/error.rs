@@ -86,13 +86,11 @@ impl From<Status> for HttpError {
 
 impl HttpError {
     /// Invalid input. `field` is the path of the offending field.
-    #[must_use]
     pub fn invalid(field: impl Into<String>, expected: impl Into<String>) -> Self {
         error::invalid(field, expected).into()
     }
 
     /// The path supports only these methods.
-    #[must_use]
     pub fn method_not_allowed(methods: Vec<&'static str>) -> Self {
         let mut failed = Self::invalid("method", methods.join(" or ")).with_status(StatusCode::METHOD_NOT_ALLOWED);
         failed.0.methods = methods;
@@ -100,7 +98,6 @@ impl HttpError {
     }
 
     /// The resource in the path does not exist.
-    #[must_use]
     pub fn not_found(resource: &'static str, id: &str) -> Self {
         let code = match resource {
             "worker" => error::code::UNKNOWN_WORKER,
@@ -115,7 +112,6 @@ impl HttpError {
     }
 
     /// The request came over plain HTTP from another machine.
-    #[must_use]
     pub fn needs_tls() -> Self {
         let detail = ErrorDetail { code: NEEDS_TLS.to_owned(), not_done: true, ..ErrorDetail::default() };
         error::with_detail(
@@ -134,7 +130,6 @@ impl HttpError {
     }
 
     /// The invalid field, if the error names one.
-    #[must_use]
     pub fn field(&self) -> Option<String> {
         error::detail(&self.0.status).map(|detail| detail.field).filter(|field| !field.is_empty())
     }

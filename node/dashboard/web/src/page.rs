@@ -15,7 +15,6 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Whether a URL path names a file of the dashboard.
-#[must_use]
 pub fn has_file(path: &str) -> bool {
     let name = path.strip_prefix('/').unwrap_or(path);
     name.is_empty() || FILES.iter().any(|(known, _)| *known == name)

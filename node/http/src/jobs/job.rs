@@ -175,7 +175,6 @@ pub struct Attempt {
 }
 
 /// The API's name for a job state.
-#[must_use]
 pub fn status(state: JobState) -> &'static str {
     match state {
         JobState::Pending => "PENDING",
@@ -190,7 +189,6 @@ pub fn status(state: JobState) -> &'static str {
 }
 
 /// The status of a job. A held job is pending, but not in the queue.
-#[must_use]
 pub fn job_status(job: &v1::Job) -> &'static str {
     if job.hold.is_some() { HELD } else { status(job.state()) }
 }
@@ -290,7 +288,6 @@ impl From<&v1::Job> for Job {
 
 impl Execution {
     /// The run of a job over all its attempts.
-    #[must_use]
     pub fn of_job(job: &v1::Job) -> Self {
         let ended = job.finished_at_ms > 0;
         let started = job.attempts.iter().map(|attempt| attempt.started_at_ms).find(|&at| at > 0).unwrap_or(0);
@@ -310,7 +307,6 @@ impl Execution {
     }
 
     /// One attempt of a job.
-    #[must_use]
     pub fn of_attempt(job: &v1::Job, attempt: &v1::Attempt) -> Self {
         Self {
             id: ids::execution(&job.id, Some(attempt.number)),

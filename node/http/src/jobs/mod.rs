@@ -357,7 +357,6 @@ fn job_file_error(file_field: &str, bad: JobFileError) -> HttpError {
 
 impl NewJob {
     /// A job that runs this command.
-    #[must_use]
     pub fn of_command(command: String, environment: BTreeMap<String, String>) -> Self {
         Self { command: Some(command), environment, ..Self::default() }
     }

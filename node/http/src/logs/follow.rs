@@ -47,7 +47,6 @@ pub struct ResumePosition {
 
 impl ResumePosition {
     /// Parses the id of an event.
-    #[must_use]
     pub fn parse(id: &str) -> Option<Self> {
         let (attempt, sequence) = id.split_once('.')?;
         let attempt = attempt.parse().ok().filter(|&attempt| attempt > 0)?;

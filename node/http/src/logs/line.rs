@@ -39,7 +39,6 @@ pub enum LogItem {
 }
 
 /// Converts a log entry that was read at the time `at`, in Unix milliseconds.
-#[must_use]
 pub fn log_item(at: i64, entry: Entry<'_>) -> LogItem {
     if entry.kind == GAP {
         return LogItem::Gap(Gap { sequence: entry.sequence, lost: Some(entry.lost_lines()).filter(|&lost| lost > 0) });

@@ -28,14 +28,12 @@ const EVENT_SCHEMA_KEY: &str = "x-event-schema";
 struct Document;
 
 /// The document, with a final newline.
-#[must_use]
 pub fn text() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", document()));
     &TEXT
 }
 
 /// Generates the document with `utoipa`, and corrects what `utoipa` cannot express.
-#[must_use]
 pub fn document() -> Value {
     let (_, document) =
         OpenApiRouter::with_openapi(Document::openapi()).nest(BASE, super::all_routes()).split_for_parts();

@@ -12,49 +12,41 @@ pub struct ExecutionId {
 }
 
 /// The id of a job with its prefix.
-#[must_use]
 pub fn job(id: &str) -> String {
     format!("job_{id}")
 }
 
 /// The id of a worker with its prefix.
-#[must_use]
 pub fn worker(id: &str) -> String {
     format!("worker_{id}")
 }
 
 /// The id of a pipeline with its prefix.
-#[must_use]
 pub fn pipeline(id: &str) -> String {
     format!("pipe_{id}")
 }
 
 /// The id of a run or of one attempt.
-#[must_use]
 pub fn execution(job: &str, attempt: Option<u32>) -> String {
     attempt.map_or_else(|| format!("exec_{job}"), |attempt| format!("exec_{job}_{attempt}"))
 }
 
 /// Reads the id of a job.
-#[must_use]
 pub fn parse_job(text: &str) -> Option<JobId> {
     text.strip_prefix("job_").unwrap_or(text).parse().ok()
 }
 
 /// Reads the id of a worker.
-#[must_use]
 pub fn parse_worker(text: &str) -> Option<WorkerId> {
     text.strip_prefix("worker_").unwrap_or(text).parse().ok()
 }
 
 /// Reads the id of a pipeline.
-#[must_use]
 pub fn parse_pipeline(text: &str) -> Option<PipelineId> {
     text.strip_prefix("pipe_").unwrap_or(text).parse().ok()
 }
 
 /// Reads the id of a run or of one attempt.
-#[must_use]
 pub fn parse_execution(text: &str) -> Option<ExecutionId> {
     let text = text.strip_prefix("exec_").unwrap_or(text);
     match text.split_once('_') {
@@ -68,7 +60,6 @@ pub fn parse_execution(text: &str) -> Option<ExecutionId> {
 
 /// Adds prefixes such as `job_` to the ids in JSON that is shared with the command line, which shows bare UUIDs.
 /// [`prefix`] decides which fields hold ids.
-#[must_use]
 pub fn with_prefixes(mut value: Value) -> Value {
     add_prefixes(&mut value);
     value
@@ -90,7 +81,6 @@ fn add_prefixes(value: &mut Value) {
 }
 
 /// The id prefix for the field `key`; `None` if the field holds no id.
-#[must_use]
 pub fn prefix(key: &str) -> Option<&'static str> {
     match key {
         "preempted_for" | "retry_of" | "held_by" => Some("job_"),

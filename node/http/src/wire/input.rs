@@ -36,7 +36,6 @@ pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, HttpError>
 
 /// Derives a request id from an idempotency key, so that a repeated request gets the same id. The core rejects the
 /// reuse of an id for another job.
-#[must_use]
 pub fn idempotent_id(request_kind: &str, caller: Caller, key: &str) -> Uuid {
     let digest = Sha256::digest(format!("{request_kind}\0{caller}\0{key}"));
     let mut bytes = [0; 16];

@@ -34,7 +34,6 @@ impl Events {
     }
 
     /// Whether there is nothing to send.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -159,7 +159,6 @@ impl Bundles {
     }
 
     /// A directory for temporary files, emptied at startup. Reserve their space with [`Bundles::reserve`].
-    #[must_use]
     pub fn scratch_dir(&self) -> &Path {
         self.store.partial_dir()
     }

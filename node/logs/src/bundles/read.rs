@@ -47,7 +47,6 @@ pub struct Span {
 }
 
 impl Span {
-    #[must_use]
     pub fn whole(info: BundleInfo, job: Option<JobId>) -> Self {
         Self { job, digest: info.digest, range: 0..info.size }
     }
@@ -102,7 +101,6 @@ impl Bundles {
     /// one chunk.
     ///
     /// An error is `NotFound` if a bundle is permanently gone, and otherwise `Unavailable`.
-    #[must_use]
     pub fn read(&self, spans: Vec<Span>) -> Chunks {
         let is_long = spans.iter().map(Span::len).fold(0, u64::saturating_add) > CHUNK_BYTES;
         let bundles = self.clone();
@@ -127,7 +125,6 @@ impl Bundles {
     }
 
     /// A bundle for a blocking thread to read. Call this on the runtime. The reader's errors wrap a [`Status`].
-    #[must_use]
     pub fn open(&self, info: BundleInfo, job: Option<JobId>) -> BundleReader {
         let bundles = self.clone();
         let runtime = runtime::Handle::current();

@@ -38,14 +38,12 @@ pub const PARTNER_FAILOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The node that keeps the second copies of node `of`: the next member by id, wrapping around, that `skips` does not
 /// exclude.
-#[must_use]
 pub fn partner(state: &State, of: NodeId, skips: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     partners(state, of).find(|id| !skips(*id))
 }
 
 /// The node to send copies to now. Prefers healthy members, then those whose last rejection of a copy is oldest, then
 /// partner order. Skips members that have been silent for too long.
-#[must_use]
 pub fn working_partner(hub: &Hub, state: &State, refused_at: impl Fn(NodeId) -> Option<Instant>) -> Option<NodeId> {
     let upstream = hub.upstream();
     partners(state, hub.node())
@@ -60,7 +58,6 @@ pub fn partners(state: &State, of: NodeId) -> impl Iterator<Item = NodeId> {
 }
 
 /// The nodes that should have the log of an ended attempt, if `last` is its last holder.
-#[must_use]
 pub fn expected_holders(state: &State, last: NodeId, is_gone: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let is_there = state.is_member(last) && !is_gone(last);
     let first = if is_there { Some(last) } else { partner(state, last, &is_gone) };
@@ -69,7 +66,6 @@ pub fn expected_holders(state: &State, last: NodeId, is_gone: impl Fn(NodeId) ->
 }
 
 /// When a member last joined or was removed, which may have changed where copies belong.
-#[must_use]
 pub fn members_changed_at(state: &State) -> Millis {
     state.members().map(|member| member.removed_at.unwrap_or(member.joined_at)).max().unwrap_or_default()
 }

@@ -29,7 +29,6 @@ pub(super) const DISK_CHECK_BYTES: usize = 16 << 20;
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts receiving the logs of another node. Each response reports how far a copy is written.
-#[must_use]
 pub fn serve(
     hub: &Hub,
     requests: impl Stream<Item = Result<CopyLogsRequest, Status>> + Send + Unpin + 'static,

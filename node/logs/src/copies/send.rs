@@ -66,7 +66,6 @@ pub struct Copies {
 
 impl Copies {
     /// Starts the replication task. [`Copies::follow`] adds logs to it.
-    #[must_use]
     pub fn start(hub: &Hub) -> Self {
         let changed_logs = Arc::new(ChangedLogs::default());
         let backlog = SharedBacklog::default();

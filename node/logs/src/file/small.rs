@@ -36,7 +36,6 @@ pub(super) struct Small {
 
 impl LogFile {
     /// Creates a small log from the intact prefix of durable `frames`. If it grows too large, it moves to `path`.
-    #[must_use]
     pub(crate) fn small(path: PathBuf, key: LogKey, frames: Vec<u8>) -> Self {
         let index = Index::new(key, Some(path.with_extension("index")));
         let mut progress = Progress { len: FILE_HEADER, is_small: true, ..Progress::default() };

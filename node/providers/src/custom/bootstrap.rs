@@ -22,7 +22,6 @@ pub struct Bootstrap<'a> {
 
 impl Bootstrap<'_> {
     /// The script for one worker. It contains the worker's token.
-    #[must_use]
     pub fn script(&self, spec: &WorkerSpec) -> Secret {
         let keys: Vec<_> = self.node_keys.iter().map(|key| format!("sha256//{}", STANDARD.encode(key))).collect();
 
@@ -45,7 +44,6 @@ impl Bootstrap<'_> {
 
 /// The first lines of a script that runs an agent. They export the agent's environment, and prepend the agent's
 /// arguments to `$@`.
-#[must_use]
 pub fn preamble(spec: &WorkerSpec) -> String {
     // Turn off shell tracing, which would print the token. A provider may embed this script in one that has `set -x`.
     let mut script = "#!/bin/sh\nset +xv\n".to_owned();

@@ -62,7 +62,6 @@ pub struct Agent {
 }
 
 impl Agent {
-    #[must_use]
     pub fn new(binary: impl Into<Bytes>) -> Self {
         let binary = binary.into();
         let hash: String = Sha256::digest(&binary).iter().take(8).map(|byte| format!("{byte:02x}")).collect();

@@ -38,7 +38,6 @@ pub struct DiscoveredEngine {
 }
 
 impl DiscoveredEngine {
-    #[must_use]
     pub fn endpoint(&self) -> Endpoint {
         match self.host.strip_prefix("tcp://") {
             Some(address) => Endpoint::Remote(Remote { address: address.to_owned(), tls: self.tls.clone() }),

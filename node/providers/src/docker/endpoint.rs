@@ -16,7 +16,6 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    #[must_use]
     pub fn is_local(&self) -> bool {
         match self {
             Self::Socket(_) => true,

@@ -91,7 +91,6 @@ pub struct Settings {
 }
 
 impl Docker {
-    #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self { loader_owner: agent::LoaderOwner::new(&settings.owner), settings, machine: Arc::default() }
     }

@@ -61,7 +61,6 @@ impl Remote {
 
 impl Tls {
     /// The credentials as secrets, each with the name of the provider setting that refers to it.
-    #[must_use]
     pub fn secrets(self) -> [(&'static str, Secret); 3] {
         [("ca", self.ca.into()), ("certificate", self.certificate.into()), ("key", self.key)]
     }

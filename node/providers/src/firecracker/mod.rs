@@ -70,7 +70,6 @@ pub struct Options {
 
 impl Firecracker {
     /// Creates the provider without starting any process.
-    #[must_use]
     pub fn new(options: Options) -> Self {
         // The jailer uses the layout `<base directory>/<program name>/<machine>`.
         let name = options.binary.file_name().unwrap_or_default();

@@ -85,7 +85,6 @@ impl std::fmt::Debug for Kubernetes {
 }
 
 impl Kubernetes {
-    #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self { settings, client: Arc::default() }
     }

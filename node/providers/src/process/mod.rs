@@ -59,7 +59,6 @@ pub struct Processes {
 }
 
 impl Processes {
-    #[must_use]
     pub const fn new(owner: Owner, agent: PathBuf, directory: PathBuf) -> Self {
         Self { directories: WorkerDirectories { owner, directory }, agent }
     }

@@ -14,7 +14,6 @@ use super::{
 };
 
 /// The first waiting job that has reserved a worker or a limit of the job `running`.
-#[must_use]
 pub fn reserving_job(state: &State, memory: &LeaderMemory, now: Now, running: JobId) -> Option<JobId> {
     let workers = state.live_attempts_of(running).map(|attempt| Resource::Worker(attempt.worker));
     let limits = state.limits_on(state.job(running)?).map(|bound| Resource::Limit(bound.key));

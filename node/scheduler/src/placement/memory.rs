@@ -142,39 +142,33 @@ impl LeaderMemory {
     }
 
     /// The workers that cannot start a job which other workers can start, each with an example of such a job.
-    #[must_use]
     pub fn defects(&self) -> BTreeMap<WorkerId, JobId> {
         self.start_checks.defects()
     }
 
     /// The sequence number and the age in milliseconds of a session's newest confirmed heartbeat. The lease of a newly
     /// assigned attempt counts from this heartbeat.
-    #[must_use]
     pub fn heartbeat(&self, on: SessionRef, now: Mono) -> Option<(u64, u64)> {
         let latest = self.latest(on)?;
         Some((latest.sequence, now.0.saturating_sub(latest.received.0)))
     }
 
     /// Milliseconds since the last confirmed heartbeat of a session, or since the election if there was none.
-    #[must_use]
     pub fn silence_ms(&self, on: SessionRef, now: Mono) -> u64 {
         self.heartbeat(on, now).map_or(now.0.saturating_sub(self.elected_at.0), |(_, age)| age)
     }
 
     /// Resource usage of a session's machine when it was last reported.
-    #[must_use]
     pub fn usage(&self, on: SessionRef) -> Option<Usage> {
         self.latest(on)?.usage
     }
 
     /// What a session's machine lacks, such as disk space, as a message for users. Such a worker gets no jobs.
-    #[must_use]
     pub fn shortage(&self, on: SessionRef) -> Option<&str> {
         self.latest(on)?.shortage.as_deref()
     }
 
     /// The latest progress message of a job that runs on a worker.
-    #[must_use]
     pub fn progress(&self, worker: WorkerId, job: JobId) -> Option<&str> {
         self.heartbeats.get(&worker)?.progress.get(&job).map(String::as_str)
     }

@@ -51,7 +51,6 @@ pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
 
 /// The queues that have jobs or recent usage, each with its teams and users. Returns `None` if no weight is set.
 /// Without the leader's `memory`, the usage is estimated from the daily totals.
-#[must_use]
 pub fn shares(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Option<Vec<ShareNode>> {
     Shares::new(state, memory.map(|memory| &memory.recent_usage), now).map(|shares| report::tree(&shares))
 }

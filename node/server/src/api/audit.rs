@@ -50,7 +50,6 @@ pub struct Audit {
 
 impl Audit {
     /// `directory` holds this node's audit files.
-    #[must_use]
     pub fn new(handle: Handle, dialer: Arc<dyn Dialer>, directory: PathBuf) -> Self {
         Self { handle, dialer, directory }
     }

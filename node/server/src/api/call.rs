@@ -39,7 +39,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Call {
     /// A request with all rights of the caller's role.
-    #[must_use]
     pub fn new(caller: Caller, by: Instant) -> Self {
         Self { caller, deadline: by, key_scope: None, deduplication: Deduplication::OwnRetries }
     }
@@ -73,12 +72,10 @@ impl Call {
     }
 
     /// Whether the caller may see what only administrators see.
-    #[must_use]
     pub fn is_admin(self) -> bool {
         matches!(self.caller, Caller::Admin(_)) && self.key_scope.is_none()
     }
 
-    #[must_use]
     pub fn viewer(self) -> Viewer {
         Viewer { caller: self.caller, is_admin: self.is_admin() }
     }
@@ -86,7 +83,6 @@ impl Call {
     /// The user whose captured environment the response may show. That environment has the variables that were copied
     /// from the user's shell at submission. They may hold a credential that allows writes, so a read-only API key gets
     /// `None`.
-    #[must_use]
     pub fn env_reader(self) -> Option<Caller> {
         (self.key_scope != Some(Scope::Read)).then_some(self.caller)
     }

@@ -48,7 +48,6 @@ struct Committed {
 }
 
 impl Cas {
-    #[must_use]
     pub fn new(handle: Handle, cluster: ClusterId, ca_tracker: CaTracker, key_ring: Arc<KeyRing>) -> Self {
         Self { handle, cluster, ca_tracker, key_ring }
     }

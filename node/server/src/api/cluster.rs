@@ -70,7 +70,6 @@ pub struct Cluster {
 
 impl Cluster {
     /// Creates the service. The node's identity, Raft handle and peers are taken from `finalizer`.
-    #[must_use]
     pub fn new(
         finalizer: Finalizer,
         credentials: &Credentials,
@@ -86,7 +85,6 @@ impl Cluster {
     }
 
     /// Why this node cannot commit jobs at present, as far as it knows. `None` if it can.
-    #[must_use]
     pub fn unready_reason(&self) -> Option<&'static str> {
         if self.peers.warnings.has_certificate_expired(clock::unix_seconds()) {
             // Hodei's own programs accept a node whose certificate has expired; other gRPC clients refuse it.

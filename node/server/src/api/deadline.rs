@@ -11,19 +11,16 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The time by which a request must be answered.
-#[must_use]
 pub fn of<T>(request: &tonic::Request<T>) -> Instant {
     of_headers(request.metadata().as_ref())
 }
 
 /// As [`of`], but from the headers of an HTTP request.
-#[must_use]
 pub fn of_headers(headers: &HeaderMap) -> Instant {
     after(timeout(headers))
 }
 
 /// The handler's deadline for a client that starts waiting now with the given timeout.
-#[must_use]
 pub fn after(timeout: Option<Duration>) -> Instant {
     let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT);
     // tonic ends the call at the deadline, on both sides. The answer must arrive before that, even on a busy machine.

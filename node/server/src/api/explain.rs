@@ -105,7 +105,6 @@ struct Teams {
 
 impl Explainer {
     /// `leader` provides the workers' heartbeats while this node leads. `dialer` reaches a remote leader.
-    #[must_use]
     pub fn new(handle: Handle, leader: LeaderClient, dialer: Arc<dyn Dialer>) -> Self {
         Self {
             notes: ProgressMessages::default(),

@@ -45,7 +45,6 @@ pub struct Files {
 }
 
 impl Files {
-    #[must_use]
     pub fn new(handle: Handle, bundles: Bundles, archive: Option<Archive>, flusher: Flusher) -> Self {
         Self { handle, bundles, archive, flusher }
     }

@@ -65,7 +65,6 @@ pub struct Jobs {
 
 impl Jobs {
     /// `background` owns the tasks that write to response streams.
-    #[must_use]
     pub fn new(files: Files, summaries: Summaries, warnings: Arc<Warnings>, background: Background) -> Self {
         let summaries = Arc::new(summaries);
         Self { handle: files.handle.clone(), background, archive: files.archive.clone(), files, summaries, warnings }
@@ -223,7 +222,6 @@ impl Jobs {
     }
 
     /// The host name of a worker, as far as this node knows it.
-    #[must_use]
     pub fn hostname(&self, worker: &str) -> Option<String> {
         Some(self.handle.view().state.worker(worker.parse().ok()?)?.hostname.clone())
     }

@@ -24,7 +24,6 @@ pub struct Keys {
 }
 
 impl Keys {
-    #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
     }

@@ -30,7 +30,6 @@ pub struct Limits {
 }
 
 impl Limits {
-    #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
     }

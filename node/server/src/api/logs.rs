@@ -52,7 +52,6 @@ pub struct Logs {
 
 impl Logs {
     /// `handle` reads the state, and `hub` has the logs. `background` owns the tasks that read the archive.
-    #[must_use]
     pub fn new(
         handle: Handle,
         hub: Hub,

@@ -47,7 +47,6 @@ pub struct Metrics {
 
 impl Metrics {
     /// `own` has the metrics of this node. `dialer` reaches the others.
-    #[must_use]
     pub fn new(
         own: Arc<crate::metrics::Metrics>,
         handle: Handle,

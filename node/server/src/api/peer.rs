@@ -69,7 +69,6 @@ pub struct JobParts {
 
 impl Peer {
     /// `inbox` receives each `Hello` that should change the state.
-    #[must_use]
     pub fn new(
         myself: Arc<LocalNode>,
         handle: Handle,

@@ -48,7 +48,6 @@ pub struct Pipelines {
 }
 
 impl Pipelines {
-    #[must_use]
     pub fn new(files: Files, warnings: Arc<Warnings>) -> Self {
         Self { handle: files.handle.clone(), files, warnings }
     }

@@ -23,7 +23,6 @@ use crate::{audit, error};
 
 impl Call {
     /// Redacts the parts of a response that the caller may not read.
-    #[must_use]
     pub fn redact<T: Redact>(self, state: &State, mut answer: T) -> T {
         if !state.may_read_all(self.viewer()) {
             answer.redact(state, self.viewer());

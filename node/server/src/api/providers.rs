@@ -41,7 +41,6 @@ pub struct Providers {
 }
 
 impl Providers {
-    #[must_use]
     pub fn new(handle: Handle, inspector: Inspector) -> Self {
         Self { handle, inspector }
     }

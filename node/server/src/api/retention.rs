@@ -309,7 +309,6 @@ pub async fn configure(handle: &Handle, call: Call, request: SetRetentionRequest
     Ok(settings(&call.view(handle, false).await?.state))
 }
 
-#[must_use]
 pub fn settings(state: &State) -> Retention {
     let policy = state.retention_policy();
     Retention { age_ms: policy.age_ms, count: policy.count }

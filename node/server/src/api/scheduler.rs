@@ -37,7 +37,6 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    #[must_use]
     pub fn new(
         handle: Handle,
         jobs: Jobs,

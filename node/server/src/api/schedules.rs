@@ -74,7 +74,6 @@ fn owner_is_revoked(name: &str) -> Status {
 }
 
 impl Schedules {
-    #[must_use]
     pub fn new(handle: Handle, pipelines: Pipelines) -> Self {
         Self { handle, pipelines }
     }

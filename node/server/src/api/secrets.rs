@@ -40,7 +40,6 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    #[must_use]
     pub fn new(handle: Handle, key_ring: Arc<KeyRing>, sources: Sources) -> Self {
         Self { handle, key_ring, sources }
     }

@@ -30,7 +30,6 @@ pub struct SecretsKeys {
 }
 
 impl SecretsKeys {
-    #[must_use]
     pub fn new(handle: Handle, key_ring: Arc<KeyRing>) -> Self {
         Self { handle, key_ring }
     }

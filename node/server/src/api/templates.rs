@@ -39,7 +39,6 @@ pub struct Templates {
 }
 
 impl Templates {
-    #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
     }

@@ -29,7 +29,6 @@ pub struct Workers {
 }
 
 impl Workers {
-    #[must_use]
     pub fn new(gateway: Gateway, census: LogCensus) -> Self {
         Self { gateway, census }
     }

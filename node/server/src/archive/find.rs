@@ -48,13 +48,11 @@ pub struct ArchivedJob {
 
 impl ArchivedJob {
     /// The job that this job is a retry of.
-    #[must_use]
     pub fn retry_of(&self) -> Option<JobId> {
         self.job.retry_of.parse().ok()
     }
 
     /// Whether the job has uploads or may have outputs.
-    #[must_use]
     pub fn has_files(&self) -> bool {
         !self.uploads.is_empty() || self.job.outputs.is_some()
     }

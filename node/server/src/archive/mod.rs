@@ -113,7 +113,6 @@ impl Extent {
 impl Archive {
     /// Creates the archive without any I/O. Returns `None` if none is configured, or if the cluster was restored with
     /// `--as-copy`: a copy must not touch the original's store.
-    #[must_use]
     pub fn new(
         cluster: ClusterId,
         config: Option<&ArchiveConfig>,
@@ -135,12 +134,10 @@ impl Archive {
     }
 
     /// A hash of the settings that must be equal on all nodes. Never 0.
-    #[must_use]
     pub fn fingerprint(&self) -> u64 {
         self.0.config.fingerprint()
     }
 
-    #[must_use]
     pub fn status(&self) -> ArchiveStatus {
         self.0.status.lock().clone()
     }

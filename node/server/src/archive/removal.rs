@@ -30,7 +30,6 @@ impl Archive {
     }
 
     /// A notice for the user who removes a job. It says how long the job's files stay in the archive.
-    #[must_use]
     pub fn file_retention_notice(&self) -> &'static str {
         match self.0.config.keep {
             Some(_) => "files stay in the archive until `keep` ends, because other jobs may share them",

@@ -39,7 +39,6 @@ impl Archive {
     }
 
     /// Whether [`Archive::preferred`] may find something. This does not ask the store.
-    #[must_use]
     pub fn may_be_preferred(state: &State, job: JobId) -> bool {
         state.may_have_run_since_backup(job) || Self::may_lack_logs(state, job)
     }

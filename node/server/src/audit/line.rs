@@ -39,7 +39,6 @@ pub enum Endpoint {
 
 impl Endpoint {
     /// A request's endpoint, and whether its operation is always audited. `None` if there is no such operation.
-    #[must_use]
     pub fn of<T>(request: &http::Request<T>) -> Option<(Self, bool)> {
         let path = request.uri().path();
         if operations::is_rpc(path) {
@@ -85,7 +84,6 @@ pub struct Line {
 
 impl Line {
     /// A line for a request that has just arrived and is still unanswered.
-    #[must_use]
     pub fn new(actor: Actor, endpoint: Endpoint) -> Self {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = i64::try_from(at).unwrap_or(i64::MAX);
@@ -103,7 +101,6 @@ impl Line {
     }
 
     /// Returns the date of the line's file, and the line as JSON. `name` is the caller's name.
-    #[must_use]
     pub fn write(&self, node: NodeId, name: Option<&str>) -> (String, String) {
         let at = json::time(self.at_ms).unwrap_or_default();
         let date = at.get(..10).unwrap_or("1970-01-01").to_owned();

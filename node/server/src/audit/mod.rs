@@ -66,7 +66,6 @@ pub struct Log {
 }
 
 impl Log {
-    #[must_use]
     pub fn new() -> (Self, Lines) {
         let (lines, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let missed = Arc::<AtomicU64>::default();

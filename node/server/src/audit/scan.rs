@@ -36,7 +36,6 @@ pub struct Cursor {
 
 impl Cursor {
     /// The cursor before all lines with this timestamp.
-    #[must_use]
     pub fn at(at_ms: i64) -> Self {
         Self { at_ms, ..Self::default() }
     }
@@ -219,7 +218,6 @@ fn begins_with(field: &str, wanted: &str) -> bool {
 }
 
 /// Normalizes an id, or a suffix of at least four digits, to lowercase hex without hyphens.
-#[must_use]
 pub fn hex_digits(text: &str) -> Option<String> {
     let digits = text.replace('-', "").to_ascii_lowercase();
     ((4..=32).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(digits)

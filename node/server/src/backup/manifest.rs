@@ -33,7 +33,6 @@ pub struct Member {
 
 impl Manifest {
     /// Describes a state. `None`: the cluster is not founded yet.
-    #[must_use]
     pub fn of(state: &State, taken_at: Millis) -> Option<Self> {
         let cluster = state.cluster()?;
         let members = state.members().filter(|member| member.removed_at.is_none());
@@ -48,12 +47,10 @@ impl Manifest {
         })
     }
 
-    #[must_use]
     pub fn text(&self) -> String {
         text(self)
     }
 
-    #[must_use]
     pub fn read(content: &[u8]) -> Option<Self> {
         read(content)
     }
@@ -69,12 +66,10 @@ pub struct StoreHeartbeat {
 }
 
 impl StoreHeartbeat {
-    #[must_use]
     pub fn text(&self) -> String {
         text(self)
     }
 
-    #[must_use]
     pub fn read(content: &[u8]) -> Option<Self> {
         read(content)
     }

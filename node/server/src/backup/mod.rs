@@ -90,7 +90,6 @@ pub struct Backups {
 
 impl Backups {
     /// `config` is `None` if backups are not configured.
-    #[must_use]
     pub fn new(
         handle: Handle,
         cluster: ClusterId,
@@ -106,18 +105,15 @@ impl Backups {
     }
 
     /// The settings, if backups are set up on this node.
-    #[must_use]
     pub fn config(&self) -> Option<&BackupConfig> {
         self.config.as_ref()
     }
 
     /// Whether the cluster is a copy of another cluster. A copy creates no backups.
-    #[must_use]
     pub fn is_copy(&self) -> bool {
         self.cluster.is_copy()
     }
 
-    #[must_use]
     pub fn status(&self) -> BackupStatus {
         self.status.lock().clone()
     }

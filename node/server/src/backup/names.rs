@@ -24,7 +24,6 @@ pub struct BackupName {
 }
 
 impl BackupName {
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.strip_suffix(BACKUP_SUFFIX)?.rsplitn(3, '/');
         let taken_at = PrimitiveDateTime::parse(parts.next()?, TIME_FORMAT).ok()?.assume_utc().unix_timestamp();
@@ -34,7 +33,6 @@ impl BackupName {
     }
 
     /// The name of the heartbeat object of this backup's cluster.
-    #[must_use]
     pub fn heartbeat_name(&self) -> String {
         with_prefix(&self.cluster, HEARTBEAT_OBJECT)
     }
@@ -55,7 +53,6 @@ fn with_prefix(cluster: &str, name: &str) -> String {
 }
 
 /// The backups among some objects, with their sizes.
-#[must_use]
 pub fn of(objects: &[Object]) -> Vec<(BackupName, u64)> {
     objects.iter().filter_map(|object| Some((BackupName::parse(&object.name)?, object.bytes))).collect()
 }

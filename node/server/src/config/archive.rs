@@ -53,13 +53,11 @@ impl ArchiveConfig {
     }
 
     /// A hash of the location. Never 0.
-    #[must_use]
     pub fn place_id(&self) -> u64 {
         fingerprint(&self.place, [])
     }
 
     /// A hash of the settings that must be equal on all nodes: the location and `keep`. Never 0.
-    #[must_use]
     pub fn fingerprint(&self) -> u64 {
         fingerprint(&self.place, self.keep.map(|keep| keep.as_secs().to_string()).as_deref())
     }

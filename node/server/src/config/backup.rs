@@ -67,7 +67,6 @@ impl BackupConfig {
     }
 
     /// A hash of the settings that must be equal on all nodes: the location and the recipients. Never 0.
-    #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let recipients: BTreeSet<_> = self.recipients.iter().map(|recipient| recipient.trim()).collect();
         fingerprint(&self.place, recipients)

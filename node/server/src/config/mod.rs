@@ -253,7 +253,6 @@ impl Config {
     }
 
     /// Where others reach this node, if it listens on `bound`.
-    #[must_use]
     pub fn advertised_address(&self, bound: SocketAddr) -> AdvertisedAddress {
         match &self.advertise {
             Some(address) => AdvertisedAddress::At(address.clone()),

@@ -71,7 +71,6 @@ pub struct Source {
 }
 
 impl Source {
-    #[must_use]
     pub fn is_pipeline(&self) -> bool {
         self.template.is_some() || pipelinefile::is_pipeline(&self.file)
     }

@@ -48,7 +48,6 @@ pub fn team_of_run(state: &State, viewer: Viewer, reference: &str, named: String
 
 /// The user who stored this template version. A run of the template may use a secret only if this user may use it too.
 /// Returns `None` if that restriction does not apply: the reference pins the version, or an administrator stored it.
-#[must_use]
 pub fn author(version: &TemplateVersion, reference: &str) -> Option<Caller> {
     Some(version.by).filter(|by| matches!(by, Caller::User(_)) && !reference.contains('@'))
 }

@@ -74,7 +74,6 @@ pub enum Severity {
 
 impl Severity {
     /// The name used in the API.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Notice => "notice",
@@ -84,7 +83,6 @@ impl Severity {
     }
 
     /// Parses a finding's severity. The finding may come from another node, so an unknown name counts as a notice.
-    #[must_use]
     pub fn of(finding: &Finding) -> Self {
         match finding.severity.as_str() {
             "critical" => Self::Critical,
@@ -115,7 +113,6 @@ pub struct Doctor {
 }
 
 impl Doctor {
-    #[must_use]
     pub fn new(
         finalizer: Finalizer,
         backups: Arc<Backups>,
@@ -151,7 +148,6 @@ impl Doctor {
     }
 
     /// All findings, the most important first.
-    #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
         let view = self.handle.view();
         let raft = self.handle.status();

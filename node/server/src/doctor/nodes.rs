@@ -62,7 +62,6 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     findings
 }
 
-#[must_use]
 pub fn even_count_warning(what: &str, count: usize) -> String {
     format!("an even number of {what}: {count} survive no more failures than {}", count - 1)
 }

@@ -6,7 +6,6 @@ use hodei_state::State;
 use super::{Severity::Warning, finding};
 
 /// Reports providers whose node was removed. No other node runs them or reports their errors.
-#[must_use]
 pub fn orphaned_providers(state: &State) -> Vec<Finding> {
     let orphaned = state.providers().filter_map(|provider| {
         let node = provider.node.filter(|node| !state.is_member(state.data_holder(*node)))?;

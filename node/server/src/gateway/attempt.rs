@@ -126,7 +126,6 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    #[must_use]
     pub fn new(id: AttemptRef, now: Instant) -> Self {
         Self {
             id,
@@ -192,20 +191,17 @@ impl Attempt {
     }
 
     /// Whether the result's command should also record this node as the log's holder.
-    #[must_use]
     pub fn result_places_log(&self) -> bool {
         self.place != Proposal::Settled && self.agent_last_sequence > 0
     }
 
     /// The final totals of the log, as the agent reported them.
-    #[must_use]
     pub fn log_end(&self) -> Option<LogEnd> {
         let report = self.report.as_ref()?;
         Some(hodei_api_types::convert::from_proto::log_end(report.log.as_ref()))
     }
 
     /// The acknowledgement to send now; `None` if it would equal the previous one.
-    #[must_use]
     pub fn acknowledgement(&self) -> Option<v1::Ack> {
         let progress = self.file.as_ref().map(|file| file.progress()).unwrap_or_default();
         let received = progress.tally.last_sequence;
@@ -238,7 +234,6 @@ impl Attempt {
     }
 
     /// Whether the attempt has ended, and its agent has log entries that are not durable on this node.
-    #[must_use]
     pub fn has_undelivered_log(&self) -> bool {
         let durable = self.file.as_ref().map_or(0, |file| file.progress().durable);
         self.reported_phase == ReportedPhase::Ended && durable < self.agent_last_sequence
@@ -251,7 +246,6 @@ impl Attempt {
     }
 
     /// The sequence from which to request the log again, if entries are missing and none has arrived for a while.
-    #[must_use]
     pub fn resend_from(&self, now: Instant) -> Option<u64> {
         let due = self.resend_request_at().is_some_and(|at| at <= now);
         due.then_some(self.next_sequence)
@@ -268,14 +262,12 @@ impl Attempt {
     }
 
     /// The earliest of this attempt's timers.
-    #[must_use]
     pub fn due(&self) -> Option<Instant> {
         let proposals = [self.started, self.declined, self.process_ended, self.result, self.place];
         proposals.into_iter().filter_map(Proposal::due).chain(self.resend_request_at()).chain(self.resend_at).min()
     }
 
     /// Whether the session can forget this attempt.
-    #[must_use]
     pub fn is_finished(&self) -> bool {
         self.acknowledged.ended || (self.declined == Proposal::Settled && self.reported_phase == ReportedPhase::Nothing)
     }

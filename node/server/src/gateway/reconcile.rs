@@ -42,7 +42,6 @@ pub enum CommittedState {
 
 impl CommittedState {
     /// Looks up the attempt `id` for the session `on`.
-    #[must_use]
     pub fn of(state: &State, on: SessionRef, id: AttemptRef) -> Self {
         let attempt = state.attempt(id.job, id.attempt).filter(|attempt| attempt.id == id);
         let Some(attempt) = attempt else { return Self::Unknown };
@@ -121,7 +120,6 @@ pub enum Action {
 
 /// Chooses the action that brings the agent in line with an attempt's committed state. `sent_orders` keeps an order
 /// from being repeated before its resend interval has passed.
-#[must_use]
 pub fn decide(
     committed: &CommittedState,
     reported_phase: ReportedPhase,

@@ -103,7 +103,6 @@ pub type Inbound = BoxStream<'static, Result<WorkerMessage, Status>>;
 
 impl Gateway {
     /// Serves a stream of this worker until either side ends it.
-    #[must_use]
     pub fn serve(&self, worker: WorkerId, inbound: Inbound) -> mpsc::Receiver<Result<NodeMessage, Status>> {
         let (out, receiver) = mpsc::channel(OUTBOUND_QUEUE_CAPACITY);
         instruments().agents.watch(&out);

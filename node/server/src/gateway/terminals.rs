@@ -68,7 +68,6 @@ impl Terminals {
     }
 
     /// The session of a worker that is connected to this node.
-    #[must_use]
     pub fn session(&self, worker: WorkerId) -> Option<mpsc::Sender<WorkerOrder>> {
         self.inner.lock().agents.get(&worker).cloned()
     }

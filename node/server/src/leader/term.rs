@@ -129,7 +129,6 @@ impl Clock {
 
 impl Term {
     /// Starts the table of leases for a new term.
-    #[must_use]
     pub fn new(handle: Handle, key_ring: Arc<KeyRing>, warnings: Arc<Warnings>, term: u64) -> Self {
         let state = handle.view().state;
         let now = Instant::now();

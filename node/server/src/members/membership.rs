@@ -215,14 +215,12 @@ fn must_leave(state: &State, raft: &Status, member: &Member) -> bool {
 }
 
 /// The voters that will be left once the members that the state has removed have also left Raft's membership.
-#[must_use]
 pub fn remaining_voters(state: &State, raft: &Status) -> BTreeSet<NodeId> {
     let leaves = |voter: NodeId| state.member(voter).is_some_and(|member| must_leave(state, raft, member));
     raft.voters.iter().copied().filter(|voter| !leaves(*voter)).collect()
 }
 
 /// Advice for the operator if a removed voter cannot leave, because the others have no majority without it.
-#[must_use]
 pub fn blocked_removal(state: &State, raft: &Status, answers: impl Fn(NodeId) -> bool) -> Option<String> {
     let remaining = remaining_voters(state, raft);
     let needed = raft.voters.iter().find(|voter| !remaining.contains(voter))?;

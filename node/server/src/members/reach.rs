@@ -108,7 +108,6 @@ impl AdvertisedAddress {
     }
 
     /// The configured address, or loopback if the node listens on all addresses.
-    #[must_use]
     pub fn configured(&self) -> String {
         match self {
             Self::At(address) => address.clone(),

@@ -41,7 +41,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// The address to probe for a twin before this process takes part in the cluster. `previous` is the address at which
 /// the node last ran, and `current` is its current address.
-#[must_use]
 pub fn address_to_probe(previous: Option<&str>, current: &str) -> Option<String> {
     // No twin can listen on a local address that this process has bound. Any other address must be probed even if it is
     // unchanged, because a copy on another machine may be configured with the same one.

@@ -111,7 +111,6 @@ impl Finalizer {
     }
 
     /// The upgrade that is not finalized, if there is one.
-    #[must_use]
     pub fn pending(&self) -> Option<UnfinalizedUpgrade> {
         upgrade::pending(&self.handle.view().state, self.myself.announcer.announcement().level, &self.member_statuses())
     }

@@ -76,7 +76,6 @@ impl History {
     }
 
     /// All series, in the same order as the values in [`History::replay`].
-    #[must_use]
     pub fn series(&self) -> &[Series] {
         &self.names
     }
@@ -256,7 +255,6 @@ fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// A duration in milliseconds.
-#[must_use]
 pub fn ms(span: Duration) -> i64 {
     i64::try_from(span.as_millis()).unwrap_or(i64::MAX)
 }

@@ -56,7 +56,6 @@ pub struct Metrics {
 
 impl Metrics {
     /// Registers all metrics. While this node leads, `leader` supplies the scheduler's data for the queue gauges.
-    #[must_use]
     pub fn new(sources: Sources, leader: LeaderClient) -> Self {
         let mut node_registry = Registry::with_prefix(PREFIX);
         let mut leader_registry = Registry::with_prefix(PREFIX);
@@ -72,7 +71,6 @@ impl Metrics {
         }
     }
 
-    #[must_use]
     pub fn node(&self) -> NodeId {
         self.sources.handle.node_id()
     }
@@ -115,7 +113,6 @@ impl Metrics {
     }
 
     /// This node's partial result for a query.
-    #[must_use]
     pub fn parts(&self, query: &Query) -> Vec<MetricPart> {
         query::parts(&self.history.lock(), self.node(), query)
     }
@@ -143,7 +140,6 @@ impl Metrics {
 }
 
 /// The wall clock in milliseconds.
-#[must_use]
 pub fn unix_ms() -> i64 {
     ms(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }

@@ -79,7 +79,6 @@ pub struct LeaderMetrics {
     used: Family<OneLabel, Gauge>,
 }
 
-#[must_use]
 pub fn is_leader(handle: &Handle) -> bool {
     matches!(*handle.leadership().borrow(), Leadership::Leading { .. })
 }

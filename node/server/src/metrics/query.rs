@@ -108,7 +108,6 @@ impl Query {
     }
 
     /// This query as a request to another node, with all defaults resolved.
-    #[must_use]
     pub fn to_proto(&self) -> GetTimeSeriesMetricsRequest {
         let query = MetricQuery {
             metric: self.metric.full_name(),

@@ -21,7 +21,6 @@ pub fn samples(text: &str) -> impl Iterator<Item = (&str, f64)> {
 
 impl Series {
     /// Parses the name and labels of a sample. Assumes that no label value contains a quotation mark.
-    #[must_use]
     pub fn parse(text: &str) -> Self {
         let (name, labels) = text.split_once('{').unwrap_or((text, ""));
         let labels = labels.strip_suffix('}').unwrap_or(labels);

@@ -76,14 +76,12 @@ pub const NODE_METRICS: &[Metric] = &[
 
 impl Metric {
     /// The name as users see it.
-    #[must_use]
     pub fn full_name(&self) -> String {
         let end = if self.kind == Kind::Counter { "_total" } else { "" };
         format!("{PREFIX}_{}{end}", self.name)
     }
 }
 
-#[must_use]
 pub fn find(full_name: &str) -> Option<&'static Metric> {
     LEADER_METRICS.iter().chain(NODE_METRICS).find(|metric| metric.full_name() == full_name)
 }

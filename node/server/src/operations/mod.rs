@@ -34,7 +34,6 @@ pub struct Operation {
 
 impl Operation {
     /// The minimum scope that a caller of the operation's routes needs.
-    #[must_use]
     pub fn scope(&self) -> Scope {
         match self.access {
             Access::Roles(roles) if roles.contains(&Role::User) => {
@@ -49,7 +48,6 @@ impl Operation {
     }
 
     /// Who may use the operation's routes with a certificate. The HTTP API is not for nodes and agents.
-    #[must_use]
     pub fn http_access(&self) -> Access {
         Access::Roles(if self.scope() == Scope::Admin { &[Role::Admin] } else { &[Role::User, Role::Admin] })
     }
@@ -112,13 +110,11 @@ pub fn routes() -> impl Iterator<Item = (&'static Route, &'static Operation)> {
 }
 
 /// Whether a path is that of an RPC: `/package.Service/Method`.
-#[must_use]
 pub fn is_rpc(path: &str) -> bool {
     let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     service.is_some_and(|(service, _)| service.contains('.'))
 }
 
-#[must_use]
 pub fn find_rpc(path: &str) -> Option<&'static Operation> {
     OPERATIONS.iter().find(|operation| operation.rpc == Some(path))
 }
@@ -151,7 +147,6 @@ pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route,
 }
 
 /// The RPC or the route that a path belongs to, as a label for metrics and spans.
-#[must_use]
 pub fn label(path: &str) -> Option<&'static str> {
     if is_rpc(path) {
         return find_rpc(path)?.rpc;

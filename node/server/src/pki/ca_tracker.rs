@@ -22,14 +22,12 @@ pub struct CaTracker {
 }
 
 impl CaTracker {
-    #[must_use]
     pub fn new(handle: Handle, credentials: &Credentials) -> Self {
         let in_use = watch::Sender::new(credentials.ca.clone());
         Self { handle, key_ring: credentials.key_ring.clone(), in_use }
     }
 
     /// The CA in use, or the previous CA if the new one's key cannot be decrypted. [`super::renewal`] logs that error.
-    #[must_use]
     pub fn current(&self) -> Arc<SigningCa> {
         self.refresh().unwrap_or_else(|_| self.in_use.borrow().clone())
     }
@@ -53,7 +51,6 @@ impl CaTracker {
     }
 
     /// Reports each change of the CAs.
-    #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<SigningCa>> {
         self.in_use.subscribe()
     }

@@ -93,12 +93,10 @@ impl Credentials {
         (host != self.host).then(|| Self { host, ..self.clone() })
     }
 
-    #[must_use]
     pub fn dates(&self) -> Validity {
         self.certified.dates
     }
 
-    #[must_use]
     pub fn is_due(&self) -> bool {
         self.certified.dates.needs_renewal(clock::unix_seconds())
     }
@@ -169,7 +167,6 @@ pub fn write_ca(dir: &DataDir, ca: &SigningCa) -> Result<(), Failure> {
 }
 
 /// The content of `pki/secrets.key`: the key in base 32.
-#[must_use]
 pub fn secrets_key_text(key: &[u8; secrets::KEY_BYTES]) -> Zeroizing<String> {
     Zeroizing::new(base32::encode(key))
 }
@@ -183,7 +180,6 @@ fn key_ring(dir: &DataDir, identity: &Identity) -> Result<KeyRing, Failure> {
 }
 
 /// The certificate subject of a node.
-#[must_use]
 pub fn node_subject(cluster: ClusterId, id: NodeId) -> Subject {
     Subject { cluster, caller: Caller::Node(id) }
 }

@@ -19,7 +19,6 @@ pub struct MemberKeys(BTreeMap<NodeId, [u8; 32]>);
 
 impl MemberKeys {
     /// Collects the keys of the current members. Removed members are left out, because their keys may have been stolen.
-    #[must_use]
     pub fn of(state: &State) -> Self {
         let members = state.members().filter(|member| member.removed_at.is_none());
         Self(members.map(|member| (member.id, member.key)).collect())

@@ -52,7 +52,6 @@ struct PemPair {
 
 impl HttpPort {
     /// `subject` is this node's identity. The certificate will name the host of `advertise`, and `web.http_names`.
-    #[must_use]
     pub fn new(dir: Arc<DataDir>, ca: Arc<SigningCa>, subject: Subject, advertise: &str, web: &Web) -> Self {
         let extra_names = web.http_names.iter().filter_map(|name| Host::named(name));
         let mut names: Vec<_> = Host::of(advertise).into_iter().chain(extra_names).collect();

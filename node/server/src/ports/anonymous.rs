@@ -39,7 +39,6 @@ pub struct Visitors(Arc<Mutex<Vec<Weak<Visit>>>>);
 
 impl Visitors {
     /// Admits a new connection. At the limit, this evicts the oldest idle visitor, or the oldest one if none is idle.
-    #[must_use]
     pub fn admit(&self) -> ConnectionActivity {
         let activity = ConnectionActivity::default();
         let mut visits = self.0.lock();
@@ -114,7 +113,6 @@ pub struct RequestGuard(Arc<Visit>);
 
 impl RequestGuard {
     /// Keeps the request in flight until the body of its response has been sent.
-    #[must_use]
     pub fn until_sent(self, response: http::Response<Body>) -> http::Response<Body> {
         if response.body().is_end_stream() {
             return response;

@@ -166,7 +166,6 @@ pub struct AuthLayer<R> {
 impl<R> AuthLayer<R> {
     /// `registry` looks up the callers. Web pages from `origins` may use the HTTP API. `log` is the audit log, which
     /// records changes and refused requests.
-    #[must_use]
     pub fn new(registry: Arc<R>, origins: Origins, log: Log) -> Self {
         Self { registry, origins, log }
     }

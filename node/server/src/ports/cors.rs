@@ -24,20 +24,17 @@ const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 pub struct Origins(Arc<[String]>);
 
 impl Origins {
-    #[must_use]
     pub fn new(named: &[String]) -> Self {
         Self(named.into())
     }
 
     /// The origin of a request, if its pages may use the API.
-    #[must_use]
     pub fn allowed(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let origin = headers.get(header::ORIGIN)?;
         self.0.iter().any(|named| named.as_bytes() == origin.as_bytes()).then(|| origin.clone())
     }
 
     /// The response to a CORS preflight from an allowed origin; `None` for any other request.
-    #[must_use]
     pub fn preflight(&self, request: &Request<Body>) -> Option<Response<Body>> {
         let is_preflight = request.method() == Method::OPTIONS
             && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);

@@ -81,7 +81,6 @@ pub fn end_without_quorum(quorum: &QuorumWatch, response: http::Response<Body>) 
 }
 
 /// Ends a response when `stop` is cancelled. Whatever the response has ready is sent first.
-#[must_use]
 pub fn end_on_stop(stop: &CancellationToken, response: http::Response<Body>) -> http::Response<Body> {
     if response.extensions().get::<DrainsOnShutdown>().is_some() {
         return response;
@@ -96,7 +95,6 @@ pub fn end_on_stop(stop: &CancellationToken, response: http::Response<Body>) -> 
 }
 
 /// Ends a response with the status that `end` returns, even if there is more to send.
-#[must_use]
 pub fn end_when(
     end: impl Future<Output = Status> + Send + 'static,
     response: http::Response<Body>,
@@ -105,7 +103,6 @@ pub fn end_when(
 }
 
 /// Aborts a body with an error as soon as `end` returns a status.
-#[must_use]
 pub fn abort_when(end: impl Future<Output = Status> + Send + 'static, inner: Body) -> Body {
     if inner.is_end_stream() {
         return inner;

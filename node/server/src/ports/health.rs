@@ -49,7 +49,6 @@ pub struct Service {
 }
 
 impl Service {
-    #[must_use]
     pub fn new(unready: ReadinessCheck) -> Self {
         Self { unready }
     }

@@ -72,7 +72,6 @@ impl Listener for TcpListener {
 }
 
 /// Enlarges a listener's backlog, so that many agents can connect at once.
-#[must_use]
 pub fn with_large_backlog(listener: TcpListener) -> Box<dyn Listener> {
     // With the default backlog of 128, the kernel drops packets in a burst, and each agent loses a second or more.
     if let Err(error) = listen(&listener, Backlog::MAXCONN) {

@@ -29,7 +29,6 @@ pub struct WorkerListeners {
 
 impl WorkerListeners {
     /// `main` is the node's gRPC socket. The server accepts connections on every listener sent through `listeners`.
-    #[must_use]
     pub const fn new(main: SocketAddr, listeners: mpsc::Sender<TcpListener>) -> Self {
         Self { main, listeners }
     }

@@ -45,7 +45,6 @@ pub(super) struct Installed {
 
 impl Agents {
     /// Keeps the copies below `directory`.
-    #[must_use]
     pub fn new(directory: &Path) -> Self {
         // Providers have their directories here too, but none can have this name.
         Self { copies: directory.join(".agents"), hashes: Arc::default() }

@@ -42,7 +42,6 @@ pub struct Inspector {
 
 impl Inspector {
     /// `key_ring` and `sources` supply the secrets that settings name. Providers keep files in `directory`.
-    #[must_use]
     pub fn new(
         handle: Handle,
         dialer: Arc<dyn Dialer>,

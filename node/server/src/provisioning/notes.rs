@@ -19,7 +19,6 @@ impl ProgressMessages {
     }
 
     /// What the worker waits for, if anything.
-    #[must_use]
     pub fn of(&self, worker: WorkerId) -> Option<String> {
         self.lock().get(&worker).cloned()
     }

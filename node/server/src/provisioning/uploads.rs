@@ -45,7 +45,6 @@ pub struct UploadWatch {
 }
 
 impl UploadWatch {
-    #[must_use]
     pub fn new(time_left: Duration, now: Instant) -> Self {
         Self { deadline: now + time_left, progress: 0, progressed_at: now }
     }

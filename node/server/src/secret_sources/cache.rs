@@ -20,7 +20,6 @@ pub struct LinkedValues {
 }
 
 impl LinkedValues {
-    #[must_use]
     pub fn new(sources: Sources) -> Self {
         Self { sources, values: BTreeMap::new() }
     }
@@ -50,7 +49,6 @@ impl LinkedValues {
     }
 
     /// What [`LinkedValues::refresh`] has read; `None` if the secret is not linked.
-    #[must_use]
     pub fn get(&self, secret: SecretId) -> Option<Result<Secret, SourceError>> {
         self.values.get(&secret).map(|(value, _)| value.clone())
     }

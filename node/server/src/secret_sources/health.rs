@@ -180,7 +180,6 @@ fn error_message(error: &SourceError) -> String {
 }
 
 /// Each node's check results for all sources and all failing references, keyed like [`Outages`].
-#[must_use]
 pub fn health(warnings: &Warnings, me: NodeId) -> BTreeMap<String, BTreeMap<NodeId, String>> {
     with_sources(&warnings.secret_sources(me))
 }
@@ -197,7 +196,6 @@ fn with_sources(reports: &BTreeMap<String, Errors>) -> BTreeMap<String, Errors> 
 }
 
 /// The sources and references that fail on every node that has checked them recently.
-#[must_use]
 pub fn outages(warnings: &Warnings, me: NodeId) -> Outages {
     let all = health(warnings, me).into_iter();
     all.filter_map(|(key, errors)| outage(&key, &errors).map(|error| (key, error))).collect()

@@ -16,7 +16,6 @@ use super::UnsealError;
 
 pub const KEY_BYTES: usize = 32;
 
-#[must_use]
 pub fn new_key() -> Zeroizing<[u8; KEY_BYTES]> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     rand::rng().fill_bytes(&mut *key);

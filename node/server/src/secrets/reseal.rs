@@ -77,7 +77,6 @@ pub(super) fn next_batch(key_ring: &KeyRing, state: &State, unreadable: &mut BTr
 }
 
 /// An item's name for messages.
-#[must_use]
 pub fn describe(state: &State, item: SealedItem) -> String {
     match item {
         SealedItem::Secret(id) => format!("secret {}", state.secret(id).map_or("", |secret| &secret.name)),

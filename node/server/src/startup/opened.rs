@@ -73,7 +73,6 @@ impl Node {
     }
 
     /// How others reach this node.
-    #[must_use]
     pub fn reach(&self) -> AdvertisedAddress {
         let bound = self.sockets.as_ref().and_then(|sockets| sockets.grpc.local_addr().ok());
         let configured = || self.config.listen.parse().ok();

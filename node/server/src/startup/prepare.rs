@@ -106,7 +106,6 @@ pub fn check_token(dir: &DataDir, token: &Token) -> Result<(), Failure> {
 }
 
 /// Whether an earlier process has begun to join, and may have been admitted.
-#[must_use]
 pub fn has_begun_joining(dir: &DataDir) -> bool {
     dir.join(ENROLLMENT_FILES.nonce).exists()
 }

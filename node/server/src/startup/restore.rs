@@ -281,13 +281,11 @@ impl OpenedBackup {
         Ok(Self { manifest, directory, replica, ca, secrets_key: key(SECRETS_KEY)?.clone() })
     }
 
-    #[must_use]
     pub fn state(&self) -> &State {
         self.replica.state()
     }
 
     /// The age of the backup. `None` if the backup is dated in the future, which means that a clock is wrong.
-    #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let now = now().0;
         let then = self.manifest.taken_at_ms;
@@ -333,7 +331,6 @@ impl OpenedBackup {
     }
 
     /// The member that the new node replaces: the one that had this address, or else the one with the lowest id.
-    #[must_use]
     pub fn predecessor(&self, address: &str) -> Option<NodeId> {
         let mut members: Vec<_> = self.state().members().filter(|member| member.removed_at.is_none()).collect();
         members.sort_by_key(|member| (!member.address.eq_ignore_ascii_case(address), member.id));

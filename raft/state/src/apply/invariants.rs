@@ -33,7 +33,6 @@ impl fmt::Display for Violation {
 }
 
 /// All violated invariants; empty for any state that `apply` can produce.
-#[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
     let mut violations = Violations(Vec::new());
     check_rows(state, &mut violations);

@@ -76,7 +76,6 @@ pub struct UpdateJob {
 
 impl UpdateJob {
     /// The spec with the new timeout and resources.
-    #[must_use]
     pub fn applied_to(&self, mut spec: JobSpec) -> JobSpec {
         spec.timeout_ms = self.timeout_ms.unwrap_or(spec.timeout_ms);
         spec.resources.cpu_millis = self.cpu_millis.unwrap_or(spec.resources.cpu_millis);
@@ -89,7 +88,6 @@ impl UpdateJob {
     }
 
     /// The fraction of a GPU that a job with the fraction `old` has after the update.
-    #[must_use]
     pub fn new_gpu_fraction(&self, old: Option<GpuFraction>) -> Option<GpuFraction> {
         if self.gpu.is_some() { self.gpu_fraction } else { old }
     }

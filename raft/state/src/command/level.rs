@@ -48,7 +48,6 @@ pub const FIRST_LEVEL: u32 = 1;
 impl Command {
     /// The lowest feature level of the cluster at which this command may be proposed: from this level on, every member
     /// can read it and acts on it in the same way.
-    #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.variant_level().max(self.fields_level())
     }

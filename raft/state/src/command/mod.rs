@@ -527,7 +527,6 @@ pub struct Envelope {
 }
 
 /// Encodes a batch of commands, in order. A log entry holds one batch.
-#[must_use]
 pub fn encode_batch(batch: &[Envelope]) -> Vec<u8> {
     encode(batch)
 }

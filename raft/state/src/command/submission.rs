@@ -67,7 +67,6 @@ pub struct Submission {
 impl Submission {
     /// Encodes the submission without its entries. A plain job becomes a [`Command::SubmitJob`], which every feature
     /// level supports.
-    #[must_use]
     pub fn into_command(self) -> Command {
         let Self { job, pipeline, description, hold, .. } = self;
         let queuing = Some(self.queuing).filter(|queuing| *queuing != QueueOptions::default());

@@ -34,7 +34,6 @@ pub struct Field<F, T> {
 }
 
 impl<F, T> Field<F, T> {
-    #[must_use]
     pub const fn new(number: u16, name: &'static str) -> Self {
         Self { number, name, is_large: false, types: PhantomData }
     }
@@ -105,7 +104,6 @@ macro_rules! fields {
                 $(#[$doc])*
                 $vis const $name: Field<$set, $value> = Field::new($number, stringify!($name))$(.$option $arguments)*;
                 $(#[doc = concat!("Reads [`Self::", stringify!($name), "`].")]
-                #[must_use]
                 $vis fn $getter(&self) -> Option<$value> {
                     self.extensions.stored(Self::$name)
                 })?
@@ -200,7 +198,6 @@ impl<F: Fields, const IS_CHECKED: bool> Extensions<F, IS_CHECKED> {
         self.0.retain(|(number, _)| *number != field.number);
     }
 
-    #[must_use]
     pub fn has<T>(&self, field: Field<F, T>) -> bool {
         self.bytes(field.number).is_some()
     }
@@ -215,7 +212,6 @@ impl<F: Fields, const IS_CHECKED: bool> Extensions<F, IS_CHECKED> {
     }
 
     /// The highest feature level of the fields that are set; 0 if none is.
-    #[must_use]
     pub fn level(&self) -> u32 {
         self.0.iter().filter_map(|(number, _)| Some(Self::declaration(*number)?.level)).max().unwrap_or(0)
     }

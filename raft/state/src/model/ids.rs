@@ -102,13 +102,11 @@ impl ClusterId {
     const COPY: u128 = 0xffff_ffff << 96;
 
     /// An id that marks a cluster as a copy of another one.
-    #[must_use]
     pub fn of_copy(random: u128) -> Self {
         Self(random | Self::COPY)
     }
 
     /// Whether the cluster was restored as a copy. A copy takes no backups and sends no alerts.
-    #[must_use]
     pub fn is_copy(self) -> bool {
         self.0 & Self::COPY == Self::COPY
     }
@@ -204,13 +202,11 @@ pub enum Caller {
 
 impl Caller {
     /// The id of a user or an administrator.
-    #[must_use]
     pub fn user(self) -> Option<UserId> {
         if let Self::User(id) | Self::Admin(id) = self { Some(id) } else { None }
     }
 
     /// Whether the caller is a user or an administrator.
-    #[must_use]
     pub fn is_user(self) -> bool {
         matches!(self, Self::User(_) | Self::Admin(_))
     }

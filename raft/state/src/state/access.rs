@@ -13,25 +13,21 @@ use crate::model::{
 
 impl State {
     /// The current name of a user or an administrator.
-    #[must_use]
     pub fn name_of(&self, caller: Caller) -> Option<&str> {
         self.users.get(&caller.user()?).map(|user| user.name.as_str())
     }
 
     /// The name by which messages refer to a caller: the user name, or else `role/id`.
-    #[must_use]
     pub fn display_name(&self, caller: Caller) -> String {
         self.name_of(caller).map_or_else(|| caller.to_string(), str::to_owned)
     }
 
     /// The user who has or had a name. The comparison ignores case.
-    #[must_use]
     pub fn user_named(&self, name: &str) -> Option<UserId> {
         self.user_names.get(&user_name_key(name)).map(|name| name.user)
     }
 
     /// The user that a named token was created for.
-    #[must_use]
     pub fn user_of_token(&self, token: TokenId) -> Option<&User> {
         // Skip the search for agent tokens, of which pools create thousands.
         self.token(token).filter(|token| matches!(token.role, Role::User | Role::Admin))?;
@@ -39,30 +35,25 @@ impl State {
     }
 
     /// The user or administrator with this id; `None` if no such user has enrolled.
-    #[must_use]
     pub fn enrolled_user(&self, user: UserId) -> Option<Caller> {
         [Caller::Admin(user), Caller::User(user)].into_iter().find(|caller| self.identity(*caller).is_some())
     }
 
     /// The users whose jobs may use a secret; `None` if the secret is unrestricted.
-    #[must_use]
     pub fn secret_users(&self, secret: &str) -> Option<&[UserId]> {
         self.secret_users.get(&name_key(secret)).map(|row| row.users.as_slice())
     }
 
-    #[must_use]
     pub fn has_restricted_secrets(&self) -> bool {
         self.secret_users.len() > 0
     }
 
-    #[must_use]
     pub fn rights(&self) -> Rights {
         self.rights_setting.get(&()).map(|row| row.rights).unwrap_or_default()
     }
 
     /// A hash that changes whenever a user's name or profile, a team, the users of a secret or the cluster's rights
     /// change.
-    #[must_use]
     pub fn rights_hash(&self) -> u128 {
         [self.secret_users.hash(), self.rights_setting.hash(), self.teams.hash(), self.profiles.hash()]
             .into_iter()
@@ -99,7 +90,6 @@ impl State {
         self.rights_setting.put((), RightsSetting { rights, extensions: Extensions::default() }, &mut self.dirty);
     }
 
-    #[must_use]
     pub fn api_key(&self, key: KeyId) -> Option<&ApiKey> {
         self.api_keys.get(&key)
     }
@@ -110,7 +100,6 @@ impl State {
     }
 
     /// The keys that were created with `key`, directly or indirectly. Includes expired and revoked ones.
-    #[must_use]
     pub fn key_descendants(&self, key: KeyId) -> Vec<&ApiKey> {
         let mut children = BTreeMap::<_, Vec<_>>::new();
         for child in self.api_keys() {

@@ -25,7 +25,6 @@ const MAX_ARRAYS_SEARCHED: usize = 16;
 
 impl State {
     /// The array row of a job; `None` if the job is not an array.
-    #[must_use]
     pub fn array(&self, job: JobId) -> Option<&Array> {
         self.arrays.get(&job)
     }
@@ -36,7 +35,6 @@ impl State {
 
     /// The state of a job as users see it. An array is stored as pending until it ends, but is shown as running once a
     /// task has started. A gang and all of its members are shown as running while any member is live.
-    #[must_use]
     pub fn display_state(&self, job: &Job) -> JobState {
         if job.state != JobState::Pending {
             return job.state;
@@ -49,14 +47,12 @@ impl State {
     }
 
     /// The array and the number of a task; `None` if the job is not a task.
-    #[must_use]
     pub fn task(&self, job: JobId) -> Option<(JobId, u32)> {
         let (array, position) = self.job_options(job).and_then(JobOptions::task)?;
         Some((array, self.array(array)?.number(position)?))
     }
 
     /// The state of the task at a position. It stays available after the task's job is removed.
-    #[must_use]
     pub fn task_state(&self, array: JobId, position: u32) -> TaskState {
         let states = self.task_states.get(&(array, position / TASKS_PER_ROW));
         states.map_or(TaskState::Unstarted, |states| states.get(position % TASKS_PER_ROW))
@@ -64,7 +60,6 @@ impl State {
 
     /// The job of the task with this number, if it has one. If the array is a retry and the task had already succeeded,
     /// this is the task's job in the earlier array.
-    #[must_use]
     pub fn task_job(&self, array: JobId, number: u32) -> Option<&Job> {
         let position = self.array(array)?.position(number)?;
 
@@ -101,7 +96,6 @@ impl State {
     }
 
     /// The row that contains the entry of the task at `position`, and the entry's index in that row.
-    #[must_use]
     pub fn entries_at(&self, array: JobId, position: u32) -> Option<(&Entries, usize)> {
         let (_, entries) = self.entries.range((array, 0)..=(array, position)).next_back()?;
         let index = position.checked_sub(entries.first).filter(|index| *index < entries.count)?;

@@ -8,7 +8,6 @@ use crate::model::{
 
 impl State {
     /// The attempts of a job or a task whose outputs are kept, with their bundles, newest first.
-    #[must_use]
     pub fn attempt_outputs(&self, job: JobId) -> Vec<(u32, BundleInfo)> {
         let Some(row) = self.attempt_outputs.get(&job) else {
             return self.final_attempt_outputs(job).into_iter().collect();

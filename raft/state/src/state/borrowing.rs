@@ -40,7 +40,6 @@ impl State {
 
     /// How much of a resource a group's running jobs have borrowed. For [`Group::EachUser`], returns the highest amount
     /// of any user to whom that default applies.
-    #[must_use]
     pub fn borrowed_in(&self, group: Group, measure: Measure) -> u64 {
         let groups = &self.indexes.groups;
         if group != Group::EachUser {

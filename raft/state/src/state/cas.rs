@@ -17,13 +17,11 @@ impl State {
         self.cas.iter().map(|(_, ca)| ca)
     }
 
-    #[must_use]
     pub fn ca(&self, number: CaNumber) -> Option<&ClusterCa> {
         self.cas.get(&number)
     }
 
     /// The CA that issues certificates; `None` until a second CA is added.
-    #[must_use]
     pub fn ca_in_use(&self) -> Option<&ClusterCa> {
         self.cas().rev().find(|ca| ca.state == CaState::InUse)
     }
@@ -45,14 +43,12 @@ impl State {
 
     /// An unused CA that a rotation can take instead of creating a new one. It must have been created under the given
     /// secrets key: an older secrets key may have been stolen, and with it all CA keys that it sealed.
-    #[must_use]
     pub fn spare_ca(&self, secrets_key: [u8; 8]) -> Option<&ClusterCa> {
         let mut unused = self.cas().filter(|ca| ca.state == CaState::Unused && !ca.external);
         unused.find(|ca| ca.first_sealed_by == secrets_key)
     }
 
     /// The key that waits for its certificate from an external CA.
-    #[must_use]
     pub fn ca_request(&self) -> Option<&CaRequest> {
         self.ca_request.get(&())
     }

@@ -18,26 +18,22 @@ use crate::model::{
 
 impl State {
     /// The team that a job is charged to.
-    #[must_use]
     pub fn charged_team_of(&self, job: JobId) -> Option<String> {
         self.job_options(job)?.charged_team()
     }
 
     /// The team that a user's jobs are charged to unless they name another. The user need not be a member.
-    #[must_use]
     pub fn default_team(&self, user: Caller) -> Option<String> {
         self.profile(user).and_then(Profile::team)
     }
 
     /// Whether a user may charge jobs to a team: the user is a member, or it is the user's default team.
-    #[must_use]
     pub fn may_charge(&self, user: Caller, team: &str) -> bool {
         self.team(team).is_some_and(|team| team.has_member(user)) || self.default_team(user).as_deref() == Some(team)
     }
 
     /// The team to charge for a new job or pipeline that belongs to no team. Tries the `named` team and then the
     /// pipeline's charged team, and takes the first that the owner may charge. Falls back to the owner's default team.
-    #[must_use]
     pub fn team_to_charge(&self, owner: Caller, named: Option<String>, pipeline: Option<PipelineId>) -> Option<String> {
         let of_pipeline = pipeline.and_then(|id| self.pipeline(id)?.only_charged_team());
         let mut teams = named.into_iter().chain(of_pipeline);

@@ -9,7 +9,6 @@ use crate::model::{
 
 impl State {
     /// What a job saves. A task has the options of its array.
-    #[must_use]
     pub fn checkpoint_options(&self, job: JobId) -> Option<&CheckpointOptions> {
         // Spares most clusters the lookup of a task's array.
         if self.checkpoint_options.len() == 0 {
@@ -34,7 +33,6 @@ impl State {
     }
 
     /// The checkpoints of a job, a task or a gang, newest first.
-    #[must_use]
     pub fn checkpoints(&self, job: JobId) -> Vec<Checkpoint> {
         let row = self.checkpoint_key(job).and_then(|key| self.checkpoints.get(&key));
         row.map(|row| row.kept.clone()).unwrap_or_default()
@@ -48,7 +46,6 @@ impl State {
 
     /// The checkpoints from which an attempt may resume, newest first. A rank that starts late does not get what rank 0
     /// has saved in the same round.
-    #[must_use]
     pub fn checkpoints_before(&self, attempt: AttemptRef) -> Vec<Checkpoint> {
         let mut checkpoints = self.checkpoints(attempt.job);
         checkpoints.retain(|saved| saved.attempt < attempt.attempt || saved.job != self.checkpoint_writer(attempt.job));
@@ -56,19 +53,16 @@ impl State {
     }
 
     /// Whether a job, or any task of an array, has a checkpoint for [`Resume::Previous`].
-    #[must_use]
     pub fn has_previous_checkpoint(&self, owner: JobId) -> bool {
         self.checkpoints_by_task(owner).any(|(_, kept)| !Resume::Previous.select(kept).is_empty())
     }
 
     /// Whether no member holds a checkpoint's bundle.
-    #[must_use]
     pub fn is_checkpoint_lost(&self, checkpoint: &Checkpoint) -> bool {
         self.bundle(&checkpoint.digest).is_none_or(|bundle| self.holders(bundle).is_empty())
     }
 
     /// Why a save of the job's newest attempt has failed or is overdue.
-    #[must_use]
     pub fn checkpoint_error(&self, job: JobId) -> Option<&str> {
         let row = self.checkpoints.get(&self.checkpoint_key(job)?)?;
         let (reporting_attempt, _) = row.reported;

@@ -16,14 +16,12 @@ const MAX_STEP_TARGET: Millis = Millis(1 << 53);
 
 impl State {
     /// The sum of all forward jumps of the cluster's clock, in milliseconds ([`crate::clock_step`]).
-    #[must_use]
     pub fn stepped_ms(&self) -> u64 {
         self.clock_steps.get(&()).map_or(0, |steps| steps.total_ms)
     }
 
     /// Adds to a recorded time all jumps that the cluster's clock has made since then ([`crate::clock_step`]).
     /// Subtracting the result from the current stamp gives the time that has really elapsed.
-    #[must_use]
     pub fn as_timer(&self, date: Millis) -> Millis {
         date.plus(self.clock_steps.get(&()).map_or(0, |steps| steps.ms_since(date)))
     }

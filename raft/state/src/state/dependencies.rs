@@ -20,26 +20,22 @@ const MAX_SEARCHED: usize = 10_000;
 
 impl State {
     /// The values that an ended job wrote for its dependents.
-    #[must_use]
     pub fn values(&self, job: JobId) -> Option<&BTreeMap<String, String>> {
         self.values.get(&job).map(|row| &row.values)
     }
 
     /// The file of a pipeline with its parameters; `None` if it has none, or has not started.
-    #[must_use]
     pub fn pipeline_file(&self, pipeline: PipelineId) -> Option<&Body> {
         self.pipeline_files.get(&pipeline).map(|file| &file.body)
     }
 
     /// The progress of a pipeline, if it has a file.
-    #[must_use]
     pub fn pipeline_progress(&self, pipeline: Option<PipelineId>) -> Option<PipelineProgress> {
         self.pipeline(pipeline?)?.progress()
     }
 
     /// Whether a job has failed and `allow_failure` excuses the failure. A job that never ran is not excused,
     /// unless a user has marked it.
-    #[must_use]
     pub fn is_allowed_failure(&self, job: &Job) -> bool {
         let Some(options) = self.job_options(job.id).filter(|_| is_failure(job.state)) else { return false };
 
@@ -112,7 +108,6 @@ impl State {
     }
 
     /// The number of upstream jobs that `job` still waits for.
-    #[must_use]
     pub fn open_dependencies(&self, job: JobId) -> u32 {
         let own =
             self.job_options(job).and_then(JobOptions::dependency_state).map_or(0, |dependent| dependent.unsettled);
@@ -152,7 +147,6 @@ impl State {
     /// The failed jobs, at most `max`, that are reported to a failure handler. `job` is either the handler, with
     /// `if = "failure"` or `if = "always"`, or a follow-up step that runs only after a handler. Returns `None` for any
     /// other job.
-    #[must_use]
     pub fn failures_before(&self, job: JobId, max: usize) -> Option<Vec<&Job>> {
         // A follow-up step gets the same list as the first of its handlers that has run.
         let has_run =

@@ -30,7 +30,6 @@ use crate::model::{
 const MAX_SIZES_READ: usize = 1_000;
 
 impl State {
-    #[must_use]
     pub fn bundle(&self, digest: &Digest) -> Option<&Bundle> {
         self.bundles.get(digest)
     }
@@ -41,7 +40,6 @@ impl State {
     }
 
     /// The members that hold a bundle, sorted. A replaced node is mapped to the node that took over its data.
-    #[must_use]
     pub fn holders(&self, bundle: &Bundle) -> Vec<NodeId> {
         self.current_holders(&bundle.holders)
     }
@@ -59,7 +57,6 @@ impl State {
     }
 
     /// Counts [`State::bundles_held`] without iterating over the bundles.
-    #[must_use]
     pub fn count_bundles_held(&self, predicate: impl Fn(&[NodeId]) -> bool) -> usize {
         let groups =
             self.indexes.files.by_holders.iter().filter(|(holders, _)| predicate(&self.current_holders(holders)));
@@ -89,7 +86,6 @@ impl State {
     }
 
     /// The files of a job; `None` if it has none. For a task, returns the files of its array.
-    #[must_use]
     pub fn job_files(&self, job: JobId) -> Option<JobFiles> {
         let job = self.array_or_job(job);
         let JobFiles { bundles, outputs, .. } = &self.job_files.get(&(job, 0))?.files;
@@ -179,7 +175,6 @@ impl State {
     }
 
     /// The number and the size of the files in [`State::outputs`]; `None` if there are no outputs. Costs O(1).
-    #[must_use]
     pub fn output_totals(&self, job: JobId) -> Option<(u64, u64)> {
         if let Some(task) = self.task(job) {
             let info = self.bundle(&self.output_bundles.get(&task)?.digest)?.info;
@@ -207,7 +202,6 @@ impl State {
 
     /// The bundles that each job or array has besides its uploads and final outputs: checkpoints, and the outputs of
     /// earlier attempts. Reads all of them.
-    #[must_use]
     pub fn intermediate_bundles(&self) -> BTreeSet<(JobId, Digest)> {
         let checkpoints = self.checkpoints.iter().map(|((owner, _), row)| (*owner, row.digests()));
         let outputs = self.attempt_outputs.iter().map(|(job, row)| (self.array_or_job(*job), row.digests()));
@@ -224,7 +218,6 @@ impl State {
 
     /// Whether a bundle is among a job's uploads, inputs or checkpoints. The cost does not depend on the size of
     /// upstream arrays.
-    #[must_use]
     pub fn is_input_of(&self, job: JobId, digest: &Digest) -> bool {
         if self.checkpoints(job).iter().any(|checkpoint| checkpoint.digest == *digest) {
             return true;
@@ -258,7 +251,6 @@ impl State {
 
     /// The disk space that a job's uploads, inputs and checkpoint are known to need, in bytes. For an input with a
     /// pattern, only the download counts, because the size of the matching files is unknown.
-    #[must_use]
     pub fn input_bytes(&self, job: JobId) -> u64 {
         let owner = self.array_or_job(job);
         self.disk_bytes_for(self.uploads(owner), self.inputs(owner)).saturating_add(self.checkpoint_bytes(job))
@@ -281,13 +273,11 @@ impl State {
     }
 
     /// Whether any bundle is permanently lost. This cheap check usually spares a scan of an array's outputs.
-    #[must_use]
     pub fn has_lost_bundles(&self) -> bool {
         self.archive_mark().is_none() && self.count_bundles_held(<[NodeId]>::is_empty) > 0
     }
 
     /// Whether no member holds a bundle, and there is no archive that might have it.
-    #[must_use]
     pub fn is_bundle_lost(&self, digest: &Digest) -> bool {
         self.archive_mark().is_none() && self.bundle(digest).is_some_and(|bundle| self.holders(bundle).is_empty())
     }
@@ -321,7 +311,6 @@ impl State {
 
     /// The bundles that would remain if all ended jobs were removed now. Ignores outputs that pipelines keep for their
     /// ended jobs. Reads all bundles and all jobs with files.
-    #[must_use]
     pub fn pinned_bundles(&self) -> BTreeSet<Digest> {
         let unexpired = self.bundles().filter(|bundle| bundle.expires_at() > self.stamp());
         let mut pinned: BTreeSet<_> = unexpired.map(|bundle| bundle.info.digest).collect();
@@ -345,7 +334,6 @@ impl State {
     }
 
     /// For each job or array, the size of its bundles that a node holds. Reads all jobs with files.
-    #[must_use]
     pub fn bundle_bytes_on(&self, node: NodeId) -> BTreeMap<JobId, u64> {
         let outputs = self.output_bundles.iter().map(|((job, _), row)| (*job, &row.digest));
         let uploads =
@@ -363,7 +351,6 @@ impl State {
 
     /// Counts the unfinished jobs and the schedules that need bundles, in this order. They are affected by a restore,
     /// after which the bundles are missing from the nodes' disks. An array counts as one job.
-    #[must_use]
     pub fn count_bundle_users(&self) -> (usize, usize) {
         let needs_bundles = |job: &JobId| {
             !self.uploads(*job).is_empty() || self.inputs(*job).any(|input| self.output_totals(input.job).is_some())
@@ -377,13 +364,11 @@ impl State {
     }
 
     /// Whether the processes of a live attempt have exited, and its outputs are being uploaded.
-    #[must_use]
     pub fn has_process_ended(&self, job: JobId, attempt: u32) -> bool {
         self.uploading.contains(&(job, attempt))
     }
 
     /// The progress of archiving; `None` if there is no archive, or archiving has not begun.
-    #[must_use]
     pub fn archive_mark(&self) -> Option<&ArchiveMark> {
         self.archive_mark.get(&())
     }
@@ -621,13 +606,11 @@ impl State {
     }
 
     /// Whether a job has ended but has not been archived yet. `false` if there is no archive.
-    #[must_use]
     pub fn awaits_archive(&self, job: JobId) -> bool {
         let ended = self.job(job).and_then(|job| job.finished_at);
         ended.zip(self.archive_mark()).is_some_and(|(at, mark)| (at, job) > mark.through)
     }
 
-    #[must_use]
     pub fn retention_policy(&self) -> Policy {
         self.retention.get(&()).cloned().unwrap_or_default()
     }
@@ -638,13 +621,11 @@ impl State {
 
     /// Whether a job or an array is known to have been removed. This is remembered for an hour, or longer if the job
     /// had an idempotency key.
-    #[must_use]
     pub fn was_removed(&self, job: JobId) -> bool {
         self.tombstones.contains(&job)
     }
 
     /// A hash that changes whenever a job or an array is removed.
-    #[must_use]
     pub fn removals_hash(&self) -> u128 {
         self.tombstones.hash()
     }

@@ -18,26 +18,22 @@ use crate::model::{
 
 impl State {
     /// Whether each attempt of a job takes a whole worker.
-    #[must_use]
     pub fn is_exclusive(&self, job: JobId) -> bool {
         self.job_options(job).is_some_and(JobOptions::is_exclusive)
     }
 
     /// Whether a live attempt holds the whole worker.
-    #[must_use]
     pub fn is_held_exclusively(&self, worker: WorkerId) -> bool {
         self.indexes.live_on(worker).next().is_some_and(|(attempt, _)| self.is_exclusive(attempt.job))
     }
 
     /// The resources that an attempt of a job occupies on a worker.
-    #[must_use]
     pub fn footprint_on(&self, job: JobId, spec: &JobSpec, worker: WorkerId) -> Capacity {
         let capacity = self.worker(worker).map(|worker| worker.capacity).unwrap_or_default();
         Footprint::of(spec, self.job_options(job)).on(&capacity)
     }
 
     /// Like [`Self::footprint_on`], without a shared GPU.
-    #[must_use]
     pub fn unshared_footprint_on(&self, job: JobId, spec: &JobSpec, worker: WorkerId) -> Capacity {
         let capacity = self.worker(worker).map(|worker| worker.capacity).unwrap_or_default();
         Footprint::of(spec, self.job_options(job)).unshared_on(&capacity)

@@ -12,19 +12,16 @@ use crate::model::{
 
 impl State {
     /// The size of a gang, or of a member's gang; 1 for any other job.
-    #[must_use]
     pub fn machines(&self, job: JobId) -> u32 {
         self.job_options(job).and_then(JobOptions::machines).unwrap_or(1)
     }
 
     /// The gang that a member belongs to; `None` for any other job, including the gang itself.
-    #[must_use]
     pub fn gang_of(&self, member: JobId) -> Option<JobId> {
         self.job_options(member)?.gang()
     }
 
     /// The job that a user enters by naming `job`: rank 0 of a gang, which may not exist yet, or else the job itself.
-    #[must_use]
     pub fn first_rank_or_self(&self, job: JobId) -> JobId {
         match self.array(job) {
             Some(array) if array.is_gang() => task_id(job, 0),
@@ -33,7 +30,6 @@ impl State {
     }
 
     /// A job's options for stdin and a terminal. Of a gang's members, only rank 0 has them.
-    #[must_use]
     pub fn interactive(&self, job: JobId) -> Option<Interactive> {
         let options = self.job_options(job)?;
         match options.gang() {

@@ -16,12 +16,10 @@ use crate::model::{
 
 impl State {
     /// `None` if the job needs whole GPUs, or none.
-    #[must_use]
     pub fn gpu_fraction(&self, job: JobId) -> Option<GpuFraction> {
         self.job_options(job)?.gpu_fraction()
     }
 
-    #[must_use]
     pub fn gpu_share(&self, job: &Job) -> Option<GpuShare> {
         let fraction = self.gpu_fraction(job.id)?;
         Some(GpuShare { payer: self.payer(job), fraction, failed_on: self.failed_gpu(job) })
@@ -46,14 +44,12 @@ impl State {
     }
 
     /// The group of a job's newest attempt, if the job has a fraction.
-    #[must_use]
     pub fn gpu_group(&self, job: JobId) -> Option<GpuGroup> {
         let options = self.job_options(job)?;
         options.gpu_fraction().and(options.gpu_group())
     }
 
     /// How many hundredths of a GPU an attempt with this footprint uses.
-    #[must_use]
     pub fn gpu_hundredths(&self, job: JobId, footprint: &Capacity) -> u32 {
         let fraction = if footprint.gpu == 1 { self.gpu_fraction(job) } else { None };
         fraction.map_or(footprint.gpu.saturating_mul(HUNDREDTHS_PER_GPU), GpuFraction::hundredths)

@@ -24,7 +24,6 @@ const MAX_TASKS_SEARCHED: u32 = 1_000;
 impl State {
     /// Whether a job may have had a process. A worker that was lost may have started one without reporting it. A job
     /// that is marked as succeeded counts too, because a user has done its work.
-    #[must_use]
     pub fn may_have_started(&self, job: &Job) -> bool {
         let Some(array) = self.array(job.id) else {
             return job.has_done_work() || self.attempts(job.id).any(Attempt::may_have_started);
@@ -55,7 +54,6 @@ impl State {
 
     /// Whether a failure has triggered a rollback in the pipeline that has not finished. A newer pipeline that replaces
     /// this one must then wait for this pipeline's jobs.
-    #[must_use]
     pub fn is_handling_failure(&self, pipeline: &Pipeline) -> bool {
         if !pipeline.has_rollback_rules() {
             return self.has_any_due_handler(pipeline);

@@ -11,14 +11,12 @@ use crate::model::{
 };
 
 impl State {
-    #[must_use]
     pub fn limit(&self, name: &str) -> Option<&Limit> {
         self.limits.get(&name_key(name))
     }
 
     /// The names of a user's limit rows, in key order. Below feature level 4, there can be a row for each spelling of
     /// the user's id, and the last one applies.
-    #[must_use]
     pub fn limits_of_user(&self, user: UserId) -> Vec<String> {
         let own = self.limits().filter(|limit| Group::of_limit(&limit.name) == Ok(Group::User(user)));
         own.map(|limit| limit.name.clone()).collect()
@@ -30,14 +28,12 @@ impl State {
     }
 
     /// The number of a group's jobs that have a live attempt.
-    #[must_use]
     pub fn running_in(&self, group: Group) -> u32 {
         self.counted_in(group, Measure::Jobs).try_into().unwrap_or(u32::MAX)
     }
 
     /// How much of a resource a group's running jobs count against its limit. For the per-user default limit
     /// ([`Group::EachUser`]), returns the highest amount of any user to whom that default applies.
-    #[must_use]
     pub fn counted_in(&self, group: Group, measure: Measure) -> u64 {
         let groups = &self.indexes.groups;
         if group != Group::EachUser {
@@ -68,13 +64,11 @@ impl State {
     }
 
     /// The limit that keeps a job from starting.
-    #[must_use]
     pub fn blocking_limit(&self, job: JobId) -> Option<BlockingLimit> {
         self.blocking_limit_of(self.job(job)?)
     }
 
     /// The limit that would keep a job from starting if it were submitted now.
-    #[must_use]
     pub fn blocking_limit_for_new(
         &self,
         NewJob { owner, queuing, team, machines, spec }: NewJob<'_>,
@@ -94,7 +88,6 @@ impl State {
     }
 
     /// The memory in MiB that an attempt may use if its job requests none; `None` if no limit bounds its memory.
-    #[must_use]
     pub fn memory_limit_mb(&self, job: JobId) -> Option<u64> {
         let lowest = self.indexes.groups.lowest_memory_bound(self.charged_groups(self.job(job)?))?;
         Some(lowest.div_ceil(self.job_options(job).and_then(JobOptions::machines).unwrap_or(1).into()))

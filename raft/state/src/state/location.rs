@@ -26,7 +26,6 @@ pub struct LogLocation {
 }
 
 impl State {
-    #[must_use]
     pub fn log_location(&self, job: JobId, attempt: u32) -> LogLocation {
         let worker = self.attempt(job, attempt).and_then(|attempt| self.worker(attempt.worker));
         let gateway = worker.and_then(|worker| worker.gateway);
@@ -63,7 +62,6 @@ impl State {
 
     /// Finds the attempts with a log part that is on `node`, and that no other member is known to hold completely.
     /// Returns their number, and the newest `max_examples` of them.
-    #[must_use]
     pub fn logs_held_only_by(&self, node: NodeId, max_examples: usize) -> (usize, Vec<(JobId, u32)>) {
         let is_lost = |part: &LogPart| {
             let end = self.attempt(part.job, part.attempt).and_then(|attempt| attempt.end.as_ref());
@@ -81,7 +79,6 @@ impl State {
     }
 
     /// The node that now holds the data of `node`: the node itself, or the newest node that has replaced it.
-    #[must_use]
     pub fn data_holder(&self, node: NodeId) -> NodeId {
         // A replacement always has a larger id, so the loop ends.
         let mut holder = node;

@@ -84,23 +84,19 @@ pub struct Changes {
 
 impl State {
     /// The state of a cluster that is not initialised.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// The data derived from the rows, for the scheduler to read.
-    #[must_use]
     pub fn indexes(&self) -> &index::Indexes {
         &self.indexes
     }
 
-    #[must_use]
     pub fn worker_count(&self) -> usize {
         self.workers.len()
     }
 
-    #[must_use]
     pub fn pipeline_count(&self) -> usize {
         self.pipelines.len()
     }
@@ -117,72 +113,60 @@ impl State {
     }
 
     /// One row, encoded.
-    #[must_use]
     pub fn row(&self, key: RowKey) -> Option<Vec<u8>> {
         self.rows_from(key).next().filter(|(found, _)| *found == key).map(|(_, bytes)| bytes)
     }
 
     /// The newest applied stamp: the only time that the state knows.
-    #[must_use]
     pub fn stamp(&self) -> Millis {
         self.meta.get(&()).map_or(Millis(0), |meta| meta.stamp)
     }
 
     /// The cluster; `None` before it is initialised.
-    #[must_use]
     pub fn cluster(&self) -> Option<&Cluster> {
         self.cluster.get(&())
     }
 
     /// The feature level that every member can read; 0 before the cluster is initialised.
-    #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.cluster().map_or(0, |cluster| cluster.feature_level)
     }
 
     /// The weights by which the scheduler chooses among workers.
-    #[must_use]
     pub fn weights(&self) -> Weights {
         self.cluster().map_or_else(Weights::default, |cluster| cluster.weights)
     }
 
     /// The policy that decides whether a job may start on capacity that is reserved for a job ahead of it in the queue.
-    #[must_use]
     pub fn backfill(&self) -> Backfill {
         self.cluster().and_then(Cluster::backfill).unwrap_or_default()
     }
 
     /// The half-life with which past usage decays in fair share.
-    #[must_use]
     pub fn half_life_ms(&self) -> u64 {
         self.cluster().and_then(Cluster::half_life_ms).unwrap_or(DEFAULT_HALF_LIFE_MS)
     }
 
     /// The policy for withholding jobs from workers that keep losing sessions or attempts.
-    #[must_use]
     pub fn set_aside_policy(&self) -> SetAsidePolicy {
         self.cluster().map_or_else(SetAsidePolicy::default, |cluster| cluster.set_aside)
     }
 
-    #[must_use]
     pub fn job(&self, job: JobId) -> Option<&Job> {
         self.jobs.get(&job)
     }
 
     /// A job's spec, with its current priority. Each call decodes the spec, so call this once and keep the result.
-    #[must_use]
     pub fn spec(&self, job: JobId) -> Option<JobSpec> {
         let priority = self.job_options.get(&job).and_then(|options| options.priority);
         self.specs.get(&job).map(|spec| with_priority(spec, priority))
     }
 
-    #[must_use]
     pub fn attempt(&self, job: JobId, attempt: u32) -> Option<&Attempt> {
         self.attempts.get(&(job, attempt))
     }
 
     /// The resource usage of an ended attempt, if its agent has reported it.
-    #[must_use]
     pub fn attempt_usage(&self, job: JobId, attempt: u32) -> Option<&AttemptUsage> {
         self.attempt_usage.get(&(job, attempt))
     }
@@ -252,7 +236,6 @@ impl State {
         self.indexes.live.keys().filter_map(|&(_, job, attempt)| self.attempt(job, attempt))
     }
 
-    #[must_use]
     pub fn worker(&self, worker: WorkerId) -> Option<&Worker> {
         self.workers.get(&worker)
     }
@@ -268,13 +251,11 @@ impl State {
     }
 
     /// The position of the newest dropped event. All kept events come after it.
-    #[must_use]
     pub fn newest_dropped_event(&self) -> EventPosition {
         self.meta.get(&()).map_or_else(EventPosition::default, |meta| meta.dropped)
     }
 
     /// The position of the newest event. If there are no events, the default position, which comes before all events.
-    #[must_use]
     pub fn newest_event(&self) -> EventPosition {
         self.events.newest().unwrap_or_default()
     }
@@ -295,7 +276,6 @@ impl State {
     }
 
     /// Numbers of jobs and attempts. Costs O(1).
-    #[must_use]
     pub fn counts(&self) -> Counts {
         self.indexes.counts
     }
@@ -313,7 +293,6 @@ impl State {
     }
 
     /// When the next backoff ends.
-    #[must_use]
     pub fn next_backoff(&self) -> Option<Millis> {
         self.indexes.backoff.get_min().map(|&(until, _)| until)
     }

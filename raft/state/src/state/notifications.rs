@@ -17,12 +17,10 @@ use crate::model::{
 
 impl State {
     /// The address that an administrator has set for a user.
-    #[must_use]
     pub fn email_of(&self, user: Caller) -> Option<String> {
         self.profile(user).and_then(Profile::email)
     }
 
-    #[must_use]
     pub fn notification(&self, number: u64) -> Option<&Notification> {
         self.notifications.get(&number)
     }
@@ -33,13 +31,11 @@ impl State {
     }
 
     /// Whether a delivery that fails at `now` was the notification's last one.
-    #[must_use]
     pub fn is_notification_expired(&self, number: u64, now: Millis) -> bool {
         self.notification(number).is_some_and(|waiting| self.as_timer(waiting.ended_at).plus(RETRY_PERIOD_MS) <= now)
     }
 
     /// How many notifications were dropped lately; 0 after [`DROP_REPORT_PERIOD_MS`] without a drop.
-    #[must_use]
     pub fn dropped_notifications(&self, now: Millis) -> u64 {
         let NotificationCounters { dropped, last_dropped_at, .. } = self.notification_counts();
         if now < last_dropped_at.plus(DROP_REPORT_PERIOD_MS) { dropped } else { 0 }

@@ -27,7 +27,6 @@ const MAX_JOBS_SEARCHED: usize = 10_000;
 
 impl State {
     /// A job's options; `None` if it has none.
-    #[must_use]
     pub fn job_options(&self, job: JobId) -> Option<&JobOptions> {
         self.job_options.get(&job)
     }
@@ -35,7 +34,6 @@ impl State {
     /// Reconstructs from a job's rows a submission that would create an equal job. It omits an array's entries, and
     /// what applies only to the original: the idempotency key, a hold, and the condition and dependencies from a
     /// pipeline file.
-    #[must_use]
     pub fn submission(&self, job: &Job) -> Option<Submission> {
         let id = job.id;
         let submitted = SubmitJob { job: id, digest: job.digest, idempotency_key: None, spec: self.spec(id)? };
@@ -77,44 +75,37 @@ impl State {
 
     /// The key under which a job's next attempt may reuse a warm process. `None` once the job has failed in a warm
     /// process.
-    #[must_use]
     pub fn warm_key(&self, job: JobId) -> Option<String> {
         let key = self.job_options(self.array_or_job(job))?.warm()?;
         (!self.attempts(job).any(Attempt::was_retried_cold)).then_some(key)
     }
 
     /// The job that a caller has submitted with an idempotency key. It may have been removed.
-    #[must_use]
     pub fn job_with_key(&self, caller: Caller, key: &str) -> Option<JobId> {
         self.indexes.idempotency_keys.get(&(caller, key.into())).copied()
     }
 
     /// The pipeline that a caller has created with an idempotency key. It may have been removed.
-    #[must_use]
     pub fn pipeline_with_key(&self, caller: Caller, key: &str) -> Option<PipelineId> {
         self.indexes.pipeline_keys.get(&(caller, key.into())).copied()
     }
 
     /// The hold on a pending job, if there is one.
-    #[must_use]
     pub fn hold(&self, job: &Job) -> Option<Hold> {
         self.job_options(job.id).and_then(|options| options.hold).filter(|_| job.state == JobState::Pending)
     }
 
-    #[must_use]
     pub fn pipeline(&self, pipeline: PipelineId) -> Option<&Pipeline> {
         self.pipelines.get(&pipeline).filter(|pipeline| pipeline.removed_at.is_none())
     }
 
     /// Like [`Self::pipeline`], but also finds the row that a removed pipeline leaves behind.
-    #[must_use]
     pub fn pipeline_row(&self, pipeline: PipelineId) -> Option<&Pipeline> {
         self.pipelines.get(&pipeline)
     }
 
     /// The state of a pipeline as users see it. If all of its jobs have ended, the pipeline has succeeded or failed.
     /// It is active again as soon as it gets another job.
-    #[must_use]
     pub fn pipeline_state(&self, pipeline: &Pipeline) -> PipelineState {
         match pipeline.state {
             PipelineState::Created | PipelineState::Active if pipeline.jobs.all > 0 && pipeline.all_jobs_ended() => {
@@ -201,7 +192,6 @@ impl State {
 
     /// The upstream job whose failure caused `job` to be skipped. If the upstream job was retried, returns its newest
     /// retry.
-    #[must_use]
     pub fn skipped_for(&self, job: JobId) -> Option<JobId> {
         match self.job(job)?.reason.as_deref()? {
             Reason::Skipped { failed } => failed.map(|failed| self.newest_retry(failed)),
@@ -210,7 +200,6 @@ impl State {
     }
 
     /// The newest retry of a pipeline, ignoring [abandoned](Pipeline::is_abandoned) retries.
-    #[must_use]
     pub fn retry_of_pipeline(&self, pipeline: &Pipeline) -> Option<&Pipeline> {
         let range = (pipeline.id, pipeline.position())..=(pipeline.id, (u64::MAX, u32::MAX));
         let retries = self.indexes.pipeline_retries.range(range);
@@ -219,7 +208,6 @@ impl State {
 
     /// The newest pipeline that supersedes this one: it is in the same replacement group, is not a retry, and was
     /// submitted after this pipeline's first run.
-    #[must_use]
     pub fn replacement_of(&self, pipeline: &Pipeline) -> Option<&Pipeline> {
         let group = pipeline.replace_group()?;
         let first_run = self.earlier_runs(pipeline).last().unwrap_or(pipeline).position();

@@ -14,7 +14,6 @@ impl State {
     }
 
     /// The job whose wait explains that of `job`: the array of a prepared task that is not held, and otherwise `job`.
-    #[must_use]
     pub fn job_that_waits(&self, job: JobId) -> JobId {
         match self.job_options(job).and_then(JobOptions::prepared_key) {
             Some((array, false, _)) => array,

@@ -8,14 +8,12 @@ use crate::model::{
 
 impl State {
     /// `None` unless the worker belongs to a pool with a price.
-    #[must_use]
     pub fn worker_price(&self, worker: WorkerId) -> Option<Price> {
         let provisioned = self.provisioned_worker(worker)?;
         self.pool(&provisioned.pool)?.price_of(&provisioned.size)
     }
 
     /// What an attempt of a job would pay if it started on this worker now.
-    #[must_use]
     pub fn price_on(&self, job: JobId, worker: WorkerId) -> Option<Price> {
         let price = self.worker_price(worker)?;
         let held = self.footprint_on(job, &self.spec(job)?, worker);

@@ -6,7 +6,6 @@ use crate::model::{ids::JobId, progress::Progress};
 
 impl State {
     /// The progress that a user last reported for an unfinished job. The members of a gang share their gang's.
-    #[must_use]
     pub fn reported_progress(&self, job: JobId) -> Option<&str> {
         let job = self.gang_of(job).unwrap_or(job);
         self.reported_progress.get(&job).map(|progress| progress.text.as_str())

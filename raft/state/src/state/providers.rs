@@ -22,7 +22,6 @@ const MAX_UNFIT_MESSAGE: usize = 200;
 pub const IMAGE_FAILURE_WINDOW_MS: u64 = 60_000;
 
 impl State {
-    #[must_use]
     pub fn provider(&self, name: &str) -> Option<&Provider> {
         self.providers.get(&name_key(name))
     }
@@ -32,7 +31,6 @@ impl State {
         self.providers.iter().map(|(_, provider)| provider)
     }
 
-    #[must_use]
     pub fn pool(&self, name: &str) -> Option<&Pool> {
         self.pools.get(&name_key(name))
     }
@@ -43,7 +41,6 @@ impl State {
     }
 
     /// The provisioning record of a worker; `None` if the cluster has not ordered the worker.
-    #[must_use]
     pub fn provisioned_worker(&self, worker: WorkerId) -> Option<&ProvisionedWorker> {
         self.provisioned_workers.get(&worker)
     }
@@ -54,7 +51,6 @@ impl State {
     }
 
     /// Whether a provisioned worker has failed or was released, so that its agent should exit.
-    #[must_use]
     pub fn is_dismissed(&self, worker: WorkerId) -> bool {
         self.provisioned_worker(worker).is_some_and(ProvisionedWorker::is_retired)
     }

@@ -7,7 +7,6 @@ use crate::model::{
 };
 
 impl State {
-    #[must_use]
     pub fn token(&self, token: TokenId) -> Option<&Token> {
         self.tokens.get(&token)
     }
@@ -23,20 +22,17 @@ impl State {
     }
 
     /// A member, even if it was removed.
-    #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.get(&node)
     }
 
     /// Whether the node is a member now.
-    #[must_use]
     pub fn is_member(&self, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| member.removed_at.is_none())
     }
 
     /// Finds an older member with the same address as `newcomer`. Two nodes cannot share an address, so if `newcomer`
     /// is reachable there, the older member has lost its disk and has joined again as `newcomer`.
-    #[must_use]
     pub fn predecessor_at_address(&self, newcomer: NodeId) -> Option<&Member> {
         let newcomer = self.member(newcomer).filter(|member| member.removed_at.is_none())?;
         let mut older = self.members().take_while(|member| member.id < newcomer.id);
@@ -49,7 +45,6 @@ impl State {
     }
 
     /// The identity of an enrolled node, agent or user.
-    #[must_use]
     pub fn identity(&self, caller: Caller) -> Option<&Identity> {
         self.identities.get(&caller)
     }
@@ -66,7 +61,6 @@ impl State {
     }
 
     /// Whether a public key belongs to the caller and is not revoked. Does not check whether the caller is revoked.
-    #[must_use]
     pub fn has_key(&self, caller: Caller, key: &[u8; 32]) -> bool {
         match self.user_keys.get(key) {
             Some(row) if row.owner == caller => row.revoked_at.is_none(),
@@ -82,13 +76,11 @@ impl State {
     }
 
     /// Whether another key has replaced this key of a user.
-    #[must_use]
     pub fn is_key_replaced(&self, key: &[u8; 32]) -> bool {
         self.user_keys.get(key).is_some_and(|row| row.revoked_at.is_some())
     }
 
     /// Whether this caller's requests must be refused, because its identity is unknown or was revoked.
-    #[must_use]
     pub fn is_revoked(&self, caller: Caller) -> bool {
         self.identity(caller).is_none_or(|identity| identity.revoked_at.is_some())
     }

@@ -34,19 +34,16 @@ const MAX_GAP_MINUTES: u64 = 15;
 
 impl State {
     /// Whether the job is a repeat, or belongs to a pipeline that is one.
-    #[must_use]
     pub fn is_repeat_job(&self, job: JobId) -> bool {
         self.is_repeat(self.enclosing_run(job))
     }
 
     /// Whether the job or pipeline with this id is a repeat.
-    #[must_use]
     pub fn is_repeat(&self, id: u128) -> bool {
         self.schedule_of_repeat(id).is_some()
     }
 
     /// Whether the job or pipeline with this id is a repeat that its schedule no longer refers to.
-    #[must_use]
     pub fn is_old_repeat(&self, id: u128) -> bool {
         let Some(name) = self.schedule_of_repeat(id) else { return false };
 

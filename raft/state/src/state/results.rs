@@ -16,7 +16,6 @@ use crate::model::{
 impl State {
     /// The retry whose result counts for `job`: a live one, or else a successful one, or else the newest. Without
     /// retries, returns `job` itself, even if it was removed.
-    #[must_use]
     pub fn current_run(&self, job: JobId) -> JobId {
         let precedence = |job: &Job| {
             let is_live = !job.state.is_terminal();
@@ -29,7 +28,6 @@ impl State {
 
     /// Whether the job has not been superseded by a retry in its pipeline. Always `true` for the jobs of a pipeline
     /// file, which are retried in a new pipeline.
-    #[must_use]
     pub fn is_current_in_pipeline(&self, job: JobId) -> bool {
         let earlier = successors(Some(job), |job| self.job(*job)?.retry_of.as_deref().copied());
         let first = earlier.take(MAX_RETRIES_SEARCHED).last().unwrap_or(job);
@@ -62,7 +60,6 @@ impl State {
     }
 
     /// The result of a pipeline, assuming that no further job fails. For a cancelled pipeline, this may read all jobs.
-    #[must_use]
     pub fn pipeline_result(&self, pipeline: &Pipeline) -> RunEnd {
         match pipeline.state {
             PipelineState::Cancelled if self.pipeline_failure(pipeline).is_some() => RunEnd::Failed,

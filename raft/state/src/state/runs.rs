@@ -32,7 +32,6 @@ pub(super) fn due_time(id: u128) -> WallTime {
 
 impl State {
     /// The past due time for which a user has started this run, if any.
-    #[must_use]
     pub fn chosen_due_time(&self, schedule: &Schedule, run: Run) -> Option<WallTime> {
         let in_row = schedule.chosen_due_times().and_then(|times| times.get(&run.at).copied());
         in_row.or_else(|| self.open_runs.get(&(name_key(&schedule.name), run.at))?.chosen_due_time())
@@ -78,7 +77,6 @@ impl State {
     }
 
     /// The runs of a schedule that have not ended, oldest first.
-    #[must_use]
     pub fn live_runs(&self, schedule: &Schedule) -> Vec<Run> {
         let mut runs = self.open_runs(schedule);
         runs.retain(|run| self.run_end(&schedule.name, *run).is_none());
@@ -105,7 +103,6 @@ impl State {
     }
 
     /// The id of the job or pipeline of a run, or of its newest retry.
-    #[must_use]
     pub fn newest_of_run(&self, schedule: &str, run: Run) -> u128 {
         let id = run_id(schedule, run.at);
         if run.result != RunResult::Pipeline {
@@ -139,7 +136,6 @@ impl State {
     }
 
     /// If the pipeline is a run of a schedule with [`Overlap::Replace`], returns the newest run that supersedes it.
-    #[must_use]
     pub fn replacing_run(&self, pipeline: &Pipeline) -> Option<PipelineId> {
         let earlier = |later: &&Pipeline| self.pipeline(later.progress()?.retry_of?);
         let oldest = successors(Some(pipeline), earlier).take(MAX_RETRIES_SEARCHED).last()?;
@@ -154,7 +150,6 @@ impl State {
     }
 
     /// The result of a run's job or pipeline; `None` if it has not ended.
-    #[must_use]
     pub fn run_end(&self, schedule: &str, run: Run) -> Option<RunEnd> {
         let id = self.newest_of_run(schedule, run);
         if run.result != RunResult::Pipeline {
@@ -167,7 +162,6 @@ impl State {
     }
 
     /// The job or task that caused a run to fail, unless it was removed.
-    #[must_use]
     pub fn failed_job(&self, schedule: &str, run: Run) -> Option<&Job> {
         self.failure_in(self.newest_of_run(schedule, run), run)
             .or_else(|| self.failure_in(run_id(schedule, run.at), run))
@@ -191,7 +185,6 @@ impl State {
     }
 
     /// The results of a schedule's runs, including results that are not recorded in its row yet.
-    #[must_use]
     pub fn outcomes(&self, schedule: &Schedule) -> RunOutcomes {
         let mut outcomes = schedule.settled_outcomes();
         for (run, end) in self.unsettled_runs(schedule) {
@@ -217,7 +210,6 @@ impl State {
     }
 
     /// Whether a schedule needs attention at this wall-clock time.
-    #[must_use]
     pub fn schedule_health(&self, schedule: &Schedule, now: WallTime) -> Health {
         if self.keeps_pause(schedule) {
             Health::Paused
@@ -236,7 +228,6 @@ impl State {
 
     /// Whether a schedule is paused and stays paused when it is updated. An update lifts a pause that was caused only
     /// by revoking the owner or by transferring the schedule.
-    #[must_use]
     pub fn keeps_pause(&self, schedule: &Schedule) -> bool {
         let has_lost_owner = || self.is_revoked(schedule.owner) || schedule.is_transferred();
         schedule.paused.is_some() && (schedule.is_paused_on_request() || !has_lost_owner())

@@ -13,14 +13,12 @@ pub(super) const MINUTE_MS: u64 = 60_000;
 impl State {
     /// Whether a schedule's pipeline file must be parsed with the current syntax, without falling back to the syntax of
     /// release 0.3.0.
-    #[must_use]
     pub fn has_current_dialect(&self, schedule: &str) -> bool {
         self.scheduled_work
             .get(&name_key(schedule))
             .is_some_and(|work| work.extensions.has(ScheduledWork::CURRENT_DIALECT))
     }
 
-    #[must_use]
     pub fn schedule(&self, name: &str) -> Option<&Schedule> {
         self.schedules.get(&name_key(name))
     }
@@ -31,7 +29,6 @@ impl State {
     }
 
     /// The job or pipeline that a schedule starts, as encoded by the node.
-    #[must_use]
     pub fn scheduled_work(&self, name: &str) -> Option<&Body> {
         self.scheduled_work.get(&name_key(name)).map(|work| &work.body)
     }
@@ -111,7 +108,6 @@ impl State {
 
     /// A hash of everything that the validity of stored schedules and templates depends on. They need to be validated
     /// again only when it changes.
-    #[must_use]
     pub fn definitions_hash(&self) -> u128 {
         let of_admins = self.schedules().filter(|schedule| matches!(schedule.owner, Caller::Admin(_)));
         let schedules = of_admins.map(|schedule| name_key(&schedule.name));

@@ -10,12 +10,10 @@ use crate::model::{
 
 impl State {
     /// A secret by the id of its newest version. The ids of older versions yield `None`.
-    #[must_use]
     pub fn secret(&self, secret: SecretId) -> Option<&Secret> {
         self.secrets.get(&secret)
     }
 
-    #[must_use]
     pub fn secret_named(&self, name: &str) -> Option<&Secret> {
         self.indexes.secret_names.get(name).and_then(|id| self.secret(*id))
     }
@@ -25,7 +23,6 @@ impl State {
         self.indexes.secret_names.values().filter_map(|id| self.secret(*id))
     }
 
-    #[must_use]
     pub fn sealed_value(&self, secret: SecretId) -> Vec<u8> {
         let parts = self.secret_parts.range((secret, 0)..=(secret, u32::MAX));
         parts.flat_map(|(_, part)| part.bytes.iter().copied()).collect()
@@ -37,7 +34,6 @@ impl State {
     }
 
     /// The link of a secret, by the id of its newest version; `None` if the secret is not linked.
-    #[must_use]
     pub fn secret_link(&self, secret: SecretId) -> Option<&SecretLink> {
         self.secret_links.get(&secret)
     }
@@ -52,7 +48,6 @@ impl State {
     }
 
     /// The key with which new values are sealed; `None` before the first rotation.
-    #[must_use]
     pub fn newest_secrets_key(&self) -> Option<&SecretsKey> {
         self.secrets_keys().next_back()
     }

@@ -93,7 +93,6 @@ impl State {
     }
 
     /// The newest pipeline that the caller has submitted, or else the newest one from the caller's schedules.
-    #[must_use]
     pub fn last_pipeline(&self, caller: Caller) -> Option<&Pipeline> {
         let is_own = |pipeline: &&Pipeline| pipeline.owner == caller && !pipeline.is_abandoned();
         let own = || self.pipelines_newest_first(None).filter(is_own);
@@ -227,7 +226,6 @@ impl State {
     }
 
     /// The newest job with this name, regardless of its owner.
-    #[must_use]
     pub fn newest_named(&self, name: &str) -> Option<&Job> {
         self.named(name, NameScope::All).next()
     }

@@ -24,12 +24,10 @@ pub(crate) const ADMIN_SCOPE_REQUIRED: &str = "under private rights, an administ
                                      API key of scope admin, or one of a plain user";
 
 impl State {
-    #[must_use]
     pub fn team(&self, name: &str) -> Option<&Team> {
         self.team_with_id(team_id(name))
     }
 
-    #[must_use]
     pub fn team_with_id(&self, id: UserId) -> Option<&Team> {
         self.teams.get(&id)
     }
@@ -47,7 +45,6 @@ impl State {
     }
 
     /// Whether a user is in a team, or acts as an administrator.
-    #[must_use]
     pub fn is_in_team(&self, user: Viewer, team: &str) -> bool {
         user.is_admin || self.team(team).is_some_and(|team| team.has_member(user.caller))
     }
@@ -63,20 +60,17 @@ impl State {
         Err(Refusal::Forbidden { reason: format!("{} is not a member of team {team}", self.display_name(user.caller)) })
     }
 
-    #[must_use]
     pub fn team_of(&self, job: JobId) -> Option<String> {
         self.job_options(job)?.team()
     }
 
     /// The team that a worker was enrolled or ordered for.
-    #[must_use]
     pub fn team_of_worker(&self, worker: WorkerId) -> Option<String> {
         self.provisioned_worker(worker)
             .map_or_else(|| self.identity(Caller::Agent(worker))?.team(), ProvisionedWorker::team)
     }
 
     /// The Unix account under which a user's jobs run on workers that isolate users from each other.
-    #[must_use]
     pub fn account_of(&self, caller: Caller) -> Option<&str> {
         self.profile(caller)?.account.as_deref()
     }
@@ -91,13 +85,11 @@ impl State {
         self.profiles.put(user, profile, &mut self.dirty);
     }
 
-    #[must_use]
     pub fn is_private(&self) -> bool {
         self.rights() == Rights::Private
     }
 
     /// A counter that grows whenever the user loses read access to something.
-    #[must_use]
     pub fn access_losses(&self, caller: Caller) -> u64 {
         if self.is_private() {
             1 + self.profile(caller).map_or(0, |profile| u64::from(profile.access_losses))
@@ -106,7 +98,6 @@ impl State {
         }
     }
 
-    #[must_use]
     pub fn job_ownership(&self, id: JobId) -> Option<Ownership> {
         let job = self.job(id)?;
         // A task gets its array's creation time, so that a transfer of the owner's work to another user covers either
@@ -115,14 +106,12 @@ impl State {
         Some(Ownership { owner: job.owner, team: self.team_of(id), created_at })
     }
 
-    #[must_use]
     pub fn template_ownership(&self, name: &str) -> Option<Ownership> {
         let created_at = self.template_versions(name).next_back()?.at;
         Some(Ownership { owner: self.template_owner(name)?, team: self.template(name)?.team(), created_at })
     }
 
     /// Whether the caller is the object's owner, a member of its team, or has taken over the owner's work.
-    #[must_use]
     pub fn shares(&self, caller: Caller, Ownership { owner, team, created_at }: &Ownership) -> bool {
         let successor = || self.profile(*owner)?.successor.filter(|(_, at)| created_at <= at);
         *owner == caller
@@ -162,7 +151,6 @@ impl State {
     }
 
     /// Whether the viewer may read the content of every object.
-    #[must_use]
     pub fn may_read_all(&self, viewer: Viewer) -> bool {
         viewer.is_admin || !self.is_private()
     }
@@ -172,7 +160,6 @@ impl State {
         self.may_read_all(viewer) || ownership().is_some_and(|ownership| self.shares(viewer.caller, &ownership))
     }
 
-    #[must_use]
     pub fn may_read_job(&self, viewer: Viewer, job: JobId) -> bool {
         self.may_read(viewer, || self.job_ownership(job))
     }
@@ -183,7 +170,6 @@ impl State {
 
     /// Whether the caller may read the variables that a job has captured from its submitter's environment, or run other
     /// code with them. Only the job's owner may; even administrators may not.
-    #[must_use]
     pub fn may_use_env(&self, caller: Caller, job: JobId) -> bool {
         !self.has_captured_env(job) || self.job(job).is_some_and(|job| job.owner == caller)
     }
@@ -201,7 +187,6 @@ impl State {
 
     /// The queue name of a usage row, or [`OTHER_QUEUES`] if the viewer may not see it. The rest of the row is public,
     /// because it follows from public facts about jobs: their owners, teams, workers, resources and times.
-    #[must_use]
     pub fn visible_queue<'a>(&self, viewer: Viewer, row: &'a DailyUsage, day: Day) -> &'a str {
         let account = &row.account;
         let team = || account.team.clone().filter(|_| !row.extensions.has(DailyUsage::ONLY_CHARGED));
@@ -232,14 +217,12 @@ impl State {
     }
 
     /// Whether the viewer may read a template. Every user may read a template that has no team.
-    #[must_use]
     pub fn may_read_template(&self, viewer: Viewer, name: &str) -> bool {
         self.template(name).is_none_or(|template| template.team().is_none())
             || self.may_read(viewer, || self.template_ownership(name))
     }
 
     /// Whether the viewer has uploaded a bundle. This is the cheap case of [`State::may_use_bundle`].
-    #[must_use]
     pub fn has_uploaded(&self, viewer: Viewer, digest: &Digest) -> bool {
         let uploaders = self.bundle(digest).and_then(Bundle::uploaders).unwrap_or_default();
         viewer.caller.user().is_some_and(|user| uploaders.contains(&user))
@@ -248,7 +231,6 @@ impl State {
     /// Whether the viewer may read a bundle and pass it to jobs. The viewer must have uploaded the bundle, or be
     /// allowed to read an object that refers to it. Knowing the digest is not enough. This may read all jobs with
     /// files.
-    #[must_use]
     pub fn may_use_bundle(&self, viewer: Viewer, digest: &Digest) -> bool {
         if self.may_read_all(viewer) || self.has_uploaded(viewer, digest) {
             return true;

@@ -24,13 +24,11 @@ impl State {
     }
 
     /// The earliest `--start-at` time that a job still waits for.
-    #[must_use]
     pub fn next_start_time(&self) -> Option<WallTime> {
         self.indexes.start_times.get_min().map(|&(at, _)| at)
     }
 
     /// The earliest time on the wall clock that a job or a planned drain waits for.
-    #[must_use]
     pub fn next_due_time(&self) -> Option<WallTime> {
         let next_drain = self.indexes.planned_drains.get_min().map(|&(at, _)| at);
         self.next_start_time().into_iter().chain(next_drain).min()
@@ -109,7 +107,6 @@ impl State {
 
     /// The time until which a pending job is delayed because of a disaster recovery. The time may be in the past.
     /// `None` if the job was not delayed, or waits longer for another reason.
-    #[must_use]
     pub fn recovery_delay_end(&self, job: &Job) -> Option<Millis> {
         // Most clusters have had no recovery, and need not decode the spec.
         self.recovery_timer()?;

@@ -10,7 +10,6 @@ use crate::model::{
 };
 
 impl State {
-    #[must_use]
     pub fn template(&self, name: &str) -> Option<&Template> {
         self.templates.get(&name_key(name)).filter(|_| self.template_versions(name).next().is_some())
     }
@@ -49,7 +48,6 @@ impl State {
     }
 
     /// The user who put the first version of a template.
-    #[must_use]
     pub fn template_owner(&self, name: &str) -> Option<Caller> {
         let recorded = self.template(name)?.extensions.stored(Template::OWNER);
         recorded.or_else(|| self.template_versions(name).next().map(|oldest| oldest.by))
@@ -65,7 +63,6 @@ impl State {
 
     /// The version of a template that a schedule of `owner` runs: the `pinned` version, or else the newest version
     /// whose author the owner trusts (see `is_followed`).
-    #[must_use]
     pub fn version_for(&self, owner: Caller, template: &str, pinned: Option<u32>) -> Option<&TemplateVersion> {
         self.template_versions(template).rev().find(|version| match pinned {
             Some(pinned) => version.version == pinned,
@@ -74,7 +71,6 @@ impl State {
     }
 
     /// Like [`State::version_for`], but also handles schedules that were stored by earlier releases.
-    #[must_use]
     pub fn scheduled_version(
         &self,
         schedule: &Schedule,

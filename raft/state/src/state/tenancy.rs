@@ -114,7 +114,6 @@ impl State {
     }
 
     /// Whether a worker may run the jobs of ordinary users without being dedicated to a single user.
-    #[must_use]
     pub fn is_open_to_users(&self, worker: &Worker) -> bool {
         let provider = worker.provider.as_ref().and_then(|name| self.provider(name));
         self.tenancy(worker) != Tenancy::Administrators && !provider.is_some_and(Provider::is_dedicated)
@@ -155,7 +154,6 @@ impl State {
     }
 
     /// The workers and pools that may run only the jobs of administrators, because the rights are private.
-    #[must_use]
     pub fn excluded_by_private(&self) -> (Vec<WorkerId>, Vec<String>) {
         let workers = self.known_workers().filter(|worker| self.tenancy(worker) == Tenancy::Administrators);
         let is_excluded = |pool: &&Pool| {

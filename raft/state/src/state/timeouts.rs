@@ -15,13 +15,11 @@ use crate::model::{
 
 impl State {
     /// The timeout that applies to a job's attempts.
-    #[must_use]
     pub fn timeout_ms(&self, job: JobId) -> Option<u64> {
         timeout::timeout_ms(&self.spec(job)?, self.job_options(job))
     }
 
     /// When a running job reaches its timeout. The time of its setup, which only its agent knows, is not included.
-    #[must_use]
     pub fn times_out_at(&self, job: JobId) -> Option<Millis> {
         let started_at = self.live_attempts_of(job).filter_map(|attempt| attempt.started_at).min()?;
         Some(started_at.plus(self.timeout_ms(job)?))
@@ -34,7 +32,6 @@ impl State {
     }
 
     /// Whether this timeout would let a job keep its workers for longer than its current one.
-    #[must_use]
     pub fn is_extension(&self, job: JobId, timeout_ms: Option<u64>) -> bool {
         let is_longer = |old_ms| timeout_ms.is_none_or(|new_ms| new_ms > old_ms);
         self.live_attempts_of(job).next().is_some() && self.timeout_ms(job).is_some_and(is_longer)
@@ -42,7 +39,6 @@ impl State {
 
     /// Whether an attempt's agent and watchdog are known to accept a new timeout. A watchdog keeps the version of the
     /// agent that started it.
-    #[must_use]
     pub fn accepts_new_timeout(&self, attempt: &Attempt) -> bool {
         let Some(worker) = self.worker(attempt.worker) else { return false };
         let is_from_this_session = attempt.assigned_at >= worker.opened_at;

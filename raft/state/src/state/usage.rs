@@ -71,14 +71,12 @@ fn row_of(Subaccount { account, is_only_charged }: Subaccount, used: Charge) -> 
 
 impl State {
     /// `None` below [`USAGE_LEVEL`].
-    #[must_use]
     pub fn usage_clock(&self) -> Option<&UsageClock> {
         self.usage_clock.get(&())
     }
 
     /// The usage up to the wall-clock time `now`; `None` below [`USAGE_LEVEL`]. Costs O(accounts with running
     /// attempts), or O(running attempts) after an outage.
-    #[must_use]
     pub fn ledger(&self, now: WallTime) -> Option<Ledger> {
         let mut state = self.clone();
         let now = self.usage_clock()?.stamp(now).max(self.stamp());

@@ -81,7 +81,6 @@ impl JobHealth {
 }
 
 impl Saver {
-    #[must_use]
     pub fn new(files: &Arc<Files>, attempt: &Arc<Attempt>, private: &Path, dir: &CheckpointDir) -> Self {
         let directory = Directory::new(private, dir, &files.program);
         let now = Instant::now();

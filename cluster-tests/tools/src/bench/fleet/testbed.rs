@@ -105,7 +105,6 @@ impl Testbed {
     }
 
     /// The slots of all workers.
-    #[must_use]
     pub fn slots(&self) -> u32 {
         self.workers * self.slots_per_worker
     }
@@ -223,7 +222,6 @@ impl Testbed {
     }
 
     /// The simulator's newest counts. All are 0 without a simulator.
-    #[must_use]
     pub fn counts(&self) -> Counts {
         let output = self.simulator.as_ref().map(Proc::stdout).unwrap_or_default();
         // The last line may be incomplete.

@@ -116,7 +116,6 @@ pub async fn send_entries(client: &Client, array: &str, entries: &[String]) -> R
 }
 
 /// Counts the tasks of an array by state.
-#[must_use]
 pub fn counts(array: &ArrayStatus) -> JobCounts {
     JobCounts {
         total: array.tasks,

@@ -67,7 +67,6 @@ pub struct Follower<'a> {
 
 impl<'a> Follower<'a> {
     /// Creates a follower that starts at the first selected entry.
-    #[must_use]
     pub fn new(client: &'a Client, selection: OutputSelection) -> Self {
         let sinks = Sinks::default();
         Self {

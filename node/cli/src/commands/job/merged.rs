@@ -55,7 +55,6 @@ struct PartialLine {
 
 impl MergedLogs {
     /// Selects all output of these jobs until they end.
-    #[must_use]
     pub fn following(ids: impl IntoIterator<Item = String>) -> Self {
         let jobs = ids.into_iter().filter_map(|id| selector(&id)).collect();
         Self { request: MergeLogsRequest { jobs, follow: true, ..MergeLogsRequest::default() }, ..Self::default() }

@@ -131,7 +131,6 @@ impl JobSelection {
     }
 
     /// The job arguments as the user gave them.
-    #[must_use]
     pub fn texts(self) -> Vec<String> {
         self.texts
     }

@@ -74,7 +74,6 @@ impl Proxy {
     }
 
     /// The dashboard's URL, including the key.
-    #[must_use]
     pub fn url(&self) -> &str {
         &self.url
     }

@@ -178,7 +178,6 @@ fn reasons(worker: &Worker) -> String {
 }
 
 /// The last line of the worker's health check, if the check has not passed.
-#[must_use]
 pub fn health_failure(worker: &Worker) -> Option<&str> {
     worker.lacking.strip_prefix(hodei_common::LACKS_HEALTH)
 }
@@ -208,7 +207,6 @@ fn capacity_text(capacity: &Capacity) -> String {
 }
 
 /// Formats millicores as cores, such as `1.5`.
-#[must_use]
 pub fn cores_text(millis: u64) -> String {
     let text = format!("{}.{:03}", millis / 1_000, millis % 1_000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

@@ -107,7 +107,6 @@ pub struct WorkerCounts {
 }
 
 /// Summarises the queue. `memory` contains what the leader knows from heartbeats, if this node is the leader.
-#[must_use]
 pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlog {
     let queue = &state.indexes().queue;
     let oldest = state.indexes().pending.get_min().and_then(|position| state.submitted_at_position(*position));

@@ -37,13 +37,11 @@ pub enum Misfit {
 }
 
 /// Whether it is certain that no worker or pool could run a job or spec. The search stops at the first suitable worker.
-#[must_use]
 pub fn fits_nothing(state: &State, subject: Subject<'_>) -> bool {
     subject.demand(state).is_some_and(|demand| !may_fit(state, &demand, MAX_WORKERS))
 }
 
 /// Why a job or a spec fits nothing; `None` if it may fit.
-#[must_use]
 pub fn misfit(state: &State, subject: Subject<'_>) -> Option<Misfit> {
     of_demand(state, &subject.demand(state)?)
 }

@@ -167,7 +167,6 @@ pub enum StartEstimate {
 
 /// Explains a job or a spec. `memory` contains what the leader knows from heartbeats, if this node is the leader.
 /// Returns `None` if there is no such job.
-#[must_use]
 pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: Subject<'_>) -> Option<Explanation> {
     match subject {
         Subject::Spec { owner, .. } => Some(explain_pending(state, memory, now, None, owner, &subject.demand(state)?)),

@@ -41,7 +41,6 @@ pub struct Wait {
 }
 
 /// Why each of these jobs waits. Omits jobs that are not pending or not blocked.
-#[must_use]
 pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[JobId]) -> BTreeMap<JobId, Wait> {
     let reserved = Reservations::new(state, memory, now);
     let max_classes = (MAX_VERDICTS / state.known_workers().count().max(1)).max(1);

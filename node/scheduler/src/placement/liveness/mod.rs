@@ -85,7 +85,6 @@ pub struct Liveness {
 
 impl Liveness {
     /// Creates the table of a new term. Every live attempt counts as extended now.
-    #[must_use]
     pub fn elected(term: u64, state: &State, now: Mono) -> Self {
         let mut liveness = Self {
             term,
@@ -108,7 +107,6 @@ impl Liveness {
     }
 
     /// The term that this table belongs to.
-    #[must_use]
     pub fn term(&self) -> u64 {
         self.term
     }
@@ -293,7 +291,6 @@ impl Liveness {
 
     /// When to call [`Liveness::expire`] next. If the state has live attempts that this table has not seen yet, the
     /// call is due within a second.
-    #[must_use]
     pub fn next_deadline(&self, state: &State) -> Option<Mono> {
         let due = self.due.first().map(|&(due, _)| due);
         let sync_at = (!self.known.ptr_eq(&state.indexes().live)).then(|| self.synced_at.plus(SYNC_INTERVAL_MS));
@@ -301,7 +298,6 @@ impl Liveness {
     }
 
     /// What the leader knows from heartbeats and remembers from earlier decisions.
-    #[must_use]
     pub fn memory(&self) -> &LeaderMemory {
         &self.memory
     }

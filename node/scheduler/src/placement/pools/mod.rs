@@ -275,7 +275,6 @@ fn is_awaited(state: &State, worker: &ProvisionedWorker) -> bool {
 
 /// The minimum of each resource that the jobs waiting for a starting worker request. If a resource is 0 here, the
 /// worker's size may contain only a default for it.
-#[must_use]
 pub fn min_requested(state: &State, worker: &ProvisionedWorker) -> Capacity {
     let requests = waiting_demands(state, worker).map(|demand| demand.requested());
     requests.reduce(|min, requested| min.min_each(&requested)).unwrap_or_default()
@@ -283,7 +282,6 @@ pub fn min_requested(state: &State, worker: &ProvisionedWorker) -> Capacity {
 
 /// Whether another provider could serve a job that waits for this worker. If so, there is no need to wait until this
 /// worker's engine has capacity.
-#[must_use]
 pub fn has_alternative(state: &State, worker: &ProvisionedWorker) -> bool {
     let others = || {
         let pools = state.pools().flat_map(|pool| pool.providers.iter().map(move |name| (pool, name)));

@@ -15,7 +15,6 @@ pub(crate) const SHORTAGE_TIMEOUT_MS: u64 = 10_000;
 
 /// The command for a worker whose agent has exited. If a new worker is still needed but exits before its first job, its
 /// order counts as failed, because a replacement would probably exit too.
-#[must_use]
 pub fn exited(state: &State, provisioned: &ProvisionedWorker, message: String, is_reclaimed: bool) -> Command {
     let is_new =
         is_unused(state, provisioned) && state.stamp() < provisioned.active_at.plus(ProvisionedWorker::STEP_TIMEOUT_MS);

@@ -157,7 +157,6 @@ impl Query {
 }
 
 /// The newest events that a query selects, newest first. `before` is an exclusive upper bound.
-#[must_use]
 pub fn newest(state: &State, query: &Query, before: Option<EventPosition>, limit: usize) -> Vec<ExecutionEvent> {
     let mut page = VecDeque::new();
     let mut is_routine = state.routine_predicate();

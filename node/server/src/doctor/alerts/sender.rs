@@ -30,7 +30,6 @@ struct CommandErrors {
 }
 
 impl AlertSender {
-    #[must_use]
     pub fn new(command: PathBuf, node: NodeId, warnings: Arc<Warnings>) -> Self {
         Self { command, node, warnings, errors: Mutex::default() }
     }

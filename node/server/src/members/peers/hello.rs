@@ -64,14 +64,12 @@ pub struct LocalNode {
 
 impl LocalNode {
     /// Where others reach this node.
-    #[must_use]
     pub fn address(&self) -> String {
         self.announcer.announcement().address
     }
 
     /// Whether another process has taken over this node's id. `address` and `start_counter` are what the other members
     /// have recorded for that id.
-    #[must_use]
     pub fn is_superseded_by(&self, address: &str, start_counter: u64) -> bool {
         let current = self.announcer.announcement();
         start_counter > current.start_counter || (start_counter == current.start_counter && address != current.address)
@@ -88,7 +86,6 @@ impl LocalNode {
         }
     }
 
-    #[must_use]
     pub fn request(&self, peers: &Peers, applied_index: u64) -> HelloRequest {
         let hello = self.command();
         let MemberUpgrade { supported_level, agrees_in_ms } = self.announcer.upgrade_status();
@@ -110,7 +107,6 @@ impl LocalNode {
 }
 
 /// A member's upgrade status, from the fields of its Hello. The release of feature level 1 leaves these fields empty.
-#[must_use]
 pub fn upgrade_status(speaks_level: u32, finalize_in_ms: Option<u64>) -> MemberUpgrade {
     MemberUpgrade { supported_level: speaks_level.max(FIRST_LEVEL), agrees_in_ms: finalize_in_ms }
 }
@@ -119,13 +115,11 @@ pub fn upgrade_status(speaks_level: u32, finalize_in_ms: Option<u64>) -> MemberU
 pub type Inbox = mpsc::Sender<NodeHello>;
 
 /// The queue of Hellos to commit. Its receiver is for [`commit`].
-#[must_use]
 pub fn inbox() -> (Inbox, mpsc::Receiver<NodeHello>) {
     mpsc::channel(INBOX_CAPACITY)
 }
 
 /// Whether a Hello is newer than what the state knows of its node.
-#[must_use]
 pub fn is_newer_than_state(state: &State, hello: &NodeHello) -> bool {
     state
         .member(hello.node)

@@ -79,7 +79,6 @@ pub struct Peers {
 }
 
 impl Peers {
-    #[must_use]
     pub fn new(
         me: NodeId,
         tls: watch::Receiver<Arc<ClientConfig>>,
@@ -114,18 +113,15 @@ impl Peers {
         self.held_back.store(false, Ordering::SeqCst);
     }
 
-    #[must_use]
     pub fn is_silent(&self) -> bool {
         self.held_back.load(Ordering::SeqCst)
     }
 
     /// Watches for another process that has taken over this node's id, and yields its address and start counter.
-    #[must_use]
     pub fn superseded_by(&self) -> watch::Receiver<Option<(String, u64)>> {
         self.superseded_by.subscribe()
     }
 
-    #[must_use]
     pub fn book(&self) -> watch::Receiver<AddressBook> {
         self.book.subscribe()
     }
@@ -158,13 +154,11 @@ impl Peers {
     }
 
     /// Whether a member answers, and [reports](hodei_raft::Handle::unhealthy) a reachable leader and a working disk.
-    #[must_use]
     pub fn is_healthy(&self, node: NodeId) -> bool {
         self.is_alive(node) && self.warnings.unhealthy(self.me, node).is_none()
     }
 
     /// Whether a member is known to reach the leader. False for older releases, which do not report a missing leader.
-    #[must_use]
     pub fn reaches_leader(&self, node: NodeId) -> bool {
         let reports_health = || {
             node == self.me || self.last_contact(node).is_some_and(|seen| seen.upgraded.supported_level >= HEALTH_LEVEL)
@@ -173,20 +167,17 @@ impl Peers {
     }
 
     /// When a member was last seen healthy, or when this process started if it never was.
-    #[must_use]
     pub fn last_healthy(&self, node: NodeId) -> Instant {
         self.healthy_at.lock().get(&node).copied().unwrap_or(self.started_at)
     }
 
     /// Whether a member is this node, or was heard recently.
-    #[must_use]
     pub fn is_alive(&self, node: NodeId) -> bool {
         node == self.me || self.heard_within(node, self.liveness_window)
     }
 
     /// The leader, if a majority still follows it as far as this node can know. A follower must have heard from the
     /// leader lately, and the leader itself must have heard from a majority lately.
-    #[must_use]
     pub fn leader(&self, raft: &Status) -> Option<NodeId> {
         let majority = || raft.voters.iter().filter(|&&voter| self.is_alive(voter)).count() * 2 > raft.voters.len();
         let is_confirmed = |leader| self.is_alive(leader) && (leader != self.me || majority());
@@ -199,7 +190,6 @@ impl Peers {
     }
 
     /// The live member with the highest sustained round-trip time.
-    #[must_use]
     pub fn slowest_member(&self) -> Option<(NodeId, Duration)> {
         let times: Vec<_> = self.round_trips.lock().iter().map(|(node, times)| (*node, times.sustained())).collect();
         times.into_iter().filter(|(node, _)| self.is_alive(*node)).max_by_key(|(_, time)| *time)
@@ -252,18 +242,15 @@ impl Peers {
     }
 
     /// Why a member is unreachable at its address. `None` if it is reachable, or if the outage has only just begun.
-    #[must_use]
     pub fn unreachable(&self, node: NodeId) -> Option<String> {
         self.outages.reason(node)
     }
 
-    #[must_use]
     pub fn last_contact(&self, node: NodeId) -> Option<LastContact> {
         self.last_contacts.lock().get(&node).cloned()
     }
 
     /// When a member was last heard, or when this process started if it never was.
-    #[must_use]
     pub fn silent_since(&self, node: NodeId) -> Instant {
         if node == self.me {
             return Instant::now();
@@ -272,20 +259,17 @@ impl Peers {
     }
 
     /// Whether a member was heard within `window`, and has not failed to answer since.
-    #[must_use]
     pub fn heard_within(&self, node: NodeId, window: Duration) -> bool {
         let window = self.with_slack(window);
         self.last_contacts.lock().get(&node).is_some_and(|contact| !contact.lost && contact.at.elapsed() <= window)
     }
 
     /// The members that were heard within `window`, and have not failed to answer since.
-    #[must_use]
     pub fn all_heard_within(&self, window: Duration) -> Vec<NodeId> {
         self.upgrade_statuses_within(window).into_keys().collect()
     }
 
     /// The upgrade status of each member that was heard within `window` and has not failed to answer since.
-    #[must_use]
     pub fn upgrade_statuses_within(&self, window: Duration) -> ReachableMembers {
         let window = self.with_slack(window);
         let contacts = self.last_contacts.lock();
@@ -294,26 +278,22 @@ impl Peers {
     }
 
     /// The TLS configuration with which this node dials its peers.
-    #[must_use]
     pub fn tls(&self) -> watch::Receiver<Arc<ClientConfig>> {
         self.tls.clone()
     }
 
     /// A lazily connecting channel to a member, cached until the member's address changes. `None` if the address is
     /// unknown or messages are held back.
-    #[must_use]
     pub fn channel_to(&self, node: NodeId) -> Option<Channel> {
         self.cached_channel(node, ChannelKind::Control)
     }
 
     /// Like [`Peers::channel_to`], but on a separate connection, so that large transfers do not hold up Raft.
-    #[must_use]
     pub fn bulk_channel_to(&self, node: NodeId) -> Option<Channel> {
         self.cached_channel(node, ChannelKind::Bulk)
     }
 
     /// A new channel, which shares its connection with no other.
-    #[must_use]
     pub fn dedicated_channel_to(&self, node: NodeId) -> Option<Channel> {
         self.new_channel(node, &self.address_to_dial(node)?)
     }

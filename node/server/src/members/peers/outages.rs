@@ -55,7 +55,6 @@ impl Outages {
     }
 
     /// The member's address and the error, once its outage has outlasted the grace period.
-    #[must_use]
     pub fn reason(&self, node: NodeId) -> Option<String> {
         let outages = self.0.lock();
         let outage = outages.get(&node)?;

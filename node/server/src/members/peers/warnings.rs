@@ -125,13 +125,11 @@ impl Warnings {
     }
 
     /// Whether the end date of this node's certificate has passed at this Unix time.
-    #[must_use]
     pub fn has_certificate_expired(&self, now: i64) -> bool {
         self.certificate_dates.lock().is_some_and(|dates| dates.not_after <= now)
     }
 
     /// When this node's certificate expires, in Unix time. `None` until the certificate is loaded.
-    #[must_use]
     pub fn certificate_expiry(&self) -> Option<i64> {
         self.certificate_dates.lock().map(|dates| dates.not_after)
     }
@@ -152,13 +150,11 @@ impl Warnings {
         }
     }
 
-    #[must_use]
     pub fn defects(&self) -> BTreeMap<String, JobId> {
         self.defects.lock().fresh()
     }
 
     /// What this node reports to the others.
-    #[must_use]
     pub fn local_report(&self) -> v1::Warnings {
         let age =
             self.certificate_dates.lock().map_or(0, |dates| clock::unix_seconds().saturating_sub(dates.not_before));
@@ -219,7 +215,6 @@ impl Warnings {
     }
 
     /// Why a node is unhealthy, according to its own report.
-    #[must_use]
     pub fn unhealthy(&self, me: NodeId, node: NodeId) -> Option<Unhealthy> {
         if node == me {
             return *self.own_health.lock();
@@ -233,7 +228,6 @@ impl Warnings {
     }
 
     /// Whether logs take too much of a node's disk.
-    #[must_use]
     pub fn has_full_logs(&self, me: NodeId, node: NodeId) -> bool {
         self.reports(me).get(&node).is_some_and(|report| report.full_logs)
     }
@@ -243,13 +237,11 @@ impl Warnings {
     }
 
     /// Whether another node has reported that it has no disk space for the largest logs.
-    #[must_use]
     pub fn is_disk_short(&self, node: NodeId) -> bool {
         self.peer_reports.lock().get(&node).is_some_and(|(report, _)| report.disk_is_short)
     }
 
     /// The jobs whose output some node has no disk space for.
-    #[must_use]
     pub fn held_logs(&self) -> Vec<JobId> {
         let mut jobs = self.held_logs.lock().1.clone();
         for (report, _) in self.peer_reports.lock().values().filter(|(_, heard)| heard.elapsed() < PRESSURE_TTL) {
@@ -259,7 +251,6 @@ impl Warnings {
     }
 
     /// The disk pressure of each node that has reported recently; `None` for a node with enough space.
-    #[must_use]
     pub fn pressures(&self, me: NodeId) -> BTreeMap<NodeId, Option<Pressure>> {
         let pressure = |report: &v1::Warnings| Pressure {
             excess: report.excess_bytes,
@@ -277,13 +268,11 @@ impl Warnings {
     }
 
     /// The number of logs whose second copy belongs on this node but is missing.
-    #[must_use]
     pub fn own_logs_to_copy(&self) -> u64 {
         self.missing_logs.lock().by_holder.values().sum()
     }
 
     /// A warning about nodes whose logs take too much of the disk.
-    #[must_use]
     pub fn disk_space_warning(&self, me: NodeId) -> Option<String> {
         let full = self.reports(me).into_iter().filter(|(_, report)| report.full_logs);
         let full: Vec<_> = full.map(|(node, _)| node.to_string()).collect();
@@ -304,14 +293,12 @@ impl Warnings {
     }
 
     /// Whether this node or another one has a notify command.
-    #[must_use]
     pub fn has_any_notify_command(&self) -> bool {
         let has_own = self.notifier.lock().has_command;
         has_own || self.peer_reports.lock().values().any(|(report, _)| report.has_notify == Some(true))
     }
 
     /// The nodes and workers that do not renew their certificates, each as `kind/id` with a warning.
-    #[must_use]
     pub fn overdue_certificates(&self, me: NodeId) -> Vec<(String, String)> {
         let overdue =
             |kind: &str, id: String, age: u64| (format!("{kind}/{id}"), not_renewed(&format!("{kind} {id}"), age));
@@ -335,7 +322,6 @@ impl Warnings {
     }
 
     /// Each node's finding with this code, such as `memory` or `disk_full`. Nodes without one are left out.
-    #[must_use]
     pub fn shortages_with_code(&self, me: NodeId, code: &str) -> BTreeMap<NodeId, Finding> {
         let shortage = |report: v1::Warnings| report.findings.into_iter().find(|found| found.code == code);
         self.reports(me).into_iter().filter_map(|(node, report)| Some((node, shortage(report)?))).collect()
@@ -347,7 +333,6 @@ impl Warnings {
     }
 
     /// The fingerprint of the backup settings of each node that reports one.
-    #[must_use]
     pub fn backup_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
         self.reports(me).into_iter().filter_map(|(node, report)| Some((node, report.backup_settings?))).collect()
     }
@@ -358,7 +343,6 @@ impl Warnings {
     }
 
     /// The fingerprint of the archive settings of each node that reports one.
-    #[must_use]
     pub fn archive_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
         self.reports(me).into_iter().filter_map(|(node, report)| Some((node, report.archive_settings?))).collect()
     }
@@ -369,7 +353,6 @@ impl Warnings {
     }
 
     /// The error of each secret source on each node, or an empty string if the source works there.
-    #[must_use]
     pub fn secret_sources(&self, me: NodeId) -> BTreeMap<String, BTreeMap<NodeId, String>> {
         let mut sources: BTreeMap<String, BTreeMap<NodeId, String>> = BTreeMap::new();
         for (node, report) in self.reports(me) {
@@ -381,12 +364,10 @@ impl Warnings {
     }
 
     /// The findings of all nodes' local checks.
-    #[must_use]
     pub fn findings(&self, me: NodeId) -> Vec<Finding> {
         self.reports(me).into_values().flat_map(|report| report.findings).collect()
     }
 
-    #[must_use]
     pub fn agent_warnings(&self, me: NodeId, state: &State) -> Vec<String> {
         let mut late = BTreeMap::new();
         let mut lacking = BTreeMap::new();
@@ -407,7 +388,6 @@ impl Warnings {
     }
 
     /// What connected workers lack, by worker id. Only the report of a worker's current gateway counts.
-    #[must_use]
     pub fn worker_shortages(&self, me: NodeId, state: &State) -> BTreeMap<String, String> {
         let gateway_of = |id: &str| state.worker(id.parse().ok()?)?.gateway;
         let mut shortages = BTreeMap::new();
@@ -418,7 +398,6 @@ impl Warnings {
     }
 
     /// The newest report of each node that was heard lately.
-    #[must_use]
     pub fn reports(&self, me: NodeId) -> BTreeMap<NodeId, v1::Warnings> {
         let others = self.peer_reports.lock();
         let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < REPORT_TTL);

@@ -77,19 +77,16 @@ impl Announcer {
     }
 
     /// When this node was upgraded. `None` if no upgrade was pending when the process started.
-    #[must_use]
     pub fn upgraded_at(&self) -> Option<Millis> {
         self.upgraded_at
     }
 
     /// The current announcement.
-    #[must_use]
     pub fn announcement(&self) -> Announcement {
         self.announcement.borrow().clone()
     }
 
     /// The highest feature level that this node supports, and when the node agrees to finalize the upgrade.
-    #[must_use]
     pub fn upgrade_status(&self) -> MemberUpgrade {
         MemberUpgrade {
             supported_level: FEATURE_LEVEL,

@@ -11,7 +11,6 @@ use crate::metrics::table::Kind;
 pub type Values = BTreeMap<BTreeMap<String, String>, Vec<Option<f64>>>;
 
 /// Merges the partial results and computes each step's value. A step without samples is `None`.
-#[must_use]
 pub fn combine(query: &Query, parts: impl IntoIterator<Item = MetricPart>) -> Values {
     // Merge the parts by labels and time step. `is_covered` marks the steps in which any series has samples.
     let mut merged: BTreeMap<BTreeMap<String, String>, BTreeMap<usize, MetricPart>> = BTreeMap::new();

@@ -59,7 +59,6 @@ impl StepParts {
 }
 
 /// Computes the partial results of `node`: one for each step and group that has samples.
-#[must_use]
 pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> {
     // Select the matching series. `groups` numbers the distinct label sets that the query groups them by.
     let node = node.to_string();

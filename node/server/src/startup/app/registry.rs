@@ -21,7 +21,6 @@ pub struct StateRegistry {
 }
 
 impl StateRegistry {
-    #[must_use]
     pub fn new(cluster: ClusterId, handle: Handle, ca_tracker: CaTracker) -> Self {
         Self { cluster, handle, ca_tracker }
     }

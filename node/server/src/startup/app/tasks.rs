@@ -20,7 +20,6 @@ pub struct Tasks {
 
 impl Tasks {
     /// A set without tasks. Each task that is added must end when `stop` is cancelled.
-    #[must_use]
     pub fn new(stop: CancellationToken) -> Self {
         let (sender, receiver) = mpsc::channel(1);
         Self { stop, set: JoinSet::new(), failure_sender: sender, failures: tokio::sync::Mutex::new(receiver) }

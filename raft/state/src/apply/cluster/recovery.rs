@@ -50,7 +50,6 @@ impl State {
 
     /// Whether the attempt was assigned before the newest recovery. The lost members may have acknowledged its result,
     /// in which case its agent has forgotten the attempt.
-    #[must_use]
     pub fn is_from_before_recovery(&self, attempt: &Attempt) -> bool {
         let recovered = self.recovery_timer();
         // An attempt with the same stamp as the recovery came before it, because nothing is assigned for the length of
@@ -60,7 +59,6 @@ impl State {
 
     /// Whether the record of this session may have been lost in a recovery, together with the other members. That is
     /// possible if its worker has opened no session since the recovery, and the session is not known to have ended.
-    #[must_use]
     pub fn may_have_lost_session(&self, on: SessionRef) -> bool {
         let Some(recovered_at) = self.recovery_timer() else { return false };
         self.worker(on.worker)

@@ -112,7 +112,6 @@ impl State {
     }
 
     /// Whether a job may have run after the backup from which the cluster was restored, and was not released since.
-    #[must_use]
     pub fn may_have_run_since_backup(&self, id: JobId) -> bool {
         let Some(restored_at) = self.cluster().and_then(|cluster| cluster.recovered_at) else { return false };
         let was_open = self.job(id).is_some_and(|job| job.finished_at.is_none_or(|end| end > restored_at));
@@ -121,7 +120,6 @@ impl State {
     }
 
     /// The number of jobs that are held since the restore. Reads no rows.
-    #[must_use]
     pub fn count_held_since_restore(&self) -> usize {
         self.indexes.restored.len()
     }

@@ -16,7 +16,6 @@ const TOMBSTONE_BYTES: u64 = 80;
 impl State {
     /// Estimates the memory of all tables. If any tombstone has expired, tombstones are not counted. They are deleted
     /// only when commands are applied, so a cluster that refused commands because of them would stay full.
-    #[must_use]
     pub fn estimated_memory_bytes(&self, now: Millis) -> u64 {
         let tombstones = &self.indexes.tombstones;
         let none_expired = tombstones.get_min().is_some_and(|(until, _)| now < *until);
@@ -27,7 +26,6 @@ impl State {
 
     /// Whether the command would add a job or a pipeline that the cluster has not accepted yet. These count as
     /// accepted: a repeated request, the jobs of a pipeline file whose pipeline exists, and the due run of a schedule.
-    #[must_use]
     pub fn adds_work(&self, Envelope { caller, command }: &Envelope) -> bool {
         let (id, is_new) = match command {
             Command::SubmitJob(submit) => (submit.job.0, self.known_submission(*caller, submit).is_none()),

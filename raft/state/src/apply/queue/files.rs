@@ -115,7 +115,6 @@ impl State {
     }
 
     /// The files of a retry. An input from an upstream job is redirected to that job's newest retry.
-    #[must_use]
     pub fn retried_files(&self, of: JobId) -> Option<JobFiles> {
         let mut files = self.job_files(of)?;
         let dependencies: BTreeSet<_> = self.dependencies(of).collect();

@@ -10,7 +10,6 @@ use crate::state::State;
 
 impl State {
     /// Whether a job that is submitted now may be assigned at once: a worker has a free slot, and no job waits for one.
-    #[must_use]
     pub fn can_assign_immediately(&self) -> bool {
         !self.indexes.available.is_empty() && self.indexes.queue.is_empty()
     }

@@ -217,7 +217,6 @@ impl From<&Reason> for EndReason {
 
 impl Event {
     /// The job that the event is about.
-    #[must_use]
     pub fn job(&self) -> Option<JobId> {
         match self {
             Self::JobSubmitted { job, .. }
@@ -238,7 +237,6 @@ impl Event {
     }
 
     /// The worker that the event is about.
-    #[must_use]
     pub fn worker(&self) -> Option<WorkerId> {
         match self {
             Self::JobScheduled { worker, .. }

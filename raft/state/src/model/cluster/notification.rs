@@ -44,7 +44,6 @@ pub enum NotifyOn {
 }
 
 impl NotifyOn {
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Always => "always",
@@ -53,7 +52,6 @@ impl NotifyOn {
     }
 
     /// The reverse of [`Self::as_str`].
-    #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::Always, Self::Failure].into_iter().find(|on| on.as_str() == name)
     }

@@ -55,7 +55,6 @@ pub struct Capacity {
 impl Capacity {
     /// The request of one attempt: a slot and the resources of its spec. An exclusive attempt occupies more than it
     /// requests ([`crate::State::footprint_on`]).
-    #[must_use]
     pub fn needed(resources: &Resources) -> Self {
         Self {
             slots: 1,
@@ -123,7 +122,6 @@ impl Capacity {
     }
 
     /// How many times `needed` fits into this capacity.
-    #[must_use]
     pub fn fit_count(&self, needed: &Self) -> u64 {
         let kinds = [
             (u64::from(self.slots), u64::from(needed.slots)),
@@ -136,7 +134,6 @@ impl Capacity {
     }
 
     /// Whether `needed` fits into this capacity.
-    #[must_use]
     pub fn can_hold(&self, needed: &Self) -> bool {
         self.slots >= needed.slots
             && self.cpu_millis >= needed.cpu_millis
@@ -232,7 +229,6 @@ impl Worker {
     pub const MAX_REMOVED: usize = 1_000;
 
     /// When the worker was removed. `None` if it was not removed or still has live attempts; its row must then be kept.
-    #[must_use]
     pub fn deletable_since(&self) -> Option<Millis> {
         self.removed_at.filter(|_| self.state == WorkerState::Terminated)
     }
@@ -268,13 +264,11 @@ impl Worker {
         Some(set_aside)
     }
 
-    #[must_use]
     pub fn session_ref(&self) -> SessionRef {
         SessionRef { worker: self.id, session: self.session }
     }
 
     /// The properties that the worker's agent has reported.
-    #[must_use]
     pub fn info(&self) -> AgentInfo {
         let Self { capacity, labels, version, architecture, kernel, hostname, boot_id, provider, .. } = self.clone();
         let capacity = self.next_capacity().unwrap_or(capacity);
@@ -282,19 +276,16 @@ impl Worker {
     }
 
     /// The capacity that live attempts do not hold.
-    #[must_use]
     pub fn free(&self) -> Capacity {
         self.capacity.minus(&self.used)
     }
 
     /// Whether the worker may get jobs.
-    #[must_use]
     pub fn takes_jobs(&self) -> bool {
         self.is_serving() && self.set_aside.is_none()
     }
 
     /// Whether the worker has a stream and is not drained.
-    #[must_use]
     pub fn is_serving(&self) -> bool {
         matches!(self.state, WorkerState::Ready | WorkerState::Busy)
     }
@@ -379,7 +370,6 @@ impl Token {
     /// answer to its request may repeat it, and an administrator can see what happened to the token.
     pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
-    #[must_use]
     pub fn retained_until(&self) -> Millis {
         let invalid_since = [self.revoked_at, self.used_up_at].into_iter().flatten().fold(self.expires_at, Millis::min);
         invalid_since.plus(Self::RETENTION_MS)

@@ -210,14 +210,12 @@ impl TaskCounts {
     }
 
     /// Tasks that were not started yet, or never will be.
-    #[must_use]
     pub fn unstarted(&self) -> u32 {
         let Self { all, waiting, live, succeeded, failed, cancelled } = *self;
         all.saturating_sub(waiting + live + succeeded + failed + cancelled)
     }
 
     /// Tasks that were started and have not ended.
-    #[must_use]
     pub fn active(&self) -> u32 {
         self.waiting.saturating_add(self.live)
     }
@@ -248,20 +246,17 @@ impl Array {
         Self::new(job, TaskSet { numbers, ..TaskSet::default() }).with(Self::PORT, &0)
     }
 
-    #[must_use]
     pub fn is_gang(&self) -> bool {
         self.extensions.has(Self::PORT)
     }
 
     /// The number of entries that have not arrived yet.
-    #[must_use]
     pub fn missing_entries(&self) -> u32 {
         self.entries.map_or(0, |arrived| self.tasks.all.saturating_sub(arrived.count))
     }
 
     /// The number of tasks that may start now. A gang starts as a unit, so it yields 1 if all of its members may start,
     /// and 0 otherwise.
-    #[must_use]
     pub fn startable(&self) -> u32 {
         if self.stopped || self.tasks.waiting >= MAX_WAITING || self.missing_entries() > 0 {
             return 0;
@@ -281,13 +276,11 @@ impl Array {
     }
 
     /// Whether the array has unstarted tasks, and all of them are held.
-    #[must_use]
     pub fn has_only_held_tasks(&self) -> bool {
         self.prepared().is_some_and(|prepared| prepared.held == self.tasks.unstarted())
     }
 
     /// Whether the array will never start another task.
-    #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.stopped || (self.next_position >= self.tasks.all && !self.extensions.has(Self::PREPARED))
     }
@@ -303,7 +296,6 @@ impl Array {
     }
 
     /// Converts a task's zero-based position to its number. In the array `10-30:10`, position 1 has the number 20.
-    #[must_use]
     pub fn number(&self, position: u32) -> Option<u32> {
         let mut left = position;
         for range in &self.numbers {
@@ -325,7 +317,6 @@ impl Array {
     }
 
     /// Converts a task's number to its zero-based position; `None` if the array has no such task.
-    #[must_use]
     pub fn position(&self, number: u32) -> Option<u32> {
         let mut before = 0;
         for range in &self.numbers {
@@ -393,7 +384,6 @@ impl From<JobState> for TaskState {
 }
 
 /// Joins entries into one body. Entries must not contain NUL, which terminates each of them.
-#[must_use]
 pub fn join_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
     entries.into_iter().flat_map(|entry| entry.bytes().chain([END_OF_ENTRY])).collect()
 }
@@ -403,14 +393,12 @@ pub fn split_entries(body: &[u8]) -> impl Iterator<Item = String> {
 }
 
 /// The entry at a zero-based index of a list that [`join_entries`] has encoded.
-#[must_use]
 pub fn entry_at(body: &[u8], index: usize) -> Option<&str> {
     let entry = body.split(|byte| *byte == END_OF_ENTRY).nth(index)?;
     std::str::from_utf8(entry).ok()
 }
 
 impl Entries {
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         match &self.body {
             Body::Inline(bytes) => bytes.len() as u64,
@@ -455,7 +443,6 @@ pub fn check_numbers(numbers: &[TaskNumbers]) -> Result<(), InvalidField> {
 ///
 /// The twelve bits after the UUID version are equal for 256 consecutive numbers. So tasks that run at about the same
 /// time are neighbours in all tables, and share the pages that are written to disk. The last 62 bits are a hash.
-#[must_use]
 pub fn task_id(array: JobId, number: u32) -> JobId {
     const BLOCK_MASK: u128 = 0xfff << 64;
 

@@ -12,7 +12,6 @@ type Variables = BTreeMap<String, String>;
 
 /// Expands a stored list such as `["*", "!RATE"]` into the names of the captured variables. If the job really has a
 /// variable named `*`, the list is read as literal names.
-#[must_use]
 pub fn names(list: &[String], env: &Variables) -> BTreeSet<String> {
     if env.contains_key(ALL) || !list.iter().any(|entry| entry == ALL) {
         return list.iter().cloned().collect();
@@ -23,7 +22,6 @@ pub fn names(list: &[String], env: &Variables) -> BTreeSet<String> {
 }
 
 /// Encodes variable names as a list, either literally or as `*` with exceptions, whichever is shorter.
-#[must_use]
 pub fn list(names: &BTreeSet<String>, env: &Variables) -> Vec<String> {
     let exceptions = env.keys().filter(|name| !names.contains(*name)).map(|name| format!("{EXCEPT}{name}"));
     let pattern: Vec<_> = std::iter::once(ALL.to_owned()).chain(exceptions).collect();

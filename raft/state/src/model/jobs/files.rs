@@ -142,13 +142,11 @@ pub struct Output {
 impl Output {
     /// Creates a pattern that excludes files from the outputs. It is stored as an optional output with a leading slash,
     /// which ordinary patterns cannot have.
-    #[must_use]
     pub fn exclusion(pattern: &str) -> Self {
         Self { path: format!("/{pattern}"), optional: true }
     }
 
     /// The pattern of an [`Output::exclusion`].
-    #[must_use]
     pub fn excluded(&self) -> Option<&str> {
         self.path.strip_prefix('/')
     }
@@ -260,12 +258,10 @@ pub(crate) struct Uploading {
 }
 
 impl JobFiles {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bundles.is_empty() && self.inputs.is_empty() && self.outputs.is_empty()
     }
 
-    #[must_use]
     pub fn has_exclusions(&self) -> bool {
         self.outputs.iter().any(|output| output.excluded().is_some())
     }

@@ -41,7 +41,6 @@ pub enum JobState {
 
 impl JobState {
     /// Whether the job has ended. A terminal state never changes.
-    #[must_use]
     pub fn is_terminal(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled | Self::Timeout)
     }
@@ -190,7 +189,6 @@ row_fields!(Attempt {
 
 impl Attempt {
     /// Whether the attempt has not ended. Live attempts hold capacity of their worker.
-    #[must_use]
     pub fn is_live(&self) -> bool {
         self.end.is_none()
     }
@@ -210,14 +208,12 @@ impl Attempt {
 
     /// Whether the attempt was declined: the worker refused to start it, or the job's process exited because it found
     /// the worker unsuitable.
-    #[must_use]
     pub fn was_declined(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end.by == EndedBy::Declined)
     }
 
     /// Whether the attempt was declined because the worker is unfit for this job: the worker lacks the job's working
     /// directory, account or program, or the job's process reported that it cannot run there.
-    #[must_use]
     pub fn was_unfit(&self) -> bool {
         // An agent reports an unfit worker as a result, which includes `log`. Other declines have no `log`.
         self.was_declined() && self.end.as_ref().is_some_and(|end| end.log.is_some())
@@ -225,7 +221,6 @@ impl Attempt {
 
     /// When the attempt ended, if it **failed quickly**: within a minute, and with a code that the job's retry policy
     /// does not name. Jobs fail in this way on a broken worker.
-    #[must_use]
     pub fn quick_failure_at(&self, retry: &Retry) -> Option<Millis> {
         let end = self.end.as_ref().filter(|_| self.eviction.is_none())?;
         let code = match end.reason {
@@ -387,7 +382,6 @@ pub enum Reason {
 const UNMATCHED_OUTPUT_PREFIX: &str = "nothing matches `";
 
 impl Reason {
-    #[must_use]
     pub fn is_success(&self) -> bool {
         matches!(
             self,
@@ -425,7 +419,6 @@ impl Reason {
     }
 
     /// The exit code, if the process exited.
-    #[must_use]
     pub fn exit_code(&self) -> Option<i32> {
         match self {
             Self::Exited { code } | Self::ExitedAfterKill { code } | Self::OutputsMissing { code, .. } => Some(*code),
@@ -435,7 +428,6 @@ impl Reason {
     }
 
     /// Whether this reason implies that there was a process.
-    #[must_use]
     pub fn had_process(&self) -> bool {
         match self {
             Self::Exited { .. }

@@ -225,7 +225,6 @@ pub struct SecretRef {
 }
 
 /// Encodes an [`Execution`], the body of a spec.
-#[must_use]
 pub fn encode_execution(execution: &Execution) -> Vec<u8> {
     let mut bytes = encode(execution);
     if !execution.captured.is_empty() {

@@ -25,7 +25,6 @@ impl LimitTimeouts {
 }
 
 /// The timeout that applies to a job's attempts.
-#[must_use]
 pub fn timeout_ms(spec: &JobSpec, options: Option<&JobOptions>) -> Option<u64> {
     spec.timeout_ms.or_else(|| options?.default_timeout())
 }

@@ -74,7 +74,6 @@ const ARCHITECTURES: [&[&str]; 6] = [
 ];
 
 /// The name that agents report for an architecture.
-#[must_use]
 pub fn architecture_name(name: &str) -> &str {
     ARCHITECTURES.iter().map(|names| names[0]).find(|first| is_same_architecture(first, name)).unwrap_or(name)
 }

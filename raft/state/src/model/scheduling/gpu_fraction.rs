@@ -44,13 +44,11 @@ impl TryFrom<u32> for GpuFraction {
 }
 
 impl GpuFraction {
-    #[must_use]
     pub fn hundredths(self) -> u32 {
         self.0
     }
 
     /// How many such fractions fit on a GPU of which `used` hundredths are taken.
-    #[must_use]
     pub fn fit_count(self, used: u32) -> u32 {
         HUNDREDTHS_PER_GPU.saturating_sub(used) / self.0
     }

@@ -116,7 +116,6 @@ impl Measure {
     }
 
     /// Formats an amount with its unit.
-    #[must_use]
     pub fn format(self, amount: u64) -> String {
         let (number, unit) = match self {
             Self::Memory if amount.is_multiple_of(1_024) => return format!("{} GiB", amount / 1_024),
@@ -160,7 +159,6 @@ pub(crate) fn canonical_name(name: &str) -> String {
 }
 
 /// Whether a string is a valid name for a limit, a queue, a team, a schedule or a template.
-#[must_use]
 pub fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     (1..=63).contains(&name.len()) && name.bytes().all(is_allowed)
@@ -208,7 +206,6 @@ row_fields!(Limit {
 impl Limit {
     /// Whether this limit of a single user replaces the default limit for all users ([`EACH_USER`]). A limit that only
     /// sets a weight, timeouts or borrowing leaves the default in force.
-    #[must_use]
     pub fn replaces_default(&self) -> bool {
         (self.weight.is_none() && !self.extensions.has(Self::TIMEOUTS) && !self.extensions.has(Self::BORROW))
             || self.max_running.is_some()
@@ -217,7 +214,6 @@ impl Limit {
     }
 
     /// The maximum for a measure; `None` means unlimited.
-    #[must_use]
     pub fn max_of(&self, measure: Measure) -> Option<u64> {
         match measure {
             Measure::Jobs => self.max_running.map(u64::from),
@@ -256,7 +252,6 @@ pub struct BlockingLimit {
 
 impl BlockingLimit {
     /// Whether the job would not start even if nothing else ran.
-    #[must_use]
     pub fn never_fits(&self) -> bool {
         self.needed > self.max
     }
@@ -301,7 +296,6 @@ pub fn check_job_limits(limits: &[String]) -> Result<(), InvalidField> {
 impl QueueOptions {
     /// Reconstructs the options that a job was submitted with. Jobs from before level 4 store only their start
     /// deadline, so their `start_within_ms` is computed from it.
-    #[must_use]
     pub fn of(options: &JobOptions, submitted_at: Millis) -> Self {
         let from = options.start_at.map_or(0, |at| at.0).max(submitted_at.0);
         let start_within_ms = options.start_within().or(options.start_by.map(|by| by.0.saturating_sub(from)));

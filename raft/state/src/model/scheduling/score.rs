@@ -66,7 +66,6 @@ pub struct WeightsChange {
 }
 
 impl WeightsChange {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -112,7 +111,6 @@ pub enum Backfill {
 impl Backfill {
     pub const ALL: [Self; 3] = [Self::Estimates, Self::Timeouts, Self::Off];
 
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Estimates => "estimates",
@@ -143,7 +141,6 @@ pub struct Score {
 
 impl Score {
     /// Higher is better.
-    #[must_use]
     pub fn total(&self) -> i64 {
         let parts = [self.bin_packing, self.spread, self.load, self.affinity, self.reliability];
         parts.into_iter().map(i64::from).sum()

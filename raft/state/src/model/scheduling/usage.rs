@@ -42,12 +42,10 @@ const MAX_PERIODS: usize = 64;
 /// Days since the Unix epoch.
 pub type Day = u32;
 
-#[must_use]
 pub fn day_of(at: WallTime) -> Day {
     Day::try_from(at.0 / DAY_MS).unwrap_or(Day::MAX)
 }
 
-#[must_use]
 pub fn start_of(day: Day) -> WallTime {
     WallTime(u64::from(day) * DAY_MS)
 }
@@ -81,7 +79,6 @@ impl Amounts {
         Self(Measure::ALL.map(|measure| measure.of(needed).into()))
     }
 
-    #[must_use]
     pub fn of(&self, measure: Measure) -> u128 {
         self.0[measure as usize]
     }
@@ -150,7 +147,6 @@ row_fields!(DailyUsage {
 });
 
 impl DailyUsage {
-    #[must_use]
     pub fn charge(&self) -> Charge {
         Charge { amounts: self.used, cost: self.cost().unwrap_or_default() }
     }
@@ -234,7 +230,6 @@ impl UsageClock {
     }
 
     /// Whether the clock maps `stamp` to `now`, within the tolerance.
-    #[must_use]
     pub fn is_accurate(&self, stamp: Millis, now: WallTime) -> bool {
         self.wall_time(stamp).0.abs_diff(now.0) <= CLOCK_TOLERANCE_MS
     }

@@ -101,7 +101,6 @@ pub enum Rights {
 }
 
 impl Rights {
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Shared => "shared",
@@ -174,7 +173,6 @@ pub(crate) fn check_user_name(name: &str) -> Result<(), InvalidField> {
 }
 
 /// The name of the secret with the credentials for an image's registry.
-#[must_use]
 pub fn registry_secret(image: &str) -> String {
     match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => {

@@ -25,7 +25,6 @@ pub enum Scope {
 }
 
 impl Scope {
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -35,7 +34,6 @@ impl Scope {
     }
 
     /// The widest scope that `owner` may give a key; `None` for nodes and agents.
-    #[must_use]
     pub fn widest(owner: Caller) -> Option<Self> {
         match owner {
             Caller::User(_) => Some(Self::User),
@@ -83,7 +81,6 @@ impl ApiKey {
     pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
     /// When the key is deleted.
-    #[must_use]
     pub fn retained_until(&self) -> Millis {
         self.revoked_at.map_or(self.expires_at, |revoked| revoked.min(self.expires_at)).plus(Self::RETENTION_MS)
     }

@@ -38,7 +38,6 @@ pub struct SecretLink {
 pub type Outages = BTreeMap<String, String>;
 
 /// The key of one reference in [`Outages`]. It is unambiguous, because source names contain no spaces.
-#[must_use]
 pub fn reference_key(source: &str, reference: &str) -> String {
     format!("{source} {reference}")
 }
@@ -62,7 +61,6 @@ pub fn validate(source: &str, reference: &str) -> Result<(), InvalidField> {
 
 impl Secret {
     /// Whether the value stays in an external secret source, such as Vault. The state then stores no encrypted value.
-    #[must_use]
     pub fn is_linked(&self) -> bool {
         self.len == 0
     }

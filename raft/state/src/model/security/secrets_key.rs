@@ -45,12 +45,10 @@ pub struct KeyLink {
 }
 
 impl KeyLink {
-    #[must_use]
     pub fn new_id(&self) -> SecretsKeyId {
         self.old.key
     }
 
-    #[must_use]
     pub fn old_id(&self) -> SecretsKeyId {
         self.new.key
     }

@@ -37,14 +37,12 @@ pub struct Team {
 }
 
 impl Team {
-    #[must_use]
     pub fn has_member(&self, caller: Caller) -> bool {
         caller.user().is_some_and(|user| self.members.binary_search(&user).is_ok())
     }
 }
 
 /// The key of a team's row. It also represents the team in a secret's list of users.
-#[must_use]
 pub fn team_id(name: &str) -> UserId {
     UserId(name_key(name))
 }

@@ -57,19 +57,16 @@ pub const EXTERNAL_OUTPUTS: u32 = 6;
 pub const NEWEST: u32 = 6;
 
 /// The agent version in a worker's labels, or 0 for agents that predate the label.
-#[must_use]
 pub fn version(labels: &std::collections::BTreeMap<String, String>) -> u32 {
     labels.get("hodei.agent").and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
 /// A constraint that requires at least this agent version.
-#[must_use]
 pub fn at_least(version: u32) -> Constraint {
     Constraint { attribute: VERSION_ATTRIBUTE.to_owned(), operator: AT_LEAST.to_owned(), value: version.to_string() }
 }
 
 /// The minimum agent version that a constraint requires; `None` for any other kind of constraint.
-#[must_use]
 pub fn required_by(constraint: &Constraint) -> Option<u32> {
     if constraint.attribute != VERSION_ATTRIBUTE || constraint.operator != AT_LEAST {
         return None;
@@ -88,19 +85,16 @@ pub fn require(constraints: &mut Vec<Constraint>, version: u32) {
 
 impl Worker {
     /// Whether the worker's agent isolates the jobs of different owners from each other.
-    #[must_use]
     pub fn isolates(&self) -> bool {
         self.labels.get("hodei.isolate").is_some_and(|value| value == "true")
     }
 
     /// The address at which the other members of a gang reach this worker.
-    #[must_use]
     pub fn address(&self) -> &str {
         self.labels.get("address").unwrap_or(&self.hostname)
     }
 
     /// When the worker's lifetime ends and its running jobs are evicted; `None` if the lifetime is unlimited.
-    #[must_use]
     pub fn ends_at(&self) -> Option<Millis> {
         let seconds: u32 = self.labels.get(LIFETIME_LABEL)?.parse().ok()?;
         Some(self.opened_at.plus(u64::from(seconds) * 1_000))
@@ -112,13 +106,11 @@ impl Worker {
     }
 
     /// The longest job timeout that the session could accept when it opened; `None` if the lifetime is unlimited.
-    #[must_use]
     pub fn lifetime_ms(&self) -> Option<u64> {
         Some(max_timeout_ms(self.opened_at, self.ends_at()?))
     }
 
     /// Whether the agent has announced its shutdown, because it got SIGTERM or its lifetime is over.
-    #[must_use]
     pub fn is_shutting_down(&self) -> bool {
         self.drain.is_some_and(|drain| matches!(drain.by, Caller::Agent(_)))
     }

@@ -80,7 +80,6 @@ pub struct SetAsideChange {
 }
 
 impl SetAsideChange {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

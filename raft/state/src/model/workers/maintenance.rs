@@ -24,13 +24,11 @@ pub struct PlannedDrain {
 }
 
 impl Worker {
-    #[must_use]
     pub fn planned_drain(&self) -> Option<PlannedDrain> {
         self.extensions.stored(Self::PLANNED_DRAIN).filter(|_| self.removed_at.is_none())
     }
 
     /// When the worker's jobs will be evicted: at the end of its lifetime, or by a planned drain.
-    #[must_use]
     pub fn available_until(&self) -> Option<Millis> {
         self.ends_at().into_iter().chain(self.planned_drain().map(|plan| plan.stamp)).min()
     }

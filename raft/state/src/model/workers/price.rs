@@ -49,7 +49,6 @@ impl Price {
 
 impl Pool {
     /// The price of a worker of this size; `None` if the pool has no price.
-    #[must_use]
     pub fn price_of(&self, size: &Capacity) -> Option<Price> {
         let usual = with_default_size(self.size);
         let ratios = [

@@ -45,7 +45,6 @@ const DEFAULT_MEMORY_MB: u64 = 4_096;
 const STARTUP_SAMPLES: usize = 10;
 
 /// The row key of a named object, such as a provider or a pool. Names are hashed, because keys have a fixed length.
-#[must_use]
 pub fn name_key(name: &str) -> u128 {
     xxh3_128(name.as_bytes())
 }
@@ -132,26 +131,22 @@ pub enum Failure {
 
 impl Failure {
     /// Whether the failure is due to the ordered size, so that a smaller worker might still be created.
-    #[must_use]
     pub fn is_size_related(self) -> bool {
         matches!(self, Self::Unschedulable | Self::NoGpu)
     }
 
     /// Whether the failure is due to the worker's image, so that workers with other images are not affected.
-    #[must_use]
     pub fn is_image_related(self) -> bool {
         matches!(self, Self::ImageMissing | Self::ImageDenied | Self::WrongArchitecture | Self::AgentFailed)
     }
 
     /// Whether the failure is transient, as with a slow registry, a quota or a full disk. Jobs with the same image then
     /// wait for the next try, and other jobs are not affected.
-    #[must_use]
     pub fn is_transient(self) -> bool {
         matches!(self, Self::Quota | Self::DiskFull | Self::StartTimeout)
     }
 
     /// The name in the API and on the command line.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::ImageMissing => "image_missing",
@@ -325,7 +320,6 @@ impl ProvisionedWorker {
     pub const QUEUE_TIMEOUT_MS: u64 = 86_400_000;
 
     /// The engine's last status message, while the worker is starting.
-    #[must_use]
     pub fn message(&self) -> Option<String> {
         self.extensions.stored(Self::MESSAGE).filter(|_| self.is_starting())
     }
@@ -338,19 +332,16 @@ impl ProvisionedWorker {
     }
 
     /// Whether the worker is still being provisioned.
-    #[must_use]
     pub fn is_starting(&self) -> bool {
         matches!(self.phase, Phase::Ordered | Phase::Pulling | Phase::Created | Phase::Started)
     }
 
     /// Whether the worker has failed or was released, so that the provider must delete it.
-    #[must_use]
     pub fn is_retired(&self) -> bool {
         matches!(self.phase, Phase::Failed { .. } | Phase::Released)
     }
 
     /// Whether the worker may be given another job.
-    #[must_use]
     pub fn takes_jobs(&self) -> bool {
         !self.is_retired() && (self.max_jobs == 0 || self.assigned < self.max_jobs)
     }
@@ -358,7 +349,6 @@ impl ProvisionedWorker {
 
 impl Provider {
     /// Whether an external executable creates the workers. They may take hours to start, and may differ from the order.
-    #[must_use]
     pub fn is_custom(&self) -> bool {
         self.kind == "custom"
     }
@@ -370,13 +360,11 @@ impl Provider {
     }
 
     /// Whether the provider can create workers from images.
-    #[must_use]
     pub fn has_images(&self) -> bool {
         self.kind != "process" && !self.extensions.has(Self::NO_IMAGES)
     }
 
     /// Whether the provider can list and stop its workers. Otherwise the leader decides when they count as gone.
-    #[must_use]
     pub fn can_list(&self) -> bool {
         !self.extensions.has(Self::NO_LIST)
     }
@@ -391,7 +379,6 @@ impl Provider {
     }
 
     /// Whether every worker of this provider requires an image.
-    #[must_use]
     pub fn needs_image(&self) -> bool {
         !matches!(self.kind.as_str(), "process" | "firecracker" | "custom")
     }
@@ -405,7 +392,6 @@ impl Provider {
     }
 
     /// Whether this provider can create the pool's workers for jobs that name `image`.
-    #[must_use]
     pub fn serves(&self, pool: &Pool, image: Option<&str>) -> bool {
         match image {
             Some(_) => self.has_images() && pool.allows_image(image),
@@ -429,19 +415,16 @@ impl Pool {
     pub const MAX_AGE_RANGE_MS: (u64, u64) = (10_000, 366 * 86_400_000);
 
     /// Whether each worker is a machine of exactly [`Self::size`], whatever its jobs ask for.
-    #[must_use]
     pub fn has_fixed_size(&self) -> bool {
         self.extensions.stored(Self::FIXED_SIZE).unwrap_or_default()
     }
 
     /// Whether the pool orders workers for, and runs, only jobs that name it.
-    #[must_use]
     pub fn is_on_request(&self) -> bool {
         self.extensions.has(Self::ON_REQUEST)
     }
 
     /// The median time from order to enrollment of the newest workers; `None` until one has enrolled.
-    #[must_use]
     pub fn startup_ms(&self) -> Option<u64> {
         let mut times = self.startup_times()?;
         times.sort_unstable();
@@ -467,7 +450,6 @@ impl Pool {
 
     /// The worker size that a job needs in this pool: the job's request, with the pool's size for unspecified
     /// resources. The pool orders this size, and its workers accept the job only if they have this much CPU and memory.
-    #[must_use]
     pub fn size_for(&self, needed: &Capacity) -> Capacity {
         // A request for disk space never shrinks the pool's disk, because the job shares the disk with other jobs.
         let storage_mb = match self.size.storage_mb {
@@ -490,7 +472,6 @@ impl Pool {
 }
 
 /// Fills in defaults for the slots, CPU and memory of a worker size if they are zero.
-#[must_use]
 pub fn with_default_size(size: Capacity) -> Capacity {
     Capacity {
         slots: size.slots.max(1),

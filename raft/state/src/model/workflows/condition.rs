@@ -65,7 +65,6 @@ pub enum Predicate {
 }
 
 /// Whether a string matches a pattern in which `*` matches any sequence of characters.
-#[must_use]
 pub fn matches(text: &str, pattern: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
@@ -118,7 +117,6 @@ impl<J: Copy> Condition<J> {
     ///
     /// `change` returns `Ok` with the new reference, or `Err` if the job has already run. `Err` holds the value that
     /// the job wrote, if any, which then replaces the reference as a constant.
-    #[must_use]
     pub fn map_jobs<K>(&self, change: &impl Fn(J, &str) -> Result<K, Option<String>>) -> Condition<K> {
         let map_all = |parts: &[Self]| parts.iter().map(|part| part.map_jobs(change)).collect();
         match self {

@@ -191,7 +191,6 @@ pub struct PipelineProgress {
 
 /// Derives the id of a job in a pipeline file from the pipeline's id and the job's name. The new id has the same UUID
 /// timestamp as the pipeline's id.
-#[must_use]
 pub fn planned_job_id(pipeline: PipelineId, name: &str) -> JobId {
     let mut seed = pipeline.0.to_be_bytes().to_vec();
     seed.extend_from_slice(name.as_bytes());
@@ -221,7 +220,6 @@ pub(crate) fn rest_barrier(pipeline: PipelineId) -> JobId {
 /// can depend on this one id instead.
 ///
 /// The function is its own inverse: given the pseudo id, it returns `job`.
-#[must_use]
 pub fn ancestors_barrier(job: JobId) -> JobId {
     JobId(!(job.0 ^ (1 << 62)))
 }

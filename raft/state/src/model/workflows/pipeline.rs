@@ -194,7 +194,6 @@ pub struct Hold {
 
 impl Hold {
     /// Whether a restore from a backup placed the hold. That is the only case in which a node holds a job.
-    #[must_use]
     pub fn is_from_restore(self) -> bool {
         matches!(self.by, Caller::Node(_))
     }
@@ -336,7 +335,6 @@ pub(crate) fn is_failure(state: JobState) -> bool {
 }
 
 impl Pipeline {
-    #[must_use]
     pub fn ownership(&self) -> Ownership {
         Ownership { owner: self.owner, team: self.team(), created_at: self.created_at }
     }
@@ -346,14 +344,12 @@ impl Pipeline {
     }
 
     /// Whether the pipeline's jobs may share dependency rows through [`crate::dependencies::ancestors_barrier`].
-    #[must_use]
     pub fn shares_dependencies(&self) -> bool {
         self.extensions.has(Self::SHARED_DEPENDENCIES)
     }
 
     /// Whether only jobs that undo other jobs count as rollbacks, instead of every failure handler
     /// ([`crate::dependencies::ROLLBACK_LEVEL`]).
-    #[must_use]
     pub fn has_rollback_rules(&self) -> bool {
         self.extensions.has(Self::ROLLBACK_RULES)
     }
@@ -363,13 +359,11 @@ impl Pipeline {
     }
 
     /// Whether this retry or an earlier one has changed the file or the uploads of the first run.
-    #[must_use]
     pub fn is_changed(&self) -> bool {
         self.extensions.has(Self::CHANGED)
     }
 
     /// The names of the concurrency limits in which the pipeline occupies a slot from its start to its end.
-    #[must_use]
     pub fn limits(&self) -> Vec<String> {
         self.extensions.stored(Self::LIMITS).unwrap_or_default()
     }
@@ -403,7 +397,6 @@ impl Pipeline {
     }
 
     /// Whether only its limits keep the pipeline from running.
-    #[must_use]
     pub fn waits_for_limits(&self) -> bool {
         self.state == PipelineState::Active && !self.is_admitted() && !self.all_jobs_ended()
     }
@@ -414,26 +407,22 @@ impl Pipeline {
     }
 
     /// Whether a pipeline with a file was cancelled before all of its jobs were submitted.
-    #[must_use]
     pub fn is_abandoned(&self) -> bool {
         self.state == PipelineState::Cancelled && self.progress().is_some_and(|progress| !progress.started)
     }
 
     /// Whether a pipeline with a file has run to its end. Other pipelines are never complete: they can get more jobs.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.all_jobs_ended() && self.progress().is_some_and(|progress| progress.started)
     }
 
     /// Whether the pipeline has a result. A pipeline without a file becomes active again if it gets another job.
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         let has_jobs = || self.jobs.all > 0 && self.progress().is_none_or(|progress| progress.started);
         self.all_jobs_ended() && (self.state == PipelineState::Cancelled || has_jobs())
     }
 
     /// Whether all of its jobs have ended. Only then can the pipeline be removed.
-    #[must_use]
     pub fn all_jobs_ended(&self) -> bool {
         self.jobs.ended == self.jobs.all
     }

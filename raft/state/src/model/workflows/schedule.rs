@@ -123,13 +123,11 @@ row_fields!(Schedule {
 });
 
 impl Schedule {
-    #[must_use]
     pub fn ownership(&self) -> Ownership {
         Ownership { owner: self.owner, team: self.team(), created_at: self.put_at }
     }
 
     /// Reads [`Self::TRANSFERRED`].
-    #[must_use]
     pub fn is_transferred(&self) -> bool {
         self.extensions.stored(Self::TRANSFERRED).unwrap_or(false)
     }
@@ -147,7 +145,6 @@ pub struct Expectation {
 
 impl Run {
     /// Whether a job or a pipeline was submitted.
-    #[must_use]
     pub fn is_started(self) -> bool {
         matches!(self.result, RunResult::Job | RunResult::Pipeline)
     }
@@ -215,13 +212,11 @@ pub enum DueDecision {
 
 impl Schedule {
     /// The result for a due time, if that time is still in the history.
-    #[must_use]
     pub fn run(&self, at: WallTime) -> Option<RunResult> {
         self.runs.iter().find(|run| run.at == at).map(|run| run.result)
     }
 
     /// How often the schedule is expected to succeed.
-    #[must_use]
     pub fn expectation(&self) -> Option<Expectation> {
         self.extensions.stored(Self::EXPECTATION).flatten()
     }
@@ -248,7 +243,6 @@ impl Schedule {
 }
 
 /// The id of the job or pipeline that a schedule starts for a due time: a UUIDv7 with that time as its timestamp.
-#[must_use]
 pub fn run_id(schedule: &str, at: WallTime) -> u128 {
     let uuid = (u128::from(at.0) << 80) | (7 << 76) | (2 << 62);
     let mut seed = name_key(schedule).to_be_bytes().to_vec();
@@ -273,7 +267,6 @@ pub enum RunEnd {
 
 impl RunEnd {
     /// The name that the API and failure handlers see.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Succeeded => "succeeded",
@@ -329,7 +322,6 @@ pub enum Health {
 
 impl Health {
     /// The name in the API and in metrics.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::OwnerRevoked => "owner_revoked",

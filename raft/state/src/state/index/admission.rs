@@ -145,7 +145,6 @@ impl State {
     }
 
     /// The names of the limits for which a pipeline may have to wait.
-    #[must_use]
     pub fn awaited_limits(&self, pipeline: &Pipeline) -> Vec<String> {
         let awaits_jobs = self.feature_level() < SCHEDULED_PIPELINES_LEVEL
             || self.indexes.admission.could_deadlock(&pipeline.demand());

@@ -29,7 +29,6 @@ pub struct Counts {
 
 impl Counts {
     /// The number of all jobs in the state.
-    #[must_use]
     pub fn jobs(&self) -> u64 {
         self.pending + self.scheduled + self.running + self.succeeded + self.failed + self.cancelled + self.timeout
     }

@@ -80,7 +80,6 @@ macro_rules! rows {
 
         impl RowKey {
             /// The encoded key: the variant's number, then its parts in big endian. This preserves the order of keys.
-            #[must_use]
             pub fn to_bytes(self) -> Vec<u8> {
                 let mut bytes = Vec::with_capacity(33);
                 match self {$(
@@ -93,7 +92,6 @@ macro_rules! rows {
             }
 
             /// The reverse of [`Self::to_bytes`]; `None` if the bytes are not an encoded key.
-            #[must_use]
             pub fn from_bytes(mut bytes: &[u8]) -> Option<Self> {
                 let key = match u8::read(&mut bytes)? {
                     $($number => Self::$variant $(($(<$type>::read(&mut bytes)?),+))?,)+
@@ -128,7 +126,6 @@ macro_rules! rows {
 
             /// The rolling hash: the wrapping sum over all rows of xxh3-128(key, value). It is equal on all nodes that
             /// applied the same log at the same feature level.
-            #[must_use]
             pub fn hash(&self) -> u128 {
                 0_u128$(.wrapping_add(self.$table.hash()))*
             }
@@ -148,7 +145,6 @@ macro_rules! rows {
 
             /// The highest feature level of any stored row or field. This reads all rows, and is meant for tests that
             /// compare it with the cluster's level.
-            #[must_use]
             pub fn stored_level(&self) -> u32 {
                 let mut level = 0;
                 $($(for (_, row) in self.$table.iter() {

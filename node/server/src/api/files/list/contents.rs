@@ -63,7 +63,6 @@ pub struct Filter {
 }
 
 impl Filter {
-    #[must_use]
     pub fn selects(&self, path: &Path) -> bool {
         let is_requested = |pattern: &Pattern| pattern.matches(path) || pattern.matches(self.folder.join(path));
         self.input_pattern.as_ref().is_none_or(|pattern| pattern.matches(path))
@@ -138,31 +137,26 @@ impl Contents {
     }
 
     /// The attempt whose outputs these are, if they are the outputs of one attempt.
-    #[must_use]
     pub fn attempt(&self) -> Option<u32> {
         Some(self.listing.attempt).filter(|attempt| *attempt > 0)
     }
 
     /// Whether the outputs of [`Contents::attempt`] stand in for final outputs that the job does not have.
-    #[must_use]
     pub fn is_fallback(&self) -> bool {
         self.listing.is_fallback
     }
 
     /// The jobs and tasks that may still add files.
-    #[must_use]
     pub fn unfinished(&self) -> u32 {
         self.listing.unfinished
     }
 
     /// The jobs and tasks that have ended without success.
-    #[must_use]
     pub fn unsuccessful(&self) -> u32 {
         self.listing.unsuccessful
     }
 
     /// The unsuccessful jobs and tasks whose outputs may be missing.
-    #[must_use]
     pub fn incomplete(&self) -> u32 {
         self.listing.incomplete
     }
@@ -175,7 +169,6 @@ impl Contents {
     }
 
     /// Where the next page begins, or `None` after the last page.
-    #[must_use]
     pub fn position(&self) -> Option<FilePosition> {
         if self.current.is_some() {
             return Some(self.next);
