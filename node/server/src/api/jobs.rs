@@ -5,7 +5,6 @@ mod glob;
 mod list;
 mod mark;
 mod start;
-mod submissions;
 mod summaries;
 mod tasks;
 mod update;
@@ -43,20 +42,20 @@ use hodei_state::{
 use tonic::Status;
 
 use self::summaries::SummaryOptions;
-pub use self::{list::Filter, submissions::Submissions, summaries::Summaries};
+pub use self::{list::Filter, summaries::Summaries};
 use super::files::Files;
 use super::{
     Call, ResponseStream, find,
     pipelines::resolve_pipeline,
     privacy,
-    submit::{add_entries, parse_submission, submit},
+    submit::{Submissions, add_entries, parse_submission, submit},
 };
 use crate::{api::AccessCheck, archive::Archive, audit, describe, error, members::peers::warnings::Warnings};
 
 #[derive(Clone)]
 pub struct Jobs {
-    handle: Handle,
-    background: Background,
+    pub(super) handle: Handle,
+    pub(super) background: Background,
     archive: Option<Archive>,
     files: Files,
     summaries: Arc<Summaries>,

@@ -1,6 +1,8 @@
 //! Commits job submissions. An array's entries (one input string for each task) follow in further commands, because
 //! they may not fit into one.
 
+mod stream;
+
 use hodei_api_types::{
     convert::{
         from_proto::FieldError,
@@ -32,6 +34,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Duration, Instant};
 use tonic::Status;
 
+pub use self::stream::Submissions;
 use super::{Call, find};
 use crate::{
     definitions::{check_level, image},

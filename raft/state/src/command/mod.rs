@@ -14,7 +14,7 @@ mod retention;
 mod scheduler;
 mod schedules;
 mod secrets;
-mod submission;
+mod submit;
 pub mod validate;
 mod workers;
 
@@ -49,7 +49,7 @@ pub use retention::RetentionCommand;
 pub use scheduler::SchedulerChange;
 pub use schedules::{FireSchedule, PauseSchedule, PutSchedule, PutTemplate, ScheduleFired, SettleRuns};
 pub use secrets::{AddSecretsKey, LinkSecret, PutSecret, Reseal};
-pub use submission::Submission;
+pub use submit::Submission;
 pub use workers::{DrainWithOptions, DrainWorker, JobFinished, LogPartLocation, OpenSession, SaveCheckpoint};
 
 /// Maximum size in memory of a decoded batch of commands. A log entry carries at most about 1 MiB of commands, plus one

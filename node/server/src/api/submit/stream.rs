@@ -28,9 +28,8 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::Jobs;
 use crate::{
-    api::{AccessCheck, Call, deadline},
+    api::{AccessCheck, Call, deadline, jobs::Jobs},
     audit, error,
 };
 
@@ -81,7 +80,7 @@ impl Future for PendingSubmission {
 
 impl<R> Submissions<R> {
     /// Submits `requests` as the caller of `call`, and rechecks `rights` for each one.
-    pub(super) fn new(jobs: Jobs, call: Call, rights: AccessCheck, requests: R) -> Self {
+    pub(in crate::api) fn new(jobs: Jobs, call: Call, rights: AccessCheck, requests: R) -> Self {
         let handle = jobs.handle.clone();
         let stop = jobs.background.stop_token().clone();
         let submit: Submit = Box::new(move |call, request| {
