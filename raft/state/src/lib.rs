@@ -52,7 +52,7 @@
 //!
 //! # Flow of a job
 //!
-//! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/queue/jobs.rs`,
+//! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/queue/submit.rs`,
 //!    `state/index/queue.rs`).
 //! 2. The scheduler finds the best worker that has capacity and a recent confirmed heartbeat
 //!    (`model/scheduling/score.rs`), and proposes `Assign`. If a better worker has no recent heartbeat, the plan first

@@ -40,16 +40,16 @@ use crate::model::{
 
 pub use access::{AccessCommand, CreateKey, UsersChange};
 pub use cas::{AddCa, CaChange};
-pub use jobs::{Clearance, MarkJob, PutLimit, RemoveByName, SetPriority, SubmitJob, UpdateJob};
+pub use jobs::{Clearance, MarkJob, PutLimit, RemoveByName, SetPriority, UpdateJob};
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
 pub use once::Once;
-pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitWithOptions};
+pub use pipelines::{CreatePipeline, StartJob, StartPipeline};
 pub use providers::{OrderWorker, PutPool, PutProvider};
 pub use retention::RetentionCommand;
 pub use scheduler::SchedulerChange;
 pub use schedules::{FireSchedule, PauseSchedule, PutSchedule, PutTemplate, ScheduleFired, SettleRuns};
 pub use secrets::{AddSecretsKey, LinkSecret, PutSecret, Reseal};
-pub use submit::Submission;
+pub use submit::{AddEntries, Submission, SubmitJob, SubmitWithOptions};
 pub use workers::{DrainWithOptions, DrainWorker, JobFinished, LogPartLocation, OpenSession, SaveCheckpoint};
 
 /// Maximum size in memory of a decoded batch of commands. A log entry carries at most about 1 MiB of commands, plus one

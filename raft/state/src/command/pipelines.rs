@@ -1,11 +1,9 @@
-//! The larger commands about pipelines and their jobs: arrays, dependencies and holds.
+//! The larger commands about pipelines and held jobs.
 
 use serde::{Deserialize, Serialize};
 
-use super::SubmitJob;
 use crate::format::extensions::Extensions;
 use crate::model::{
-    array::Entries,
     ids::{JobId, PipelineId},
     spec::{Body, Constraint, JobSpec},
 };
@@ -23,27 +21,6 @@ pub struct CreatePipeline {
     /// SHA-256 of the request as received.
     pub digest: [u8; 32],
     pub extensions: Extensions<Self>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubmitWithOptions {
-    /// The submission. Its digest covers the fields below.
-    pub job: SubmitJob,
-    /// The pipeline that the job belongs to.
-    pub pipeline: Option<PipelineId>,
-    /// Free text, at most 1,024 bytes.
-    pub description: Option<String>,
-    /// Whether the job waits until a user starts it.
-    pub hold: bool,
-    pub extensions: Extensions<Self>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddEntries {
-    /// The job of the array.
-    pub array: JobId,
-    /// The next entries.
-    pub entries: Entries,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

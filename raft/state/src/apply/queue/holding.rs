@@ -1,12 +1,12 @@
-//! Commands for jobs with [`JobOptions`]: submit, hold and start.
+//! Commands that hold jobs, and start held or ended ones.
 
 use crate::{
     apply::{Context, Result},
-    command::{StartJob, Submission, SubmitWithOptions, validate},
+    command::{StartJob, validate},
     format::invalid::check,
     model::{
         array::{Array, PREPARED_TASKS_LEVEL, TaskState, task_id},
-        dependencies::{ANCESTRY_LEVEL, Dependencies, MAX_DEPENDENCIES, RunWhen},
+        dependencies::ANCESTRY_LEVEL,
         events::Event,
         gang, gpu_fraction,
         ids::{Caller, JobId},
@@ -22,77 +22,6 @@ use crate::{
 };
 
 impl State {
-    /// Submits a job with options, such as a pipeline, a hold, dependencies or tasks. Repeated submissions are
-    /// recognised as for plain jobs.
-    pub(in crate::apply) fn submit_with_options(&mut self, context: Context, command: &SubmitWithOptions) -> Result {
-        let submission = Submission::checked(command)?;
-        if submission.machines.is_some() && self.feature_level() < gang::INTERACTIVE_LEVEL {
-            check(submission.interactive.is_none(), "machines", "no machines, because the job is interactive")?;
-        }
-
-        if let Some(known) = self.known_submission(context.caller, &submission.job) {
-            return known;
-        }
-
-        let submission = self.with_same_name_dependencies(context.caller, submission)?;
-        let Submission { job: submitted, pipeline, tasks, dependencies, resumes, files, .. } = &submission;
-        let id = submitted.job;
-
-        // The jobs of a pipeline file have ids that are derived from the pipeline's, so they skip most checks of the
-        // id.
-        if self.pipeline_progress(*pipeline).is_none() {
-            self.check_id(id)?;
-        } else {
-            self.check_no_outputs(id)?;
-        }
-        self.check_pipeline(*pipeline)?;
-        let pipeline_team = pipeline.and_then(|id| self.pipeline(id)).map(|pipeline| ("pipeline", pipeline.team()));
-        let team = self.checked_team(submission.team.clone(), pipeline_team)?;
-        self.check_dependencies(*pipeline, dependencies.as_ref())?;
-        if let Some(files) = files {
-            self.check_files(files, *pipeline, dependencies.as_ref())?;
-        }
-        self.check_secrets(&submitted.spec, context.caller)?;
-        self.check_queued_bytes(&submitted.spec)?;
-        self.check_submitted_timeout(context.caller, &submission)?;
-
-        let idempotency_key = submitted.idempotency_key.clone();
-        let mut job = Job { idempotency_key, ..self.pending_job(context, id, submitted.digest) };
-        let mut array = tasks.clone().map(|tasks| Array::new(id, tasks));
-        if let (Some(array), Some(original)) = (array.as_mut(), *resumes) {
-            let is_resumed = self.resume_array(array, original);
-            job.retry_of = is_resumed.then(|| Box::new(original));
-        }
-        self.insert_submission(job, Submission { team, ..submission }, array, None);
-        Ok(Outcome::Submitted { job: id, existing: false })
-    }
-
-    /// Resolves [`SubmitWithOptions::AFTER_SAME_NAME`] to dependencies.
-    fn with_same_name_dependencies(&self, owner: Caller, mut submission: Submission) -> Result<Submission> {
-        if !submission.after_same_name {
-            return Ok(submission);
-        }
-        let name = submission.job.spec.name.as_deref();
-        check(name.is_some(), "name", "a name, because the job waits for earlier jobs of its name")?;
-
-        let earlier: Vec<_> = self.live_named(name.unwrap_or_default(), owner).map(|job| job.id).collect();
-        if earlier.is_empty() {
-            return Ok(submission);
-        }
-
-        let after_any_result = || Dependencies { when: RunWhen::Always, ..Dependencies::default() };
-        let jobs = &mut submission.dependencies.get_or_insert_with(after_any_result).jobs;
-        jobs.extend(earlier);
-        jobs.sort_unstable();
-        jobs.dedup();
-        check(
-            jobs.len() <= MAX_DEPENDENCIES,
-            "depends_on",
-            "at most 1,000 jobs, with the unfinished ones of this name",
-        )?;
-        Ok(submission)
-    }
-
     /// Takes a pending job out of the queue until a user starts it. The started tasks of an array continue.
     pub(in crate::apply) fn hold_job(&mut self, context: Context, id: JobId) -> Result {
         let job = self.known_job(id)?;

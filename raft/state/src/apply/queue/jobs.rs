@@ -1,26 +1,19 @@
-//! Commands for jobs: submit, cancel, and the removal of ended jobs.
+//! Commands that cancel jobs, and remove ended ones.
 
 use crate::{
     apply::{Context, Result},
-    command::{SubmitJob, validate},
     format::invalid::check,
     model::{
-        array::DERIVED_IDS_LEVEL,
-        dependencies::{SHARED_DEPENDENCIES_LEVEL, ancestors_barrier},
         events::{EndReason, Event},
-        ids::{Caller, JobId},
-        job::{CancelRequest, Job, JobState, RetriesUsed, cancelled, finish},
-        limit::groups_of,
+        ids::JobId,
+        job::{CancelRequest, Job, JobState, cancelled, finish},
         outcome::{Outcome, Refusal},
         pipeline::JobOptions,
         registry::Tombstone,
-        spec::JobSpec,
     },
-    state::{State, index::body_len},
+    state::State,
 };
 
-/// Maximum size of the bodies of all jobs that have not ended, in bytes.
-const MAX_QUEUED_BYTES: u64 = 4 << 30;
 /// How long the id of a removed job is remembered, so that a repeated submission does not run it again: one hour.
 const TOMBSTONE_TTL_MS: u64 = 3_600_000;
 /// How long a removed job or pipeline is still recognised by its idempotency key: seven days. Clusters below
@@ -34,101 +27,10 @@ const MAX_KEYS: usize = 1_000_000;
 pub const MAX_REMOVALS: usize = 1_000;
 
 impl State {
-    /// Submits a job and puts it into the queue. A repeated submission is recognised by the job's id or by the caller's
-    /// idempotency key. If the payload is the same, the outcome names the existing job; if not, the command is refused.
-    pub(in crate::apply) fn submit_job(&mut self, context: Context, submission: &SubmitJob) -> Result {
-        validate::stored(submission)?;
-        if let Some(known) = self.known_submission(context.caller, submission) {
-            return known;
-        }
-
-        self.check_id(submission.job)?;
-        self.check_secrets(&submission.spec, context.caller)?;
-        self.check_queued_bytes(&submission.spec)?;
-        let options = self.default_options(submission.job, context.caller);
-        self.check_max_timeout(groups_of(context.caller, options.as_ref()), submission.spec.timeout_ms)?;
-
-        let idempotency_key = submission.idempotency_key.clone();
-        let job = Job { idempotency_key, ..self.pending_job(context, submission.job, submission.digest) };
-        self.insert_job(job, &submission.spec, options);
-        Ok(Outcome::Submitted { job: submission.job, existing: false })
-    }
-
-    /// A new job of the caller that enters the queue now.
-    pub(in crate::apply) fn pending_job(&self, context: Context, id: JobId, digest: [u8; 32]) -> Job {
-        Job {
-            id,
-            owner: context.caller,
-            digest,
-            idempotency_key: None,
-            submitted_index: context.index,
-            submitted_offset: context.offset,
-            submitted_at: self.stamp(),
-            state: JobState::Pending,
-            reason: None,
-            attempt: 0,
-            cancel: None,
-            retries: RetriesUsed::default(),
-            not_before: None,
-            avoid_worker: None,
-            started_at: None,
-            finished_at: None,
-            retry_of: None,
-        }
-    }
-
     /// Looks up a job. The refusal says whether it was removed or is unknown.
     pub(in crate::apply) fn known_job(&self, id: JobId) -> Result<&Job> {
         let removed = self.tombstones.contains(&id);
         self.job(id).ok_or(if removed { Refusal::JobRemoved { job: id } } else { Refusal::UnknownJob { job: id } })
-    }
-
-    /// Checks that the id of a new job collides with no id that the cluster derives or still uses.
-    pub(in crate::apply) fn check_id(&self, id: JobId) -> Result<()> {
-        if self.feature_level() >= DERIVED_IDS_LEVEL {
-            self.check_not_derived(id)?;
-        }
-        let is_ambiguous =
-            self.feature_level() >= SHARED_DEPENDENCIES_LEVEL && self.job(ancestors_barrier(id)).is_some();
-        check(!is_ambiguous, "id", "a new UUIDv7")?;
-        self.check_no_outputs(id)
-    }
-
-    pub(in crate::apply) fn check_queued_bytes(&self, spec: &JobSpec) -> Result<()> {
-        let queued_bytes = self.counts().queued_bytes;
-        let fits = queued_bytes.saturating_add(body_len(spec)) <= MAX_QUEUED_BYTES;
-        if fits { Ok(()) } else { Err(Refusal::QueueFull { queued_bytes }) }
-    }
-
-    pub(in crate::apply) fn known_submission(&self, caller: Caller, submission: &SubmitJob) -> Option<Result> {
-        if let Some(known) = self.match_submission(submission.job, caller, submission) {
-            return Some(known);
-        }
-        let key = submission.idempotency_key.as_deref()?;
-        let job = *self.indexes.idempotency_keys.get(&(caller, key.into()))?;
-        self.match_submission(job, caller, submission)
-    }
-
-    /// The answer to a submission that repeats the id or idempotency key of `job`: success if the job exists with the
-    /// same owner and content, and otherwise a refusal. Returns `None` if the job neither exists nor was removed
-    /// recently.
-    fn match_submission(&self, job: JobId, caller: Caller, submission: &SubmitJob) -> Option<Result> {
-        let same = |owner: Caller, digest: [u8; 32]| {
-            owner == caller && (digest == submission.digest || crate::armed!("bug::digest-not-compared"))
-        };
-        if let Some(existing) = self.job(job) {
-            return Some(if same(existing.owner, existing.digest) {
-                Ok(Outcome::Submitted { job, existing: true })
-            } else {
-                Err(Refusal::PayloadMismatch { job })
-            });
-        }
-
-        let tombstone = self.tombstones.get(&job)?;
-        (tombstone.until > self.stamp()).then(|| {
-            let same = same(tombstone.owner, tombstone.digest);
-            Err(if same { Refusal::JobRemoved { job } } else { Refusal::PayloadMismatch { job } })
-        })
     }
 
     /// Cancels a job. A pending job ends at once. A job with a live attempt continues until the process has ended or

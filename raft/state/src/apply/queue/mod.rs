@@ -9,5 +9,6 @@ pub(super) mod limits;
 pub(super) mod marks;
 pub(super) mod prepared_tasks;
 pub(super) mod retries;
+pub(super) mod submit;
 pub(super) mod upcoming;
 pub(super) mod updates;

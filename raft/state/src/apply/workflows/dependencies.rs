@@ -3,23 +3,18 @@
 
 use crate::{
     apply::{Context, Result, attempts::scheduling::out_of_date},
-    command::{StartPipeline, Submission, validate},
+    command::{StartPipeline, validate},
     format::invalid::check,
     model::{
-        agent,
-        array::{Array, MAX_TASKS},
+        array::MAX_TASKS,
         dependencies::{
-            ANCESTRY_LEVEL, Dependencies, DependencyState, PipelineFile, PipelineProgress, RunWhen, rest_barrier,
-            start_barrier, undone_key,
+            Dependencies, DependencyState, PipelineFile, PipelineProgress, RunWhen, rest_barrier, start_barrier,
         },
         events::{EndReason, Event},
-        files::JobFiles,
-        gang, gpu_fraction,
         ids::{JobId, PipelineId},
-        job::{Job, JobState, Reason, finish},
+        job::{JobState, Reason, finish},
         outcome::{Outcome, Refusal},
-        pipeline::{Hold, JobOptions, Pipeline, PipelineState},
-        spec::JobSpec,
+        pipeline::{JobOptions, Pipeline, PipelineState},
     },
     state::State,
 };
@@ -60,123 +55,8 @@ impl State {
         Ok(())
     }
 
-    /// Inserts a new job or array with its dependencies. If its upstream jobs have all ended and its run condition is
-    /// not met, the job is skipped at once.
-    ///
-    /// `priority` overrides the spec's priority. It is set for the retry of a job whose priority was changed.
-    pub(in crate::apply) fn insert_submission(
-        &mut self,
-        job: Job,
-        new: Submission,
-        array: Option<Array>,
-        priority: Option<i32>,
-    ) {
-        let options = self.options_for_new_job(&job, &new, priority);
-        let Submission { hold: is_held, dependencies, queuing, files, .. } = new;
-        let mut spec = self.spec_for_new_job(new.job.spec, files.as_ref());
-        if new.machines.is_some() {
-            gang::exclude_pools(&mut spec);
-        }
-        if new.gpu_fraction.is_some() {
-            gpu_fraction::require_agent(&mut spec);
-        }
-        let id = job.id;
-        let owner = job.owner;
-        let array = array.or_else(|| Some(Array::gang(id, new.machines?)));
-        let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
-        let mut options = self.with_queue_options(options, queuing);
-
-        // If the job is a rollback, record the jobs that it undoes.
-        for undone_job in new.undoes.iter().flat_map(|undoes| &undoes.jobs) {
-            self.record_dependency(*undone_job, undone_key(id));
-        }
-
-        // With `has_ancestry`, dependencies are transitive and are recorded for retries. A pipeline file is such a
-        // record already.
-        let file_pipeline =
-            options.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.progress().is_some());
-        let has_ancestry = file_pipeline.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
-        let is_from_file = file_pipeline.is_some();
-        if has_ancestry && !is_from_file {
-            for upstream in dependencies.iter().flat_map(|dependencies| &dependencies.jobs) {
-                self.record_dependency(*upstream, id);
-            }
-        }
-
-        // Each upstream job that has not ended keeps the job out of the queue.
-        let resolution = dependencies.map(|dependencies| self.resolve_dependencies(options.pipeline, dependencies));
-        if let Some((dependency_state, _)) = &resolution {
-            options.blockers = dependency_state.unsettled;
-            options = options.with(JobOptions::DEPENDENCY_STATE, dependency_state);
-            if has_ancestry {
-                options = options.with(JobOptions::ANCESTRY, &());
-            }
-        }
-
-        match array {
-            Some(array) => self.insert_array(job, &spec, options, array),
-            None => self.insert_job(job, &spec, Some(options)),
-        }
-        if let Some(files) = files {
-            self.attach_files(id, files, spec.name.as_deref());
-        }
-        if let Some(checkpoint) = new.checkpoint {
-            self.attach_checkpoints(id, checkpoint, new.resume_from);
-        }
-        if is_held {
-            self.emit(&Event::JobHeld { job: id, by: owner });
-        } else if !is_from_file {
-            self.record_pipeline_job_start(id);
-        }
-
-        // Wait for the upstream jobs that have not ended. If there are none, decide now whether the job runs.
-        let Some((dependency_state, unfinished_upstreams)) = resolution else { return };
-        for upstream in unfinished_upstreams {
-            self.put_dependency(upstream, id);
-        }
-        if dependency_state.unsettled == 0
-            && let Some(reason) = self.skip_reason(id, &dependency_state, has_ancestry)
-        {
-            self.skip_job(id, reason);
-        }
-    }
-
-    /// The options of a new job, without its queue options and its dependencies.
-    fn options_for_new_job(&self, job: &Job, new: &Submission, priority: Option<i32>) -> JobOptions {
-        let pipeline = new.pipeline;
-        let description = new.description.clone();
-        let hold = new.hold.then_some(Hold { by: job.owner, since: self.stamp(), never_queued: true });
-        let options = JobOptions { job: job.id, pipeline, description, hold, priority, ..JobOptions::default() }
-            .with(JobOptions::CONDITION, new.condition.as_ref())
-            .with(JobOptions::INTERACTIVE, new.interactive.as_ref())
-            .with(JobOptions::WARM, &new.warm)
-            .with(JobOptions::NOTIFY, &new.notify)
-            .with(JobOptions::SETUP_TIMEOUT, &new.setup_timeout_ms)
-            .with(JobOptions::MACHINES, &new.machines)
-            .with(JobOptions::CAPTURED, new.has_captured_env.then_some(&()))
-            .with(JobOptions::GPU_FRACTION, &new.gpu_fraction)
-            .with(JobOptions::EXCLUSIVE, new.is_exclusive.then_some(&()))
-            .with(JobOptions::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
-
-        if let Some(team) = &new.team {
-            return options.with(JobOptions::TEAM, team);
-        }
-        let charged_team = self.team_to_charge(job.owner, new.charged_team.clone(), pipeline);
-        options.with(JobOptions::CHARGED_TEAM, &charged_team)
-    }
-
-    /// Adds the storage and the agent version that a new job's files require to its spec.
-    fn spec_for_new_job(&self, spec: JobSpec, files: Option<&JobFiles>) -> JobSpec {
-        let Some(files) = files else { return spec };
-        let mut spec = self.spec_with_files(spec, &files.bundles, files.inputs.iter());
-        if files.has_exclusions() {
-            agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::EXCLUSIONS);
-        }
-        spec
-    }
-
     /// Resolves the dependencies of a new job. Returns its dependency state, and the upstream jobs that have not ended.
-    fn resolve_dependencies(
+    pub(in crate::apply) fn resolve_dependencies(
         &self,
         pipeline: Option<PipelineId>,
         dependencies: Dependencies,
@@ -295,7 +175,12 @@ impl State {
     /// Why a job is skipped, or `None` if it runs. It adds two rules to [`State::skip_reason_by_condition`]: a skipped
     /// job passes an upstream failure on to its own dependents, and a rollback job is skipped if it has nothing to
     /// undo.
-    fn skip_reason(&self, id: JobId, dependent: &DependencyState, has_ancestry: bool) -> Option<Reason> {
+    pub(in crate::apply) fn skip_reason(
+        &self,
+        id: JobId,
+        dependent: &DependencyState,
+        has_ancestry: bool,
+    ) -> Option<Reason> {
         match self.skip_reason_by_condition(id, dependent) {
             Some(Reason::Skipped { .. }) if has_ancestry => Some(Reason::Skipped { failed: dependent.failed }),
             _ if self.has_work_to_undo(id) == Some(false) => Some(Reason::Skipped { failed: None }),
@@ -319,7 +204,7 @@ impl State {
         self.unmet_condition(id, &dependent.comparisons)
     }
 
-    fn skip_job(&mut self, id: JobId, reason: Reason) {
+    pub(in crate::apply) fn skip_job(&mut self, id: JobId, reason: Reason) {
         let Some(mut job) = self.job(id).cloned() else { return };
         let end = EndReason::from(&reason);
         finish(&mut job, reason, self.stamp());
