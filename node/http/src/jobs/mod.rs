@@ -282,9 +282,9 @@ pub async fn submit(
         SubmitJobRequest { job: Some(job), pipeline: pipeline_selector, description, hold, after_same_name: false };
 
     let submitted = if files.is_empty() {
-        api.pipelines.submit_job(call, request).await
+        api.jobs.submit_request(call, request).await
     } else {
-        api.pipelines.submit_job_with_files(call, request, files).await
+        api.jobs.submit_request_with_files(call, request, files).await
     };
     match (submitted, pipeline_param) {
         (Ok(mut response), _) => {

@@ -1,4 +1,4 @@
-//! `JobExecutionService`: submits, starts, shows, marks, cancels, retries and watches jobs.
+//! `JobExecutionService`: starts, shows, marks, cancels, retries and watches jobs. [`crate::api::submit`] submits them.
 
 mod events;
 mod glob;
@@ -11,20 +11,18 @@ mod update;
 pub mod wait;
 mod watch;
 
-use std::{future::ready, sync::Arc};
+use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
-use futures::FutureExt as _;
 use hodei_api_types::{
     convert::{self, from_proto, to_proto},
     files::check_retry,
 };
 use hodei_common::background::Background;
 use hodei_proto::v1::{
-    self, AddEntriesRequest, AddEntriesResponse, CancelJobRequest, CancelJobResponse, EventPosition, ExecutionEvent,
-    ExecutionEventStreamRequest, ExecutionEventStreamResponse, GetJobRequest, GetJobResponse, JobSelector,
-    JobSubmission, ListJobsRequest, ListJobsResponse, ListTasksRequest, ListTasksResponse, QueueJobRequest,
-    QueueJobResponse, RetryJobRequest, RetryJobResponse, SetPriorityRequest, SetPriorityResponse, SubmitJobRequest,
+    self, CancelJobRequest, CancelJobResponse, EventPosition, ExecutionEvent, ExecutionEventStreamRequest,
+    ExecutionEventStreamResponse, GetJobRequest, GetJobResponse, JobSelector, ListJobsRequest, ListJobsResponse,
+    ListTasksRequest, ListTasksResponse, RetryJobRequest, RetryJobResponse, SetPriorityRequest, SetPriorityResponse,
     WatchJobsRequest, WatchJobsResponse,
 };
 use hodei_raft::{Handle, View};
@@ -44,22 +42,17 @@ use tonic::Status;
 use self::summaries::SummaryOptions;
 pub use self::{list::Filter, summaries::Summaries};
 use super::files::Files;
-use super::{
-    Call, ResponseStream, find,
-    pipelines::resolve_pipeline,
-    privacy,
-    submit::{Submissions, add_entries, parse_submission, submit},
-};
-use crate::{api::AccessCheck, archive::Archive, audit, describe, error, members::peers::warnings::Warnings};
+use super::{Call, ResponseStream, find, privacy};
+use crate::{archive::Archive, audit, describe, error, members::peers::warnings::Warnings};
 
 #[derive(Clone)]
 pub struct Jobs {
     pub(super) handle: Handle,
     pub(super) background: Background,
     archive: Option<Archive>,
-    files: Files,
+    pub(super) files: Files,
     summaries: Arc<Summaries>,
-    warnings: Arc<Warnings>,
+    pub(super) warnings: Arc<Warnings>,
 }
 
 impl Jobs {
@@ -67,38 +60,6 @@ impl Jobs {
     pub fn new(files: Files, summaries: Summaries, warnings: Arc<Warnings>, background: Background) -> Self {
         let summaries = Arc::new(summaries);
         Self { handle: files.handle.clone(), background, archive: files.archive.clone(), files, summaries, warnings }
-    }
-
-    /// Submits a job. The client chooses the job's id, so the request is idempotent.
-    pub fn queue_job(
-        &self,
-        call: Call,
-        request: QueueJobRequest,
-    ) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
-        // Not an `async fn`, to keep the future small: thousands may be pending at once.
-        let request = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
-        match parse_submission(&self.warnings, request, None) {
-            Ok(submission) => submit(&self.handle, call, submission).left_future(),
-            Err(status) => ready(Err(status)).right_future(),
-        }
-    }
-
-    /// Submits a job with features that earlier releases would silently ignore in `QueueJob`.
-    ///
-    /// # Errors
-    /// A feature that this node does not know; otherwise as for other submissions.
-    pub async fn submit_job(&self, call: Call, request: JobSubmission) -> Result<QueueJobResponse, Status> {
-        let JobSubmission { mut job, pipeline, description, hold, features, after_same_name } = request;
-        let known = |feature: &String| convert::submissions::FEATURES.contains(&feature.as_str());
-        if let Some(unknown) = features.iter().find(|feature| !known(feature)) {
-            let message = format!("this node does not know the feature {unknown}: it runs an earlier release");
-            return Err(error::failed_precondition(message));
-        }
-
-        let pipeline_id = resolve_pipeline(&self.handle, call, &pipeline).await?;
-        Box::pin(self.files.reuse_uploads_of_job(call, job.as_mut())).await?;
-        let request = SubmitJobRequest { job, pipeline, description, hold, after_same_name };
-        submit(&self.handle, call, parse_submission(&self.warnings, request, pipeline_id)?).await
     }
 
     /// Changes the priority of a job that has not ended.
@@ -114,11 +75,6 @@ impl Jobs {
         let (outcome, position) = call.commit(&self.handle, Command::SetPriority(set)).await?;
         let changed = outcome != Outcome::Unchanged;
         Ok(SetPriorityResponse { id: job.to_string(), changed, position: Some(position) })
-    }
-
-    /// Submits each job of a request stream.
-    pub fn queue_jobs<R>(&self, call: Call, rights: AccessCheck, requests: R) -> Submissions<R> {
-        Submissions::new(self.clone(), call, rights, requests)
     }
 
     /// Shows a job with its attempts.
@@ -242,14 +198,6 @@ impl Jobs {
         };
 
         Ok(call.redact(&state, page).0)
-    }
-
-    /// Adds entries to an array.
-    pub async fn add_entries(&self, call: Call, request: AddEntriesRequest) -> Result<AddEntriesResponse, Status> {
-        let View { state, .. } = call.view(&self.handle, false).await?;
-        let array = find::job(&state, request.array.as_ref(), call.caller)?;
-        let (missing, position) = add_entries(&self.handle, call, array, request.first, &request.entries).await?;
-        Ok(AddEntriesResponse { missing, position: Some(position) })
     }
 
     /// Cancels a job, an array or a task.

@@ -1,4 +1,4 @@
-//! `PipelineService`: manages pipelines, submits jobs to them, and holds and starts jobs.
+//! `PipelineService`: manages pipelines, and holds and starts jobs. [`crate::api::submit`] submits jobs to them.
 
 mod list;
 mod restored;
@@ -12,8 +12,8 @@ use async_recursion::async_recursion as boxed;
 use hodei_api_types::convert::pipelines;
 use hodei_proto::v1::{
     CancelPipelineRequest, CancelPipelineResponse, CreatePipelineRequest, CreatePipelineResponse, GetPipelineRequest,
-    GetPipelineResponse, HoldJobRequest, HoldJobResponse, PipelineJob, QueueJobResponse, RemovePipelineRequest,
-    RemovePipelineResponse, StartJobRequest, StartJobResponse, SubmitJobRequest,
+    GetPipelineResponse, HoldJobRequest, HoldJobResponse, PipelineJob, RemovePipelineRequest, RemovePipelineResponse,
+    StartJobRequest, StartJobResponse,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -28,12 +28,7 @@ use hodei_state::{
 use tonic::Status;
 
 pub use self::{run::StoredFileOptions, start::start_job};
-use super::{
-    Call,
-    files::Files,
-    find, paging,
-    submit::{parse_submission, submit},
-};
+use super::{Call, files::Files, find, paging};
 use crate::{describe, error, members::peers::warnings::Warnings, size};
 
 /// A pipeline with more jobs is shown without dependencies, because its graph would be unreadable.
@@ -43,7 +38,7 @@ const MAX_NAMED_ROLLBACKS: usize = 100;
 #[derive(Clone)]
 pub struct Pipelines {
     handle: Handle,
-    files: Files,
+    pub(super) files: Files,
     pub(super) warnings: Arc<Warnings>,
 }
 
@@ -177,31 +172,6 @@ impl Pipelines {
         self.cancel_replaced(call, pipeline, request.reason).await
     }
 
-    /// Submits a job, optionally held or as part of a pipeline. The request is idempotent.
-    #[boxed]
-    pub async fn submit_job(&self, call: Call, mut request: SubmitJobRequest) -> Result<QueueJobResponse, Status> {
-        Box::pin(self.files.reuse_uploads_of_job(call, request.job.as_mut())).await?;
-        let pipeline = resolve_pipeline(&self.handle, call, &request.pipeline).await?;
-        submit(&self.handle, call, parse_submission(&self.warnings, request, pipeline)?).await
-    }
-
-    /// As [`Pipelines::submit_job`], with input files in the request. `files` has their paths and contents. They are
-    /// packed into a bundle, which is unpacked after the job's other uploads.
-    ///
-    /// # Errors
-    /// As [`Pipelines::submit_job`], or the files cannot be stored.
-    #[boxed]
-    pub async fn submit_job_with_files(
-        &self,
-        call: Call,
-        mut request: SubmitJobRequest,
-        files: Vec<(String, Vec<u8>)>,
-    ) -> Result<QueueJobResponse, Status> {
-        let pipeline = resolve_pipeline(&self.handle, call, &request.pipeline).await?;
-        let packed = self.files.add_small_files(call, request.job.get_or_insert_default(), files).await?;
-        self.files.submit_with_bundle(call, parse_submission(&self.warnings, request, pipeline)?, packed).await
-    }
-
     /// Takes a pending job out of the queue until it is started.
     ///
     /// # Errors
@@ -228,20 +198,6 @@ fn remaining_rollbacks(state: &State, id: PipelineId) -> Vec<String> {
     let mut names: Vec<_> = rollbacks.filter_map(|job| state.spec(job)?.name).collect();
     names.sort();
     names
-}
-
-/// Resolves a submission's pipeline, if it names one. A full id is not looked up, because the pipeline may be gone by
-/// the time a submission is retried.
-pub async fn resolve_pipeline(handle: &Handle, call: Call, selector: &str) -> Result<Option<PipelineId>, Status> {
-    if selector.is_empty() {
-        return Ok(None);
-    }
-    if let Ok(id) = selector.parse() {
-        return Ok(Some(id));
-    }
-
-    let View { state, .. } = call.view(handle, false).await?;
-    Ok(Some(find::pipeline(&state, selector, call.caller)?.id))
 }
 
 #[cfg(test)]

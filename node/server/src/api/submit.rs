@@ -1,18 +1,17 @@
-//! Commits job submissions. An array's entries (one input string for each task) follow in further commands, because
-//! they may not fit into one.
+//! Submits jobs. [`handlers`] converts each request to a [`Submission`], and [`submit`] commits it. [`stream`] does so
+//! for many jobs at once.
+//!
+//! An array's entries (one input string for each task) follow in further commands, because they may not fit into one.
 
+mod handlers;
 mod stream;
 
 use hodei_api_types::{
-    convert::{
-        from_proto::FieldError,
-        limits,
-        submissions::{self, check_entries},
-    },
+    convert::{from_proto::FieldError, limits, submissions::check_entries},
     summary::misfit_warning,
 };
 use hodei_common::blocking::spawn_blocking;
-use hodei_proto::v1::{Position, QueueJobResponse, SubmitJobRequest};
+use hodei_proto::v1::{Position, QueueJobResponse};
 use hodei_raft::{Handle, View};
 use hodei_scheduler::{
     explain::Subject,
@@ -23,7 +22,7 @@ use hodei_state::{
     command::{AddEntries, Command, CreatePipeline, Envelope, Submission, SubmitJob},
     extensions::Extensions,
     files::StoredBundle,
-    ids::{Caller, JobId, PipelineId},
+    ids::{Caller, JobId},
     job::JobState,
     limit::NewJob,
     outcome::{Outcome, Refusal},
@@ -39,25 +38,10 @@ use super::{Call, find};
 use crate::{
     definitions::{check_level, image},
     describe, error,
-    members::peers::warnings::Warnings,
-    notifier,
 };
 
 /// How long a submission waits to be applied locally, in order to compute a warning.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Validates and converts a user's request, and checks that the nodes are configured for it.
-pub(super) fn parse_submission(
-    warnings: &Warnings,
-    request: SubmitJobRequest,
-    pipeline: Option<PipelineId>,
-) -> Result<Submission, Status> {
-    let submission = submissions::submission(request, pipeline)?;
-    if submission.notify.is_some() {
-        notifier::check_configured(warnings)?;
-    }
-    Ok(submission)
-}
 
 /// Commits a submission. A retry creates no second job, but adds any array entries that are still missing.
 pub fn submit(
@@ -276,7 +260,7 @@ async fn abort_incomplete_array(handle: &Handle, call: Call, job: JobId, status:
 }
 
 /// Adds entries to an array, starting at position `first`. Returns how many are still missing.
-pub async fn add_entries(
+async fn add_entries(
     handle: &Handle,
     call: Call,
     array: JobId,

@@ -80,7 +80,7 @@ impl Future for PendingSubmission {
 
 impl<R> Submissions<R> {
     /// Submits `requests` as the caller of `call`, and rechecks `rights` for each one.
-    pub(in crate::api) fn new(jobs: Jobs, call: Call, rights: AccessCheck, requests: R) -> Self {
+    pub(super) fn new(jobs: Jobs, call: Call, rights: AccessCheck, requests: R) -> Self {
         let handle = jobs.handle.clone();
         let stop = jobs.background.stop_token().clone();
         let submit: Submit = Box::new(move |call, request| {
