@@ -20,9 +20,10 @@ use crate::{
     Api,
     fleet::workers,
     jobs::{
-        NewJob, find,
+        find,
         job::{self, Execution},
-        parse_path_id, submit,
+        parse_path_id,
+        submit::{NewJob, submit},
     },
     wire::{
         ids,
