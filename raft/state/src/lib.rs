@@ -34,7 +34,7 @@
 //!   execution of a job on one worker. **Fence**: the log index of an attempt's Assign; every message about an attempt
 //!   carries it.
 //! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until a user starts it
-//!   (`model/workflows/pipeline.rs`).
+//!   (`model/jobs/options.rs`).
 //! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity
 //!   (`model/jobs/array.rs`). **Dependency**: an edge to an upstream job that has to end first
 //!   (`model/workflows/dependencies.rs`). **Gang**: an array whose tasks start and end together, on distinct workers

@@ -19,6 +19,7 @@ pub mod index;
 mod limits;
 pub(crate) mod location;
 mod notifications;
+mod options;
 mod pipelines;
 mod prepared_tasks;
 mod prices;

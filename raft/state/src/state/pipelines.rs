@@ -1,4 +1,4 @@
-//! Reads pipelines and job options, such as holds and releases.
+//! Reads pipelines, and the holds, releases and retries of jobs.
 
 use std::{
     collections::BTreeSet,
@@ -10,14 +10,11 @@ use super::{
     State,
     index::{self, queue::QueuePosition},
 };
-use crate::command::{Submission, SubmitJob};
 use crate::model::{
-    array::TaskSet,
-    dependencies::{Dependencies, DependencyState, planned_job_id},
+    dependencies::planned_job_id,
     ids::{Caller, JobId, Millis, PipelineId},
     job::{Attempt, Job, JobState, Reason},
-    limit::QueueOptions,
-    pipeline::{Hold, JobOptions, Pipeline, PipelineState, is_failure},
+    pipeline::{Hold, Pipeline, PipelineState, is_failure},
     spec::JobSpec,
 };
 
@@ -26,53 +23,6 @@ use crate::model::{
 const MAX_JOBS_SEARCHED: usize = 10_000;
 
 impl State {
-    /// A job's options; `None` if it has none.
-    pub fn job_options(&self, job: JobId) -> Option<&JobOptions> {
-        self.job_options.get(&job)
-    }
-
-    /// Reconstructs from a job's rows a submission that would create an equal job. It omits an array's entries, and
-    /// what applies only to the original: the idempotency key, a hold, and the condition and dependencies from a
-    /// pipeline file.
-    pub fn submission(&self, job: &Job) -> Option<Submission> {
-        let id = job.id;
-        let submitted = SubmitJob { job: id, digest: job.digest, idempotency_key: None, spec: self.spec(id)? };
-        let plain = Submission { job: submitted, files: self.job_files(id), ..Submission::default() };
-        let Some(options) = self.job_options(id) else { return Some(plain) };
-
-        let to_dependencies =
-            |DependencyState { after_rest, when, comparisons, allow_failure, uses_values, .. }| {
-                let jobs = self.dependencies(id).collect();
-                Dependencies { jobs, after_rest, when, comparisons, allow_failure, uses_values }
-            };
-        let tasks = self.array(id).filter(|array| !array.is_gang()).map(|array| TaskSet {
-            numbers: array.numbers.clone(),
-            max_parallel: array.max_parallel,
-            max_fails: array.max_fails,
-            has_entries: array.entries.is_some(),
-        });
-
-        Some(Submission {
-            pipeline: options.pipeline,
-            description: options.description.clone(),
-            tasks,
-            dependencies: options.dependency_state().map(to_dependencies),
-            queuing: QueueOptions::of(options, job.submitted_at),
-            interactive: options.interactive(),
-            notify: options.notify(),
-            team: options.team(),
-            charged_team: options.only_charged_team(),
-            checkpoint: self.checkpoint_options(id).cloned(),
-            warm: options.warm(),
-            setup_timeout_ms: options.setup_timeout(),
-            machines: options.machines().filter(|_| !options.is_task()),
-            has_captured_env: self.has_captured_env(id),
-            is_exclusive: options.is_exclusive(),
-            gpu_fraction: options.gpu_fraction(),
-            ..plain
-        })
-    }
-
     /// The key under which a job's next attempt may reuse a warm process. `None` once the job has failed in a warm
     /// process.
     pub fn warm_key(&self, job: JobId) -> Option<String> {

@@ -77,7 +77,7 @@ impl State {
 
     /// The queue position of one of several jobs that come from the same command: an array, one of its tasks, or a job
     /// whose last dependency the command settles. `place` orders these jobs.
-    pub(in crate::apply) fn release_position(&self, (index, offset): (u64, u32), place: u32) -> HoldRelease {
+    pub(crate) fn release_position(&self, (index, offset): (u64, u32), place: u32) -> HoldRelease {
         HoldRelease { index, offset: (offset & ((1 << OFFSET_BITS) - 1)) | (place << OFFSET_BITS), at: self.stamp() }
     }
 
@@ -163,27 +163,6 @@ impl State {
         if is_retry {
             self.inherit_task_update(array_id, number);
         }
-    }
-
-    /// The options that the task `id` inherits from its array.
-    pub(in crate::apply) fn task_options(&self, id: JobId, array: &Job, position: u32) -> JobOptions {
-        let array_id = array.id;
-        let released = self.release_position((array.submitted_index, array.submitted_offset), position + 1);
-        let array_options = self.job_options(array_id);
-        let (queue, limits) =
-            array_options.map(|options| (options.queue.clone(), options.limits.clone())).unwrap_or_default();
-        let machines = array_options.and_then(JobOptions::machines);
-        // A gang member starts only with its gang, so it gets a blocker that keeps it out of the queue.
-        let blockers = u32::from(machines.is_some());
-
-        JobOptions { released: Some(released), queue, limits, blockers, ..JobOptions::of_task(id, array_id, position) }
-            .with(JobOptions::TEAM, &self.team_of(array_id))
-            .with(JobOptions::CHARGED_TEAM, &array_options.and_then(JobOptions::only_charged_team))
-            .with(JobOptions::DEFAULT_TIMEOUT, &array_options.and_then(JobOptions::default_timeout))
-            .with(JobOptions::SETUP_TIMEOUT, &array_options.and_then(JobOptions::setup_timeout))
-            .with(JobOptions::GPU_FRACTION, &array_options.and_then(JobOptions::gpu_fraction))
-            .with(JobOptions::EXCLUSIVE, self.is_exclusive(array_id).then_some(&()))
-            .with(JobOptions::MACHINES, &machines)
     }
 
     /// Fails the next task of an array without creating a job for it.

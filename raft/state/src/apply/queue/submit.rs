@@ -21,7 +21,7 @@ use crate::{
         job::{Job, JobState, RetriesUsed},
         limit::groups_of,
         outcome::{Outcome, Refusal},
-        pipeline::{Hold, JobOptions, Pipeline},
+        pipeline::{JobOptions, Pipeline},
         spec::JobSpec,
     },
     state::{State, index::body_len},
@@ -201,30 +201,6 @@ impl State {
         {
             self.skip_job(id, reason);
         }
-    }
-
-    /// The options of a new job, without its queue options and its dependencies.
-    fn options_for_new_job(&self, job: &Job, new: &Submission, priority: Option<i32>) -> JobOptions {
-        let pipeline = new.pipeline;
-        let description = new.description.clone();
-        let hold = new.hold.then_some(Hold { by: job.owner, since: self.stamp(), never_queued: true });
-        let options = JobOptions { job: job.id, pipeline, description, hold, priority, ..JobOptions::default() }
-            .with(JobOptions::CONDITION, new.condition.as_ref())
-            .with(JobOptions::INTERACTIVE, new.interactive.as_ref())
-            .with(JobOptions::WARM, &new.warm)
-            .with(JobOptions::NOTIFY, &new.notify)
-            .with(JobOptions::SETUP_TIMEOUT, &new.setup_timeout_ms)
-            .with(JobOptions::MACHINES, &new.machines)
-            .with(JobOptions::CAPTURED, new.has_captured_env.then_some(&()))
-            .with(JobOptions::GPU_FRACTION, &new.gpu_fraction)
-            .with(JobOptions::EXCLUSIVE, new.is_exclusive.then_some(&()))
-            .with(JobOptions::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
-
-        if let Some(team) = &new.team {
-            return options.with(JobOptions::TEAM, team);
-        }
-        let charged_team = self.team_to_charge(job.owner, new.charged_team.clone(), pipeline);
-        options.with(JobOptions::CHARGED_TEAM, &charged_team)
     }
 
     /// Adds the storage and the agent version that a new job's files require to its spec.

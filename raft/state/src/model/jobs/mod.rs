@@ -1,4 +1,4 @@
-//! Jobs: their specs, attempts, tasks and files.
+//! Jobs: their specs, options, attempts, tasks and files.
 
 pub mod array;
 pub mod captured;
@@ -8,6 +8,7 @@ pub mod gang;
 pub mod interactive;
 pub mod job;
 pub mod mark;
+pub mod options;
 pub mod progress;
 pub mod spec;
 pub mod start_time;
