@@ -102,31 +102,59 @@ impl Submission {
     /// Encodes the submission without its entries. A plain job becomes a [`Command::SubmitJob`], which every feature
     /// level supports.
     pub fn into_command(self) -> Command {
-        let Self { job, pipeline, description, hold, .. } = self;
-        let queuing = Some(self.queuing).filter(|queuing| *queuing != QueueOptions::default());
+        let Self {
+            job,
+            pipeline,
+            description,
+            hold,
+            queuing,
+            tasks,
+            dependencies,
+            interactive,
+            condition,
+            undoes,
+            resumes,
+            files,
+            has_external_outputs,
+            checkpoint,
+            resume_from,
+            team,
+            charged_team,
+            warm,
+            notify,
+            setup_timeout_ms,
+            machines,
+            has_captured_env,
+            is_exclusive,
+            gpu_fraction,
+            after_same_name,
+            entries: _,
+            upstream_tasks: _,
+        } = self;
+        let queuing = Some(queuing).filter(|queuing| *queuing != QueueOptions::default());
 
         let mut extensions = Extensions::default();
-        set_if_some(&mut extensions, SubmitWithOptions::TASKS, self.tasks);
-        set_if_some(&mut extensions, SubmitWithOptions::NEEDS, self.dependencies);
+        set_if_some(&mut extensions, SubmitWithOptions::TASKS, tasks);
+        set_if_some(&mut extensions, SubmitWithOptions::NEEDS, dependencies);
         set_if_some(&mut extensions, SubmitWithOptions::QUEUING, queuing);
-        set_if_some(&mut extensions, SubmitWithOptions::ATTENDED, self.interactive);
-        set_if_some(&mut extensions, SubmitWithOptions::CONDITION, self.condition);
-        set_if_some(&mut extensions, SubmitWithOptions::UNDOES, self.undoes);
-        set_if_some(&mut extensions, SubmitWithOptions::RESUMES, self.resumes);
-        set_if_some(&mut extensions, SubmitWithOptions::FILES, self.files);
-        set_if_some(&mut extensions, SubmitWithOptions::EXTERNAL_OUTPUTS, self.has_external_outputs.then_some(()));
-        set_if_some(&mut extensions, SubmitWithOptions::CHECKPOINT, self.checkpoint);
-        set_if_some(&mut extensions, SubmitWithOptions::RESUME_FROM, self.resume_from);
-        set_if_some(&mut extensions, SubmitWithOptions::TEAM, self.team);
-        set_if_some(&mut extensions, SubmitWithOptions::CHARGED_TEAM, self.charged_team);
-        set_if_some(&mut extensions, SubmitWithOptions::WARM, self.warm);
-        set_if_some(&mut extensions, SubmitWithOptions::NOTIFY, self.notify);
-        set_if_some(&mut extensions, SubmitWithOptions::SETUP_TIMEOUT, self.setup_timeout_ms);
-        set_if_some(&mut extensions, SubmitWithOptions::MACHINES, self.machines);
-        set_if_some(&mut extensions, SubmitWithOptions::CAPTURED, self.has_captured_env.then_some(()));
-        set_if_some(&mut extensions, SubmitWithOptions::EXCLUSIVE, self.is_exclusive.then_some(()));
-        set_if_some(&mut extensions, SubmitWithOptions::GPU_FRACTION, self.gpu_fraction);
-        set_if_some(&mut extensions, SubmitWithOptions::AFTER_SAME_NAME, self.after_same_name.then_some(()));
+        set_if_some(&mut extensions, SubmitWithOptions::ATTENDED, interactive);
+        set_if_some(&mut extensions, SubmitWithOptions::CONDITION, condition);
+        set_if_some(&mut extensions, SubmitWithOptions::UNDOES, undoes);
+        set_if_some(&mut extensions, SubmitWithOptions::RESUMES, resumes);
+        set_if_some(&mut extensions, SubmitWithOptions::FILES, files);
+        set_if_some(&mut extensions, SubmitWithOptions::EXTERNAL_OUTPUTS, has_external_outputs.then_some(()));
+        set_if_some(&mut extensions, SubmitWithOptions::CHECKPOINT, checkpoint);
+        set_if_some(&mut extensions, SubmitWithOptions::RESUME_FROM, resume_from);
+        set_if_some(&mut extensions, SubmitWithOptions::TEAM, team);
+        set_if_some(&mut extensions, SubmitWithOptions::CHARGED_TEAM, charged_team);
+        set_if_some(&mut extensions, SubmitWithOptions::WARM, warm);
+        set_if_some(&mut extensions, SubmitWithOptions::NOTIFY, notify);
+        set_if_some(&mut extensions, SubmitWithOptions::SETUP_TIMEOUT, setup_timeout_ms);
+        set_if_some(&mut extensions, SubmitWithOptions::MACHINES, machines);
+        set_if_some(&mut extensions, SubmitWithOptions::CAPTURED, has_captured_env.then_some(()));
+        set_if_some(&mut extensions, SubmitWithOptions::EXCLUSIVE, is_exclusive.then_some(()));
+        set_if_some(&mut extensions, SubmitWithOptions::GPU_FRACTION, gpu_fraction);
+        set_if_some(&mut extensions, SubmitWithOptions::AFTER_SAME_NAME, after_same_name.then_some(()));
 
         if pipeline.is_none() && description.is_none() && !hold && extensions == Extensions::default() {
             return Command::SubmitJob(Box::new(job));

@@ -4,9 +4,13 @@
 //! Submission ── options_for_new_job ──► JobOptions ── submission ──► Submission
 //!                                           └─────── task_options ──► JobOptions of a task
 //! ```
+//!
+//! Each conversion names every field, without `..`, so that the compiler finds an option that one of them forgets. The
+//! compiler cannot check extension fields: if tasks need a copy of a new one, add it to [`State::task_options`].
 
 use super::State;
 use crate::command::{Submission, SubmitJob};
+use crate::format::extensions::Extensions;
 use crate::model::{
     array::TaskSet,
     dependencies::{Dependencies, DependencyState},
@@ -22,27 +26,71 @@ impl State {
         self.job_options.get(&job)
     }
 
-    /// The options of a new job, without its queue options and its dependencies.
+    /// The options of a new job, without the state of its dependencies.
     pub(crate) fn options_for_new_job(&self, job: &Job, new: &Submission, priority: Option<i32>) -> JobOptions {
-        let pipeline = new.pipeline;
-        let description = new.description.clone();
-        let hold = new.hold.then_some(Hold { by: job.owner, since: self.stamp(), never_queued: true });
-        let options = JobOptions { job: job.id, pipeline, description, hold, priority, ..JobOptions::default() }
-            .with(JobOptions::CONDITION, new.condition.as_ref())
-            .with(JobOptions::INTERACTIVE, new.interactive.as_ref())
-            .with(JobOptions::WARM, &new.warm)
-            .with(JobOptions::NOTIFY, &new.notify)
-            .with(JobOptions::SETUP_TIMEOUT, &new.setup_timeout_ms)
-            .with(JobOptions::MACHINES, &new.machines)
-            .with(JobOptions::CAPTURED, new.has_captured_env.then_some(&()))
-            .with(JobOptions::GPU_FRACTION, &new.gpu_fraction)
-            .with(JobOptions::EXCLUSIVE, new.is_exclusive.then_some(&()))
-            .with(JobOptions::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
+        let Submission {
+            pipeline,
+            description,
+            hold,
+            queuing: QueueOptions { queue, limits, start_at, start_within_ms },
+            interactive,
+            condition,
+            undoes,
+            team,
+            charged_team,
+            warm,
+            notify,
+            setup_timeout_ms,
+            machines,
+            has_captured_env,
+            is_exclusive,
+            gpu_fraction,
+            // `apply` stores these in other rows, or needs them only to accept the job.
+            job: _,
+            tasks: _,
+            dependencies: _,
+            after_same_name: _,
+            resumes: _,
+            files: _,
+            has_external_outputs: _,
+            checkpoint: _,
+            resume_from: _,
+            entries: _,
+            upstream_tasks: _,
+        } = new;
 
-        if let Some(team) = &new.team {
+        let options = JobOptions {
+            job: job.id,
+            pipeline: *pipeline,
+            description: description.clone(),
+            hold: hold.then_some(Hold { by: job.owner, since: self.stamp(), never_queued: true }),
+            released: None,
+            start_request: None,
+            queue: queue.clone(),
+            limits: limits.clone(),
+            blockers: 0,
+            start_at: *start_at,
+            start_by: None,
+            priority,
+            extensions: Extensions::default(),
+        };
+        let options = self
+            .with_start_within(options, *start_within_ms)
+            .with(JobOptions::CONDITION, condition.as_ref())
+            .with(JobOptions::INTERACTIVE, interactive.as_ref())
+            .with(JobOptions::WARM, warm)
+            .with(JobOptions::NOTIFY, notify)
+            .with(JobOptions::SETUP_TIMEOUT, setup_timeout_ms)
+            .with(JobOptions::MACHINES, machines)
+            .with(JobOptions::CAPTURED, has_captured_env.then_some(&()))
+            .with(JobOptions::GPU_FRACTION, gpu_fraction)
+            .with(JobOptions::EXCLUSIVE, is_exclusive.then_some(&()))
+            .with(JobOptions::ROLLBACK, undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
+
+        if let Some(team) = team {
             return options.with(JobOptions::TEAM, team);
         }
-        let charged_team = self.team_to_charge(job.owner, new.charged_team.clone(), pipeline);
+        let charged_team = self.team_to_charge(job.owner, charged_team.clone(), *pipeline);
         options.with(JobOptions::CHARGED_TEAM, &charged_team)
     }
 
@@ -52,14 +100,15 @@ impl State {
     pub fn submission(&self, job: &Job) -> Option<Submission> {
         let id = job.id;
         let submitted = SubmitJob { job: id, digest: job.digest, idempotency_key: None, spec: self.spec(id)? };
-        let plain = Submission { job: submitted, files: self.job_files(id), ..Submission::default() };
-        let Some(options) = self.job_options(id) else { return Some(plain) };
+        let plain = JobOptions::default();
+        let options = self.job_options(id).unwrap_or(&plain);
 
-        let to_dependencies =
-            |DependencyState { after_rest, when, comparisons, allow_failure, uses_values, .. }| {
-                let jobs = self.dependencies(id).collect();
-                Dependencies { jobs, after_rest, when, comparisons, allow_failure, uses_values }
-            };
+        let dependencies = options.dependency_state().map(|state| {
+            let DependencyState { after_rest, when, comparisons, allow_failure, uses_values, unsettled: _, failed: _ } =
+                state;
+            let jobs = self.dependencies(id).collect();
+            Dependencies { jobs, after_rest, when, comparisons, allow_failure, uses_values }
+        });
         let tasks = self.array(id).filter(|array| !array.is_gang()).map(|array| TaskSet {
             numbers: array.numbers.clone(),
             max_parallel: array.max_parallel,
@@ -68,12 +117,14 @@ impl State {
         });
 
         Some(Submission {
+            job: submitted,
             pipeline: options.pipeline,
             description: options.description.clone(),
             tasks,
-            dependencies: options.dependency_state().map(to_dependencies),
+            dependencies,
             queuing: QueueOptions::of(options, job.submitted_at),
             interactive: options.interactive(),
+            files: self.job_files(id),
             notify: options.notify(),
             team: options.team(),
             charged_team: options.only_charged_team(),
@@ -84,28 +135,49 @@ impl State {
             has_captured_env: self.has_captured_env(id),
             is_exclusive: options.is_exclusive(),
             gpu_fraction: options.gpu_fraction(),
-            ..plain
+            // These apply only to the original submission.
+            hold: false,
+            after_same_name: false,
+            condition: None,
+            undoes: None,
+            resumes: None,
+            resume_from: None,
+            has_external_outputs: false,
+            entries: Vec::new(),
+            upstream_tasks: Vec::new(),
         })
     }
 
     /// The options that the task `id` inherits from its array.
     pub(crate) fn task_options(&self, id: JobId, array: &Job, position: u32) -> JobOptions {
-        let array_id = array.id;
-        let released = self.release_position((array.submitted_index, array.submitted_offset), position + 1);
-        let array_options = self.job_options(array_id);
-        let (queue, limits) =
-            array_options.map(|options| (options.queue.clone(), options.limits.clone())).unwrap_or_default();
-        let machines = array_options.and_then(JobOptions::machines);
-        // A gang member starts only with its gang, so it gets a blocker that keeps it out of the queue.
-        let blockers = u32::from(machines.is_some());
+        let plain = JobOptions::default();
+        let inherited = self.job_options(array.id).unwrap_or(&plain);
+        let machines = inherited.machines();
 
-        JobOptions { released: Some(released), queue, limits, blockers, ..JobOptions::of_task(id, array_id, position) }
-            .with(JobOptions::TEAM, &self.team_of(array_id))
-            .with(JobOptions::CHARGED_TEAM, &array_options.and_then(JobOptions::only_charged_team))
-            .with(JobOptions::DEFAULT_TIMEOUT, &array_options.and_then(JobOptions::default_timeout))
-            .with(JobOptions::SETUP_TIMEOUT, &array_options.and_then(JobOptions::setup_timeout))
-            .with(JobOptions::GPU_FRACTION, &array_options.and_then(JobOptions::gpu_fraction))
-            .with(JobOptions::EXCLUSIVE, self.is_exclusive(array_id).then_some(&()))
+        let options = JobOptions {
+            job: id,
+            pipeline: None,
+            description: None,
+            hold: None,
+            released: Some(self.release_position((array.submitted_index, array.submitted_offset), position + 1)),
+            start_request: None,
+            queue: inherited.queue.clone(),
+            limits: inherited.limits.clone(),
+            // A gang member starts only with its gang, so it gets a blocker that keeps it out of the queue.
+            blockers: u32::from(machines.is_some()),
+            start_at: None,
+            start_by: None,
+            priority: None,
+            extensions: Extensions::default(),
+        };
+        options
+            .with(JobOptions::TASK, &(array.id, position))
+            .with(JobOptions::TEAM, &inherited.team())
+            .with(JobOptions::CHARGED_TEAM, &inherited.only_charged_team())
+            .with(JobOptions::DEFAULT_TIMEOUT, &inherited.default_timeout())
+            .with(JobOptions::SETUP_TIMEOUT, &inherited.setup_timeout())
+            .with(JobOptions::GPU_FRACTION, &inherited.gpu_fraction())
+            .with(JobOptions::EXCLUSIVE, inherited.is_exclusive().then_some(&()))
             .with(JobOptions::MACHINES, &machines)
     }
 }

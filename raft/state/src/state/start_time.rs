@@ -4,7 +4,7 @@ use super::State;
 use crate::model::{
     ids::{JobId, Millis, WallTime},
     job::{Job, JobState, Reason, lease_ms},
-    limit::{MIN_START_WITHIN_MS, QueueOptions},
+    limit::MIN_START_WITHIN_MS,
     outcome::Outcome,
     pipeline::JobOptions,
     spec::JobSpec,
@@ -65,17 +65,14 @@ impl State {
         outcome
     }
 
-    /// Adds queue, limits and start times to the options of a new job. [`QueueOptions::of`] reads them back.
-    pub(crate) fn with_queue_options(&self, options: JobOptions, queuing: QueueOptions) -> JobOptions {
-        let QueueOptions { queue, limits, start_at, start_within_ms } = queuing;
-        let options = JobOptions { queue, limits, start_at, ..options };
-
+    /// Adds `--start-within` to the options of a new job. [`crate::limit::QueueOptions::of`] reads it back.
+    pub(super) fn with_start_within(&self, options: JobOptions, start_within_ms: Option<u64>) -> JobOptions {
         let Some(within_ms) = start_within_ms else { return options };
         if self.feature_level() >= WALL_CLOCK_LEVEL {
             return options.with(JobOptions::START_WITHIN, &within_ms);
         }
 
-        let from = Millis(start_at.unwrap_or_default().0).max(self.stamp());
+        let from = Millis(options.start_at.unwrap_or_default().0).max(self.stamp());
         JobOptions { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..options }
     }
 

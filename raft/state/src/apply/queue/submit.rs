@@ -133,7 +133,7 @@ impl State {
         array: Option<Array>,
         priority: Option<i32>,
     ) {
-        let options = self.options_for_new_job(&job, &new, priority);
+        let mut options = self.options_for_new_job(&job, &new, priority);
         let Submission { hold: is_held, dependencies, queuing, files, .. } = new;
         let mut spec = self.spec_for_new_job(new.job.spec, files.as_ref());
         if new.machines.is_some() {
@@ -146,7 +146,6 @@ impl State {
         let owner = job.owner;
         let array = array.or_else(|| Some(Array::gang(id, new.machines?)));
         let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
-        let mut options = self.with_queue_options(options, queuing);
 
         // If the job is a rollback, record the jobs that it undoes.
         for undone_job in new.undoes.iter().flat_map(|undoes| &undoes.jobs) {

@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    format::extensions::{Extensions, RowExtensions, row_fields},
+    format::extensions::{RowExtensions, row_fields},
     model::{
         array::TaskUpdate,
         borrowing::Lenders,
@@ -129,10 +129,6 @@ impl JobOptions {
             return None;
         }
         self.task().map(|(gang, _rank)| gang)
-    }
-
-    pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
-        Self { job, extensions: Extensions::default().with(Self::TASK, &(array, position)), ..Self::default() }
     }
 
     pub(crate) fn is_exclusive(&self) -> bool {
