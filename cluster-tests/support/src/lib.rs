@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 pub mod batches;
+pub mod bundles;
 pub mod fixture;
 pub mod random;
 pub mod sample;
 pub mod timing;
+pub mod world;

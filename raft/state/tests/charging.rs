@@ -14,10 +14,7 @@ use hodei_state::{
     usage::OTHER_QUEUES,
 };
 
-use crate::{
-    crowds::{ADMIN, NODE, World},
-    placement::{ANA, BOB, TEAM},
-};
+use crate::world::{ADMIN, ANA, BOB, NODE, TEAM, World};
 
 /// A team with only Ana. [`TEAM`] has Ana and Bob.
 const OPS: &str = "ops";

@@ -4,198 +4,20 @@
 use std::collections::BTreeMap;
 
 use hodei_scheduler::{
-    Liveness, Plan, PlannedWorker,
     explain::{StartEstimate, Subject, explain},
-    plan, provision,
     verdict::WorkerVerdict,
 };
 use hodei_state::{
-    Now, State,
-    command::{
-        Command, CreateToken, Envelope, Init, OpenSession, OrderWorker, PutPool, PutProvider, SubmitJob, UseToken,
-    },
+    command::Command,
     extensions::Extensions,
-    ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, Role, SessionId, TokenId, UserId, WorkerId},
+    ids::{AttemptRef, Millis, Mono, SessionId, WorkerId},
     job::{JobState, LogEnd, Reason},
-    level::FEATURE_LEVEL,
-    outcome::Outcome,
-    provider::Pull,
-    registry::{AgentInfo, Capacity, SessionRef},
-    spec::{Body, Constraint, Extras, JobSpec, Resources, defaults},
+    registry::{Capacity, SessionRef},
+    spec::{Extras, JobSpec, defaults},
 };
 use proptest::prelude::*;
 
-pub(crate) const NODE: Caller = Caller::Node(1);
-pub(crate) const ADMIN: Caller = Caller::Admin(UserId(1));
-
-/// A cluster and its leader.
-pub(crate) struct World {
-    pub(crate) state: State,
-    pub(crate) liveness: Liveness,
-    index: u64,
-    pub(crate) now: u64,
-    jobs: u128,
-    wanted: u128,
-}
-
-impl World {
-    /// Starts a cluster whose workers have four slots and four cores each.
-    fn new(workers: u128) -> Self {
-        Self::with_workers((0..workers).map(|_| Capacity { slots: 4, cpu_millis: 4_000, ..Capacity::default() }))
-    }
-
-    pub(crate) fn with_workers(capacities: impl IntoIterator<Item = Capacity>) -> Self {
-        Self::at_level(FEATURE_LEVEL, capacities)
-    }
-
-    pub(crate) fn at_level(feature_level: u32, capacities: impl IntoIterator<Item = Capacity>) -> Self {
-        let state = State::new();
-        let liveness = Liveness::elected(1, &state, Mono(0));
-        let mut world = Self { state, liveness, index: 0, now: 1_000_000, jobs: 0, wanted: 0 };
-        world.apply(
-            NODE,
-            Command::Init(Init {
-                cluster: ClusterId(1),
-                ca: vec![1],
-                address: "a:1".to_string(),
-                key: [1; 32],
-                version: String::new(),
-                feature_level,
-                admin: (UserId(1), [2; 32]),
-            }),
-        );
-        let (secret, ttl_ms, uses) = ([3; 32], 3_600_000, 10_000);
-        let token = CreateToken { token: TokenId(1), role: Role::Agent, secret, ttl_ms, uses };
-        world.apply(ADMIN, Command::CreateToken(token));
-        for (id, capacity) in (1_u128..).zip(capacities) {
-            let (nonce, mut key) = (id.to_be_bytes(), [9; 32]);
-            key[..16].copy_from_slice(&nonce);
-            let (role, address, version) = (Role::Agent, String::new(), String::new());
-            let used = UseToken { secret, role, nonce, key, id, address, version, feature_level: 1 };
-            world.apply(NODE, Command::UseToken(used));
-            let info = AgentInfo { capacity, ..AgentInfo::default() };
-            let on = SessionRef { worker: WorkerId(id), session: SessionId(1) };
-            let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
-            world.apply(Caller::Agent(on.worker), Command::OpenSession(Box::new(open)));
-            world.apply(NODE, Command::AttachWorker { worker: on, stream: 1, gateway: 1 });
-        }
-        world.hear();
-        world
-    }
-
-    pub(crate) fn apply(&mut self, caller: Caller, command: Command) -> Outcome {
-        let outcome = self.try_apply(caller, command);
-        assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
-        outcome
-    }
-
-    pub(crate) fn try_apply(&mut self, caller: Caller, command: Command) -> Outcome {
-        self.index += 1;
-        self.state.apply(self.index, 0, Millis(self.now), &Envelope { caller, command })
-    }
-
-    /// An attempt that was just assigned, or for a member, its whole round.
-    pub(crate) fn assigned_with(&self, attempt: AttemptRef) -> Vec<AttemptRef> {
-        let round = |gang| self.state.round(gang).map(|attempt| attempt.id).collect();
-        self.state.gang_of(attempt.job).map_or_else(|| vec![attempt], round)
-    }
-
-    /// Confirms a heartbeat of each worker.
-    pub(crate) fn hear(&mut self) {
-        let now = Mono(self.now);
-        for worker in
-            self.state.workers().filter(|worker| worker.gateway.is_some()).map(|worker| worker.id).collect::<Vec<_>>()
-        {
-            let on = SessionRef { worker, session: SessionId(1) };
-            self.liveness.confirm(&self.state, on, self.now, &[], now, now);
-        }
-    }
-
-    fn submit(&mut self, cpu_millis: u64, priority: i32, extras: Extras) -> JobId {
-        let resources = Resources { cpu_millis, ..Resources::default() };
-        let extras = (extras != Extras::default()).then(|| Box::new(extras));
-        self.submit_spec(JobSpec { priority, resources, extras, ..JobSpec::default() })
-    }
-
-    fn submit_spec(&mut self, spec: JobSpec) -> JobId {
-        self.jobs += 1;
-        let spec = JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, body: Body::Inline(vec![1]), ..spec };
-        let (job, digest) = (JobId(self.jobs), [0; 32]);
-        self.apply(ADMIN, Command::SubmitJob(Box::new(SubmitJob { job, digest, idempotency_key: None, spec })));
-        job
-    }
-
-    /// Submits a job that only workers in this zone can run. There are none.
-    fn submit_elsewhere(&mut self, zone: usize) {
-        let constraint =
-            Constraint { attribute: "label.zone".to_string(), operator: "=".to_string(), value: zone.to_string() };
-        self.submit(0, 1, Extras { constraints: vec![constraint], ..Extras::default() });
-    }
-
-    /// Creates a pool with this maximum of workers, each for one job.
-    fn make_workers(&mut self, max: u32) {
-        let (name, kind) = ("docker".to_string(), "docker".to_string());
-        let provider =
-            PutProvider { name, kind, settings: [].into(), node: Some(1), extensions: Extensions::default() };
-        self.apply(ADMIN, Command::PutProvider(Box::new(provider)));
-        let pool = PutPool {
-            name: "builders".to_string(),
-            providers: vec!["docker".to_string()],
-            image: None,
-            allowed_images: Vec::new(),
-            size: Capacity { slots: 1, ..Capacity::default() },
-            labels: [].into(),
-            max,
-            warm: 0,
-            idle_ms: 60_000,
-            jobs_per_worker: 1,
-            pull: Pull::Missing,
-            extensions: Extensions::default(),
-        };
-        self.apply(ADMIN, Command::PutPool(Box::new(pool)));
-    }
-
-    /// Decides about workers, as the leader does. Applies the wants, and returns the other commands.
-    fn provision(&mut self) -> (usize, Vec<Command>, Option<Millis>) {
-        let decided = provision(&self.state, self.liveness.memory(), self.now(), &Plan::default());
-        self.liveness.record_provision(&decided);
-        let wants = decided.orders.len();
-        for PlannedWorker { pool, number, provider, image, size } in decided.orders {
-            self.wanted += 1;
-            let (worker, mut secret) = (WorkerId(10_000 + self.wanted), [5; 32]);
-            secret[..16].copy_from_slice(&worker.0.to_be_bytes());
-            let want =
-                OrderWorker { worker, secret, pool, number, provider, image, size, extensions: Extensions::default() };
-            self.apply(NODE, Command::OrderWorker(Box::new(want)));
-        }
-        (wants, decided.commands, decided.wake_at)
-    }
-
-    fn submit_in(&mut self, image: &str, priority: i32) -> JobId {
-        self.submit(0, priority, Extras { image: Some(image.to_string()), ..Extras::default() })
-    }
-
-    pub(crate) fn now(&self) -> Now {
-        Now { mono: Mono(self.now), stamp: Millis(self.now) }
-    }
-
-    pub(crate) fn plan(&mut self) -> Plan {
-        let planned = plan(&self.state, &self.liveness, self.now());
-        self.liveness.record_plan(&self.state, &planned, Mono(self.now));
-        planned
-    }
-
-    /// Applies a plan, and returns the new attempts.
-    fn schedule(&mut self) -> Vec<AttemptRef> {
-        let commands = self.plan().commands;
-        let outcomes = commands.into_iter().map(|command| self.apply(NODE, command));
-        let assigned = outcomes.filter_map(|outcome| match outcome {
-            Outcome::Assigned { attempt } => Some(attempt),
-            _ => None,
-        });
-        assigned.collect()
-    }
-}
+use crate::world::{ADMIN, NODE, World};
 
 /// The queue has more classes of jobs that fit nowhere than one plan can try.
 #[test]

@@ -15,7 +15,7 @@ use hodei_state::{
     spec::{Body, JobSpec, Retry, defaults},
 };
 
-use crate::crowds::{ADMIN, NODE, World};
+use crate::world::{ADMIN, NODE, World};
 
 const WORKERS: u128 = 3;
 

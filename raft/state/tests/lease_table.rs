@@ -18,8 +18,8 @@ use hodei_state::{
 };
 
 use crate::{
-    crowds::{self, ADMIN, NODE},
     random,
+    world::{self, ADMIN, NODE},
 };
 
 const WORKERS: u64 = 3;
@@ -58,8 +58,8 @@ fn spec(lost_after_ms: u64) -> JobSpec {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let crowds::World { state, now, .. } =
-            crowds::World::with_workers((0..WORKERS).map(|_| Capacity { slots: 50, ..Capacity::default() }));
+        let world::World { state, now, .. } =
+            world::World::with_workers((0..WORKERS).map(|_| Capacity { slots: 50, ..Capacity::default() }));
         let liveness = Liveness::elected(1, &state, Mono(now));
         let (leases, heard, seen) = Default::default();
         let mut world = Self { state, liveness, index: 1_000, now, seed, elected_at: now, leases, heard, seen };

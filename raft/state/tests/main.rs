@@ -27,4 +27,4 @@ mod transcript;
 mod transcripts;
 mod usage;
 
-use hodei_test_support::{random, sample};
+use hodei_test_support::{random, sample, world};

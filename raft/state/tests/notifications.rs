@@ -7,7 +7,7 @@ use hodei_state::{
     spec::{Body, JobSpec, defaults},
 };
 
-use crate::crowds::{ADMIN, World};
+use crate::world::{ADMIN, World};
 
 #[test]
 fn a_full_queue_drops_its_oldest_notifications() {

@@ -12,93 +12,23 @@ use hodei_scheduler::{
     verdict::Blocker,
 };
 use hodei_state::{
-    access::{Rights, TokenBinding},
+    access::Rights,
     array::{TaskNumbers, TaskSet},
     codec::encode_execution,
     command::{
-        AccessCommand, Command, CreateToken, Envelope, JobFinished, OpenSession, OrderWorker, PutPool, PutProvider,
-        SubmitJob, SubmitWithOptions, UseToken,
+        AccessCommand, Command, Envelope, JobFinished, OrderWorker, PutPool, PutProvider, SubmitJob, SubmitWithOptions,
     },
     extensions::Extensions,
-    ids::{AttemptRef, Caller, JobId, Millis, Role, SessionId, TokenId, UserId, WorkerId},
+    ids::{AttemptRef, Caller, JobId, Millis, WorkerId},
     invariants,
     job::{Eviction, JobState, LogEnd, Reason, StartFailure},
     outcome::Outcome,
     provider::{Pool, Pull},
-    registry::{AgentInfo, Capacity, SessionRef},
+    registry::Capacity,
     spec::{Action, Body, Constraint, Execution, Extras, JobSpec, Resources, Retry, decode_execution, defaults},
 };
 
-use crate::crowds::{ADMIN, NODE, World};
-
-pub(crate) const ANA: Caller = Caller::User(UserId(101));
-pub(crate) const BOB: Caller = Caller::User(UserId(102));
-pub(crate) const TEAM: &str = "web";
-
-fn secret(id: u128) -> [u8; 32] {
-    let mut secret = [5; 32];
-    secret[..16].copy_from_slice(&id.to_be_bytes());
-    secret
-}
-
-impl World {
-    /// A cluster without workers, with two users who are both in the team.
-    pub(crate) fn with_users(rights: Rights) -> Self {
-        let mut world = Self::with_workers([]);
-        let members: Vec<_> = [ANA, BOB].into_iter().filter_map(Caller::user).collect();
-        for user in &members {
-            world.create_token(user.0, Role::User, None);
-            world.use_token(user.0, Role::User);
-        }
-        world.apply(
-            ADMIN,
-            AccessCommand::PutTeam { name: TEAM.into(), members, extensions: Extensions::default() }.into(),
-        );
-        world.apply(ADMIN, AccessCommand::SetRights { rights, extensions: Extensions::default() }.into());
-        world
-    }
-
-    pub(crate) fn add_worker(&mut self, id: u128, capacity: Capacity, isolates: bool, team: Option<&str>) {
-        self.create_token(id + 1_000, Role::Agent, team);
-        self.enrol(id + 1_000, WorkerId(id), capacity, isolates);
-    }
-
-    pub(crate) fn create_token(&mut self, id: u128, role: Role, team: Option<&str>) {
-        let token = CreateToken { token: TokenId(id), role, secret: secret(id), ttl_ms: 60_000, uses: 1 };
-        let command = match team {
-            Some(team) => {
-                let binding = TokenBinding::Team(team.into());
-                AccessCommand::CreateBoundToken { token, binding, extensions: Extensions::default() }.into()
-            }
-            None => Command::CreateToken(token),
-        };
-        self.apply(ADMIN, command);
-    }
-
-    fn use_token(&mut self, id: u128, role: Role) {
-        self.use_token_as(id, role, id);
-    }
-
-    pub(crate) fn use_token_as(&mut self, token: u128, role: Role, id: u128) {
-        let (secret, nonce, address, version) = (secret(token), id.to_be_bytes(), String::new(), String::new());
-        let used = UseToken { secret, role, nonce, key: secret, id, address, version, feature_level: 1 };
-        self.apply(NODE, Command::UseToken(used));
-    }
-
-    fn enrol(&mut self, token: u128, worker: WorkerId, capacity: Capacity, isolates: bool) {
-        self.use_token_as(token, Role::Agent, worker.0);
-        let labels = [("hodei.agent".into(), "4".into()), ("hodei.isolate".into(), isolates.to_string())].into();
-        let (on, info) = (session(worker), AgentInfo { capacity, labels, ..AgentInfo::default() });
-        let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
-        self.apply(Caller::Agent(worker), Command::OpenSession(Box::new(open)));
-        self.apply(NODE, Command::AttachWorker { worker: on, stream: 1, gateway: 1 });
-        self.hear();
-    }
-}
-
-fn session(worker: WorkerId) -> SessionRef {
-    SessionRef { worker, session: SessionId(1) }
-}
+use crate::world::{ADMIN, ANA, BOB, NODE, TEAM, World, secret, session};
 
 fn slots(slots: u32) -> Capacity {
     Capacity { slots, ..Capacity::default() }

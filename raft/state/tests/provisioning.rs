@@ -23,7 +23,7 @@ use hodei_state::{
 };
 use proptest::prelude::*;
 
-use crate::crowds::{ADMIN, NODE, World};
+use crate::world::{ADMIN, NODE, World};
 
 const TICK_MS: u64 = 300_000;
 const LIFETIME_MS: u64 = 12 * TICK_MS;

@@ -26,8 +26,8 @@ use hodei_state::{
 };
 
 use crate::{
-    crowds::{ADMIN, NODE, World},
     samples,
+    world::{ADMIN, NODE, World},
 };
 
 const ANA_ID: UserId = UserId(0xa0);

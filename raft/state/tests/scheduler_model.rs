@@ -39,10 +39,7 @@ use hodei_state::{
     spec::{Body, JobSpec, Resources, Retry, defaults},
 };
 
-use crate::{
-    crowds::{ADMIN, NODE, World},
-    placement::{ANA, BOB, TEAM},
-};
+use crate::world::{ADMIN, ANA, BOB, NODE, TEAM, World};
 
 const TICK_INTERVAL_MS: u64 = 3_000;
 const QUEUES: [&str; 3] = ["ci", "research", "batch"];

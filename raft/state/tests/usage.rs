@@ -18,10 +18,7 @@ use hodei_state::{
     usage::{DAY_MS, Day, MAX_DAYS, MAX_ROWS_PER_USER, OTHER_QUEUES},
 };
 
-use crate::{
-    crowds::{NODE, World},
-    placement::{ANA, BOB, TEAM},
-};
+use crate::world::{ANA, BOB, NODE, TEAM, World};
 
 const WORKER: SessionRef = SessionRef { worker: WorkerId(1), session: SessionId(1) };
 

@@ -19,7 +19,7 @@ use hodei_state::{
 };
 
 use super::{ANA, BOB, TEAM, session, spec};
-use crate::crowds::{ADMIN, NODE, World};
+use crate::world::{ADMIN, NODE, World};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;

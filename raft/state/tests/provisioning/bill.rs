@@ -19,7 +19,7 @@ use hodei_state::{
 use proptest::prelude::*;
 
 use super::{connect, enrol, step, submit, want, world_with_pool};
-use crate::crowds::{ADMIN, NODE, World};
+use crate::world::{ADMIN, NODE, World};
 
 const TICK_MS: u64 = 10_000;
 const BOOT_TICKS: u64 = 3;

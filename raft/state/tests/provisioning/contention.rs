@@ -19,7 +19,7 @@ use hodei_state::{
 use proptest::prelude::*;
 
 use super::{connect_as, step, want, world_with_pool};
-use crate::crowds::{ADMIN, NODE, World};
+use crate::world::{ADMIN, NODE, World};
 
 const TICK_MS: u64 = 5_000;
 const BOOT_TICKS: u64 = 2;

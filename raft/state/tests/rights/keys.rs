@@ -9,7 +9,7 @@ use hodei_state::{
 };
 
 use super::{ANA, BOB, denial, outcome, team};
-use crate::crowds::World;
+use crate::world::World;
 
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 

@@ -20,10 +20,7 @@ use hodei_state::{
     spec::{Body, JobSpec, Resources, Retry, defaults},
 };
 
-use crate::{
-    crowds::{NODE, World},
-    placement::{ANA, BOB},
-};
+use crate::world::{ANA, BOB, NODE, World};
 
 const SECOND_MS: u64 = 1_000;
 const BROKEN: WorkerId = WorkerId(1);
