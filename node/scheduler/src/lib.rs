@@ -16,8 +16,8 @@
 //! This crate never changes the replicated state. It returns commands, which the leader proposes and `State::apply`
 //! checks again. So a change here needs no feature level.
 //!
-//! Like the core, it has no clock, randomness, I/O or unordered maps. The tests in `raft/state/tests` drive both crates
-//! together.
+//! Like the core, it has no clock, randomness, I/O or unordered maps. Its tests and the transcripts in
+//! `raft/state/tests/scripts` drive both crates together.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,5 @@
 //! The replay of a cluster's log (`examples/replay`): its input, its baseline, and the scheduler beside that baseline.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 #[path = "../examples/replay/easy.rs"]
 mod easy;
 #[path = "../examples/replay/figures.rs"]
