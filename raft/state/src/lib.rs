@@ -106,11 +106,11 @@ pub use model::{fit::architecture_name, ids::Now};
 pub use state::{
     Changes, CorruptRow, SelectError, SelectWorkerError, State,
     index::{self, Counts},
-    location::LogLocation,
-    payload_digests, providers,
+    jobs::location::LogLocation,
+    payload_digests,
     rows::RowKey,
-    tenancy,
-    usage::Ledger,
+    scheduling::usage::Ledger,
+    workers::{providers, tenancy},
 };
 
 /// What other crates need of the stored format.

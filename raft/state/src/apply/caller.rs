@@ -19,7 +19,7 @@ use crate::{
         schedule::Schedule,
         team::{HANDOVER_LEVEL, Ownership, Viewer},
     },
-    state::{State, sharing::ADMIN_SCOPE_REQUIRED},
+    state::{State, security::sharing::ADMIN_SCOPE_REQUIRED},
 };
 
 /// From this feature level on, nodes may cancel jobs and pipelines whose submission was abandoned.

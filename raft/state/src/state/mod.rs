@@ -1,47 +1,19 @@
 //! The replicated state: its tables, the indexes derived from them, and the functions that read them.
+//!
+//! [`rows`] and [`index`] hold the data, [`store`] writes it, and [`restore`] loads it. The other directories have the
+//! functions of one topic each, under the same names as in `model/`.
 
-mod access;
-mod arrays;
-mod attempt_outputs;
-mod borrowing;
-mod cas;
-mod charging;
-mod checkpoints;
-mod clock_step;
-mod dependencies;
-mod deployments;
-mod files;
-mod footprint;
-mod gangs;
-mod gpu_fractions;
-mod handlers;
+mod cluster;
 pub mod index;
-mod limits;
-pub(crate) mod location;
-mod notifications;
-mod options;
-mod pipelines;
-mod prepared_tasks;
-mod prices;
-mod progress;
-pub mod providers;
-mod registry;
-mod repeats;
-mod requests;
+pub(crate) mod jobs;
 mod restore;
-mod results;
 pub(crate) mod rows;
-mod runs;
-mod schedules;
-mod secrets;
+pub(crate) mod scheduling;
+pub(crate) mod security;
 mod select;
-pub(crate) mod sharing;
-mod start_time;
 mod store;
-mod templates;
-pub mod tenancy;
-mod timeouts;
-pub(crate) mod usage;
+pub mod workers;
+mod workflows;
 
 use std::{collections::BTreeMap, iter};
 

@@ -1,7 +1,7 @@
 //! All writes of `apply` to the tables. Each function also updates the indexes. The functions are private to the crate;
 //! other crates change the state through [`State::apply`].
 
-use super::{State, index::Change, providers::counts_against_image, rows::Meta};
+use super::{State, index::Change, rows::Meta, workers::providers::counts_against_image};
 use crate::format::extensions::Extensions;
 use crate::model::{
     dependencies::PipelineProgress,

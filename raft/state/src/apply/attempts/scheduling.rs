@@ -19,7 +19,7 @@ use crate::{
         spec::JobSpec,
         team::TEAMS_LEVEL,
     },
-    state::{State, tenancy::Tenant},
+    state::{State, workers::tenancy::Tenant},
 };
 
 /// Maximum number of attempts that a worker may have beyond its slots.

@@ -19,7 +19,7 @@ use crate::{
         },
         registry::{Token, Worker, WorkerState},
     },
-    state::{State, providers::counted_pool_size},
+    state::{State, workers::providers::counted_pool_size},
 };
 
 /// How long a provisioned worker's enrollment token stays valid, on top of the time that the worker may wait in its

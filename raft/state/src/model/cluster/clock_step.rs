@@ -8,7 +8,7 @@
 //!
 //! | kind | examples | in a step |
 //! | --- | --- | --- |
-//! | *timer* | the start of a live attempt, the end of a backoff, the order of a worker | moves with the stamp (`state/clock_step.rs`) |
+//! | *timer* | the start of a live attempt, the end of a backoff, the order of a worker | moves with the stamp (`state/cluster/clock_step.rs`) |
 //! | *date* | a submission, the end of a job, the expiry of a token, a recovery | stays |
 //!
 //! To count a timeout from a date, or to compare a date with a timer, use [`crate::State::as_timer`].

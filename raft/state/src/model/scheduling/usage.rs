@@ -1,7 +1,7 @@
 //! Usage: the requested resources of attempts multiplied by their run time, summed for each day and [`Account`].
 //!
 //! An attempt counts from the start of its process to its end, however it ends. Durations come from the stamps of the
-//! log, and days from the majority's wall clock, in UTC ([`UsageClock`]). `state/usage.rs` keeps the sums.
+//! log, and days from the majority's wall clock, in UTC ([`UsageClock`]). `state/scheduling/usage.rs` keeps the sums.
 
 use std::{iter::successors, ops::Range};
 

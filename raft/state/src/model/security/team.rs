@@ -1,7 +1,7 @@
 //! Teams, and the ownership of jobs, pipelines, schedules and templates.
 //!
 //! A team is a named set of users. Objects and workers refer to a team by name, and that reference never changes.
-//! `state/sharing.rs` decides who may read an object, and `apply/caller.rs` who may change it.
+//! `state/security/sharing.rs` decides who may read an object, and `apply/caller.rs` who may change it.
 
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,7 @@
 //! A run's id is derived from the schedule and the due time ([`run_id`]). So each due time has one run even if the
 //! leader changes: a new leader submits a due run again, which has no effect if the run exists.
 //!
-//! The crate `hodei_scheduler` decides what the leader does next. `state/runs.rs` follows each run to its end.
+//! The crate `hodei_scheduler` decides what the leader does next. `state/workflows/runs.rs` follows each run to its end.
 
 use std::collections::BTreeMap;
 

@@ -1,0 +1,109 @@
+//! Reads and writes checkpoints ([`crate::checkpoint`]).
+
+use crate::model::{
+    array::task_id,
+    checkpoint::{Checkpoint, CheckpointOptions, Checkpoints, Resume},
+    ids::{AttemptRef, JobId},
+};
+use crate::state::{State, index::BundleUse};
+
+impl State {
+    /// What a job saves. A task has the options of its array.
+    pub fn checkpoint_options(&self, job: JobId) -> Option<&CheckpointOptions> {
+        // Spares most clusters the lookup of a task's array.
+        if self.checkpoint_options.len() == 0 {
+            return None;
+        }
+        self.checkpoint_options.get(&self.array_or_job(job))
+    }
+
+    /// The key of the row from which a job resumes. `None` for a job without a checkpoint directory, and for an array,
+    /// whose tasks have a row each.
+    pub(crate) fn checkpoint_key(&self, job: JobId) -> Option<(JobId, u32)> {
+        self.checkpoint_options(job)?;
+        if self.machines(job) > 1 {
+            return Some((self.array_or_job(job), 0));
+        }
+        self.array(job).is_none().then(|| self.task(job).unwrap_or((job, 0)))
+    }
+
+    /// The job that saves the checkpoints of `job`: rank 0 in a gang, and otherwise the job itself.
+    pub(crate) fn checkpoint_writer(&self, job: JobId) -> JobId {
+        if self.machines(job) > 1 { task_id(self.array_or_job(job), 0) } else { job }
+    }
+
+    /// The checkpoints of a job, a task or a gang, newest first.
+    pub fn checkpoints(&self, job: JobId) -> Vec<Checkpoint> {
+        let row = self.checkpoint_key(job).and_then(|key| self.checkpoints.get(&key));
+        row.map(|row| row.kept.clone()).unwrap_or_default()
+    }
+
+    /// The checkpoints of each task of an array, by task number. Those of a single job have the number 0.
+    pub fn checkpoints_by_task(&self, owner: JobId) -> impl Iterator<Item = (u32, &[Checkpoint])> {
+        let rows = self.checkpoints.range((owner, 0)..=(owner, u32::MAX));
+        rows.map(|((_, number), row)| (*number, row.kept.as_slice()))
+    }
+
+    /// The checkpoints from which an attempt may resume, newest first. A rank that starts late does not get what rank 0
+    /// has saved in the same round.
+    pub fn checkpoints_before(&self, attempt: AttemptRef) -> Vec<Checkpoint> {
+        let mut checkpoints = self.checkpoints(attempt.job);
+        checkpoints.retain(|saved| saved.attempt < attempt.attempt || saved.job != self.checkpoint_writer(attempt.job));
+        checkpoints
+    }
+
+    /// Whether a job, or any task of an array, has a checkpoint for [`Resume::Previous`].
+    pub fn has_previous_checkpoint(&self, owner: JobId) -> bool {
+        self.checkpoints_by_task(owner).any(|(_, kept)| !Resume::Previous.select(kept).is_empty())
+    }
+
+    /// Whether no member holds a checkpoint's bundle.
+    pub fn is_checkpoint_lost(&self, checkpoint: &Checkpoint) -> bool {
+        self.bundle(&checkpoint.digest).is_none_or(|bundle| self.holders(bundle).is_empty())
+    }
+
+    /// Why a save of the job's newest attempt has failed or is overdue.
+    pub fn checkpoint_error(&self, job: JobId) -> Option<&str> {
+        let row = self.checkpoints.get(&self.checkpoint_key(job)?)?;
+        let (reporting_attempt, _) = row.reported;
+        let newest_attempt = self.job(self.checkpoint_writer(job))?.attempt;
+        row.error.as_deref().filter(|_| reporting_attempt == newest_attempt)
+    }
+
+    /// The disk space for restoring the largest checkpoint of a job, or of any task of an array, in bytes.
+    pub(crate) fn checkpoint_bytes(&self, job: JobId) -> u64 {
+        let keys = self.checkpoint_key(job).map_or((job, 0)..=(job, u32::MAX), |key| key..=key);
+        let checkpoints = self.checkpoints.range(keys).flat_map(|(_, row)| &row.kept);
+        let bundles = checkpoints.filter_map(|checkpoint| self.bundle(&checkpoint.digest));
+        bundles.map(|bundle| hodei_common::disk_for_files(bundle.info.size, bundle.info.unpacked)).max().unwrap_or(0)
+    }
+
+    pub(crate) fn put_checkpoint_options(&mut self, job: JobId, options: CheckpointOptions) {
+        self.checkpoint_options.put(job, options, &mut self.dirty);
+    }
+
+    pub(crate) fn put_checkpoints(&mut self, (owner, number): (JobId, u32), row: Checkpoints) {
+        self.delete_checkpoint_row(owner, number);
+        self.add_uses(&row.digests(), BundleUse::Intermediate(owner));
+        self.checkpoints.put((owner, number), row, &mut self.dirty);
+    }
+
+    /// Deletes the checkpoints and the options of a removed job or array.
+    pub(in crate::state) fn delete_checkpoints(&mut self, owner: JobId) {
+        if !self.checkpoint_options.contains(&owner) {
+            return;
+        }
+
+        let numbers: Vec<_> = self.checkpoints_by_task(owner).map(|(number, _)| number).collect();
+        for number in numbers {
+            self.delete_checkpoint_row(owner, number);
+        }
+        self.checkpoint_options.remove(&owner, &mut self.dirty);
+    }
+
+    fn delete_checkpoint_row(&mut self, owner: JobId, number: u32) {
+        let Some(digests) = self.checkpoints.get(&(owner, number)).map(Checkpoints::digests) else { return };
+        self.remove_uses(&digests, BundleUse::Intermediate(owner));
+        self.checkpoints.remove(&(owner, number), &mut self.dirty);
+    }
+}

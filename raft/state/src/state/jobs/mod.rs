@@ -1,0 +1,14 @@
+//! Jobs: their options, tasks, files, logs, times and results.
+
+mod arrays;
+mod attempt_outputs;
+mod checkpoints;
+mod files;
+mod gangs;
+pub(crate) mod location;
+mod options;
+mod prepared_tasks;
+mod progress;
+mod results;
+mod start_time;
+mod timeouts;
