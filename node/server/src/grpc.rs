@@ -45,10 +45,19 @@ use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
     api::{
-        AccessCheck, Call, Services, audit::Audit, cas::Cas, cluster::Cluster, deadline, files::Files, jobs::Jobs,
-        keys::Keys, limits::Limits, logs::Logs, metrics::Metrics, peer::Peer, pipelines::Pipelines,
-        providers::Providers, scheduler::Scheduler, schedules::Schedules, secrets::Secrets, secrets_key::SecretsKeys,
-        submit::Submissions, templates::Templates, terminals::Terminals, workers::Workers,
+        AccessCheck, Call, Services,
+        cluster::Cluster,
+        fleet::{providers::Providers, workers::Workers},
+        jobs::Jobs,
+        metrics::Metrics,
+        peer::Peer,
+        request::deadline,
+        scheduling::{limits::Limits, scheduler::Scheduler},
+        security::{audit::Audit, cas::Cas, keys::Keys, secrets::Secrets, secrets_key::SecretsKeys},
+        storage::{files::Files, logs::Logs},
+        submit::Submissions,
+        terminals::Terminals,
+        workflows::{pipelines::Pipelines, schedules::Schedules, templates::Templates},
     },
     operations::DrainsOnShutdown,
     ports::{

@@ -28,7 +28,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    api::{Call, schedules::Schedules},
+    api::{Call, workflows::schedules::Schedules},
     error, leader,
 };
 

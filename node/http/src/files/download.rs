@@ -20,7 +20,7 @@ use hodei_api_types::error;
 use hodei_bundle::{Hasher, Kind, Reader, TarWriter, choose_if};
 use hodei_server::api::{
     Call,
-    files::{Contents, OpenBundle, bundle_error},
+    storage::files::{Contents, OpenBundle, bundle_error},
 };
 use hodei_web::error::HttpError;
 use serde::Deserialize;

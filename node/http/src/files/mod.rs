@@ -15,7 +15,7 @@ use hodei_logs::bundles::CLIENT_IDLE_TIMEOUT;
 use hodei_proto::v1::{FileSelector, JobSelector, file_selector::Of};
 use hodei_server::api::{
     Call,
-    files::{Contents, parse_patterns},
+    storage::files::{Contents, parse_patterns},
 };
 use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};

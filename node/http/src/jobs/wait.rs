@@ -4,7 +4,7 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use axum::{Json, extract::State};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use hodei_server::api::{Call, files, jobs::wait};
+use hodei_server::api::{Call, jobs::wait, storage::files};
 use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

@@ -6,7 +6,7 @@ use axum::{
 };
 use hodei_common::token::Token;
 use hodei_proto::v1::RevokeUserRequest;
-use hodei_server::api::{Call, deadline};
+use hodei_server::api::{Call, request::deadline};
 use hodei_state::{
     command::{AccessCommand, Command, CreateToken, Envelope, UseToken},
     extensions::Extensions,

@@ -4,7 +4,7 @@ use std::{fs, net::TcpListener, sync::Arc, time::Duration};
 
 use hodei_proto::v1::ReadAuditRequest;
 use hodei_raft::Dialer;
-use hodei_server::api::{Call, audit::Audit};
+use hodei_server::api::{Call, security::audit::Audit};
 use hodei_state::ids::{Caller, NodeId};
 use serde_json::{Value, json};
 use tokio::time::Instant;

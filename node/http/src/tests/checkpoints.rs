@@ -2,7 +2,7 @@
 
 use futures::stream;
 use hodei_proto::v1::{self, node_message::Kind as Down, worker_message::Kind as Up};
-use hodei_server::api::{Call, deadline};
+use hodei_server::api::{Call, request::deadline};
 use hodei_state::{
     access::Rights,
     agent,

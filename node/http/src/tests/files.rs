@@ -1,7 +1,7 @@
 //! Who may list files. `node/tests/http/files.rs` uploads and downloads them.
 
 use hodei_proto::v1::{AttemptRef, FileSelector, JobSelector, ListBundlesRequest, file_selector::Of};
-use hodei_server::api::{Call, deadline};
+use hodei_server::api::{Call, request::deadline};
 use hodei_state::ids::Caller;
 use hodei_test_support::fixture::{ADMIN, WORKER};
 use serde_json::json;

@@ -11,7 +11,7 @@ async fn a_failing_link_replaces_a_value_only_with_force() {
         let body = json!({"name": name, "source": "not-installed", "reference": reference, "force": force});
         node.post("/api/v1/secrets/links", "", &body).await
     };
-    let call = api::Call::new(Caller::Admin(ADMIN), api::deadline::after(None));
+    let call = api::Call::new(Caller::Admin(ADMIN), api::request::deadline::after(None));
     let put = PutSecretRequest { id: uuid::Uuid::now_v7().to_string(), name: "db".into(), value: "hunter2".into() };
     node.api.secrets.put_secret(call, put).await.unwrap();
 

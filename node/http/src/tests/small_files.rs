@@ -2,7 +2,7 @@
 
 use hodei_api_types::convert::files;
 use hodei_proto::v1::{self, SmallBundle, node_message::Kind as Down, worker_message::Kind as Up};
-use hodei_server::api::{Call, deadline, files::RequestedOutput, jobs::wait::AwaitedJob};
+use hodei_server::api::{Call, jobs::wait::AwaitedJob, request::deadline, storage::files::RequestedOutput};
 use hodei_state::{
     access::Rights,
     agent,

@@ -1,6 +1,6 @@
 //! Teams, accounts and private rights over HTTP.
 
-use hodei_server::api::deadline;
+use hodei_server::api::request::deadline;
 use hodei_state::{
     command::{AccessCommand, CreateToken, Envelope, UseToken},
     extensions::Extensions,

@@ -25,7 +25,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::{Call, log_census::LogCensus};
+use super::{Call, storage::log_census::LogCensus};
 use crate::{
     backup::Backups,
     doctor::Doctor,

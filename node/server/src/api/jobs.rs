@@ -41,8 +41,11 @@ use tonic::Status;
 
 use self::summaries::SummaryOptions;
 pub use self::{list::Filter, summaries::Summaries};
-use super::files::Files;
-use super::{Call, ResponseStream, find, privacy};
+use super::storage::files::Files;
+use super::{
+    Call, ResponseStream,
+    request::{find, privacy},
+};
 use crate::{archive::Archive, audit, describe, error, members::peers::warnings::Warnings};
 
 #[derive(Clone)]
@@ -228,7 +231,7 @@ impl Jobs {
     }
 
     pub async fn remove_job(&self, call: Call, request: v1::RemoveJobRequest) -> Result<v1::RemoveJobResponse, Status> {
-        super::retention::remove_job(&self.files, call, request).await
+        super::storage::retention::remove_job(&self.files, call, request).await
     }
 
     /// Submits a job again as a new one.

@@ -25,7 +25,9 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Call, ResponseStream, explain::Explainer, log_census::LogCensus, metrics, terminals::Terminals};
+use super::{
+    Call, ResponseStream, metrics, scheduling::explain::Explainer, storage::log_census::LogCensus, terminals::Terminals,
+};
 use crate::{
     archive::Flusher,
     error,

@@ -34,7 +34,7 @@ use tokio::time::{Duration, Instant};
 use tonic::Status;
 
 pub use self::stream::Submissions;
-use super::{Call, find};
+use super::{Call, request::find};
 use crate::{
     definitions::{check_level, image},
     describe, error,

@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::{Call, ResponseStream, find};
+use super::{Call, ResponseStream, request::find};
 use crate::{
     audit, error,
     gateway::terminals::{Inputs, Terminals as Gateway},

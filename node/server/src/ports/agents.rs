@@ -19,7 +19,7 @@ use http::header::{AUTHORIZATION, CONTENT_DISPOSITION, CONTENT_LENGTH};
 use tokio_util::io::ReaderStream;
 
 use super::listener::ConnInfo;
-use crate::{api::deadline, error, operations::AGENTS, provisioning::Agents};
+use crate::{api::request::deadline, error, operations::AGENTS, provisioning::Agents};
 
 const CHUNK_BYTES: usize = 64 << 10;
 

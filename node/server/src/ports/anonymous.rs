@@ -24,7 +24,7 @@ use tokio::{
 };
 use tonic::{Status, body::Body, transport::server::Connected};
 
-use crate::api::deadline;
+use crate::api::request::deadline;
 
 /// The longest time from the connection to the first request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -42,7 +42,10 @@ use super::{
     origin,
 };
 use crate::{
-    api::{AccessCheck, deadline, notes},
+    api::{
+        AccessCheck,
+        request::{deadline, notes},
+    },
     audit::{Actor, Endpoint, Log},
     error,
     operations::{self, Disclosure, EndsWithoutQuorum, Operation},

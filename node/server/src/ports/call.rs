@@ -6,7 +6,7 @@ use hodei_web::error::HttpError;
 
 use super::auth::Peer;
 use crate::{
-    api::{Call, deadline},
+    api::{Call, request::deadline},
     error,
 };
 

@@ -38,17 +38,13 @@ use tonic::{Status, Streaming, transport::Channel};
 
 use crate::{
     api::{
-        explain::Explainer,
-        files::Files,
+        fleet::workers::Workers,
         jobs::{Jobs, Summaries},
-        log_census::LogCensus,
-        logs::Logs,
         peer::JobParts,
-        pipelines::Pipelines,
-        scheduler::Scheduler,
-        schedules::Schedules,
+        scheduling::{explain::Explainer, scheduler::Scheduler},
+        storage::{files::Files, log_census::LogCensus, logs::Logs},
         terminals::Terminals,
-        workers::Workers,
+        workflows::{pipelines::Pipelines, schedules::Schedules},
     },
     archive::{Archive, Archiver, Flusher},
     describe, error,

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::Cluster;
 use crate::{
-    api::{Call, log_census::member_ids, privacy::Findings},
+    api::{Call, request::privacy::Findings, storage::log_census::member_ids},
     hook::COMMAND_TIMEOUT,
     logging,
 };

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::Cluster;
 use crate::{
-    api::log_census::{self, SETTLE_POLL_INTERVAL, SETTLE_TIMEOUT, final_sequence},
+    api::storage::log_census::{self, SETTLE_POLL_INTERVAL, SETTLE_TIMEOUT, final_sequence},
     error,
 };
 

@@ -15,7 +15,11 @@ use tonic::Status;
 
 use super::Cluster;
 use crate::{
-    api::{Call, log_census, privacy::Findings, retention},
+    api::{
+        Call,
+        request::privacy::Findings,
+        storage::{log_census, retention},
+    },
     audit, describe,
     doctor::{Severity, even_count_warning, orphaned_providers},
     error,

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::Cluster;
 use crate::{
-    api::{Call, find},
+    api::{Call, request::find},
     definitions, describe, error,
 };
 

@@ -19,7 +19,10 @@ use tonic::Status;
 
 use super::Cluster;
 use crate::{
-    api::{Call, find, paging},
+    api::{
+        Call,
+        request::{find, paging},
+    },
     describe, error, size,
 };
 

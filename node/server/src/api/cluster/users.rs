@@ -25,7 +25,10 @@ use tonic::{Code, Status};
 
 use super::Cluster;
 use crate::{
-    api::{Call, find, paging},
+    api::{
+        Call,
+        request::{find, paging},
+    },
     definitions, describe, error, size,
 };
 

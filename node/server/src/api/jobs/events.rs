@@ -25,7 +25,7 @@ use tokio::{
 use tonic::Status;
 
 use crate::{
-    api::{Call, ResponseStream, find},
+    api::{Call, ResponseStream, request::find},
     error,
 };
 

@@ -16,7 +16,10 @@ use tonic::Status;
 
 use super::glob::Glob;
 use crate::{
-    api::{Call, find, paging},
+    api::{
+        Call,
+        request::{find, paging},
+    },
     describe, error,
 };
 

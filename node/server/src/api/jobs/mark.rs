@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::Jobs;
 use crate::{
-    api::{Call, find},
+    api::{Call, request::find},
     error,
 };
 

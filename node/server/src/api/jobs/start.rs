@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::Jobs;
 use crate::{
-    api::{Call, pipelines},
+    api::{Call, workflows::pipelines},
     error,
 };
 

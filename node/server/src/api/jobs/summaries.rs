@@ -15,7 +15,7 @@ use hodei_state::{State, agent};
 use prost::Message as _;
 use tokio::time::timeout;
 
-use crate::api::{explain::Explainer, terminals::Terminals};
+use crate::api::{scheduling::explain::Explainer, terminals::Terminals};
 
 /// How long an agent may take to report a job's resource usage.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);

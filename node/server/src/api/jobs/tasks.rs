@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::{
     api::{
         Call,
-        paging::{self, MAX_LIMIT},
+        request::paging::{self, MAX_LIMIT},
     },
     archive::{Archive, ArchivedJob},
     describe, error,

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::Jobs;
 use crate::{
-    api::{Call, find, submit::fit_warning},
+    api::{Call, request::find, submit::fit_warning},
     error,
 };
 

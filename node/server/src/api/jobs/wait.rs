@@ -19,7 +19,7 @@ use super::{Jobs, watch::MAX_JOBS};
 use crate::{
     api::{
         Call,
-        files::{RequestedOutput, TaskFile},
+        storage::files::{RequestedOutput, TaskFile},
     },
     describe, error,
 };

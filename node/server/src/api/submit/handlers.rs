@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::{Submissions, add_entries, submit};
 use crate::{
-    api::{AccessCheck, Call, files::Files, find, jobs::Jobs, pipelines::Pipelines},
+    api::{AccessCheck, Call, jobs::Jobs, request::find, storage::files::Files, workflows::pipelines::Pipelines},
     error,
     members::peers::warnings::Warnings,
     notifier,

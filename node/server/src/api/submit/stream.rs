@@ -29,7 +29,7 @@ use tokio::{
 use tonic::Status;
 
 use crate::{
-    api::{AccessCheck, Call, deadline, jobs::Jobs},
+    api::{AccessCheck, Call, jobs::Jobs, request::deadline},
     audit, error,
 };
 

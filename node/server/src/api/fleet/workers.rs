@@ -1,0 +1,153 @@
+//! `WorkerAgentService`: the sessions and streams of agents, and the draining and removal of workers.
+
+use async_recursion::async_recursion as boxed;
+use futures::{Stream, StreamExt as _, future::join_all};
+use hodei_api_types::convert::from_proto;
+use hodei_proto::v1::{
+    NodeMessage, RegisterRequest, RegisterResponse, TerminalInput, TerminalOutput, UnregisterWorkerRequest,
+    UnregisterWorkerResponse, UpdateWorkerStatusRequest, UpdateWorkerStatusResponse, WorkerMessage,
+};
+use hodei_state::{
+    command::Command,
+    ids::{Caller, WorkerId},
+    registry::SessionRef,
+};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use crate::{
+    api::{
+        Call, ResponseStream,
+        storage::log_census::{self, LogCensus, SETTLE_POLL_INTERVAL, SETTLE_TIMEOUT},
+    },
+    error,
+    gateway::session::Gateway,
+};
+
+/// Serves agents, and drains and removes workers.
+#[derive(Clone)]
+pub struct Workers {
+    pub gateway: Gateway,
+    census: LogCensus,
+}
+
+impl Workers {
+    pub fn new(gateway: Gateway, census: LogCensus) -> Self {
+        Self { gateway, census }
+    }
+
+    /// Opens a session of the calling agent.
+    ///
+    /// # Errors
+    /// The caller is not an agent; bad input, a refused command, no quorum.
+    pub async fn register(&self, call: Call, request: RegisterRequest) -> Result<RegisterResponse, Status> {
+        let worker = worker(call.caller)?;
+        let open = from_proto::session(request, worker)?;
+        let never_started = match open.previous {
+            Some(_) => call.view(&self.gateway.handle, false).await?.state.decline_never_started(&open),
+            None => Vec::new(),
+        };
+
+        hodei_state::failpoint!("session::before-open");
+        let command = Command::OpenSession(Box::new(open));
+        let (_, position) = call.commit(&self.gateway.handle, command).await?;
+        hodei_state::failpoint!("session::after-open");
+
+        // Requeue the jobs that the agent's previous process never started, without waiting for their leases to expire.
+        let declines = never_started.into_iter().map(|decline| call.propose(&self.gateway.handle, decline));
+        if let Some(error) = join_all(declines).await.into_iter().find_map(Result::err) {
+            tracing::info!(%worker, %error, "cannot requeue jobs that a killed agent never started; their leases must expire");
+        }
+        Ok(RegisterResponse { worker_id: worker.to_string(), position: Some(position) })
+    }
+
+    /// Exchanges messages with the calling agent until either side ends the stream.
+    ///
+    /// # Errors
+    /// The caller is not an agent.
+    pub async fn worker_stream(
+        &self,
+        call: Call,
+        messages: impl Stream<Item = Result<WorkerMessage, Status>> + Send + 'static,
+    ) -> Result<ResponseStream<NodeMessage>, Status> {
+        Ok(self.gateway.serve(worker(call.caller)?, messages.boxed()))
+    }
+
+    /// Serves a command that a client runs inside a job of the calling agent.
+    ///
+    /// # Errors
+    /// The caller is not an agent.
+    pub async fn terminal(
+        &self,
+        call: Call,
+        outputs: impl Stream<Item = Result<TerminalOutput, Status>> + Send + 'static,
+    ) -> Result<ResponseStream<TerminalInput>, Status> {
+        let Gateway { terminals, background, .. } = &self.gateway;
+        Ok(terminals.serve(background, worker(call.caller)?, outputs.boxed()))
+    }
+
+    /// Starts or cancels the drain of a worker.
+    #[boxed]
+    pub async fn update_worker_status(
+        &self,
+        call: Call,
+        request: UpdateWorkerStatusRequest,
+    ) -> Result<UpdateWorkerStatusResponse, Status> {
+        let (worker, command) = from_proto::worker_status(request, call.caller)?;
+        let (_, position) = call.commit(&self.gateway.handle, command).await?;
+        Ok(UpdateWorkerStatusResponse { worker_id: worker.to_string(), position: Some(position) })
+    }
+
+    /// Closes the session of the calling agent, or removes the worker that a user names.
+    pub async fn unregister_worker(
+        &self,
+        call: Call,
+        request: UnregisterWorkerRequest,
+    ) -> Result<UnregisterWorkerResponse, Status> {
+        let command = match call.caller {
+            Caller::Agent(worker) => {
+                let session = from_proto::id(&request.session_id, "session_id")?;
+                Command::CloseSession { worker: SessionRef { worker, session } }
+            }
+            _ => {
+                let worker = from_proto::id(&request.worker_id, "worker_id")?;
+                if !request.force {
+                    self.await_logs(call, worker).await?;
+                }
+                Command::RemoveWorker { worker, force: request.force }
+            }
+        };
+
+        let (_, position) = call.commit(&self.gateway.handle, command).await?;
+        Ok(UnregisterWorkerResponse { position: Some(position) })
+    }
+
+    /// Waits briefly for the worker to deliver its remaining output, and fails if it does not.
+    async fn await_logs(&self, call: Call, worker: WorkerId) -> Result<(), Status> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        loop {
+            let state = call.view(&self.gateway.handle, false).await?.state;
+            let logs = self.census.undelivered(&state, worker, call.deadline).await?;
+            if logs.is_empty() {
+                return Ok(());
+            }
+
+            if Instant::now() >= deadline {
+                return Err(error::failed_precondition(format!(
+                    "worker {worker} has not delivered all output of {}; while its agent runs, `worker drain` waits for that; \
+                     --force removes the worker and loses the rest",
+                    log_census::describe(&logs)
+                )));
+            }
+            sleep(SETTLE_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The worker of the calling agent. Its id comes from the certificate, so an agent can speak only for its own worker.
+fn worker(caller: Caller) -> Result<WorkerId, Status> {
+    match caller {
+        Caller::Agent(worker) => Ok(worker),
+        caller => Err(error::not_allowed(format!("{caller} is not an agent"))),
+    }
+}
