@@ -9,9 +9,11 @@ use clap::{
 
 use super::{
     commands::job::{
-        file::read_text,
-        file_hint::{Content, Verb},
-        show::shell_word,
+        status::show::shell_word,
+        submission::{
+            file::read_text,
+            file_hint::{Content, Verb},
+        },
     },
     exit::Failure,
 };

@@ -5,7 +5,7 @@ use hodei_proto::v1::{BlockedCount, Capacity, GetQueueStatusRequest, GetQueueSta
 use serde::Serialize;
 
 use super::{
-    job::explain::{blocker_text, start_text},
+    job::status::explain::{blocker_text, start_text},
     worker::cores_text,
 };
 use crate::{

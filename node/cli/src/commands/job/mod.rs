@@ -1,47 +1,22 @@
 //! `job …`: submits, shows, follows and cancels jobs.
 
-mod array;
-mod attach;
-pub mod cancel;
-mod completeness;
-mod confirmation;
-mod dependencies;
-mod download;
-pub mod ending;
-pub mod exec;
-pub mod explain;
-pub mod failed_tasks;
-pub mod file;
-pub mod file_hint;
-mod files;
-mod follow;
-mod forward;
-pub mod get;
-pub mod here;
-mod hold;
-mod list;
-mod logs;
-mod mark;
-pub mod merged;
-pub mod options;
-mod priority;
-mod release;
-pub mod remove;
-mod restarts;
-mod retry;
-pub mod run;
-mod schema;
+pub mod control;
+pub mod interactive;
+pub mod output;
 mod selection;
-pub mod session;
-pub mod show;
-pub mod submit;
-mod tasks;
-mod update;
-pub mod wait;
+pub mod status;
+pub mod submission;
 
 use clap::Subcommand;
 
-pub use self::{logs::past_time, show::reason_text};
+use self::{
+    control::{cancel, hold, mark, priority, release, remove, retry, update},
+    interactive::{attach, exec, forward},
+    output::{download, files, logs},
+    status::{explain, get, list, tasks, wait},
+    submission::{run, schema, submit},
+};
+pub use self::{output::logs::past_time, status::show::reason_text};
 
 use hodei_proto::v1::JobSelector;
 

@@ -15,7 +15,7 @@ use hodei_proto::v1::Identity;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::{get::get, job_help, task_of};
+use super::{job_help, status::get::get, task_of};
 use crate::{
     client::Client,
     commands::confirm,

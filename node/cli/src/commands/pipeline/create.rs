@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::check_flags;
 use crate::{
     Global,
-    commands::{job::options::Pair, team::flag::TeamFlag},
+    commands::{job::submission::options::Pair, team::flag::TeamFlag},
     exit::CommandResult,
     output,
 };

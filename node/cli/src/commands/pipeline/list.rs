@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     Global,
-    commands::{job::options::Pair, repeats::RepeatFlags},
+    commands::{job::submission::options::Pair, repeats::RepeatFlags},
     exit::CommandResult,
     output,
 };

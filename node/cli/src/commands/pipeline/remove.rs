@@ -5,7 +5,7 @@ use hodei_proto::v1::{GetPipelineRequest, Pipeline, RemovePipelineRequest};
 use super::pipeline_help;
 use crate::{
     Global,
-    commands::job::remove::{REMOVAL_TIMEOUT, check_archive},
+    commands::job::control::remove::{REMOVAL_TIMEOUT, check_archive},
     exit::CommandResult,
     output::{self, Format},
 };

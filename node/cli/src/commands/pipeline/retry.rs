@@ -16,7 +16,7 @@ use crate::{
     client::Client,
     commands::{
         feature_level,
-        job::file::{check_pipeline_level, read_text},
+        job::submission::file::{check_pipeline_level, read_text},
         resume::ResumeFlag,
         transfer::{fetch::Fetch, send::Uploads},
     },

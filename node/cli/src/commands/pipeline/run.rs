@@ -30,15 +30,19 @@ use crate::{
     client::Client,
     commands::{
         job::{
-            ending::{self, exit_code},
-            failed_tasks,
-            file::{check_pipeline_level, read_text, rejection},
-            file_hint::{Content, Verb},
-            get::get,
-            merged::MergedLogs,
-            options::Pair,
-            run::cancel_interrupted_submission,
-            show::{is_skipped, reason_text},
+            output::merged::MergedLogs,
+            status::{
+                ending::{self, exit_code},
+                failed_tasks,
+                get::get,
+                show::{is_skipped, reason_text},
+            },
+            submission::{
+                file::{check_pipeline_level, read_text, rejection},
+                file_hint::{Content, Verb},
+                options::Pair,
+                run::cancel_interrupted_submission,
+            },
         },
         notify::{self, NotifyFlag},
         progress::{self, JobCounts, job_count_text},

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Global,
-    commands::{job::ending::TIMED_OUT, transfer::fetch::Fetch},
+    commands::{job::status::ending::TIMED_OUT, transfer::fetch::Fetch},
     exit::{CommandResult, Failure},
     output::{self, Format},
 };

@@ -15,7 +15,7 @@ use crate::{
     Global,
     commands::{
         feature_level,
-        job::options::{Pair, cores, size},
+        job::submission::options::{Pair, cores, size},
     },
     exit::{CommandResult, Failure},
     output,

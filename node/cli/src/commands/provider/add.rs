@@ -14,7 +14,7 @@ use super::check::health;
 use crate::{
     Global,
     client::Client,
-    commands::job::options::Pair,
+    commands::job::submission::options::Pair,
     exit::{CommandResult, Failure},
     output,
 };

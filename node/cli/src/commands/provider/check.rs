@@ -25,7 +25,11 @@ use crate::{
     Global,
     client::Client,
     commands::{
-        job::{cancel::cancel, ending::has_ended, explain::pending_reason_text, get::get, submit::submit},
+        job::{
+            control::cancel::cancel,
+            status::{ending::has_ended, explain::pending_reason_text, get::get},
+            submission::submit::submit,
+        },
         signals::Signals,
     },
     exit::{CommandResult, Failure, code},

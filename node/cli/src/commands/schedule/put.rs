@@ -14,7 +14,7 @@ use crate::{
     Global,
     client::Client,
     commands::{
-        job::{
+        job::submission::{
             file::{LocalJob, bad_file, check_pipeline_level, read_text},
             options::{Pair, replace_tasks},
         },

@@ -3,7 +3,7 @@
 use hodei_api_types::json::SecretUse;
 use hodei_proto::v1::ListSecretUsesRequest;
 
-use crate::{Global, commands::job::show::worker_cell, exit::CommandResult, output};
+use crate::{Global, commands::job::status::show::worker_cell, exit::CommandResult, output};
 
 /// List the attempts that were assigned with secrets, newest first, even if they could not start. The list outlasts the jobs.
 #[derive(Debug, clap::Args)]

@@ -14,11 +14,11 @@ use super::sbatch::{
 use crate::{
     client::Client,
     commands::job::{
-        run::{OwnJob, make_interactive},
-        session::{
+        interactive::session::{
             InputMode,
             shepherd::{Order, Shepherd},
         },
+        submission::run::{OwnJob, make_interactive},
     },
     exit::Failure,
 };

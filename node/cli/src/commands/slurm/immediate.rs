@@ -7,7 +7,10 @@ use tokio::time::sleep;
 use super::sbatch::options::Settings;
 use crate::{
     client::Client,
-    commands::job::{cancel::cancel, ending::has_ended, get::get_with_retries},
+    commands::job::{
+        control::cancel::cancel,
+        status::{ending::has_ended, get::get_with_retries},
+    },
     exit::{CommandResult, Failure},
 };
 

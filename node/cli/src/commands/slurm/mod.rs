@@ -24,7 +24,7 @@ use nix::unistd::{Uid, User};
 
 use crate::{
     Global,
-    commands::job::session::shepherd,
+    commands::job::interactive::session::shepherd,
     exit::{CommandFuture, CommandResult, Failure, code},
     output,
 };

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::{
     client::Client,
-    commands::job::get::get,
+    commands::job::status::get::get,
     exit::{Failure, code},
 };
 

@@ -18,12 +18,16 @@ use crate::{
     Global,
     client::Client,
     commands::job::{
-        ending::{CANCELLED, has_ended},
-        get::get,
-        here,
-        run::{Notes, OwnJob},
-        session::{InputMode, shepherd::Order},
-        show::end_note,
+        interactive::session::{InputMode, shepherd::Order},
+        status::{
+            ending::{CANCELLED, has_ended},
+            get::get,
+            show::end_note,
+        },
+        submission::{
+            here,
+            run::{Notes, OwnJob},
+        },
     },
     exit::{CommandResult, Failure},
     output,

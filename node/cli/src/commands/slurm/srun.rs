@@ -31,10 +31,9 @@ use crate::{
     Global,
     client::Client,
     commands::job::{
-        ending::CANCELLED,
-        here,
-        run::Notes,
-        session::{InputMode, shepherd::Order, terminal},
+        interactive::session::{InputMode, shepherd::Order, terminal},
+        status::ending::CANCELLED,
+        submission::{here, run::Notes},
     },
     exit::{CommandResult, Failure},
     output,

@@ -8,7 +8,7 @@ use hodei_proto::v1::PutTemplateRequest;
 use crate::{
     Global,
     commands::{
-        job::{
+        job::submission::{
             file::{bad_file, check_pipeline_level, read_text},
             file_hint::Content,
         },

@@ -22,7 +22,7 @@ use super::{FileSet, Owner, bar::Bar, blocking, describe, files_text};
 use crate::{
     client::Client,
     commands::{
-        job::{ending::CANCELLED, show::shell_word},
+        job::status::{ending::CANCELLED, show::shell_word},
         signals::Signals,
     },
     exit::{CommandResult, Failure},

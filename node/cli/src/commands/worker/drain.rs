@@ -14,7 +14,7 @@ use super::{get::get, selection::Selection};
 use crate::{
     Global,
     client::Client,
-    commands::{feature_level, job::options::time_or_delay},
+    commands::{feature_level, job::submission::options::time_or_delay},
     duration,
     exit::{CommandResult, Failure, code},
     output,

@@ -14,12 +14,16 @@ use super::{
 use crate::{
     Global,
     client::Client,
-    commands::job::{
-        exec::{run_quietly, run_resumably},
-        here::{self, Environment},
-        session::InputMode,
+    commands::{
+        job::{
+            interactive::{
+                exec::{run_quietly, run_resumably},
+                session::InputMode,
+            },
+            submission::here::{self, Environment},
+        },
+        slurm::sbatch::inherited::users_slurm_variables,
     },
-    commands::slurm::sbatch::inherited::users_slurm_variables,
     exit::{CommandResult, Failure},
 };
 

@@ -15,7 +15,10 @@ use super::{
 use crate::{
     Global,
     client::Client,
-    commands::job::{cancel::cancel, ending::has_ended, get::get},
+    commands::job::{
+        control::cancel::cancel,
+        status::{ending::has_ended, get::get},
+    },
     exit::{CommandResult, Failure, code},
     output,
 };

@@ -8,7 +8,7 @@ use super::{
     table::Entry,
     targets::{Target, started_tasks},
 };
-use crate::{client::Client, commands::job::get::get, exit::Failure, output};
+use crate::{client::Client, commands::job::status::get::get, exit::Failure, output};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Update {

@@ -8,7 +8,7 @@ use super::{options::Settings, singleton};
 use crate::{
     Global,
     client::Client,
-    commands::job::{
+    commands::job::status::{
         ending::has_ended,
         get::{get, is_unstarted_task},
     },

@@ -6,7 +6,7 @@ use super::{
     options::Settings,
     request::{Exports, Submitter},
 };
-use crate::commands::job::here::{SECRET_VARIABLES, Variables, matches_any};
+use crate::commands::job::submission::here::{SECRET_VARIABLES, Variables, matches_any};
 
 /// The `SLURM_*` variables that describe a job, a step or a real Slurm cluster. A new job gets its own, or none.
 const JOB_VARIABLES: &str = "JOB* ARRAY_* STEP* SUBMIT_* SRUN_* LAUNCH_* TOPOLOGY_* PTY_* HET_* PMI* CLUSTER_NAME CONF \

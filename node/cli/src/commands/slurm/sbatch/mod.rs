@@ -50,7 +50,8 @@ use crate::{
     Global,
     client::Client,
     commands::job::{
-        ending::exit_code, file::read_text, show::end_note, submit::submit_quietly, wait::wait_until_ended,
+        status::{ending::exit_code, show::end_note, wait::wait_until_ended},
+        submission::{file::read_text, submit::submit_quietly},
     },
     exit::{CommandResult, Failure, code},
     output::{self, Format},

@@ -12,7 +12,7 @@ use super::{
     OPTIONS, input_variables,
     script::{self, Line, Script},
 };
-use crate::{commands::job::here::Variables, exit::Failure};
+use crate::{commands::job::submission::here::Variables, exit::Failure};
 
 /// Options that an empty value unsets, as in `--dependency=$EARLIER` with an empty variable.
 const MAY_BE_EMPTY: [&str; 5] = ["constraint", "dependency", "exclude", "nodelist", "partition"];

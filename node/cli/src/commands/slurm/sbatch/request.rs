@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use super::{dependency, inherited::Inherited, options::Settings, resources::Resources};
 use crate::{
     commands::{
-        job::here::{self, Environment, Variables},
+        job::submission::here::{self, Environment, Variables},
         slurm::{time, unix_user},
     },
     exit::Failure,

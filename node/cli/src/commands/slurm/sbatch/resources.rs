@@ -12,7 +12,7 @@ use super::{
     options::{GPUS, MEMORY, Settings},
     topology,
 };
-use crate::{commands::job::here::Variables, exit::Failure};
+use crate::{commands::job::submission::here::Variables, exit::Failure};
 
 /// The resources of a job. Cores, memory, storage and GPUs are per machine.
 #[derive(Debug, Default)]

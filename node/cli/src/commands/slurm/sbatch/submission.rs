@@ -15,9 +15,11 @@ use crate::{
     client::Client,
     commands::{
         job::{
-            explain::SchedulingDecision,
-            file::bad_file,
-            here::{self, Environment},
+            status::explain::SchedulingDecision,
+            submission::{
+                file::bad_file,
+                here::{self, Environment},
+            },
         },
         slurm::numbers::unused_id,
         team::{flag::TeamFlag, own::Memberships},

@@ -8,7 +8,7 @@ use prost::Message as _;
 use uuid::Uuid;
 
 use super::{placement::Fleet, submission::validated_request, *};
-use crate::commands::job::here::Environment;
+use crate::commands::job::submission::here::Environment;
 
 fn worker(hostname: &str, labels: &[(&str, &str)]) -> Worker {
     let capacity = Some(Capacity { cpu_millis: 64_000, memory_mb: 1 << 20, gpu: 8, ..Capacity::default() });
