@@ -32,7 +32,7 @@ use crate::{
     api::{
         Call,
         request::{find, paging},
-        storage::files::Files,
+        storage::{files::Files, retention},
     },
     describe, error,
     members::peers::warnings::Warnings,
@@ -114,7 +114,7 @@ impl Pipelines {
         call: Call,
         request: RemovePipelineRequest,
     ) -> Result<RemovePipelineResponse, Status> {
-        crate::api::storage::retention::remove_pipeline(&self.files, call, request).await
+        retention::remove_pipeline(&self.files, call, request).await
     }
 
     /// Cancels a pipeline with all jobs that have not ended. A pipeline that has ended stays as it is.

@@ -13,7 +13,7 @@ use hodei_proto::v1::{Job, JobFiles, JobSpec, JobState, JobSummary, Reason, comm
 use serde::Serialize;
 
 use crate::{
-    commands::{progress::job_count_text, transfer::files_text},
+    commands::{job::submission::array, progress::job_count_text, transfer::files_text},
     output::{self, Output, is_hidden},
 };
 
@@ -60,13 +60,7 @@ impl JobDetails {
             ("exclusive", job.spec.iter().filter(|spec| spec.exclusive).map(|_| "yes").collect()),
             ("+preempted", spent_preemptions_text(job).unwrap_or_default()),
             ("notify", job.spec.as_ref().map(|spec| spec.notify.clone()).unwrap_or_default()),
-            (
-                "tasks",
-                job.array
-                    .as_ref()
-                    .map(|array| crate::commands::job::submission::array::counts(array).to_string())
-                    .unwrap_or_default(),
-            ),
+            ("tasks", job.array.as_ref().map(|array| array::counts(array).to_string()).unwrap_or_default()),
             ("task", job.task.as_ref().map(|task| format!("{} of {}", task.number, task.array_id)).unwrap_or_default()),
             ("entry", entry(job).unwrap_or_default()),
             ("waits for", waits_for.unwrap_or_default()),

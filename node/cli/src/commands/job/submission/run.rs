@@ -39,6 +39,7 @@ use crate::{
             status::{
                 ending::{self, exit_code},
                 explain::pending_reason_text,
+                failed_tasks,
                 get::get_with_retries,
                 show,
                 wait::wait_until_ended,
@@ -293,7 +294,7 @@ async fn follow_array(client: &Client, id: &str, is_gang: bool, notes: Notes) ->
     };
 
     if lists_failures(&job, notes) {
-        crate::commands::job::status::failed_tasks::report(client, &job, None).await;
+        failed_tasks::report(client, &job, None).await;
     }
     Ok(FollowEnd::Ended(Box::new(job)))
 }
