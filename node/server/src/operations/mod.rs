@@ -53,8 +53,8 @@ impl Operation {
     }
 }
 
-/// How much an operation reveals to an authorized caller if the cluster's rights are set to `private`. `api/request/privacy.rs`
-/// applies this.
+/// How much an operation reveals to an authorized caller if the cluster's rights are set to `private`.
+/// `api/request/privacy.rs` applies this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disclosure {
     /// Every authorized caller sees the same.
