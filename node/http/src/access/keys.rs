@@ -23,7 +23,7 @@ use uuid::Uuid;
 use crate::{
     Api,
     wire::{
-        input::{Body, Params},
+        input::{Body, Params, idempotent_id, key_of_request},
         reply::{Page, about, bad_cursor, is_cursor_error},
     },
 };
@@ -124,9 +124,11 @@ pub async fn create(
         return Err(HttpError::invalid("ttl", "more than zero"));
     }
 
+    // No node stores the secret, so a repeated request cannot return it. It is refused, because its id is taken.
+    let id = key_of_request(call).map_or_else(Uuid::now_v7, |key| idempotent_id("API key", call.caller, &key));
     let secret = Secret::random();
     let request = CreateKeyRequest {
-        id: Uuid::now_v7().to_string(),
+        id: id.to_string(),
         name: name.clone(),
         scope: keys::scope(scope).into(),
         ttl_ms: ttl.map_or(0, |ttl| ttl.0),
@@ -137,6 +139,10 @@ pub async fn create(
         api.keys.create_key_with_parent(call, parent, request).await.map_err(|status| {
             match error::detail(&status) {
                 Some(detail) if detail.field == "ttl_ms" => HttpError::invalid("ttl", detail.expected),
+                Some(detail) if detail.field == "id" => HttpError::invalid(
+                    "Hodei-Request-Id",
+                    format!("a new id, because this one has created key {id}; revoke that key if its secret was lost"),
+                ),
                 _ => status.into(),
             }
         })?;

@@ -26,7 +26,7 @@ pub async fn get(State(api): State<Api>, call: Call) -> Result<Json<Value>, Http
     responses((status = 200, description = "As `hodei-node secret rotate-key -o json`", body = json::SecretsKey))
 )]
 pub async fn rotate(State(api): State<Api>, call: Call, headers: HeaderMap) -> Result<Json<Value>, HttpError> {
-    let key = input::idempotency_key(&headers)?;
+    let key = input::creation_key(call, &headers)?;
     if key.as_ref().is_some_and(|key| key.len() > MAX_IDEMPOTENCY_KEY) {
         return Err(HttpError::invalid("Idempotency-Key", "1 to 128 bytes without control characters"));
     }

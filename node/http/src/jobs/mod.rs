@@ -35,7 +35,7 @@ use crate::{
     jobs::job::{Job, Statuses},
     wire::{
         ids,
-        input::{Body, Params, idempotency_key, idempotent_id},
+        input::{Body, Params, creation_key, idempotent_id},
         lookup,
         reply::{Page, about, bad_cursor, is_cursor_error, page_size},
     },
@@ -298,7 +298,7 @@ pub async fn retry(
     let resume = parse_resume(resume.as_deref()).map_err(Status::from)?.into();
 
     let original = parse_path_id(&original)?;
-    let id = idempotency_key(&headers)?
+    let id = creation_key(call, &headers)?
         .map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key))
         .to_string();
     let request = RetryJobRequest {

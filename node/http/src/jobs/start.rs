@@ -27,7 +27,7 @@ use crate::{
     },
     wire::{
         ids,
-        input::{Body, idempotency_key, idempotent_id},
+        input::{Body, creation_key, idempotent_id},
         reply::about,
     },
 };
@@ -211,7 +211,7 @@ impl Requirements {
 
 /// The id of a request to start a job. It is the same for all requests with one idempotency key.
 fn start_id(call: Call, headers: &HeaderMap) -> Result<String, HttpError> {
-    let key = idempotency_key(headers)?;
+    let key = creation_key(call, headers)?;
     Ok(key.map_or_else(Uuid::now_v7, |key| idempotent_id("start", call.caller, &key)).to_string())
 }
 

@@ -28,7 +28,7 @@ use crate::{
     jobs::job::Job,
     wire::{
         ids,
-        input::{Body, idempotency_key},
+        input::{Body, idempotency_key, key_of_request},
         reply::about,
     },
 };
@@ -112,7 +112,8 @@ pub async fn submit(
 
     let mut file = new.file()?;
     let script_warning = file.script_warning();
-    let key = idempotency_key(headers)?.or(file.idempotency_key.take()).unwrap_or_default();
+    let key = idempotency_key(headers)?.or(file.idempotency_key.take());
+    let key = key.or_else(|| key_of_request(call)).unwrap_or_default();
     let id = Uuid::now_v7().to_string();
     let job = QueueJobRequest { id: id.clone(), spec: Some(file.into_spec()), idempotency_key: key };
     let pipeline_selector = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();

@@ -26,7 +26,7 @@ use crate::{
     jobs::job,
     wire::{
         ids,
-        input::{Body, Params, idempotency_key},
+        input::{Body, Params, creation_key},
         reply::{Page, about, bad_cursor, is_cursor_error, page_size},
     },
 };
@@ -287,7 +287,7 @@ pub async fn create(
         name,
         labels,
         description: description.unwrap_or_default(),
-        idempotency_key: idempotency_key(&headers)?.unwrap_or_default(),
+        idempotency_key: creation_key(call, &headers)?.unwrap_or_default(),
     };
 
     let response = api.pipelines.create_pipeline(call, request).await;

@@ -25,7 +25,7 @@ use crate::{
     pipelines::{Pipeline, find},
     wire::{
         ids,
-        input::{Body, OptionalBody, Params, idempotency_key, idempotent_id},
+        input::{Body, OptionalBody, Params, creation_key, idempotent_id},
         reply::{Page, about, bad_cursor, is_cursor_error, page_size},
     },
 };
@@ -202,7 +202,7 @@ pub async fn run(
     Body(new): Body<NewRun>,
 ) -> Result<(StatusCode, Json<Pipeline>), HttpError> {
     let id = Uuid::now_v7().to_string();
-    let idempotency_key = idempotency_key(&headers)?.unwrap_or_default();
+    let idempotency_key = creation_key(call, &headers)?.unwrap_or_default();
     let request = RunPipelineRequest { id: id.clone(), idempotency_key, ..new.into() };
     respond_with_pipeline(&api, call, &id, api.pipelines.run_pipeline(call, request).await).await
 }
@@ -234,7 +234,7 @@ pub async fn retry(
     OptionalBody(repair): OptionalBody<PipelineRepair>,
 ) -> Result<Response, HttpError> {
     let pipeline = parse_path_id(&original)?;
-    let key = idempotency_key(&headers)?;
+    let key = creation_key(call, &headers)?;
     let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key)).to_string();
     let resume = parse_resume(resume.as_deref()).map_err(tonic::Status::from)?.into();
     let dry_run = dry_run || repair.dry_run;

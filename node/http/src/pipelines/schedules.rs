@@ -247,6 +247,11 @@ pub async fn run(
     Path(name): Path<String>,
     Params(query): Params<RunQuery>,
 ) -> Result<Json<Value>, HttpError> {
+    if query.at_ms.is_none() && call.request_id().is_some() {
+        let expected = "the current time in Unix milliseconds, the same in each try: it identifies a repeated run";
+        return Err(HttpError::invalid("at_ms", expected));
+    }
+
     let at_ms =
         i64::try_from(query.at_ms.unwrap_or(0)).map_err(|_| HttpError::invalid("at_ms", "Unix milliseconds"))?;
     let request = RunScheduleRequest { name: name.clone(), at_ms, due_ms: query.due.map(|due| due.0) };

@@ -9,6 +9,7 @@ use axum::{
     http::{HeaderMap, StatusCode, header, request::Parts},
 };
 use hodei_api_types::error;
+use hodei_server::api::Call;
 use hodei_state::ids::Caller;
 use hodei_web::error::HttpError;
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
@@ -32,6 +33,17 @@ pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, HttpError>
     let text = value.to_str().ok().filter(|text| !text.is_empty());
     text.map(|text| Some(text.to_owned()))
         .ok_or_else(|| HttpError::invalid("Idempotency-Key", "1 to 128 bytes without control characters"))
+}
+
+/// The key that identifies the tries of a request that creates something: `Idempotency-Key`, or else
+/// [`key_of_request`].
+pub fn creation_key(call: Call, headers: &HeaderMap) -> Result<Option<String>, HttpError> {
+    Ok(idempotency_key(headers)?.or_else(|| key_of_request(call)))
+}
+
+/// An idempotency key that is derived from `Hodei-Request-Id`.
+pub fn key_of_request(call: Call) -> Option<String> {
+    call.request_id().map(|id| format!("request-{:032x}", id.0))
 }
 
 /// Derives a request id from an idempotency key, so that a repeated request gets the same id. The core rejects the

@@ -20,6 +20,9 @@ impl<S: Sync> FromRequestParts<S> for Call {
         let limited_to = (Some(scope) < Scope::widest(peer.caller)).then_some(scope);
 
         let call = Self { key_scope: limited_to, ..Self::new(peer.caller, deadline::of_headers(&parts.headers)) };
-        Ok(call.with_request_id(&parts.headers)?)
+
+        // An id that a client reuses for another route or object must not make that change look like a repeat.
+        let target = format!("{} {}", parts.method, parts.uri.path());
+        Ok(call.with_request_id(&parts.headers)?.for_step(&target))
     }
 }

@@ -51,6 +51,14 @@ impl Call {
         Ok(Self { deduplication: Deduplication::Request(RequestId(id.as_u128())), ..self })
     }
 
+    /// The id that all tries of the request share, if the client has sent one.
+    pub fn request_id(self) -> Option<RequestId> {
+        match self.deduplication {
+            Deduplication::Request(id) => Some(id),
+            Deduplication::OwnRetries | Deduplication::Off => None,
+        }
+    }
+
     /// The call for one of several unsafe commands of the same kind. Without a step of its own, the second command
     /// would count as a repeat of the first.
     #[must_use]
