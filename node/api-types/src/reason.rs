@@ -88,11 +88,10 @@ pub(crate) fn worker_lost_text(stored: &str) -> &str {
     }
 }
 
-/// Describes why a job or an attempt ended, for people: also who cancelled or marked it, and the cause if there is no message.
+/// Describes why a job or an attempt ended, for people: also who cancelled it, and the cause if there is no message.
 pub fn full_reason_text(reason: &Reason) -> String {
     let headline = match reason.kind.as_str() {
-        kind @ ("cancelled" | "marked") if !reason.by_name.is_empty() => format!("{kind} by {}", reason.by_name),
-        "marked" if !reason.by.is_empty() => format!("marked by {}", reason.by),
+        "cancelled" if !reason.by_name.is_empty() => format!("cancelled by {}", reason.by_name),
         "secret_unavailable" => "a secret could not be read".to_owned(),
         _ => headline(reason),
     };
@@ -115,6 +114,8 @@ fn headline(reason: &Reason) -> String {
         "taken_back" => with_exit_status("evicted", reason),
         "timeout" if reason.deadline == "start" => "not started in time".to_owned(),
         "timeout" => "timed out".to_owned(),
+        "marked" if !reason.by_name.is_empty() => format!("marked by {}", reason.by_name),
+        "marked" if !reason.by.is_empty() => format!("marked by {}", reason.by),
         "could_not_start" => "could not start".to_owned(),
         "outputs_missing" => with_exit_status("outputs missing", reason),
         other => other.to_owned(),

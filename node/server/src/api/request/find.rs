@@ -71,7 +71,7 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
 }
 
 /// As [`State::find_job`], but adds a note to the response if the job that a name selects could surprise the caller:
-/// the job is another user's, another user has a newer job of that name, or the caller has other live jobs of that
+/// the job is another user's, another user has a newer job of that name, or its owner has other live jobs of that
 /// name.
 pub fn select_job(state: &State, text: &str, caller: Caller) -> Result<JobId, SelectError> {
     let found = state.find_job(text, caller);
@@ -85,8 +85,13 @@ pub fn select_job(state: &State, text: &str, caller: Caller) -> Result<JobId, Se
         && state.spec(job_or_array).is_some_and(|spec| spec.name.as_deref() == Some(name))
     {
         note_owner(state, ("job", name), caller, chosen.owner, newest.owner);
-        let live = state.live_named(name, caller).map(|job| job.id.0);
-        note_same_name(("job", name), job_or_array.0, live);
+
+        // Under private rights, a name reaches another user's jobs only through a team.
+        let is_own = chosen.owner == caller;
+        let is_visible = |job: JobId| is_own || !state.is_private() || state.team_of(job) == state.team_of(chosen.id);
+        let live = state.live_named(name, chosen.owner).filter(|job| is_visible(job.id)).map(|job| job.id.0);
+        let whose = if is_own { "your" } else { "that user's" };
+        note_same_name(("job", name), whose, job_or_array.0, live);
     }
     found
 }
@@ -113,9 +118,9 @@ fn note_owner(state: &State, (noun, name): (&str, &str), caller: Caller, chosen:
     }
 }
 
-/// Tells the caller if a name also matches other jobs or pipelines than `chosen`. `live` has the ids of the caller's
-/// unfinished ones of that name.
-fn note_same_name((noun, name): (&str, &str), chosen: u128, live: impl Iterator<Item = u128>) {
+/// Tells the caller if a name also matches other jobs or pipelines than `chosen`. `live` has the ids of the
+/// unfinished ones with that name and owner.
+fn note_same_name((noun, name): (&str, &str), whose: &str, chosen: u128, live: impl Iterator<Item = u128>) {
     let short = |id: u128| format!("{:08x}", id & 0xffff_ffff);
     let mut others = live.filter(|id| *id != chosen).map(short);
     let mut listed: Vec<_> = others.by_ref().take(MAX_NOTED_IDS).collect();
@@ -128,7 +133,7 @@ fn note_same_name((noun, name): (&str, &str), chosen: u128, live: impl Iterator<
     };
     let name = name.escape_default();
     notes::add(&format!(
-        "\"{name}\" means your newest {noun}, {}; {which} not ended: {}",
+        "\"{name}\" means {whose} newest {noun}, {}; {which} not ended: {}",
         short(chosen),
         listed.join(", ")
     ));
@@ -198,7 +203,7 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
     if let Some(chosen) = chosen {
         note_owner(state, ("pipeline", text), caller, chosen.owner, newest_owner.unwrap_or(chosen.owner));
         let live = candidates().filter(|pipeline| pipeline.owner == caller && !pipeline.all_jobs_ended());
-        note_same_name(("pipeline", text), chosen.id.0, live.map(|pipeline| pipeline.id.0));
+        note_same_name(("pipeline", text), "your", chosen.id.0, live.map(|pipeline| pipeline.id.0));
         return Ok(chosen);
     }
 
