@@ -126,3 +126,30 @@ async fn a_mark_over_http_can_be_repeated_with_its_request_id() {
         assert_eq!(admin.ask(&line, &user, json!({})).await.0, 409);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_id_covers_the_tries_of_one_change() {
+    let admin = Admin { started: start() };
+    let with_id = format!("{}Hodei-Request-Id: {}\r\n", admin.key_header("user"), "3".repeat(32));
+
+    let submit = async || admin.ask("POST /api/v1/jobs", &with_id, json!({"command": "true", "hold": true})).await;
+    let (status, first) = submit().await;
+    assert_eq!(status, 201, "{first}");
+    assert_eq!(submit().await.1["id"], first["id"]);
+
+    // Another route or job makes it another change.
+    for _ in 0..2 {
+        let job = admin.ok("-o quiet job submit --hold -- false");
+        let (_, marked) = admin.ask(&format!("POST /api/v1/jobs/{job}/fail"), &with_id, json!({})).await;
+        assert_eq!(marked["status"], "FAILED", "{marked}");
+        assert_eq!(admin.json(&format!("job get {job}"))["state"], "Failed");
+    }
+    assert_eq!(admin.ok("-o quiet job list --state held").lines().count(), 1);
+
+    let create_key = async || admin.ask("POST /api/v1/keys", &with_id, json!({"name": "ci", "scope": "read"})).await;
+    assert_eq!(create_key().await.0, 201);
+    assert_eq!(create_key().await.1["details"]["field"], "Hodei-Request-Id");
+
+    let (_, refused) = admin.ask("POST /api/v1/schedules/nightly/run", &with_id, json!({})).await;
+    assert_eq!(refused["details"]["field"], "at_ms");
+}

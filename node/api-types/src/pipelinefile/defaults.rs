@@ -14,7 +14,7 @@ use crate::jobfile::{
 };
 
 /// The keys of a job file that are not allowed in a pipeline's job, with their error messages.
-pub(super) const FORBIDDEN_KEYS: [(&str, &str); 13] = [
+pub(super) const FORBIDDEN_KEYS: [(&str, &str); 12] = [
     ("name", "expected no name: a job's key is its name"),
     ("captured_env", "expected no such key here, because others may read a pipeline's file: use secrets"),
     ("idempotency_key", "expected no such key here: it belongs to the whole pipeline"),
@@ -26,7 +26,6 @@ pub(super) const FORBIDDEN_KEYS: [(&str, &str); 13] = [
     ("env_file", "expected no such key here, because the cluster cannot read your files: use env, params or secrets"),
     ("entries", "expected no such key here, because the cluster cannot read your files: use array.entries"),
     ("here", "expected no such key here: use working_directory and env"),
-    ("hold", "expected no such key here: a job of a pipeline starts when its dependencies have ended"),
     ("pipeline", "expected no such key here: the job belongs to the pipeline of this file"),
 ];
 

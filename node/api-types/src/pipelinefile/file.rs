@@ -125,13 +125,16 @@ pub(super) struct JobKeys {
     /// Whether the pipeline continues after a failure of this job, as if it had succeeded.
     #[schemars(with = "bool")]
     pub allow_failure: Tree,
+    /// Whether the job waits until a user releases or marks it, for example to approve a deployment.
+    #[schemars(with = "bool")]
+    pub hold: Tree,
     /// The jobs whose effects this job undoes. With `if: failure` it is a rollback, and runs only if one of them may
     /// have started.
     pub undoes: Option<Texts>,
 }
 
 /// The names of [`JobKeys`].
-pub(super) const JOB_KEYS: [&str; 5] = ["allow_failure", "depends_on", "if", "matrix", "undoes"];
+pub(super) const JOB_KEYS: [&str; 6] = ["allow_failure", "depends_on", "hold", "if", "matrix", "undoes"];
 
 /// Converts a string, an integer or a boolean to a string.
 ///

@@ -159,13 +159,15 @@ impl<'a> Job<'a> {
         // Build the spec from the other fields.
         let mut resolver = ReferenceResolver { scope, names, used: BTreeMap::new() };
         let table = self.resolve_table(&mut resolver, is_disabled)?;
-        let allow_failure = match &keys.allow_failure.0 {
-            Value::Null => false,
-            value => resolve_bool(value, scope).map_err(|problem| error_at("allow_failure", problem))?,
+        let resolve_switch = |key: &str, value: &Value| match value {
+            Value::Null => Ok(false),
+            value => resolve_bool(value, scope).map_err(|problem| error_at(key, problem)),
         };
+        let allow_failure = resolve_switch("allow_failure", &keys.allow_failure.0)?;
+        let is_held = resolve_switch("hold", &keys.hold.0)?;
         let file = self.job_file(table, &combination.name).map_err(|error| self.locate(error))?;
         self.check_strict_mode(&file);
-        let has_flag_keys = self.own.has_flag_keys || self.defaults.has_flag_keys;
+        let has_flag_keys = [&self.own, self.defaults].iter().any(|fields| fields.has_flag_keys || fields.has("hold"));
         let level = file.feature_level().max(if has_flag_keys { FLAG_KEYS_LEVEL } else { 1 });
         let mut spec = file.into_spec();
 
@@ -205,6 +207,7 @@ impl<'a> Job<'a> {
             comparisons,
             condition,
             allow_failure,
+            is_held,
             undoes: self.undoes(&keys, scope, names)?,
             is_handler_step: false,
             uses_values,

@@ -152,6 +152,8 @@ pub struct PlannedJob {
     pub condition: Option<Condition<u32>>,
     /// If the job fails, the pipeline continues as if it had succeeded.
     pub allow_failure: bool,
+    /// The job waits until a user releases or marks it.
+    pub is_held: bool,
     /// The jobs that this job undoes, as positions in the complete plan; `None` if it has no `undoes` key.
     pub undoes: Option<Vec<Range<u32>>>,
     /// Whether the job depends only on `if: failure` jobs, directly or through other such steps. It then runs only if

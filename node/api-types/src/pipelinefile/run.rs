@@ -39,8 +39,6 @@ pub struct Run {
     pub plan: Plan,
     /// The file, parameters and retry state that are stored with the pipeline.
     pub source: PipelineSource,
-    /// The names of the jobs that a user had put on hold in the previous run.
-    pub held: Vec<String>,
     /// The names of the cleanup jobs, such as those with `if: failure`, that ran in the previous run but have no
     /// `undoes` key. The retry cannot know which work they have reverted.
     pub handlers_without_undoes: Vec<String>,
@@ -99,7 +97,6 @@ impl Run {
             all_names,
             plan,
             source,
-            held: Vec::new(),
             handlers_without_undoes: Vec::new(),
             kept: KeptWork::default(),
             is_changed: false,
@@ -169,10 +166,8 @@ impl Run {
             add_earlier_values(state, of, &mut source);
         }
 
-        // Apply the verdicts. `resumes` collects the arrays that keep their successful tasks, and `held` the jobs that
-        // a user had put on hold.
+        // Apply the verdicts. `resumes` collects the arrays that keep their successful tasks.
         let mut resumes = BTreeMap::new();
-        let mut held = Vec::new();
         for (at, job) in plan.jobs.iter().enumerate() {
             let previous = previous_jobs[at].map(|previous| previous.id);
             if verdicts[at] == Verdict::Keep {
@@ -189,10 +184,6 @@ impl Run {
             // The job runs again.
             source.values.remove(&job.name);
             inherited.remove(&job.name);
-            let hold = previous.and_then(|previous| state.job_options(previous)?.hold);
-            if hold.is_some_and(|hold| !hold.is_from_restore()) {
-                held.push(job.name.clone());
-            }
             if verdicts[at] == Verdict::Resume
                 && let Some(latest) = latest_ids[at]
                 && state.array(latest).is_some_and(|array| !array.is_gang())
@@ -221,7 +212,6 @@ impl Run {
         };
 
         Ok(Self {
-            held,
             handlers_without_undoes,
             kept: KeptWork::new(&plan.jobs, &history, &verdicts, repair),
             resumes,
@@ -230,8 +220,15 @@ impl Run {
         })
     }
 
-    /// Marks the run as a retry of the pipeline `of`, and makes it treat rollbacks the same way as that pipeline.
-    fn into_retry_of(self, state: &State, of: PipelineId) -> Self {
+    /// Marks the run as a retry of the pipeline `of`. It treats rollbacks the same way as that pipeline, and holds each
+    /// job whose latest run has ended on hold.
+    fn into_retry_of(mut self, state: &State, of: PipelineId) -> Self {
+        let runs: Vec<_> = state.pipeline(of).into_iter().flat_map(|run| state.runs_until(run)).collect();
+        for job in &mut self.plan.jobs {
+            let latest = runs.iter().find_map(|run| state.job(planned_job_id(run.id, &job.name)));
+            job.is_held |= latest.is_some_and(|latest| state.has_ended_on_hold(latest));
+        }
+
         let has_rollback_rules = state.pipeline(of).is_some_and(Pipeline::has_rollback_rules);
         Self { retry_of: Some(of), has_rollback_rules, ..self }
     }

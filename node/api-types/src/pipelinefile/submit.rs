@@ -31,6 +31,7 @@ impl PlannedJob {
         self.when = RunWhen::Never;
         self.comparisons = Vec::new();
         self.condition = None;
+        self.is_held = false;
     }
 
     /// Builds the job's submission, without its dependencies. `id_at` maps a position to a job id, and `id_by_name`
@@ -53,7 +54,7 @@ impl PlannedJob {
             spec.working_directory.insert(0, '/');
         }
         let job = QueueJobRequest { id: id.to_string(), spec: Some(spec), ..QueueJobRequest::default() };
-        let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
+        let request = SubmitJobRequest { job: Some(job), hold: self.is_held, ..SubmitJobRequest::default() };
         let mut submission = submissions::submission(request, None)?;
         if begins_with_value {
             set_directory(&mut submission.job.spec.body, &self.spec.working_directory);

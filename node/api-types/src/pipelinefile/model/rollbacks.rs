@@ -1,4 +1,4 @@
-//! Single cases of the rules for rollbacks, replacements and retries, which the random files do not have or do not
+//! Single cases of the rules for rollbacks, replacements, holds and retries, which the random files do not have or do not
 //! name.
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use hodei_proto::v1::PipelineSource;
 use hodei_state::{
     array::task_id,
-    command::{Command, JobFinished},
+    command::{Command, JobFinished, StartJob},
     dependencies::planned_job_id,
     extensions::Extensions,
     files::BundleInfo,
@@ -82,11 +82,37 @@ impl Case {
     }
 
     fn repair(&mut self, repair: Repair<'_>) -> &mut Self {
-        self.run =
-            Run::retry(&self.cluster.state, self.id, self.plan.clone(), self.run.source.clone(), repair).unwrap();
+        let run = Run::retry(&self.cluster.state, self.id, self.plan.clone(), self.run.source.clone(), repair);
+        self.submit_retry(run.unwrap())
+    }
+
+    fn retry_all(&mut self) -> &mut Self {
+        let run = Run::retry_all(&self.cluster.state, self.id, self.plan.clone(), self.run.source.clone());
+        self.submit_retry(run.unwrap())
+    }
+
+    fn submit_retry(&mut self, run: Run) -> &mut Self {
+        self.run = run;
         self.id.0 += 1;
         self.cluster.submit(self.id, &self.run);
         self
+    }
+
+    fn hold(&mut self, name: &str) {
+        self.cluster.apply(ADMIN, Command::HoldJob { job: self.job(name), extensions: Extensions::default() });
+    }
+
+    fn release(&mut self, name: &str) {
+        let job = self.job(name);
+        let start = StartJob {
+            job,
+            request: JobId(job.0 + 1),
+            rerun_if_ended: false,
+            spec: None,
+            constraints: Vec::new(),
+            extensions: Extensions::default(),
+        };
+        self.cluster.apply(ADMIN, Command::StartJob(Box::new(start)));
     }
 
     fn replace(&mut self) {
@@ -318,10 +344,59 @@ fn a_marked_deployment_is_rolled_back_only_if_it_was_marked_as_succeeded() {
 }
 
 #[test]
+fn a_job_that_the_file_holds_waits_in_every_run() {
+    let mut case = Case::new("build = {}\ndeploy = {depends_on = 'build', hold = true}");
+    assert_eq!(case.finish(&[]), "build");
+    case.release("deploy");
+    assert_eq!(case.finish(&["deploy"]), "build deploy");
+
+    assert_eq!(case.retry().finish(&[]), "");
+    case.release("deploy");
+    assert_eq!(case.finish(&[]), "deploy");
+
+    assert_eq!(case.retry_all().finish(&[]), "build");
+}
+
+#[test]
+fn a_held_job_that_is_not_due_ends_without_a_user() {
+    let mut case = Case::new(
+        "build = {}
+        deploy = {depends_on = 'build', hold = true}
+        off = {if = 'false', hold = true}
+        page = {depends_on = 'off', if = 'failure', hold = true}",
+    );
+    assert_eq!(case.finish(&["build"]), "build");
+    assert!(case.cluster.state.pipeline(case.id).unwrap().all_jobs_ended());
+}
+
+#[test]
+fn every_retry_holds_a_job_whose_latest_run_has_ended_on_hold() {
+    let approved = || {
+        let mut case = Case::new("build = {}\napproval.depends_on = 'build'\ndeploy.depends_on = 'approval'");
+        case.hold("approval");
+        case.finish(&[]);
+        case.cluster.mark(case.job("approval"), Mark::Succeeded);
+        assert_eq!(case.finish(&["deploy"]), "build deploy");
+        case
+    };
+    assert_eq!(approved().retry_all().finish(&[]), "build");
+
+    // The first retry keeps the approval, so the second one finds its hold in the first run.
+    let mut case = approved();
+    assert_eq!(case.retry().finish(&["deploy"]), "deploy");
+    assert_eq!(case.retry_from("build").finish(&[]), "build");
+
+    // A release lifts the hold for later runs too.
+    case.release("approval");
+    assert_eq!(case.finish(&[]), "approval build deploy");
+    assert_eq!(case.retry_all().finish(&[]), "approval build deploy");
+}
+
+#[test]
 fn a_replacement_does_not_wait_for_a_held_job() {
     let mut case = Case::new(TWO_STAGES);
     case.cluster.schedule();
-    case.cluster.apply(ADMIN, Command::HoldJob { job: case.job("soak"), extensions: Extensions::default() });
+    case.hold("soak");
     case.replace();
     assert_eq!(case.finish(&[]), "deploy smoke");
     assert!(case.is_cancelled("soak"));

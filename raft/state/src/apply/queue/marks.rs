@@ -14,8 +14,8 @@ use crate::{
 };
 
 impl State {
-    /// Ends a held or waiting job. Its retry policy does not apply. Its hold stays recorded, so that a retry of its
-    /// pipeline holds the job again.
+    /// Ends a held or waiting job. Its retry policy does not apply. Its hold stays recorded, so that a retry is
+    /// held too.
     pub(in crate::apply) fn mark_job(&mut self, context: Context, command: &MarkJob) -> Result {
         let id = command.job;
         check(command.reason.len() <= 256, "reason", "at most 256 bytes")?;

@@ -79,6 +79,8 @@ impl State {
         // Rebuild the original's submission, and check it as if it were new.
         let mut retry = self.submission(old).ok_or(Refusal::UnknownJob { job: original })?;
         retry.job.spec = new_spec.cloned().unwrap_or(retry.job.spec);
+        // A retry must not overrule a user who has marked the job instead of releasing it.
+        retry.hold = old.mark().is_some() && self.has_ended_on_hold(old);
         let owner = self.owner_of_retry(context, original);
         check(owner == context.caller || !self.is_revoked(owner), "job", "a job whose owner is not revoked")?;
         let job = Job { owner, retry_of: Some(Box::new(original)), ..self.pending_job(context, id, old.digest) };

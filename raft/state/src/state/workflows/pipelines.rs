@@ -45,6 +45,12 @@ impl State {
         self.job_options(job.id).and_then(|options| options.hold).filter(|_| job.state == JobState::Pending)
     }
 
+    /// Whether a job has ended while a user held it, so that nobody has allowed it to run.
+    pub fn has_ended_on_hold(&self, job: &Job) -> bool {
+        let hold = self.job_options(job.id).and_then(|options| options.hold);
+        job.state.is_terminal() && hold.is_some_and(|hold| !hold.is_from_restore())
+    }
+
     pub fn pipeline(&self, pipeline: PipelineId) -> Option<&Pipeline> {
         self.pipelines.get(&pipeline).filter(|pipeline| pipeline.removed_at.is_none())
     }
@@ -185,6 +191,11 @@ impl State {
             self.pipeline(later.progress()?.retry_of?).filter(|earlier| earlier.position() < later.position())
         };
         iter::successors(earlier(&retry), earlier)
+    }
+
+    /// A pipeline, and then the runs that it retries, newest first.
+    pub fn runs_until<'a>(&'a self, latest: &'a Pipeline) -> impl Iterator<Item = &'a Pipeline> {
+        iter::once(latest).chain(self.earlier_runs(latest))
     }
 
     pub fn queue_position(&self, job: &Job, spec: &JobSpec) -> QueuePosition {

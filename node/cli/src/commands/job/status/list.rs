@@ -74,10 +74,11 @@ pub fn state(text: &str) -> Result<JobState, String> {
     }
 }
 
-/// A value of `--state`. Nodes filter only by state, so the client picks out the skipped jobs.
+/// A value of `--state`. Nodes filter only by state, so the client picks out the held and skipped jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StateFilter {
     State(JobState),
+    Held,
     Skipped,
 }
 
@@ -86,6 +87,7 @@ impl StateFilter {
     fn states(self) -> Vec<JobState> {
         match self {
             Self::State(state) => vec![state],
+            Self::Held => vec![JobState::Pending],
             Self::Skipped => vec![JobState::Cancelled, JobState::Succeeded],
         }
     }
@@ -93,16 +95,20 @@ impl StateFilter {
     fn matches(self, job: &Job) -> bool {
         match self {
             Self::State(state) => job.state() == state,
+            Self::Held => job.hold.is_some(),
             Self::Skipped => is_skipped(job.reason.as_ref()),
         }
     }
 }
 
 fn state_filter(text: &str) -> Result<StateFilter, String> {
-    if text.eq_ignore_ascii_case("skipped") {
-        return Ok(StateFilter::Skipped);
+    match text.to_ascii_lowercase().as_str() {
+        "held" => Ok(StateFilter::Held),
+        "skipped" => Ok(StateFilter::Skipped),
+        _ => state(text)
+            .map(StateFilter::State)
+            .map_err(|expected| expected.replace("cancelled", "cancelled, held, skipped")),
     }
-    state(text).map(StateFilter::State).map_err(|expected| expected.replace("cancelled", "cancelled, skipped"))
 }
 
 impl Args {
@@ -141,7 +147,7 @@ impl Args {
     /// returns whether repeats were hidden.
     async fn list(self, client: &Client, format: Format) -> Result<(Vec<Job>, bool), Failure> {
         let states: BTreeSet<i32> = self.state.iter().flat_map(|filter| filter.states()).map(i32::from).collect();
-        let is_filtered_here = self.state.contains(&StateFilter::Skipped);
+        let is_filtered_here = self.state.iter().any(|filter| !matches!(filter, StateFilter::State(_)));
         let limit = self.limit.saturating_add(1).min(MAX_JOBS);
         let is_search = self.name.is_some() || self.since.is_some();
         let hide_repeats = self.repeats.should_hide(client, format).await?;

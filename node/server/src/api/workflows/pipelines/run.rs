@@ -301,7 +301,7 @@ impl Pipelines {
             jobs
         };
 
-        let warnings = match self.submit_jobs(call, pipeline, &run, jobs).await {
+        let warnings = match self.submit_jobs(call, jobs).await {
             Ok(warnings) => warnings,
             Err(status) => return Err(self.abort_start(call, pipeline, status).await),
         };
@@ -337,14 +337,8 @@ impl Pipelines {
         Ok(state)
     }
 
-    /// Submits the jobs of a pipeline, and holds those in `run.held`. Returns warnings about the jobs.
-    async fn submit_jobs(
-        &self,
-        call: Call,
-        pipeline: PipelineId,
-        run: &Run,
-        jobs: Vec<Submission>,
-    ) -> Result<Vec<String>, Status> {
+    /// Submits the jobs of a pipeline. Returns warnings about them.
+    async fn submit_jobs(&self, call: Call, jobs: Vec<Submission>) -> Result<Vec<String>, Status> {
         let submit_one = async |submission: Submission| {
             let part = format!("jobs.{}", submission.job.spec.name.as_deref().unwrap_or_default());
             let answer =
@@ -353,12 +347,6 @@ impl Pipelines {
         };
         let submitted = stream::iter(jobs).map(submit_one).buffer_unordered(MAX_CONCURRENT_SUBMISSIONS);
         let warnings: BTreeSet<_> = submitted.try_filter_map(async |warning| Ok(warning)).try_collect().await?;
-
-        for name in &run.held {
-            // A refusal is harmless: the job has already ended, and will not run.
-            let hold = Command::HoldJob { job: planned_job_id(pipeline, name), extensions: Extensions::default() };
-            call.for_batch().propose(&self.handle, hold).await?;
-        }
         Ok(warnings.into_iter().take(MAX_WARNINGS).collect())
     }
 
