@@ -4,13 +4,15 @@
     for score in cluster.map(fit, grid, name="sweep"):
         ...
 
-`Cluster` is the entry to everything. Only the names of this module are public. Each subpackage imports only those below it:
+Start with `Cluster`. Only the names in this module are public.
 
-    calls     `map`, the executor and the joblib back end, which turn calls into arrays
-    strict    the checks of `strict=True`; nothing else loads it
-    send      what calls take along: pickles, files, modules and requirements
-    api       the client of the HTTP API, which hides the loss of a node
-    worker    what a task runs; it imports nothing else of the package
+Each subpackage imports only the subpackages that are listed below it:
+
+    calls     runs `map`, the executor and the joblib back end as job arrays
+    strict    makes the checks of `strict=True`
+    send      collects the pickles, files, modules and requirements that calls need
+    api       makes requests to the HTTP API, and fails over between nodes
+    worker    runs the calls on a worker
 """
 
 from pkgutil import extend_path

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# Seconds to retry a local cluster. The timeout is short, because nothing restarts such a cluster.
+# The seconds for which requests to a local cluster are retried. This is short, because nothing restarts a local cluster that has failed.
 LOCAL_TIMEOUT = 30.0
 
 # The open clusters, oldest first.
@@ -65,9 +65,9 @@ class Cluster:
         progress: bool | None = None,
         **options: "Unpack[CallOptions]",
     ) -> Results[T]:
-        """Starts a call of `function` for each item, and returns at once. Further iterables give further arguments.
+        """Starts a call of `function` for each item, and returns without waiting. As in the built-in `map`, more iterables add arguments.
 
-        A map with a `name` outlives this process, and `attach` finds it again. Ctrl-C and `close` cancel a map without a name.
+        A map with a `name` outlives this process, and `attach` finds it again. A map without a name is cancelled by Ctrl-C and by `close`.
         """
         _options.check(options, CallOptions)
         listed = list(zip(items, *more, strict=False) if more else items)
@@ -85,9 +85,9 @@ class Cluster:
     ) -> Executor:
         """Returns a `concurrent.futures.Executor` that runs at most `max_workers` calls at once.
 
-        With `interrupt`, `Future.cancel` also stops a running call. Otherwise futures behave as in the standard library.
+        If `interrupt` is set, `Future.cancel` also stops a running call. Otherwise, futures behave as in the standard library.
 
-        With `batch`, short calls share a task, and the defaults change to `interrupt=False` and `warm=True`.
+        If `batch` is set, short calls share a task. The defaults then change to `interrupt=False` and `warm=True`.
         """
         if not isinstance(batch, bool):
             raise TypeError("batch: expected True or False")
@@ -110,10 +110,10 @@ class Cluster:
         notify: Notify = None,
         **options: "Unpack[JobOptions]",
     ) -> Job:
-        """Submits a job. `command` is a program with its arguments, or a Bash script.
+        """Submits a job. `command` is either a list of a program and its arguments, or a string with a Bash script.
 
-        `machines` is the number of machines on which the job runs at the same time. `checkpoint` is a directory of the job that the cluster
-        saves, and restores for the next attempt.
+        `machines` is the number of machines on which the job runs at the same time. `checkpoint` names a directory of the job. The cluster
+        saves that directory, and restores it for the next attempt.
         """
         _options.check(options, JobOptions)
         spec = _options.merged(_options.job_file(options), {"machines": machines, "notify": _options.notify_on(notify)})
@@ -134,12 +134,16 @@ class Cluster:
             spec["command"] = {"shell": {"cmd": words[0] if words else "", "args": words[1:]}}
 
         bundles = _selection.bundles(_options.as_list(options.get("send")))
+        # Ctrl-C cancels a job without a name. A named job keeps running.
         keep = bool(spec.get("name"))
         info = _submission.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=spec.pop("idempotency_key", ""))
         return Job(self._connection, info, cancel_on_interrupt=not keep)
 
     def job(self, name: str) -> Job:
-        """Returns the job with this id, or your newest job with this name. Falls back to another user's job, with a warning."""
+        """Returns the job with this id, or your newest job with this name.
+
+        If you have no job with this name but another user has, returns that job and logs a warning.
+        """
         return Job(self._connection, _search.find(self._connection, "job", name))
 
     def jobs(
@@ -168,6 +172,7 @@ class Cluster:
         `replace` names a group. The new pipeline cancels the group's earlier pipelines, and waits until they have ended.
         """
         text = _submission.read_pipeline_file(file)
+        # A parameter that is None is left out. The others are sent as strings, with booleans as `true` and `false`.
         given = {name: value for name, value in (params or {}).items() if value is not None}
         values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}
         bundles = _selection.bundles(_options.as_list(send))
@@ -229,16 +234,21 @@ def connect(
     timeout: float = 60.0,
     outage: float = 900.0,
 ) -> Cluster:
-    """Connects to a cluster. `url` has node addresses or URLs of the HTTP API, and defaults to the command line's cluster.
+    """Connects to a cluster.
 
-    `key` is an API key, `identity` a directory with a client certificate, and `proxy` the URL of an HTTP proxy. A request is retried for
-    `timeout` seconds. Waiting for results fails only if no node answers for `outage` seconds.
+    `url` is one or more node addresses or URLs of the HTTP API. It defaults to the cluster that the command line uses. `key` is an API key.
+    `identity` is a directory with a client certificate. `proxy` is the URL of an HTTP proxy.
+
+    A request is retried for `timeout` seconds. Waiting for results fails only if no node answers for `outage` seconds.
     """
     return Cluster(_open_connection(_target.resolve(url, key, ca, identity, proxy), timeout, outage))
 
 
 def local(workers: int | None = None, *, nodes: int = 1) -> Cluster:
-    """Starts a cluster on this machine that runs `workers` jobs at once, by default one per core. `close` deletes the cluster."""
+    """Starts a cluster on this machine. `close` stops and deletes it.
+
+    `workers` is the number of jobs that run at once. The default is one job per core.
+    """
     dev = DevCluster(_options.positive("workers", workers), nodes)
     try:
         target = _target.resolve(dev.access["servers"], None, None, dev.access["identity"])
@@ -265,9 +275,10 @@ def _open_connection(target: _target.Target, timeout: float, outage: float) -> C
 
 
 def register_joblib(cluster: Cluster | None = None, **options: "Unpack[CallOptions]") -> None:
-    """Registers the back end for `joblib.parallel_config(backend="hodei")`, which also accepts `cluster` and the options.
+    """Registers the back end for `joblib.parallel_config(backend="hodei")`.
 
-    Without a cluster, the back end uses the newest open one, or else calls `connect()`.
+    `cluster` and the options can also be passed to `parallel_config`. If no cluster is given, the back end uses the newest open cluster. If
+    none is open, it calls `connect()`.
     """
     import joblib
 

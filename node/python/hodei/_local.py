@@ -10,7 +10,7 @@ import tempfile
 
 from ._errors import ConfigError
 
-# Seconds to wait for `hodei-node dev` to exit. It needs up to eight to stop its agent.
+# Seconds to wait for `hodei-node dev` to exit. It needs up to eight seconds to stop its agent.
 STOP_TIMEOUT = 20.0
 
 
@@ -44,6 +44,7 @@ class DevCluster:
                 self.stop()
                 raise
 
+            # Once the cluster is ready, it prints one line of JSON with its addresses and identity. No line means that it has exited.
             if not line:
                 self.stop()
                 errors.seek(0)

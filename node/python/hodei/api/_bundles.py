@@ -17,7 +17,7 @@ from ._connection import Connection, Retry, log
 BLOCK_SIZE = 1 << 20
 # Bundles and results above this size are kept on disk instead of in memory.
 MAX_MEMORY_BYTES = 16 << 20
-# The slowest expected rate at which a node stores an upload, in bytes per second. It determines the upload's timeout.
+# The slowest rate at which a node is expected to store an upload, in bytes per second. The upload's timeout is computed from it.
 MIN_STORE_RATE = 5 << 20
 # The limits on the files that are inlined in a submission. File names count towards the size.
 MAX_SMALL_FILES = 100
@@ -47,7 +47,8 @@ Entry = tuple[str, bytes | Content | Path]
 class Bundle:
     """The input files of a job. Each entry has a name, and either the file's content or a path to copy.
 
-    A few small files stay in memory, so that a submission can inline them. Anything more is packed into a tar archive at once.
+    If there are only a few small files, they stay in memory, so that a submission can inline them. Otherwise, the constructor packs the
+    files into a tar archive.
     """
 
     def __init__(self, files: Iterable[Entry]) -> None:
@@ -74,7 +75,7 @@ class Bundle:
         return {name: base64.b64encode(content).decode() for name, content in self._small.items()}
 
     def upload(self, connection: Connection, timeout: float, *, again: bool = False) -> str:
-        """Uploads the bundle unless that has been done, and returns its digest. `again` forces an upload. This method is thread-safe."""
+        """Uploads the bundle, and returns its digest. Skips a repeated upload unless `again` is set. This method is thread-safe."""
         with self._uploading:
             if self._small:
                 self._pack([])
@@ -103,7 +104,10 @@ class Bundle:
 
 
 class _Upload:
-    """The request body of an upload, which each attempt iterates anew. An attempt that gets further than any before extends the timeout."""
+    """The request body of an upload. Each attempt iterates over it from the start.
+
+    If an attempt sends more than all earlier attempts, the upload's timeout is extended.
+    """
 
     def __init__(self, blocks: Iterable[bytes], retry: Retry) -> None:
         self._blocks = blocks

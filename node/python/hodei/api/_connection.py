@@ -1,7 +1,9 @@
-"""Requests to the HTTP API that survive the loss of a node.
+"""Makes requests to the HTTP API, and fails over if a node is lost.
 
-Every request is safe to retry: it only reads, or it has an id by which the cluster applies it at most once. `Retry` therefore tries one
-node after the other until a deadline. A `Connection` holds the list of nodes, and the cleanups to run when it is closed.
+`Retry` tries one node after the other until a deadline. Every request is safe to retry: either it only reads, or it has an id that keeps
+the cluster from applying it twice.
+
+A `Connection` holds the list of nodes. It also holds the cleanup functions that run when it is closed.
 """
 
 import atexit
@@ -35,7 +37,7 @@ RESUME_TIMEOUT = 90.0
 # A warning is logged once an outage has lasted this many seconds.
 OUTAGE_WARNING_DELAY = 30.0
 REPEATED_WARNING_INTERVAL = 60.0
-# How long an update may be retried. The cluster forgets request ids, and would then apply a retry as a new change.
+# The maximum seconds to retry an update. The cluster eventually forgets a request id, and would then apply a retry as a new change.
 MAX_UPDATE_TIME = 300.0
 ERRORS: dict[int, type[ApiError]] = {
     **dict.fromkeys((400, 413), InvalidRequest),
@@ -77,7 +79,7 @@ class Connection:
         return Retry(self).json("GET", path, params=params)
 
     def update(self, method: str, path: str, body: Json) -> Json:
-        """Changes a stored value. All tries share a request id, so that a retry cannot undo another client's later change."""
+        """Changes a stored value. All attempts share a request id, so that a retry cannot undo another client's later change."""
         return Retry(self, min(self.timeout, MAX_UPDATE_TIME), writes=True).json(method, path, json=body)
 
     def pages(self, path: str, **params: str | int) -> Iterator[Json]:
@@ -129,14 +131,16 @@ class Connection:
 
 
 class Retry:
-    """Retries one request across the nodes. Each `with` block is one attempt, and suppresses the errors that are worth a retry:
+    """Retries one request across the nodes.
+
+    Each `with` block is one attempt. The block suppresses the errors that are worth a retry, so the loop continues:
 
         while True:
             with retry:
                 return retry.send("GET", path).json()
 
-    Entering the block raises an error after `timeout` seconds without progress. A server that has answered with `Retry-After` is
-    skipped until that time. `writes` marks a request that changes something: all its attempts carry the same request id.
+    After `timeout` seconds without progress, entering the block raises an error. If a server answers with `Retry-After`, it is skipped
+    until that time. Set `writes` for a request that changes something, so that all its attempts carry the same request id.
     """
 
     def __init__(self, connection: Connection, timeout: float | None = None, *, writes: bool = False) -> None:
@@ -163,7 +167,10 @@ class Retry:
         self._timeout = max(self._timeout, waited + min(RESUME_TIMEOUT, self._connection.outage))
 
     def json(self, method: str, path: str, *, busy_time: float = 0.0, **request: Any) -> Json:
-        """Retries the request until it succeeds, and returns its JSON body. `busy_time` is how many seconds a healthy node needs for it."""
+        """Retries the request until it succeeds, and returns its JSON body.
+
+        `busy_time` is the number of seconds that a healthy node needs for the request. It is added to the read timeout.
+        """
         while True:
             with self:
                 left = self._since + self._timeout - time.monotonic()
@@ -187,7 +194,10 @@ class Retry:
         content: bytes | Iterable[bytes] = b"",
         quiet: bool = False,
     ) -> Response:
-        """Makes one attempt, and returns a successful response with its body unread. Logs the response's notes unless `quiet`."""
+        """Makes one attempt, and returns the response with its body unread. Raises an error unless the response is a success.
+
+        The notes in the response's headers are logged as warnings, unless `quiet` is set.
+        """
         headers = dict(headers or {})
         path = with_query(f"/api/v1{path}", params or {})
         if json is not None:
@@ -198,6 +208,7 @@ class Retry:
         if key := self._connection.target.key:
             headers["Authorization"] = f"Bearer {key}"
 
+        # `__exit__` closes `_response` at the end of the attempt.
         self._response = response = self._connection.pool().request(self._server, method, path, headers, content, timeout)
         if not 200 <= response.status < 300:
             if response.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
@@ -214,7 +225,8 @@ class Retry:
     def __enter__(self) -> None:
         """Chooses the server for the next attempt, after a backoff if all servers have failed."""
         rounds, tried = divmod(self._failures, len(self._connection.servers))
-        # The deadline is checked after each round, so that even a short timeout tries every node. Slow failures cut the round short.
+        # Check the deadline only after all servers were tried, so that even a short timeout reaches every node. If the failures are slow
+        # and the deadline is long past, check it at once.
         if self._failures and (not tried or time.monotonic() > self._since + self._timeout + MIN_READ_TIMEOUT):
             self._raise_if_exhausted()
             time.sleep(min(MIN_RETRY_DELAY * 2 ** min(rounds, 10), MAX_RETRY_DELAY))
@@ -273,7 +285,10 @@ class Retry:
 
 
 def truncated_response() -> Unavailable:
-    """Returns the error for a truncated response. A proxy may end a response cleanly although its connection to the node broke."""
+    """Returns the error for a response whose body is incomplete.
+
+    The transport does not always notice that, because a proxy may end a response cleanly after its connection to the node broke.
+    """
     return Unavailable("the response ended early", not_done=False)
 
 

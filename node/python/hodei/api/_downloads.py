@@ -16,7 +16,10 @@ from ._http import Response
 
 
 class _Body(io.RawIOBase):
-    """A response body as a file for tarfile. tarfile stops at the archive's end marker, so reaching the end means truncation."""
+    """Presents a response body as a file for tarfile.
+
+    tarfile stops reading at the archive's end marker. If it reads to the end of the body instead, the response was truncated.
+    """
 
     def __init__(self, response: Response) -> None:
         self._blocks = response.blocks()
@@ -32,14 +35,17 @@ class _Body(io.RawIOBase):
 
 
 def download(connection: Connection, path: str, params: Json, to: Path) -> list[Path]:
-    """Downloads files into `to`, and returns their paths. If some are lost or missing, downloads the others and then raises an error."""
+    """Downloads files into `to`, and returns their paths.
+
+    If some files are lost or missing, this downloads the others first, and then raises an error.
+    """
     missing: ApiError | None = None
     try:
         page = _check_conflicts(connection, path, params, to)
     except ApiError as error:
         if error.code != "unknown_bundle":
             raise
-        # Some files are lost. List the remaining ones.
+        # The cluster has lost some files. List the remaining ones, and raise the error after they are downloaded.
         page = _check_conflicts(connection, path, {**params, "partial": True}, to)
         missing = error
     if page.get("incomplete") and not missing:
@@ -73,7 +79,7 @@ def _check_conflicts(connection: Connection, path: str, params: Json, to: Path) 
         files += page["items"]
         cursor = {"cursor": page["next_cursor"]} if page["next_cursor"] else None
 
-    # The path contains the id of the job or pipeline, whose first 12 hex digits are the submission time in milliseconds.
+    # `path` contains the id of the job or pipeline. The first 12 hex digits of an id are the submission time in milliseconds.
     _check_edits(files, to, int(path.split("_")[-1].replace("-", "")[:12], 16) / 1000)
     return page
 
@@ -88,7 +94,8 @@ def _check_kind(path: Path, kind: str) -> None:
 def _check_edits(files: list[Json], to: Path, submitted: float) -> None:
     """Raises an error if the download would overwrite a local edit.
 
-    An output that is a link brings its target along. That target may be an input of the job, which the user has edited since.
+    If an output is a link, the download includes the link's target. That target may be an input of the job, and the user may have edited
+    the local copy since the submission.
     """
     links = {Path(os.path.normpath(Path(file["path"]).parent / file["target"])): Path(file["path"]) for file in files if file["target"]}
     brought = {target for target, link in links.items() if target.parts[:1] != link.parts[:1]}
@@ -131,6 +138,7 @@ def _unpack(tar: tarfile.TarFile, entry: tarfile.TarInfo, to: Path) -> Path:
     if relative.anchor or ".." in relative.parts:
         raise HodeiError(f"{entry.name!r} would be written outside of {to}")
 
+    # Create the directories one at a time, so that none of them can be a link that leads out of `to`.
     to.mkdir(parents=True, exist_ok=True)
     directory = to
     for name in relative.parts if entry.isdir() else relative.parts[:-1]:
@@ -163,7 +171,7 @@ def download_file(connection: Connection, job: str, path: str, into: IO[bytes], 
     etag = ""
     while True:
         with retry:
-            # Always request a range, because the response then states the file's size even if a proxy drops `Content-Length`.
+            # Request a range even in the first attempt. The response then states the file's size, even if a proxy drops `Content-Length`.
             headers = {"Range": f"bytes={into.tell()}-", **({"If-Range": etag} if etag else {})}
             try:
                 response = retry.send("GET", f"/jobs/{job}/files/download", params=params, headers=headers, quiet=True)
@@ -182,6 +190,7 @@ def download_file(connection: Connection, job: str, path: str, into: IO[bytes], 
             for block in response.blocks():
                 into.write(block)
                 retry.note_progress()
+            # `Content-Range` ends with the size of the whole file, as in `bytes 0-99/100`.
             if into.tell() < int(response.headers.get("content-range", "/0").rpartition("/")[2]):
                 raise truncated_response()
             return

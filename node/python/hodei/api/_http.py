@@ -19,7 +19,7 @@ TUNNEL_TIMEOUT = 10.0
 PROXY_REFUSALS = (401, 403, 405, 407)
 # A connection that has been idle longer is not reused, because a firewall or a proxy may have dropped it.
 MAX_IDLE_TIME = 5.0
-# The most idle connections that are kept to each server.
+# The maximum number of idle connections to keep for each server.
 MAX_IDLE_CONNECTIONS = 16
 BLOCK_SIZE = 1 << 16
 # Every node's certificate has this name.
@@ -101,7 +101,10 @@ class Pool:
     def request(
         self, server: str, method: str, path: str, headers: Mapping[str, str], content: bytes | Iterable[bytes], timeout: float
     ) -> Response:
-        """Sends a request. If `content` is an iterable, `headers` must have `Content-Length`. `timeout` applies to each read and write."""
+        """Sends a request, and returns the response with its body unread.
+
+        If `content` is an iterable, `headers` must include `Content-Length`. `timeout` applies to each read and write separately.
+        """
         base = urlsplit(server if is_url(server) else f"https://{server}")
         target = quote(base.path + path, safe="/?&=%+:@,")
         whole, blocks = (content, ()) if isinstance(content, bytes) else (b"", content)
@@ -111,7 +114,7 @@ class Pool:
                 raise ValueError(f"{name}: expected text without control characters")
 
         url = f"{base.scheme}://{fields['Host']}{target}"
-        # Plain HTTP goes to the proxy with an absolute URL. HTTPS goes through a tunnel, which `_connect` opens.
+        # If there is a proxy, a plain HTTP request is sent to it with an absolute URL. HTTPS goes through a tunnel that `_connect` opens.
         forwarder = self._proxy if base.scheme == "http" else None
         head = _head(method, url, fields | forwarder.headers) if forwarder else _head(method, target, fields)
 
@@ -119,6 +122,7 @@ class Pool:
         try:
             connection.settimeout(timeout)
             for block in itertools.chain([head + whole], blocks):
+                # If the server has stopped reading, skip the rest of the body. Its response may explain why.
                 if not _send(connection, block):
                     break
             return Response(self, server, url, connection)
@@ -183,7 +187,7 @@ def _errors_naming_proxy(proxy: Proxy | None) -> Iterator[None]:
 
 
 def _open_tunnel(connection: socket.socket, proxy: Proxy, destination: str) -> None:
-    # The response's buffer cannot swallow bytes of the tunnel, because a TLS server sends nothing before the client does.
+    # `HTTPResponse` buffers its reads, but it cannot consume bytes of the tunnel. A TLS server sends nothing until the client has spoken.
     with _errors_naming_proxy(proxy), http.client.HTTPResponse(connection, method="CONNECT") as answer:
         connection.settimeout(TUNNEL_TIMEOUT)
         connection.sendall(_head("CONNECT", destination, {"Host": destination, **proxy.headers}))

@@ -1,4 +1,4 @@
-"""Handles for jobs and pipelines, which wait for them, read their output, download their files and cancel them."""
+"""`Job` and `Pipeline`: the handles with which users wait for a run, read its output, download its files and cancel it."""
 
 import base64
 import math
@@ -27,9 +27,9 @@ from ._submission import (
 from ._target import StrPath
 
 Self = TypeVar("Self", bound="_Work")
-# The checkpoint from which a retry starts.
+# The choices for the checkpoint from which a retry starts.
 Resume = Literal["newest", "previous", "none"]
-# The result that a user gives a job.
+# The results with which a user can mark a job.
 Mark = Literal["succeeded", "failed"]
 
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
@@ -38,12 +38,12 @@ MARK_ROUTES = {"succeeded": "complete", "failed": "fail"}
 RETRY_OPTIONS_LEVEL = 7
 # The longest long poll that the API allows, in seconds.
 MAX_WAIT = 5.0
-# The API's limit on the task ranges for which one long poll may request files.
+# One long poll may request files for at most this many ranges of tasks. The API sets this limit.
 MAX_RANGES = 10_000
 MIN_POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 1.0
 MAX_EXPLANATION_INTERVAL = 600.0
-# The reasons for waiting that do not go away unless a user acts, with the text of their warning.
+# The reasons for which a job may wait until a user acts. Each maps to the text of its warning.
 BLOCKERS = {
     "no_worker": "there is no worker",
     "none_suits": "no worker meets its constraints",
@@ -92,7 +92,10 @@ class _Work(ABC):
         return str(self.info["status"])
 
     def wait(self: Self, timeout: float | None = None) -> Self:
-        """Waits until the work ends, successfully or not. Raises `TimeoutError` after `timeout` seconds, without cancelling the work."""
+        """Waits until the job or pipeline ends, successfully or not.
+
+        Raises `TimeoutError` after `timeout` seconds. The job or pipeline keeps running in that case.
+        """
         deadline = Deadline(timeout, self)
         with self._interruptible():
             while not self._has_ended:
@@ -100,13 +103,13 @@ class _Work(ABC):
         return self
 
     def check(self: Self) -> Self:
-        """Waits until the work ends, and raises `JobFailed` unless it succeeded."""
+        """Waits until the job or pipeline ends, and raises `JobFailed` unless it succeeded."""
         if self.wait().status != "COMPLETED":
             raise self._failure()
         return self
 
     def cancel(self) -> None:
-        """Requests cancellation. Does nothing if the work has already ended."""
+        """Requests cancellation. Does nothing if the job or pipeline has already ended."""
         with suppress(Conflict):
             Retry(self._connection, writes=True).json("POST", f"{self._path}/cancel")
 
@@ -115,15 +118,18 @@ class _Work(ABC):
             raise InvalidRequest(f"{name}: needs a finalized upgrade to release 0.7.0", code="invalid_argument", field=name)
 
     def files(self, pattern: str | None = None) -> list[str]:
-        """Waits until the work ends, and lists its output files."""
+        """Waits until the job or pipeline ends, and lists its output files."""
         return self._list_files(self._select_files(pattern))
 
     def download(self, to: StrPath = ".", pattern: str | None = None) -> list[Path]:
-        """Waits until the work ends, downloads its outputs into `to`, and returns their paths. Raises `NotFound` if any are missing."""
+        """Waits until the job or pipeline ends, and downloads its outputs into `to`.
+
+        Returns the paths of the downloaded files. Raises `NotFound` if any outputs are missing.
+        """
         return self._download_files(self._select_files(pattern), to)
 
     def _select_files(self, pattern: str | None, *, attempt: int | None = None, checkpoint: bool = False) -> Json:
-        """Returns the query parameters that select files. If the final outputs are meant, first waits until the work ends."""
+        """Returns the query parameters that select files. Without `attempt` or `checkpoint`, first waits for the job or pipeline to end."""
         query = {"pattern": pattern, "attempt": _options.positive("attempt", attempt), "checkpoint": checkpoint}
         if attempt is None and not checkpoint:
             self.wait()
@@ -170,9 +176,11 @@ class Job(_Work):
         super().__init__(connection, info, cancel_on_interrupt=cancel_on_interrupt)
         self._known_since = time.monotonic()
         self._next_explanation = self._known_since + MAX_WAIT
-        # The output file that long polls request, the tasks whose copy is still awaited, and the copies that have arrived.
+        # The path of the output file that long polls request (see `_request_inlined`).
         self._expected_path = ""
+        # The tasks whose file has not arrived yet.
         self._expected: set[int] = set()
+        # The content of the files that have arrived, by task.
         self._arrived: dict[int, bytes] = {}
 
     @property
@@ -187,7 +195,10 @@ class Job(_Work):
         return list(self.info.get("checkpoints") or [])
 
     def files(self, pattern: str | None = None, *, attempt: int | None = None, checkpoint: bool = False) -> list[str]:
-        """Waits until the job ends, and lists its output files. With `attempt` or `checkpoint`, lists those files without waiting."""
+        """Waits until the job ends, and lists its output files.
+
+        If `attempt` or `checkpoint` is given, lists the files of that attempt or checkpoint instead, and does not wait.
+        """
         return self._list_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint))
 
     def download(
@@ -197,7 +208,10 @@ class Job(_Work):
         return self._download_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint), to)
 
     def retry(self: Self, *, timeout: float | timedelta | str | None = None, resume: Resume = "newest") -> Self:
-        """Reruns the job, or an array's unsuccessful tasks, as a new job. `timeout` and the checkpoint `resume` apply to the new job."""
+        """Reruns the job as a new job. For an array, only the unsuccessful tasks run again.
+
+        `timeout` is the new job's timeout. `resume` chooses the checkpoint from which the new job starts.
+        """
         changes = _resume_option(resume)
         if timeout is not None:
             self._check_retry_option("timeout")
@@ -223,7 +237,10 @@ class Job(_Work):
         progress: str | None = None,
         task: int | None = None,
     ) -> Self:
-        """Changes the job atomically, like `job update`. `timeout="none"` removes the timeout, and `task` selects a running task."""
+        """Changes the job atomically, like the command `job update`.
+
+        Only the given settings change. `timeout="none"` removes the timeout. `task` selects one running task of an array.
+        """
         given = {
             "priority": priority,
             "cpu_cores": cpu,
@@ -241,7 +258,10 @@ class Job(_Work):
         return self
 
     def mark(self: Self, result: Mark, *, reason: str = "") -> Self:
-        """Ends a held or waiting job without running it, like `job mark`. Raises `Conflict` if it runs, has ended or awaits other jobs."""
+        """Ends a held or waiting job without running it, like the command `job mark`.
+
+        Raises `Conflict` if the job is running, has ended, or is waiting for other jobs.
+        """
         if result not in get_args(Mark):
             raise InvalidRequest(f'result: expected "succeeded" or "failed", not {result!r}', code="invalid_argument", field="result")
 
@@ -249,7 +269,10 @@ class Job(_Work):
         return self
 
     def logs(self, follow: bool = False) -> Iterator[str]:
-        """Yields the stdout and stderr lines of all attempts, task by task for an array. With `follow`, continues until the job ends."""
+        """Yields the lines that all attempts of the job wrote to stdout and stderr.
+
+        The output of an array is yielded task by task. If `follow` is set, this continues until the job ends.
+        """
         with self._interruptible():
             if self._info["array"]:
                 tasks = (self.wait() if follow else self)._connection.pages(f"{self._path}/tasks")
@@ -350,7 +373,10 @@ class Pipeline(_Work):
         file: StrPath | None = None,
         send: Sendable | Sequence[Sendable] | None = None,
     ) -> "Pipeline":
-        """Reruns the unsuccessful jobs, or `all` jobs, as a new pipeline. The options are those of `pipeline retry`."""
+        """Reruns the unsuccessful jobs as a new pipeline. If `all` is set, reruns all jobs.
+
+        The options are those of the command `pipeline retry`.
+        """
         for name, value in (("from_jobs", from_jobs), ("file", file), ("send", send)):
             if value:
                 self._check_retry_option(name)
@@ -390,7 +416,7 @@ class Pipeline(_Work):
 
 
 def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline, at_most: float = MAX_WAIT) -> None:
-    """Long-polls the jobs, and updates them as soon as one has changed. Returns after `at_most` seconds if none has."""
+    """Waits until one of the jobs changes, for up to `at_most` seconds. Updates the jobs that have changed."""
     min(jobs, key=lambda job: job._next_explanation)._explain_if_stuck()
 
     wait = deadline.limit(at_most)

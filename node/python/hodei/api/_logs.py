@@ -29,7 +29,10 @@ class Event(NamedTuple):
 
 
 def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callable[[], None] = lambda: None) -> Iterator[Event]:
-    """Yields a job's log events after the event id `last`. Calls `on_idle` at each keep-alive until the first output arrives."""
+    """Yields a job's log events. If the connection breaks, resumes on another node.
+
+    `last` is the id of the event after which to start. Until the first output arrives, `on_idle` is called at each keep-alive.
+    """
     params = {"follow": follow, "batch": True, "timestamps": False}
     while True:
         with retry:
@@ -55,6 +58,7 @@ def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callab
                 if "id" in event:
                     retry.note_progress()
 
+                # A `gap` event reports lost lines. An event without a name carries output.
                 if name == "gap":
                     log.warning("hodei: %s lines of output were lost", json.loads(event["data"])["lost"] or "some")
                     yield Event(last, [])
@@ -107,7 +111,10 @@ class LineBuffer:
         return ended
 
     def take_urgent(self) -> list[Part]:
-        """Takes the unfinished lines that should be shown now: very long ones, and those that redraw themselves, like a progress bar."""
+        """Removes and returns the unfinished lines that should be shown now.
+
+        These are very long lines, and lines that redraw themselves with a carriage return, such as progress bars.
+        """
         urgent = []
         for stream, held in self._held.items():
             text = "".join(held)

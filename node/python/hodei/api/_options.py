@@ -93,19 +93,23 @@ def as_list(value: Any) -> list[Any]:
 
 
 class Inherited(str):
-    """A team inherited from the job that runs this program.
+    """The name of a team that was inherited from the job in which this program runs.
 
-    If the cluster rejects such a team, the submission is retried without it, because the job may submit as another user.
+    The program may submit as another user, who is not in that team. So if the cluster rejects an inherited team, the submission is retried
+    without it.
     """
 
 
 def charged_team() -> str:
-    """Returns the team to charge for new work that has no team of its own."""
+    """Returns the team to charge for a new job or pipeline that has no team of its own."""
     return Inherited(os.environ.get("HODEI_CHARGED_TEAM", ""))
 
 
 def team_of(given: str | None) -> str:
-    """Returns the team for new work. An empty string means no team, and overrides `HODEI_TEAM`."""
+    """Returns the team for a new job or pipeline.
+
+    If `given` is None, the team comes from the environment. Otherwise, `given` is used, and an empty string means no team.
+    """
     return os.environ.get("HODEI_TEAM", Inherited(os.environ.get("HODEI_JOB_TEAM", ""))) if given is None else given
 
 
@@ -135,7 +139,7 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
     }
     spec = merged(merged(base or {}, options.get("spec") or {}), fields)
 
-    # Only new work takes a team from the environment. A retry keeps the team that it has, if any.
+    # Only a new job takes its team from the environment. A retry keeps the team of the earlier job, if it had one.
     given_team = spec.pop("team", None)
     team = given_team if base else team_of(given_team)
     if team:
@@ -151,6 +155,7 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
     spec["secrets"] = [other for other in spec.get("secrets", []) if other.get("env") not in secrets]
     extend(spec, "secrets", [{"name": name, "env": variable} for variable, name in secrets.items()])
 
+    # The pool is set as a constraint. It replaces any pool that `spec` or the earlier job file names.
     if pool:
         spec.pop("pool", None)
         others = [other for other in spec.get("constraints", []) if other["attribute"] != "label.hodei.pool"]
@@ -171,7 +176,10 @@ def extend(spec: Json, field: str, more: list[Any]) -> None:
 
 
 def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Json:
-    """Returns `base` with `changes` applied. Mappings are merged recursively, other values are replaced, and None is ignored."""
+    """Returns a copy of `base` with `changes` applied.
+
+    A mapping in `changes` is merged recursively. None is ignored. Any other value replaces the one in `base`.
+    """
     result = dict(base)
     for key, value in changes.items():
         if isinstance(value, Mapping):

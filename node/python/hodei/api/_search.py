@@ -18,7 +18,7 @@ def find(connection: Connection, noun: str, name: str) -> Json:
     try:
         found = connection.get(f"/{noun}s", **{noun: name})["items"]
     except InvalidRequest:
-        # Release 0.4.0 cannot resolve names, so list the candidates, with the caller's own first.
+        # Release 0.4.0 cannot resolve names. List the candidates instead, and put the caller's own first.
         found = list(connection.pages("/jobs", name=name) if noun == "job" else connection.pages("/pipelines"))
         found.sort(key=lambda info: info.get("submitted_by", info.get("created_by")) != connection.caller)
 

@@ -13,11 +13,11 @@ from ._bundles import Bundle
 from ._connection import Connection, Json, Retry, log
 from ._target import StrPath
 
-# A node accepts 1 MiB of UTF-8. The file may be larger, because it may be in UTF-16.
+# A node accepts a pipeline file of up to 1 MiB in UTF-8. This limit is higher, because the local file may be in UTF-16.
 MAX_PIPELINE_FILE_BYTES = 4 << 20
 # How many times a submission is retried because the cluster has deleted one of its uploads.
 MAX_REUPLOADS = 10
-# Seconds to spend on cancelling work after Ctrl-C or at exit.
+# The seconds to spend on cancelling a job or pipeline after Ctrl-C or at exit.
 CANCEL_TIMEOUT = 5.0
 
 
@@ -40,7 +40,10 @@ def log_warnings(info: Json) -> Json:
 def submit(
     connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str = "", timeout: float = 0.0
 ) -> Json:
-    """Submits a job or a pipeline with its files, and returns its description. Unless `keep` is set, Ctrl-C cancels the new work."""
+    """Submits a job or a pipeline with its files, and returns its description.
+
+    If Ctrl-C interrupts the submission, the new job or pipeline is cancelled, unless `keep` is set. `key` is the idempotency key.
+    """
     timeout = timeout or connection.timeout
     request: Json = {"headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
     retry = Retry(connection, timeout, writes=True)
@@ -59,14 +62,16 @@ def submit(
             try:
                 return retry.json("POST", path, **request)
             except (NotFound, InvalidRequest, NotAllowed) as error:
+                # Three kinds of rejection are worth another attempt: of an inherited team, of inlined files, and of a deleted upload.
                 if _drop_refused_team(body.get("spec", body), error):
                     continue
                 if isinstance(error, NotAllowed):
                     raise
 
-                # The cluster deletes an upload with the last job that used it. The error then names the upload's digest.
+                # The cluster deletes an upload together with the last job that used it. The error then names the upload's digest.
                 removed = [bundle for bundle in uploads if bundle.digest in str(error)]
                 if files and error.field == "files":
+                    # The node is too old for inlined files, so upload them in the next attempt.
                     connection.carries_files = False
                 elif removed and reuploads < MAX_REUPLOADS:
                     reuploads += 1
@@ -76,7 +81,7 @@ def submit(
                     bundle.upload(connection, timeout, again=True)
     except KeyboardInterrupt:
         if retry.may_be_done and not keep:
-            # The work may exist already. Repeating the idempotent request returns the id to cancel.
+            # The job or pipeline may exist already. The request is idempotent, so repeating it returns the id to cancel.
             with suppress(HodeiError):
                 info = Retry(connection, CANCEL_TIMEOUT, writes=True).json("POST", path, **request)
                 try_to_cancel(connection, "job" if path.startswith("/jobs") else "pipeline", info["id"])
@@ -95,7 +100,7 @@ def _drop_refused_team(fields: Json, error: ApiError) -> bool:
 
 
 def try_to_cancel(connection: Connection, noun: str, id: str, timeout: float = CANCEL_TIMEOUT) -> None:
-    """Cancels a job or a pipeline. If that fails, logs the command with which the user can do it."""
+    """Cancels a job or a pipeline. If that fails, logs a command with which the user can cancel it."""
     try:
         Retry(connection, timeout, writes=True).json("POST", f"/{noun}s/{quote(id)}/cancel")
     except (Conflict, NotFound):

@@ -38,7 +38,7 @@ class Target:
     servers: list[str]
     tls: ssl.SSLContext
     key: str | None = field(repr=False)
-    # Whether the client trusts the cluster's CA, and so can fail over to the nodes that it discovers.
+    # Whether the client trusts the cluster's CA. Only then can it fail over to the nodes that it discovers.
     reaches_nodes: bool
     proxy: Proxy | None
 
@@ -50,7 +50,10 @@ def is_url(server: str) -> bool:
 def resolve(
     url: str | Sequence[str] | None, key: str | None, ca: StrPath | None, identity: StrPath | None, proxy: str | None = None
 ) -> Target:
-    """Completes the arguments of `connect` from the environment, and then from the command line's configuration."""
+    """Returns the target for the arguments of `connect`.
+
+    A missing address or identity is taken from the environment, or else from the configuration file of the command line.
+    """
     given = os.environ.get("HODEI_SERVER", "") if url is None else url
     servers = [server for server in (given.split(",") if isinstance(given, str) else given) if server.strip()]
 
@@ -62,7 +65,7 @@ def resolve(
         identity = os.environ.get("HODEI_IDENTITY")
 
     if not servers:
-        # The default cluster comes with its identity, or at least with the CA for an API key.
+        # Use the command line's default cluster. With an API key, the CA that verifies the nodes comes from that cluster's identity.
         default = _read_toml("client.toml")
         servers = default.get("servers", [])
         if not identity:
@@ -141,7 +144,7 @@ def _tls(ca: StrPath | None, identity: StrPath | None) -> ssl.SSLContext:
         return ssl.create_default_context()
 
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # The cluster's CA may be an intermediate, whose root is not trusted.
+    # The cluster's CA may be an intermediate certificate. Accept it as a trust anchor without its root.
     tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         tls.load_verify_locations(trusted)

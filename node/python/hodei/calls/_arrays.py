@@ -13,9 +13,9 @@ from ..worker import _runner, _venvs
 
 # Each task has a file in the array's bundle, and a bundle holds at most 200,000 files.
 MAX_TASKS = 190_000
-# The fields of a job file and of its `array` that this package sets, and that `spec=` must not contain.
+# This package sets these fields of a job file and of its `array` itself, so the option `spec` must not contain them.
 RESERVED_FIELDS = {"command", "run", "bundles", "outputs", "idempotency_key", "warm", "ids", "count", "entries"}
-# Optional fields that are dropped if the cluster rejects them, as release 0.4.0 does.
+# These fields are dropped if the cluster does not know them. Release 0.4.0 does not.
 OPTIONAL_FIELDS = ("warm", "setup_timeout")
 NO_PYTHON = "the worker has no {} in its PATH: install it, or pass python= or image="
 NO_PYTHON_EXIT_CODE = 127

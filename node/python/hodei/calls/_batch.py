@@ -1,7 +1,9 @@
 """Tracks an array of calls, and reads its outcomes.
 
-Each task gets one chunk of the items, and writes their outcomes to a result file, whose format `_runner` defines. `Batch` knows which tasks
-have ended. `Chunk` reads the result file of one task.
+An *array* is a job with many numbered tasks. Each task gets a *chunk* of the items, and calls the function for each item. The *outcome* of
+a call is its value or its error. The task writes its outcomes to a result file, in the format that `_runner` defines.
+
+`Batch` tracks which tasks have ended. `Chunk` reads the result file of one task.
 """
 
 import functools
@@ -35,7 +37,7 @@ ERRORS = {
     _runner.INITIALIZER_FAILED: InitializerFailed,
 }
 
-# If no task has started after this many seconds, a warning says why, even if the cluster is only busy.
+# If no task has started after this many seconds, a warning gives the reason. The warning is logged even if the cluster is only busy.
 START_WARNING_DELAY = 15.0
 NESTED_ADVICE = "this job keeps its own slot while it waits, so run fewer such jobs than there are slots, for example with max_parallel="
 
@@ -51,7 +53,7 @@ class Outcome(NamedTuple):
 def is_initializer_error(error: BaseException | None) -> TypeGuard[WorkerError]:
     """Returns whether the error means that the initializer failed or crashed.
 
-    An error with a `__cause__` does not count: the user's function raised it, for example from a nested map.
+    An error with a `__cause__` does not count. Such an error was raised inside the user's function, for example by a nested map.
     """
     if not isinstance(error, WorkerError) or error.__cause__:
         return False
@@ -65,7 +67,7 @@ class Batch(Job):
         super().__init__(connection, info, cancel_on_interrupt=cancel_on_interrupt)
         self._sent = sent
         self.states = bytearray(info["array"]["tasks"])
-        # Whether `states` is final. A task that is still `OPEN` then has never started.
+        # Whether `states` is final. If it is, a task that is still `OPEN` has never started.
         self.is_over = False
         self.is_removed = False
         self.warns_of_late_start = True
@@ -154,7 +156,7 @@ class Batch(Job):
 
         counts = advance["job"]["array"]
         all_tasks = [[0, len(self.states) - 1]]
-        # An archived array has no ranges of tasks. Unless all succeeded, treat each task as unsuccessful.
+        # An archived array no longer lists which tasks succeeded. If all did, mark them so. Otherwise, mark all tasks as unsuccessful.
         ranges = advance["tasks"] or {"succeeded" if counts["succeeded"] == counts["tasks"] else "unsuccessful": all_tasks}
         for name, state in (("succeeded", SUCCEEDED), ("unsuccessful", UNSUCCESSFUL)):
             for first, last in ranges.get(name, []):
@@ -166,7 +168,10 @@ class Batch(Job):
 
     @functools.cached_property
     def _stop_cause(self) -> WorkerError | None:
-        """The failure that cancelled the other tasks, if any: all workers declined a task, or `_breaker` stopped the array."""
+        """The error that caused the array's other tasks to be cancelled, or None.
+
+        There are two such errors: all workers have declined a task, or the initializer has failed and `_breaker` has stopped the array.
+        """
         with suppress(NotFound):
             failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
             for task in failed:
@@ -177,7 +182,7 @@ class Batch(Job):
         return None
 
     def explain_task(self, task: int) -> TaskFailed | WorkerError:
-        """Returns the error for the items of an ended task that have no outcome in its result file."""
+        """Returns an error that explains why an ended task has recorded no outcome for some of its items."""
         if self.is_removed:
             return TaskFailed(f"{self} does not exist any more")
         if self.states[task] != SUCCEEDED and (error := self._resolver_error):
@@ -191,11 +196,13 @@ class Batch(Job):
             info = {"reason": None}
         reason = info["reason"]
 
+        # If the task was cancelled, another task's failure may be the cause. Otherwise, the workers may have declined this task.
         was_cancelled = not reason or reason["kind"] == "cancelled"
         cause = self._stop_cause if was_cancelled else _decline_errors(info)
         if cause:
             return cause
 
+        # Give advice for the two errors that come from the shell script that looks for Python.
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
             return WorkerError(NO_PYTHON.format(_runner.python_version()))
         if reason and reason["kind"] == "could_not_start" and "/bin/sh" in (reason.get("message") or ""):
@@ -206,7 +213,10 @@ class Batch(Job):
 
 
 def _decline_errors(task: Json) -> WorkerError | None:
-    """Returns one error with the reasons of all workers that declined a task. The last reason need not be the important one."""
+    """If workers have declined the task, returns one error that lists all their reasons. Otherwise, returns None.
+
+    The last reason alone is not enough, because an earlier worker may have given the important one.
+    """
     if not _decline_error(task["reason"]):
         return None
     errors = (_decline_error(it.get("reason")) for it in [*task["attempts"], task])
@@ -216,9 +226,9 @@ def _decline_errors(task: Json) -> WorkerError | None:
 
 
 def _decline_error(reason: Json | None) -> WorkerError | None:
-    """Returns the runner's message as an error if the worker declined the task.
+    """If the worker has declined the task, returns the runner's message as an error. Otherwise, returns None.
 
-    Before its upgrade is finalized, a cluster does not report `cause`, so the start of the message is checked too.
+    A cluster does not report `cause` until its upgrade is finalized. So a decline is also recognized by the start of its message.
     """
     if not reason or reason["kind"] != "could_not_start":
         return None
@@ -234,6 +244,7 @@ class Chunk:
         self._task = task
         self._lock = threading.Lock()
 
+        # A small result file may already have arrived with a long poll. Otherwise, download it.
         inlined = batch._take_inlined(task)
         self._file: IO[bytes] = _bundles.spool(self) if inlined is None else io.BytesIO(inlined)
         if inlined is None and batch.states[task] != OPEN:
@@ -246,8 +257,9 @@ class Chunk:
         # The kind, offset and size of each item's record.
         self._records: list[tuple[int, int, int]] = []
         self._is_finished = False
-        # The seconds that an executor's calls took. None unless a single process ran them all.
+        # The total duration of an executor's calls, in seconds. It is None for a map, and if the task's process was replaced.
         self.seconds: float | None = None
+        # FINISHED and SPENT describe the whole task. A RUNNING record is incomplete, so it is no outcome.
         for kind, start, size in list(_runner.records(self._file)):
             if kind == _runner.FINISHED:
                 self._is_finished = True
@@ -263,7 +275,7 @@ class Chunk:
 
     @property
     def initializer_error(self) -> WorkerError | None:
-        """The error that all items of the task share if the initializer failed before the first call."""
+        """If the initializer failed before the task's first call, the error of that failure. Otherwise, None."""
         if any(kind not in FINAL_RECORDS for kind, _, _ in self._records):
             return None
         error = self.outcome(0).error if self._records else self._batch.decline_error(self._task)
@@ -276,7 +288,7 @@ class Chunk:
     def count_answered(self, count: int) -> int:
         """Returns how many of the `count` calls in an executor's task have a final outcome.
 
-        The remaining calls were cut off by a slow or crashing call of the same task, and must run again.
+        The remaining calls must run again. The task ended before it reached them, because another call was slow or crashed.
         """
         recorded = len(self._records)
         if count == 1 or recorded >= count or (recorded and self._records[-1][0] == _runner.INITIALIZER_FAILED):
@@ -285,6 +297,7 @@ class Chunk:
 
     def outcome(self, at: int) -> Outcome:
         """Returns the value or the error of the item at position `at`."""
+        # The item has no record, and no earlier record applies to it. Each such item gets its own copy of the task's error.
         if at >= len(self._records) and not (self._records and self._records[-1][0] in FINAL_RECORDS):
             return Outcome(error=type(self._missing_error)(*self._missing_error.args))
 
@@ -300,6 +313,7 @@ class Chunk:
                     return Outcome(error=error)
             content = self._file.read(size)
 
+        # The record describes a failure. Its text may end with the paths of missing files, for which the client can give advice.
         if kind == _runner.RAISED:
             summary, text, exception = _pickling.load(content)
             traceback, *missing = text.split(_runner.MISSING_FILE)

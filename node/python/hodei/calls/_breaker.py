@@ -1,13 +1,15 @@
-"""Stops an array whose initializer fails everywhere, because each further task would run it again.
+"""Cancels an array whose initializer fails on every worker. Otherwise, each remaining task would run the initializer in vain.
 
-A failure may be the fault of one worker, or of one process too many on a GPU. So the array is cancelled only if all of this holds:
+A single failure is not enough. One worker may be faulty, or a GPU may have had one process too many. The array is cancelled only if all of
+these conditions hold:
 
 - Every task that has ended has failed in the initializer.
-- The tasks that were running after the first failure have ended. Any of them might have been in a long call.
-- The tasks that run now are on workers on which the initializer has failed, and none has reported that it is initialized.
+- The tasks that were running at the time of the first failure have ended too. Until then, one of them might be in a long call.
+- Every running task is on a worker on which the initializer has failed before.
+- No running task has reported that its initializer succeeded.
 
-A thread watches the array, because the caller stops waiting at the first exception. The thread exits when a task ends in any other way,
-when the array ends, or when the connection is closed.
+A background thread watches the array, because the user's code stops waiting at the first exception. The thread exits when a task ends for
+any other reason, when the array ends, or when the connection is closed.
 """
 
 import math
@@ -22,7 +24,7 @@ from ._batch import OPEN, SUCCEEDED, UNSUCCESSFUL, Batch, Chunk
 
 
 def watch(batch: Batch) -> None:
-    """Starts a thread that watches the array, unless the array has ended, has a single task, or belongs to another user."""
+    """Starts a thread that watches the array. Does nothing if the array has ended, has a single task, or belongs to another user."""
     if batch.is_over or len(batch.states) == 1 or batch._info["submitted_by"] != batch._connection.caller:
         return
 
@@ -34,12 +36,13 @@ def watch(batch: Batch) -> None:
 class _Breaker:
     def __init__(self, batch: Batch) -> None:
         self._connection = batch._connection
-        # The breaker polls its own copy of the batch. The caller's threads update the original, and log its warnings.
+        # The breaker polls its own copy of the batch, because other threads update the original. The copy logs no warnings, or the user
+        # would see them twice.
         self._batch = Batch(batch._connection, batch._info)
         self._batch._next_explanation = math.inf
         # The tasks that have failed in the initializer.
         self._failed: set[int] = set()
-        # The tasks that were running after the first failure.
+        # The tasks that were running when the breaker saw the first failure.
         self._awaited: set[int] | None = None
 
     def run(self) -> None:
@@ -53,7 +56,7 @@ class _Breaker:
                     return
 
     def _has_only_failed(self, timeout: float) -> bool:
-        """Waits for more tasks to end. Returns whether the array still runs, and all its ended tasks have failed in the initializer."""
+        """Waits for more tasks to end. Returns True if the array is still running and every ended task failed in the initializer."""
         batch = self._batch
         _jobs.wait_for_any(self._connection, [batch], Deadline(None), timeout)
         if self._connection.is_closed or batch.is_over or SUCCEEDED in batch.states:

@@ -26,7 +26,8 @@ def remote_exception(summary: str, traceback: str, exception: bytes | None, advi
     error: object = None
     with suppress(Exception):
         error = _pickling.load(exception or b"")
-    # Some exceptions must be wrapped: SystemExit would exit this process, and StopIteration would end a loop over the results.
+    # Wrap the exceptions that cannot be raised here as they are. SystemExit would exit this process, and StopIteration would silently end a
+    # loop over the results.
     if not isinstance(error, Exception) or isinstance(error, StopIteration):
         error = RemoteError(summary)
 

@@ -1,15 +1,17 @@
-"""A `concurrent.futures.Executor` on a cluster.
+"""A `concurrent.futures.Executor` that runs its calls on a cluster.
 
-`submit` pickles a call and queues it. When the concurrency limit allows, the call is admitted as a task. Admitted tasks are submitted
-together as an array. A few background threads each run whichever step is due:
+`submit` pickles a call and queues it. When the concurrency limit allows, the call is *admitted*, which means that it is assigned to a task.
+Admitted tasks are submitted to the cluster together, as one array. Each request to the cluster is a *step*, and a few background threads
+run whichever step is due:
 
     queued ──► admitted ── submit ──► waiting ── poll ──► ended ── read ──► the future is done ──► release the array
                                          └── the future is cancelled ──► cancel its task, or the array
 
-Without `interrupt`, a future counts as running once its call is admitted, and `_pace` limits the number of admitted tasks.
+If `interrupt` is set, a future can be cancelled until it is done. Otherwise, it counts as running once its call is admitted, and can no
+longer be cancelled. `_pace` then keeps the executor from admitting calls too early.
 
-With `batch`, a call joins an admitted task of the same function if that task is not full (`_packing`). If a slow or crashing call ends
-a task early, the calls without an outcome are queued again.
+If `batch` is set, a call joins an admitted task of the same function, unless that task is full (see `_packing`). A slow or crashing call
+may end such a task early. The calls without an outcome are then queued again.
 """
 
 import atexit
@@ -53,20 +55,23 @@ T = TypeVar("T")
 
 MAX_THREADS = 8
 MAX_POLLS = 4
-# The length of a long poll in seconds. If `MAX_POLLS` are running, a new array waits up to this long for its first poll.
+# The length of a long poll, in seconds. If `MAX_POLLS` polls are already running, a new array waits up to this long for its first poll.
 POLL_TIMEOUT = 1.0
 # A thread exits after this many seconds without a step to run.
 IDLE_TIMEOUT = 2.0
-# The most tasks in one array. Arrays stay small, because each task reads the index of the whole array's bundle.
+# The maximum number of tasks in one array. Arrays are kept small, because each task reads the index of the whole array's bundle.
 MAX_TASKS = 100
 MAX_POLLED_ARRAYS = 1000
 
-# The executors that have work.
+# The executors that have background threads. The process waits for them at exit.
 _busy: set["Executor"] = set()
 
 
 class Executor(concurrent.futures.Executor):
-    """Runs calls as tasks on a cluster. With `interrupt`, a future stays pending until it is done, so it can be cancelled at any time."""
+    """Runs calls as tasks on a cluster.
+
+    If `interrupt` is set, a future stays pending until it is done, so that it can be cancelled at any time.
+    """
 
     def __init__(
         self,
@@ -88,15 +93,16 @@ class Executor(concurrent.futures.Executor):
         self._streams_output = bool(options.get("stream_output"))
         self._runtime = Runtime(options, initializer=initializer)
 
-        # Without `max_fails`, a call that no worker can load would cancel the others of its array.
+        # Set `max_fails`, so that a call that no worker can load does not cancel the other calls of its array.
         defaults = {"name": "executor", "labels": {"python": "executor"}, "array": {"max_fails": MAX_TASKS}}
         self._spec = self._runtime.job_file(_options.merged(defaults, _arrays.call_spec(options)))
 
-        # Calls with a timeout or a retry policy are not batched: the cluster applies both to a task, but users mean each call.
+        # Calls with a timeout or a retry policy are not batched. The cluster applies these settings to a whole task, but the user means
+        # them for each call.
         self._batches = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
         self._durations = _packing.Durations()
         self._slow_pickles = SlowPickles(self._runtime) if batch else None
-        # Interning makes equal pickles of a function one object, so that a task sends and loads the function once.
+        # Replaces equal pickles of a function by a single object. A task then sends and loads the function only once.
         self._intern: Callable[[bytes], bytes] = functools.lru_cache(_packing.MAX_FUNCTIONS)(lambda content: content)
 
         # Take the first snapshot of the environment before packing the files. Later changes are detected against this snapshot.
@@ -106,6 +112,7 @@ class Executor(concurrent.futures.Executor):
         self._pace = None if interrupt or self._limit else Pace()
 
         self._pid = os.getpid()
+        # Both conditions share one lock, which guards all state below. Idle threads wait for `_step_due`, and `shutdown` for `_changed`.
         lock = threading.RLock()
         self._changed = threading.Condition(lock)
         self._step_due = threading.Condition(lock)
@@ -114,20 +121,21 @@ class Executor(concurrent.futures.Executor):
         self._is_cancelled = False
         self._broken: InitializerFailed | None = None
 
-        # All unsettled futures, each with its task once it is admitted.
+        # Maps each future that has no outcome yet to its task. The task is None while the call is queued.
         self._open: dict[Future[Any], Task | None] = {}
         self._queued: OrderedDict[Future[Any], Call] = OrderedDict()
-        # The number of tasks that have an unsettled future.
+        # The number of tasks that at least one future still waits for.
         self._running = 0
         self._admitted: OrderedDict[Task, None] = OrderedDict()
         # For each kind of call, the newest admitted task, which further calls may join.
         self._filling: dict[Hashable, Task] = {}
-        # The queues of the steps: arrays to poll, ended tasks to read, tasks to cancel, and read arrays to delete.
+        # The queues for the steps, in this order: arrays to poll, ended tasks to read, tasks to cancel, and arrays to delete.
         self._unpolled: deque[Array] = deque()
         self._ended: deque[tuple[Array, int, Task]] = deque()
         self._cancelled: dict[Array, list[int]] = {}
         self._read: deque[Array] = deque()
-        # The newest array that is ready for deletion. It is kept because deleting it would delete uploads that the next call may need.
+        # The newest array that could be deleted. Its deletion is postponed, because the cluster would also delete its uploads, and the next
+        # call may need them.
         self._kept: Array | None = None
 
         self._threads: set[threading.Thread] = set()
@@ -149,6 +157,7 @@ class Executor(concurrent.futures.Executor):
 
         future: Future[T] = Future()
         started = time.perf_counter()
+        # As in `ProcessPoolExecutor`, an error in pickling is reported through the future.
         try:
             call = self._pickled(fn, args, kwargs)
         except Exception as error:
@@ -168,6 +177,7 @@ class Executor(concurrent.futures.Executor):
                 self._open[future] = None
                 self._queued[future] = call
                 self._advance()
+                # `_advance` starts a thread if there is none. That fails while the interpreter exits, and the call would never run.
                 if not self._threads:
                     self._close(future)
                     raise RuntimeError("cannot schedule new futures: no thread can be started")
@@ -175,9 +185,10 @@ class Executor(concurrent.futures.Executor):
         return future
 
     def _shared_function(self, fn: object) -> _packing.Function | None:
-        """Pickles a plain function separately, so that the calls of a batch can share it.
+        """Pickles a plain function without its arguments, so that the calls of a batch can share the pickle.
 
-        Returns None for other callables: they carry state, such as bound arguments, of which each call needs its own copy.
+        Returns None if calls are not batched, or if `fn` is another kind of callable. Such a callable has state, for example bound
+        arguments, and each call needs its own copy of that state.
         """
         if not (self._batches and isinstance(fn, FunctionType)):
             return None
@@ -219,7 +230,10 @@ class Executor(concurrent.futures.Executor):
         return itertools.chain.from_iterable(super().map(call_all, chunks, timeout=timeout, **more))
 
     def _pickle_once(self, fn: Callable[..., object]) -> Any:
-        """Pickles a function once for all calls of `map`, if possible. Otherwise returns `fn`, and `submit` reports any pickling error."""
+        """Pickles a function once for all calls of `map`.
+
+        If that is not possible, returns `fn` unchanged. `submit` then pickles it for each call, and reports any error.
+        """
         with suppress(pickle.PicklingError):
             if function := self._shared_function(fn):
                 return function.frozen()
@@ -254,7 +268,7 @@ class Executor(concurrent.futures.Executor):
             self.shutdown()
 
     def _abandon(self) -> None:
-        """Stops all calls, with or without `interrupt`."""
+        """Stops all calls, including the running ones, even if `interrupt` is not set."""
         self.shutdown(wait=False, cancel_futures=True)
         if os.getpid() == self._pid:
             with self._changed:
@@ -263,10 +277,11 @@ class Executor(concurrent.futures.Executor):
             self._wait_until_idle(2 * CANCEL_TIMEOUT)
 
     def _cancel_all(self) -> None:
-        """Cancels the queued calls, and with `interrupt` also the others."""
+        """Cancels the queued calls. If `interrupt` is set, also cancels the admitted and running calls."""
         with self._changed:
             futures = list(self._open if self._interrupts else self._queued)
-            # A requeued call has a running future, which cannot be cancelled. `Future` has no public way to make it pending again.
+            # The future of a requeued call is in the running state, in which it cannot be cancelled. `Future` has no public way to make it
+            # pending again, so set the private state.
             for future in filter(Future.running, futures):
                 future._state = PENDING
 
@@ -311,13 +326,13 @@ class Executor(concurrent.futures.Executor):
                 future.set_exception(outcome.error)
 
     def _close(self, future: Future[Any]) -> bool:
-        """Forgets a future. Returns False if other futures still wait for its task, so that no new step is due."""
+        """Removes a future from the executor. Returns False if other futures still wait for its task, and True otherwise."""
         self._queued.pop(future, None)
         task = self._open.pop(future)
         return self._leave(task) if task else True
 
     def _leave(self, task: Task) -> bool:
-        """Notes that a future no longer waits for the task, and drops the task if that future was the last. Returns whether it was."""
+        """Notes that one future no longer waits for the task. If it was the last one, drops the task and returns True."""
         task.open -= 1
         if task.open:
             return False
@@ -341,7 +356,11 @@ class Executor(concurrent.futures.Executor):
             self._note_read(array)
 
     def _note_read(self, array: Array) -> None:
-        """Counts one task of the array as read. After the last, a large array becomes `_kept`, and the previous one is deleted."""
+        """Counts one task of the array as read.
+
+        If that was the last task and the array holds much data, the array becomes `_kept`. The previous `_kept` is then queued for
+        deletion.
+        """
         array.unread -= 1
         if not array.unread and (array.packs or array.excess_bytes >= 0):
             if self._kept:
@@ -350,7 +369,7 @@ class Executor(concurrent.futures.Executor):
             self._connection.defer(array.release)
 
     def _advance(self) -> None:
-        """Admits calls, and wakes or starts a thread if a step is due. Every change of state calls this while holding the lock."""
+        """Admits queued calls, and wakes or starts a thread if a step is due. Call this with the lock held, after changing the state."""
         self._admit()
         if self._due_step():
             if self._idle_threads:
@@ -371,7 +390,8 @@ class Executor(concurrent.futures.Executor):
                 return
 
             del self._queued[future]
-            # Without `interrupt`, mark the future as running, and skip it if it was cancelled. A requeued call's future is already running.
+            # Without `interrupt`, the future now becomes running. If the user has cancelled it, skip the call. The future of a requeued
+            # call is running already.
             if not (self._interrupts or future.running() or future.set_running_or_notify_cancel()):
                 del self._open[future]
                 continue
@@ -401,10 +421,10 @@ class Executor(concurrent.futures.Executor):
             self._connection.defer(self._abandon)
 
     def _due_step(self) -> Callable[[], Callable[[], None]] | None:
-        """Chooses the most urgent step, or returns None if none is due.
+        """Chooses the most urgent step, or returns None if no step is due.
 
-        The result is a function to call under the lock. It takes the step's work off the queues, and returns the step itself, which runs
-        without the lock.
+        A step has two phases. The caller calls the returned function with the lock held, and that function removes the step's tasks or
+        arrays from their queue. It returns a second function, which makes the requests and must be called without the lock.
         """
         if self._cancelled:
             return self._take_cancel
@@ -425,7 +445,7 @@ class Executor(concurrent.futures.Executor):
             pass
 
     def _run_step(self) -> bool:
-        """Waits for a step and runs it. Returns False if none became due, so that this thread should exit."""
+        """Waits for a step and runs it. Returns False if no step became due, in which case this thread should exit."""
         with self._changed:
             self._idle_threads += 1
             self._step_due.wait_for(lambda: self._is_shut_down or self._due_step(), IDLE_TIMEOUT)
@@ -460,7 +480,7 @@ class Executor(concurrent.futures.Executor):
         return count
 
     def _take_submit(self) -> Callable[[], None]:
-        """Returns the step that submits the oldest admitted task, together with the following tasks that have the same needs."""
+        """Returns a step that submits the oldest admitted task. Later tasks with the same needs go into the same array."""
         needs = next(iter(self._admitted)).needs
         tasks = [task for task in itertools.islice(self._admitted, MAX_TASKS) if task.needs == needs]
         for task in tasks:
@@ -489,6 +509,7 @@ class Executor(concurrent.futures.Executor):
             # Do not warn of a late start if the array merely waits behind this executor's earlier tasks.
             array.warns_of_late_start = self._running - len(self._admitted) <= len(tasks)
             for number, task in enumerate(tasks):
+                # If all futures of a task were cancelled during the submission, cancel the task too.
                 if task.open:
                     task.place = array, number
                 else:
@@ -522,6 +543,7 @@ class Executor(concurrent.futures.Executor):
 
     def _read_task(self, array: Array, number: int, task: Task) -> None:
         """Downloads the outcomes of an ended task, and completes its futures."""
+        # Download without the lock. A task that no future waits for any more is not downloaded.
         chunk = None
         outcomes: list[Outcome] = []
         try:
@@ -542,17 +564,19 @@ class Executor(concurrent.futures.Executor):
                 self._durations.note(task.kind, len(outcomes), chunk.seconds)
             self._queue_again(task, len(outcomes))
 
+        # Complete the futures without the lock, because that runs the user's callbacks.
         for future, outcome in zip(task.futures, outcomes, strict=False):
             if _batch.is_initializer_error(outcome.error):
                 self._break(array, outcome.error)
             self._guard_callbacks(self._settle, future, outcome)
+        # `_queue_again` may have queued calls after `shutdown` cancelled the queue.
         if self._is_cancelled:
             self._cancel_all()
 
     def _queue_again(self, task: Task, answered: int) -> None:
-        """Puts a task's calls without an outcome back at the front of the queue.
+        """Puts the calls of a task that have no outcome back at the front of the queue.
 
-        If no call has an outcome, any of them may have caused the failure, so each then runs in its own task.
+        If none of the calls has an outcome, any of them may have caused the failure. Each call then runs in a task of its own.
         """
         for future, call in reversed(list(zip(task.futures[answered:], task.calls[answered:], strict=False))):
             if future in self._open:
@@ -563,13 +587,17 @@ class Executor(concurrent.futures.Executor):
                     self._advance()
 
     def _break(self, array: Array, error: WorkerError) -> None:
-        """Handles a failed initializer: fails the unsubmitted calls, and lets `_breaker` decide about the submitted array."""
+        """Handles a failed initializer.
+
+        The calls that are not submitted yet fail. `_breaker` decides whether to cancel the array that was already submitted.
+        """
         with self._changed:
             if not array.has_breaker:
                 array.has_breaker = True
                 _breaker.watch(array)
 
-            # A crash may be due to a temporary lack of memory, so only an exception breaks the executor for later calls.
+            # If the initializer has crashed, memory may have been short only for a moment, so the executor stays usable. If it has raised
+            # an exception, the executor is broken.
             if not isinstance(error, InitializerFailed):
                 return
             self._broken = error
@@ -578,7 +606,7 @@ class Executor(concurrent.futures.Executor):
 
     def _take_cancel(self) -> Callable[[], None]:
         array, tasks = next(iter(self._cancelled.items()))
-        # If no other task of the array is awaited, cancel the whole array with one request.
+        # If futures still wait for other tasks of the array, cancel a single task. Otherwise, cancel the whole array with one request.
         id = array.task_id(tasks.pop()) if array.waiting else array.id
         if not (array.waiting and tasks):
             del self._cancelled[array]
@@ -589,9 +617,11 @@ class Executor(concurrent.futures.Executor):
             self._guard_callbacks(self._settle, future, Outcome(error=error))
 
     def _guard_callbacks(self, complete: Callable[..., object], *arguments: object) -> None:
-        """Calls `complete`, and logs a `BaseException` from a future's callback, so that the other futures still get their outcomes.
+        """Calls `complete`, which completes a future and so runs the user's callbacks.
 
-        `Future` itself catches only `Exception`. In the user's thread, everything except `SystemExit` is raised again.
+        `Future` catches an `Exception` from a callback, but not a `BaseException` such as `KeyboardInterrupt`. In a background thread, this
+        method logs that error, so that the other futures still get their outcomes. In the user's thread, it logs `SystemExit`, and lets any
+        other error propagate.
         """
         try:
             complete(*arguments)
@@ -609,10 +639,11 @@ def _outcome_unknown(error: Exception) -> OutcomeUnknown:
     return OutcomeUnknown(f"the call may have run, but its outcome cannot be read: {error}", not_done=False)
 
 
-# This handler must run before the one in `_connection`, which cancels all remaining work. atexit runs the later one first.
+# This handler must run before the one in `_connection`, which cancels all remaining calls. It does, because atexit runs handlers in reverse
+# order of registration.
 @atexit.register
 def _finish_all() -> None:
-    """Waits for all futures at exit, as the standard executors do, unless the process exits because of Ctrl-C."""
+    """Waits for all futures at exit, as the standard executors do. Does not wait if the process exits because of Ctrl-C."""
     if not is_interrupt(getattr(sys, "last_value", None)):
         for executor in list(_busy):
             executor.shutdown()

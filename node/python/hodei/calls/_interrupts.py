@@ -7,7 +7,8 @@ import traceback
 
 def is_interrupt(error: BaseException | None) -> bool:
     """Whether an exception is Ctrl-C, was caused by it, or is a group that contains it."""
-    # asyncio turns Ctrl-C into a cancellation of its main task. Only the outermost error counts, because timeouts also cancel.
+    # asyncio turns Ctrl-C into a `CancelledError` in its main task. A timeout causes that error too, so it counts only as the outermost
+    # error and not as a cause.
     if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
         return True
 

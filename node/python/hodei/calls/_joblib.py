@@ -1,7 +1,10 @@
-"""The joblib back end: each of joblib's batches is a call on an `Executor`.
+"""The joblib back end. It submits each of joblib's batches as one call to an `Executor`.
 
-Each loop starts new processes, because a process may have loaded a file that has changed since. `warm=True` keeps them. An
-initializer keeps them for the loops of one `with Parallel()` block, as in a process pool.
+A *loop* is one call of a `Parallel` object. By default, each loop gets new worker processes, because an old process may have loaded a file
+that has changed since. There are two exceptions:
+
+- With `warm=True`, later loops reuse the processes.
+- With an initializer, the loops of one `with Parallel()` block share their processes, as in a process pool.
 """
 
 from collections.abc import Callable
@@ -21,13 +24,13 @@ WARM_BATCH_SECONDS = 0.2, 2.0
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    # Seconds that joblib aims at for a batch. They are high because a cold batch must start Python and import its modules.
+    # The range of seconds that joblib aims at for one batch. It is high, because a new process must first start Python and import modules.
     MIN_IDEAL_BATCH_DURATION = 10.0
     MAX_IDEAL_BATCH_DURATION = 60.0
     default_n_jobs = -1
     supports_retrieve_callback = True
     supports_timeout = True
-    # The initializer of the newest loop with `warm=True`. The class holds it, because each `parallel_config` creates a new back end.
+    # The initializer of the newest loop with `warm=True`. It is a class variable, because each `parallel_config` creates a new back end.
     _initializer: ClassVar[Initializer | None] = None
 
     def __init__(self, connection: Connection, nesting_level: int | None = None, **options: Any) -> None:
@@ -59,8 +62,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             options["warm"] = True
         _options.check(options, CallOptions)
 
-        # Use short batches only if tasks reuse processes. A task with secrets gets a new process, and some pools give each task a new
-        # worker.
+        # Short batches pay off only if tasks reuse their processes. They do not if the job has secrets, or if the pool starts a new worker
+        # for each task.
         is_cheap = _runtime.is_warm(options) and not options.get("secrets")
         if is_cheap and _sizing.tasks_per_worker(self._connection, _options.job_file(options)) != 1:
             self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = WARM_BATCH_SECONDS
@@ -77,7 +80,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     @classmethod
     def _lasting_initializer(cls, options: CallOptions) -> Initializer | None:
-        """Returns the previous loop's initializer if the options name the same one, so that its warm processes are reused."""
+        """Returns the initializer for a loop. If it equals the previous loop's, returns that object, so that warm processes are reused."""
         new = Initializer.of(options)
         old = cls._initializer
         if new and old and new.is_same(old):

@@ -11,14 +11,19 @@ from ._rounds import MAP_LABEL, ROUND_LABEL, Round
 
 
 def find_map(connection: Connection, name: str, trust: bool) -> Json:
-    """Returns one array of the map with this id, or of the caller's most recently started map with this name."""
+    """Returns one array of the map that `name` refers to.
+
+    `name` is an id, or the name of a map. For a name, the caller's newest map is chosen. If the caller has none and `trust` is set, another
+    user's map is chosen.
+    """
     if _options.is_id(name) and (info := _job_if_exists(connection, name)):
         if info.get("redacted"):
             raise NotAllowed(f"{info['id']} is private to {_owner(info)}", code="not_allowed")
         if _is_map(info):
             return info
 
-    # Jobs are listed newest first. A map's age is that of its first round, so a retry counts only if no first round is left.
+    # Jobs are listed newest first. Look for the caller's newest first round, because a retry does not make an old map newer. If all first
+    # rounds were deleted, use the newest retry.
     own = None
     foreign = None
     for info in filter(_is_map, connection.pages("/jobs", name=name)):
@@ -36,7 +41,7 @@ def find_map(connection: Connection, name: str, trust: bool) -> Json:
         return own
 
     if foreign and trust:
-        # Let the cluster resolve the name, as it does for jobs. Its response includes a note that names the owner.
+        # Let the cluster resolve the name, as it does for jobs. The response includes a note that tells the user who owns the map.
         chosen = _search.find(connection, "job", name)
         if _is_map(chosen):
             return chosen
@@ -78,7 +83,10 @@ def load_rounds(connection: Connection, info: Json | None, trust: bool) -> list[
 
 
 def _check_owners(connection: Connection, info: Json) -> None:
-    """Raises `Untrusted` unless the caller owns the array and every array from which `job retry` has taken over results."""
+    """Raises `Untrusted` unless the caller owns the array.
+
+    An array that `job retry` has created includes results of the original array, so the caller must own that array too.
+    """
     while True:
         if info["submitted_by"] != connection.caller:
             raise Untrusted(f"results of {info['id']} belong to {info['submitted_by']}, and unpickling runs code: pass trust=True")

@@ -1,4 +1,8 @@
-"""The manifest that each array of a map carries, so that any process can read and retry the map. All releases share its format."""
+"""The manifest, which describes one array of a map.
+
+It is stored among the array's input files, so that any process can read the results and retry the map. Its format must stay compatible
+between releases.
+"""
 
 import json
 from collections.abc import Sequence
@@ -7,13 +11,13 @@ from dataclasses import dataclass
 from ..send._environment import Description
 from ..worker._runner import CHUNKS
 
-# The manifest lies among the chunks, of which a task unpacks only its own. So no task pays for it.
+# The manifest is stored in the directory of the chunks. A task unpacks only its own file from there, so the manifest costs it no time.
 PATH = f"{CHUNKS}/manifest.json"
 
 
 @dataclass(frozen=True)
 class Items:
-    """Which items of its map an array has."""
+    """Describes which of the map's items an array contains."""
 
     # The number of items in the whole map.
     count: int
@@ -52,6 +56,6 @@ class Manifest:
             environment=Description.from_json(fields),
             warm=fields.get("warm"),
             has_initializer=fields.get("initializer", False),
-            # Release 0.4.0, whose manifests lack `warm`, put the runner and the items into one bundle.
+            # A manifest without `warm` comes from release 0.4.0. That release put the runner and the items into a single bundle.
             own_bundles=fields.get("own_bundles", 2 if "warm" in fields else 1),
         )

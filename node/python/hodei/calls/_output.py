@@ -1,7 +1,7 @@
-"""`stream_output`: copies what the tasks of an array print to this process's `sys.stdout` and `sys.stderr`.
+"""Implements `stream_output`: copies the output of an array's tasks to this process's `sys.stdout` and `sys.stderr`.
 
-The thread that waits for results does the copying, so a notebook shows the output in the waiting cell. Tasks are polled: following
-them would take a connection and a thread for each.
+For a map, the thread that waits for the results does the copying, so that a notebook shows the output in the waiting cell. The logs are
+polled, because following them would take one connection and one thread per task.
 """
 
 import sys
@@ -19,13 +19,13 @@ from ..api._logs import LineBuffer, Part
 from ._batch import OPEN, Batch
 
 POLL_INTERVAL = 0.5
-# Seconds that one poll may spend on reading running tasks. It starts with the tasks that were read least recently.
+# The seconds that one poll may spend on reading logs. A poll starts with the tasks that were read least recently.
 POLL_BUDGET = 1.0
-# Seconds to retry reading an ended task's remaining output before its result is returned without it.
+# The seconds to keep trying to read the last output of an ended task. After that, the task's result is returned without the output.
 FINISH_TIMEOUT = 10.0
 
 _show_lock = threading.RLock()
-# For stdout and stderr, the buffer of the task whose unfinished line was written last.
+# If the last line written to stdout or stderr is unfinished, this maps the stream's name to the buffer of the task that wrote the line.
 _unfinished: dict[str, LineBuffer] = {}
 
 
@@ -56,7 +56,7 @@ class Output:
         self._batch = batch
         self._connection = batch._connection
         self._lock = threading.Lock()
-        # For each running task, the id of the last event that was shown. The task that was read last is at the end.
+        # For each running task, the id of the last event that was shown. The dict is ordered from the least to the most recently read task.
         self._positions: dict[int, str] = {}
         self._lines: defaultdict[int, LineBuffer] = defaultdict(LineBuffer)
         self._finished: set[int] = set()

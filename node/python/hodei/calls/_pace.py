@@ -1,7 +1,7 @@
-"""Limits how many tasks an executor without `interrupt` submits ahead.
+"""Limits how many tasks an executor submits ahead of time, if `interrupt` is not set.
 
-The futures of a submitted task count as running, and can no longer be cancelled. So the executor holds back all calls that the workers will
-not need soon.
+In such an executor, a future can no longer be cancelled once its call is admitted. The executor therefore keeps calls in its queue until
+the workers are about to need them.
 """
 
 import math
@@ -27,7 +27,8 @@ class Pace:
     def free_capacity(self, running: int) -> int:
         """Returns how many more tasks may be admitted.
 
-        This is zero until half of the window is free, so that tasks are submitted in bulk.
+        The window is the number of tasks that may be in progress. The result is zero until half of the window is free, so that tasks are
+        submitted in bulk.
         """
         window = 2 * self.slots + self._count_recent()
         return window - running if running <= window // 2 else 0

@@ -1,4 +1,4 @@
-"""`executor(batch=True)`: which calls share a task, and the pickle of the function that they share."""
+"""Decides which calls share a task in `executor(batch=True)`, and holds the pickle of their common function."""
 
 import functools
 from collections import OrderedDict, deque
@@ -13,7 +13,7 @@ from ..send._pickling import Held
 TASK_SECONDS = 0.02
 MAX_CALLS = 1000
 MAX_BYTES = 256 << 10
-# The estimate uses only this many recent tasks, so that a slow first call with its imports is soon forgotten.
+# The estimate uses only this many recent tasks. The first call is often slow because of its imports, and should soon be forgotten.
 SAMPLES = 4
 MAX_FUNCTIONS = 100
 
@@ -57,8 +57,9 @@ class Function(NamedTuple):
     data: dict[str, memoryview]
     packages: set[str]
     kind: Hashable
-    # The initializer version that the function was pickled for, and the objects that processes of that version already hold.
+    # The version of the initializer that the function was pickled for.
     version: Version | None
+    # The objects that the processes of that version already hold.
     held: Held | None
 
     def frozen(self) -> "Function":

@@ -1,10 +1,11 @@
-"""Gives all tasks of a map or an executor the same package versions, if the requirements leave a choice.
+"""Gives all tasks of a map or an executor the same package versions.
 
-One job, the resolver, installs the requirements first, and outputs the versions that it got. It must run on a worker, because the versions
-depend on the worker's platform and indexes. The other tasks use these pins as constraints.
+A requirement such as `numpy>=2` leaves a choice, so two tasks could install different versions. To prevent that, one job installs the
+requirements first. This job is the *resolver*, and the versions that it gets are the *pins*. All other tasks install the pinned versions.
+The resolver must run on a worker, because the choice depends on the worker's platform and package indexes.
 
-`map` must return without waiting for a worker, so its array takes the resolver's output as a job input. Executors and retries read the pins
-on the client, and send them in `Packages.pins`.
+The pins reach the tasks in one of two ways. `map` must return without waiting for a worker, so its array takes the resolver's output as a
+job input. Executors and retries download the pins to the client, and send them in `Packages.pins`.
 """
 
 import io
@@ -23,7 +24,7 @@ from . import _arrays
 from ._batch import SUCCEEDED, Batch, Chunk
 from ._runtime import Runtime
 
-# Seconds between checks whether the calls that wait for the resolver have been cancelled.
+# While the resolver runs, the executor checks at this interval, in seconds, whether all calls have been cancelled.
 POLL_TIMEOUT = 0.5
 # The resolver uses the job file of the calls without these fields.
 OMITTED_FIELDS = ("array", "timeout", "warm")
@@ -50,10 +51,11 @@ def _read(connection: Connection, resolver: str) -> dict[str, str]:
 
 @contextmanager
 def for_array(connection: Connection, runtime: Runtime, spec: Json, sent: Sequence[Bundle]) -> Iterator[Json]:
-    """Yields the job file for an array of a map, with a resolver's output as an input if one is needed.
+    """Yields the job file for an array of a map. If the versions must be pinned, starts a resolver and adds its output as an input.
 
-    The `with` block submits the array. If the block fails, the resolver is cancelled.
+    The caller submits the array in the `with` block. If the block fails, the resolver is cancelled.
     """
+    # Remove the pins input that a retry has inherited from the earlier round's job file.
     spec = {**spec, "inputs": [it for it in spec.get("inputs") or [] if not _arrays.is_pins(it)]}
 
     # A retry reuses the pins of the earlier round's resolver.
@@ -64,6 +66,7 @@ def for_array(connection: Connection, runtime: Runtime, spec: Json, sent: Sequen
             if error.code == "unknown_job":
                 log.warning("hodei: the job that chose the versions of the requirements was removed, so the retry may get others")
 
+    # No resolver is needed if there are no requirements, or if their versions are already fixed.
     if not (packages := _unpinned(runtime)):
         yield spec
         return
@@ -85,7 +88,7 @@ def resolve(connection: Connection, runtime: Runtime, spec: Json, sent: Sequence
         return
 
     resolver = _start(connection, runtime, packages, spec, sent, connection.outage)
-    # Closing the connection must cancel the resolver, because the executor does not wait for this thread then.
+    # Closing the connection must cancel the resolver, because the executor does not wait for this thread at that point.
     connection.defer(resolver._abandon)
     try:
         while not resolver.is_over:

@@ -1,8 +1,10 @@
 """`map` and its results.
 
-A map is a chain of arrays, called rounds. The first round has all items, and each retry has the items that failed before. The manifest of a
-round names its items and the previous round, so any process can rebuild the chain. `Results` queries the cluster only when it is read, and
-holds only the chunks that it is about to return.
+A map runs as one or more job arrays, called *rounds*. The first round has all items. Each retry adds a round with the items that have
+failed. Every round has a *manifest*, which lists its items and names the previous round. Any process can therefore find all rounds of a
+map.
+
+`Results` queries the cluster only when the user reads from it. It holds only the chunks of results that it is about to return.
 """
 
 import importlib.util
@@ -38,7 +40,8 @@ T = TypeVar("T")
 
 # The number of chunks that are downloaded ahead of the one being read.
 READ_AHEAD = 4
-# Seconds per task between polls. Each response lists all tasks, so a large array is polled less often.
+# The delay between polls is this many seconds times the number of tasks. Large arrays are polled less often, because their responses are
+# larger.
 POLL_DELAY_PER_TASK = 1e-6
 
 
@@ -71,7 +74,8 @@ class Results(Generic[T]):
         self._connection = connection
         self._trust = trust
         self._send: list[Sendable] = []
-        # The function and the initializer must come from the same version of the script, so a retry that replaces one needs both.
+        # A retry that replaces the function or the initializer must pickle both again, so that they come from the same version of the
+        # script. Both are kept here for that purpose.
         self._function: Callable[..., T] | None = None
         self._initializer: CallOptions = {}
         # The rounds of the map, newest first.
@@ -79,7 +83,7 @@ class Results(Generic[T]):
         self._progress = progress
         self._streams_output = stream_output
         self._readers: dict[Round, Reader] = {}
-        # By index, the errors of items whose value this process could not read, even if their task succeeded.
+        # The errors that occurred while reading results, by item index. These items count as failed even if their task succeeded.
         self._unreadable: dict[int, BaseException] = {}
 
     def __repr__(self) -> str:
@@ -125,7 +129,10 @@ class Results(Generic[T]):
         return self._rounds[0].batch.is_over or self.job.status in _jobs.ENDED
 
     def wait(self, timeout: float | None = None) -> "Results[T]":
-        """Waits until all calls have ended, successfully or not. Raises `TimeoutError` after `timeout` seconds, without cancelling them."""
+        """Waits until all calls have ended, successfully or not.
+
+        Raises `TimeoutError` after `timeout` seconds. The calls keep running in that case.
+        """
         with self._waiting() as wait:
             for round in self._rounds:
                 deadline = Deadline(timeout, round.batch)
@@ -146,7 +153,7 @@ class Results(Generic[T]):
         self.wait()
         errors = dict(self._unreadable)
 
-        # If the oldest known round has a predecessor, that array was deleted together with its results.
+        # If the oldest known round names a previous round, that round was deleted. The items that only it had are lost.
         if self._rounds[-1].manifest.items.previous:
             errors |= {index: _removed_error(index) for index in range(len(self)) if not self._find(index)}
 
@@ -167,7 +174,8 @@ class Results(Generic[T]):
     ) -> "Results[T]":
         """Waits until all calls have ended, and reruns the failed ones. This object then includes their new results.
 
-        The calls keep their function, files and options, except those given here. With a new function, the files of `send` are read again.
+        The calls keep their function, files and options, unless the arguments replace them. If a new function is given, the files of `send`
+        are read again.
         """
         _options.check(options, CallOptions)
         self._follow_retries()
@@ -184,7 +192,8 @@ class Results(Generic[T]):
 
         base = next_round_spec(last.batch._info, options)
 
-        # The files of `send` are reused, unless the options or a new function replace them.
+        # Reuse the uploaded files of `send`, unless the option is given again. A new function needs the current files, so it implies that
+        # option.
         sent = base["bundles"][: -last.manifest.own_bundles]
         if function and sent and "send" not in options:
             if not self._send:
@@ -200,6 +209,7 @@ class Results(Generic[T]):
 
         try:
             spec = _arrays.call_spec(options, base)
+            # If two processes retry the same round at once, they use the same idempotency key. So only one new round is created.
             key = f"retry of {last.batch.id}"
             round = start_round(self._connection, pickled, items, failed, runtime, spec, chunksize, keep, key)
             self._rounds = [round, *self._rounds]
@@ -214,7 +224,7 @@ class Results(Generic[T]):
     def _pair_with_initializer(
         self, function: Callable[..., T] | None, options: CallOptions
     ) -> tuple[Callable[..., T] | None, CallOptions]:
-        """If a retry replaces the function or the initializer, adds the other one, so that both are pickled again."""
+        """Returns the function and the options for a retry. If only the function or only the initializer is new, adds the other one."""
         if "initializer" in options:
             function = function or self._function
             if not function:
@@ -226,7 +236,7 @@ class Results(Generic[T]):
         return function, options
 
     def _remember(self, function: Callable[..., T] | None, options: CallOptions) -> None:
-        """Keeps the function and the options that a later retry may have to pickle or read again."""
+        """Stores the function and the options that a later retry may need again."""
         self._function = function or self._function
         self._streams_output = bool(options.get("stream_output", self._streams_output))
         if "initializer" in options:
@@ -247,7 +257,7 @@ class Results(Generic[T]):
             self._rounds[0].batch._cancel_on_interrupt = batch._cancel_on_interrupt
 
     def _find(self, index: int) -> tuple[Round, int, int] | None:
-        """Returns the newest round that has an item, with the item's task and its position in that task."""
+        """Finds an item in the newest round that has it. Returns that round, the item's task, and the item's position in the task."""
         for round in self._rounds:
             if place := round.place(index):
                 return round, *place
@@ -286,7 +296,10 @@ class Results(Generic[T]):
 
     @contextmanager
     def _waiting(self, show_bar: bool = True) -> Iterator[Callable[[Round, Deadline], None]]:
-        """Yields a function that waits for more tasks to end and updates the progress bar. Ctrl-C in the block cancels an unnamed map."""
+        """Yields a function that waits for more tasks of a round to end, and updates the progress bar.
+
+        If Ctrl-C interrupts the block, the map is cancelled. A map that has a name or comes from `attach` keeps running instead.
+        """
         bars: list[Any] = []
 
         def wait(round: Round, deadline: Deadline) -> None:
@@ -335,7 +348,7 @@ def _wants_bar(progress: bool | None) -> bool:
 
 
 def _bar(**options: Any) -> Any:
-    # In a notebook without ipywidgets, importing `tqdm.auto` warns.
+    # Use `tqdm.auto` only if ipywidgets is installed. Without ipywidgets, importing it in a notebook prints a warning.
     has_widgets = "ipywidgets" in sys.modules or importlib.util.find_spec("ipywidgets")
     return importlib.import_module("tqdm.auto" if has_widgets else "tqdm").tqdm(**options)
 

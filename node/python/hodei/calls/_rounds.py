@@ -27,7 +27,7 @@ from ._runtime import Runtime
 # Each array of a map has two labels: the map's random id, and the number of the array's round, starting at 0.
 MAP_LABEL = "python.map"
 ROUND_LABEL = "python.round"
-# After this many downloads of single input chunks, all input chunks are downloaded in one request.
+# Input chunks are downloaded one at a time, up to this many. If more are needed, all chunks are downloaded in one request.
 MAX_SINGLE_INPUTS = 100
 
 
@@ -48,7 +48,7 @@ class Round:
         self._all_inputs: TemporaryDirectory[str] | None = None
 
     def place(self, index: int) -> tuple[int, int] | None:
-        """Returns the task of the item with this index and the item's position in that task, or None if this round lacks the item."""
+        """Returns the task that has the item with this index, and the item's position in the task. Returns None if the round lacks it."""
         offset = self._offsets.get(index) if self._offsets else index
         return None if offset is None else divmod(offset, self.chunksize)
 
@@ -121,7 +121,7 @@ class Reader:
 
 
 def next_round_spec(info: Json, options: CallOptions) -> Json:
-    """Returns the job file of an array as the base for its retry. An option that is None removes the earlier setting."""
+    """Returns the job file on which the retry of an array is based. If an option is None, its earlier setting is removed."""
     base = {key: value for key, value in info["spec"].items() if key not in ("omitted", "array", "depends_on", "start_at")}
     base["array"] = {key: info["spec"]["array"][key] for key in ("max_parallel", "max_fails")}
     base["labels"] = {**base["labels"], ROUND_LABEL: str(int(base["labels"][ROUND_LABEL]) + 1)}
@@ -145,7 +145,11 @@ def start_round(
     keep: bool,
     key: str,
 ) -> Round:
-    """Splits the items into chunks, and submits them as one round of a map. `key` is the submission's idempotency key."""
+    """Splits the items into chunks, and submits them as one round of a map.
+
+    `which` says which of the map's items these are. If `keep` is set, the round outlives this process. `key` is the idempotency key of the
+    submission.
+    """
     spec = runtime.job_file(spec)
     size = _options.positive("chunksize", chunksize) or _sizing.default_chunksize(connection, len(items), spec)
     # An empty map still gets one task, so that `attach` can find it by name.
@@ -161,6 +165,7 @@ def start_round(
         try:
             chunk = _pickling.dump(items[part], "an item")
         except pickle.PicklingError:
+            # Pickle the items one by one, so that the error names the item at fault.
             indexes = (which.indexes or range(which.count))[part]
             _pickling.raise_for_unpicklable((f"an item, at index {index}", item) for index, item in zip(indexes, items[part], strict=True))
             raise
@@ -170,9 +175,10 @@ def start_round(
 
     sent = runtime.environment.bundles()
     with _pins.for_array(connection, runtime, spec, sent) as spec:
+        # This pickles the chunks, and so fills `packages`.
         own, manifest = _call_bundles(function, tasks, pickled, runtime.manifest(which, size), is_warm="warm" in spec)
         if len(packages) > 1 and not spec.get("array", {}).get("max_fails"):
-            # Without `max_fails`, a chunk that no worker can load would cancel the chunks that need other packages.
+            # Set `max_fails`, so that a chunk that no worker can load does not cancel the chunks that need other packages.
             spec = _options.merged(spec, {"array": {"max_fails": _arrays.MAX_TASKS}})
         shared = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)
         info = _arrays.submit(connection, spec, tasks, [*sent, shared, *own], keep=keep, key=key)
@@ -188,9 +194,9 @@ def start_round(
 def _call_bundles(
     function: bytes, tasks: int, pickled: Callable[[int], _data.Pickled], manifest: Manifest, *, is_warm: bool
 ) -> tuple[list[Bundle], Manifest]:
-    """Returns the bundles with the function and the chunks, and the manifest with its count of bundles updated.
+    """Packs the function, the chunks and the manifest. Returns the bundles, and the manifest with the new number of bundles.
 
-    In a warm map, large shared data gets a separate bundle, which the agent unpacks once per process instead of once per task.
+    In a warm map, large shared data gets a separate bundle. The agent unpacks that bundle once per process instead of once per task.
     """
     # The function is never split into parts, so that older releases can read it for a retry.
     common = {_runner.FUNCTION: memoryview(function)}

@@ -17,9 +17,9 @@ from ..worker._venvs import Packages
 from ._batch import Batch
 from ._manifest import Items, Manifest
 
-# This id is part of every warm key, so a restarted script never gets a process with the modules of its previous run.
+# This id is part of every warm key. A restarted script thus never gets a process that has the modules of the script's previous run.
 CLIENT_ID = uuid.uuid4().hex
-# Seconds added to the job's setup timeout, so that the runner's own timeout expires first and it can decline the task.
+# The job's setup timeout is this many seconds longer than the runner's. The runner thus times out first, and can still decline the task.
 SETUP_MARGIN = 30
 
 
@@ -41,8 +41,10 @@ def is_warm(options: CallOptions, has_initializer: bool = False) -> bool:
 class Runtime:
     """The setup that all tasks of a map or an executor share.
 
-    For a retry, `earlier` has the manifest and the array of the previous round. Passing the `initializer` of an earlier runtime reuses its
-    warm processes.
+    For a retry, `earlier` has the manifest and the array of the previous round. If `initializer` comes from an earlier runtime, the tasks
+    reuse that runtime's warm processes.
+
+    The *warm key* is a string in the job file. The agent lets two tasks share a process only if their warm keys are equal.
     """
 
     def __init__(
@@ -56,11 +58,13 @@ class Runtime:
         self.environment = _environment(options, earlier[0].environment if earlier else None, new_function)
         self._initializer = initializer or Initializer.of(options)
 
-        # The initializer version that a map's function is pickled for. A retry gets a new version key, so its initializer runs again.
+        # The version of the initializer that a map's function is pickled for.
         self.version, self.held = self.current()
+        # A retry reuses the earlier round's initializer. It gets a new version key, so that the initializer runs again in new processes.
         if earlier and earlier[0].has_initializer and "initializer" not in options:
             self.version = Version(uuid.uuid4().hex, earlier[1].read_input(_runner.INITIALIZER))
 
+        # A retry also keeps the earlier round's `warm` option, unless the option is given again.
         if earlier and "warm" not in options:
             options = {**options, "warm": earlier[0].warm}
         self._is_warm = is_warm(options, bool(self.version))
@@ -69,7 +73,7 @@ class Runtime:
         self._warm_scope = CLIENT_ID
 
         self._setup_timeout = options.get("setup_timeout")
-        # The cache of `bundle_for`: the inputs of the newest bundle, the bundle itself, and the digest of its environment.
+        # The cache of `bundle_for`. It holds the values that the bundle was built from, the bundle, and the digest of the environment.
         self._shared: tuple[object, Bundle, str] | None = None
 
     def current(self) -> tuple[Version | None, Held | None]:

@@ -1,19 +1,20 @@
-"""How many tasks can run at once, and how many items a task should have."""
+"""Estimates how many tasks can run at once, and chooses how many items each task gets."""
 
 import math
 
 from ..api._connection import Connection, Json
 from ._arrays import MAX_TASKS
 
-# This many tasks per slot balance the load, while the time to start Python or a worker stays negligible.
+# The number of tasks to aim at per slot. More tasks would balance the load better, but each one has to start Python or even a worker.
 TASKS_PER_SLOT = 8
-# A task that loses its worker restarts from its first item. So use more, shorter tasks if workers may go away or tasks are warm.
+# The number of tasks per slot if shorter tasks are better. That is the case if workers may go away, because a lost task restarts from its
+# first item. It is also the case for warm tasks, which are cheap to start.
 SHORT_TASKS_PER_SLOT = 128
 
 
 def default_chunksize(connection: Connection, count: int, spec: Json) -> int:
     """Returns the number of items per task for a map of `count` items."""
-    # With a timeout, each item gets its own task: the cluster applies the timeout to a task, but users mean each call.
+    # With a timeout, each item gets its own task. The cluster applies the timeout to a whole task, but the user means it for each call.
     if count <= TASKS_PER_SLOT or spec.get("timeout"):
         return math.ceil(count / MAX_TASKS) or 1
 
@@ -40,7 +41,8 @@ def _pools(connection: Connection, spec: Json) -> list[Json]:
 def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> int:
     """Returns how many tasks with this job file could run at once.
 
-    The maximum size of pools counts if `grown` is set, if the job has an image, or if no current worker can run it.
+    Normally, only the current workers are counted. The pools are counted at their maximum size if `grown` is set, if the job has an image,
+    or if no current worker can run the job.
     """
     capacity = connection.get("/queue")["capacity"] or {}
     slots = capacity.get("slots", 0)
@@ -48,7 +50,7 @@ def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> i
 
     gpus = asked.get("gpu")
     if isinstance(gpus, float) and 0 < gpus < 1:
-        # A fraction cannot span two GPUs.
+        # A task's fraction of a GPU must come from a single GPU, so round down for each GPU.
         slots = min(slots, capacity.get("gpu", 0) * int(1 / gpus))
     for has, needs in ((capacity.get("cpu_millis", 0) / 1000, asked.get("cpu_cores")), (capacity.get("gpu", 0), gpus)):
         if isinstance(needs, int | float) and needs > 0:
@@ -59,7 +61,7 @@ def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> i
 
 
 def _are_workers_permanent(connection: Connection) -> bool:
-    """Returns whether the cluster has workers, and none has a time limit. Without workers, future limits are unknown."""
+    """Returns whether no worker has a time limit. Returns False if there are no workers, because future workers may have one."""
     workers = [worker.get("details") or {} for worker in connection.get("/workers", limit=1000)["items"]]
     alive = [worker for worker in workers if worker.get("state") in ("Ready", "Busy", "Draining")]
     return bool(alive) and not any(worker.get("ends_at") for worker in alive)

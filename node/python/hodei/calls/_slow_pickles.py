@@ -1,4 +1,7 @@
-"""`executor(batch=True)`: warns of a function that is slow to pickle. Each `submit` pickles it, which can cost more than batches save."""
+"""Warns of a function that is slow to pickle in `executor(batch=True)`.
+
+Each `submit` pickles the function again, which can take more time than batching saves.
+"""
 
 import functools
 import pickle
@@ -13,7 +16,7 @@ from ._packing import MAX_FUNCTIONS, kind_of
 from ._runtime import Runtime
 
 SLOW_SECONDS = 0.001
-# A warning needs this many consecutive slow submits, with this total duration. One slow submit may be due to a busy machine.
+# A warning needs this many consecutive slow submits, which together took this long. A single slow submit may be due to a busy machine.
 MIN_SLOW_SUBMITS = 3
 MIN_TOTAL_SECONDS = 0.05
 MEASUREMENTS = 2
@@ -27,7 +30,7 @@ class SlowPickles:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._lock = threading.Lock()
-        # For each kind of function, the number and the seconds of its latest consecutive slow submits.
+        # For each kind of function, the length and the total seconds of its current run of slow submits.
         self._streaks: dict[Hashable, tuple[int, float]] = {}
 
     def note(self, function: object, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""The units of an executor's work: calls are grouped into tasks, and tasks are submitted as arrays."""
+"""The executor's data types. Calls are grouped into tasks, and tasks are submitted as arrays."""
 
 import pickle
 from collections.abc import Hashable
@@ -16,7 +16,8 @@ from . import _packing
 from ._batch import Batch
 from ._output import Output
 
-# An array whose arguments and results average this size per call is deleted once it is read. Smaller arrays stay for their logs.
+# If an array's arguments and results average at least this size per call, the array is deleted after it is read. Smaller arrays are kept,
+# so that their logs stay available.
 RELEASE_BYTES = 64 << 10
 
 
@@ -26,7 +27,7 @@ class Needs(NamedTuple):
     packs: tuple[Bundle, ...]
     # The packages that the pickles refer to. A worker that lacks one of them declines the whole array.
     packages: set[str]
-    # A warm process is tied to one version of the initializer and one set of inputs.
+    # The initializer's version and the inputs must be equal too, because a warm process cannot switch to others.
     version: Version | None
     inputs: Inputs
 
@@ -49,7 +50,8 @@ class Task:
         self.needs = first.needs
         self.kind = first.kind
         self.futures: list[Future[Any]] = []
-        # Submission clears this list for a single call, which is never queued again. That frees its pickle.
+        # The calls are kept in case they must be queued again. A task's only call is never queued again, so `take_chunk` drops it to free
+        # its memory.
         self.calls: list[Call] = []
         # The number of futures that still wait for this task.
         self.open = 0

@@ -1,10 +1,12 @@
-"""Stores large data once, addressed by its content.
+"""Sends large data only once, even if many calls use it.
 
-The pickler writes each large buffer, such as a NumPy array's, with a separate `write` call. `Pickled` can therefore cut the buffer out and
-name it by its hash, wherever it occurs in the arguments. On the worker, `_loading` reassembles the pickle.
+Suppose that 1,000 calls get the same 100 MB NumPy array as an argument. Each call's pickle would contain a copy of the array. `Pickled`
+therefore cuts each large buffer out of the pickle, and leaves the buffer's hash in its place. The buffer is sent as a file with that hash
+as its name. On the worker, `_loading` puts the pickle together again.
 
-Data that many tasks need goes into a pack, which is any bundle of a job except the last. An agent unpacks packs once per warm process, and
-the last bundle once per task. A warm map has one pack, and the arrays of an executor share their packs.
+A job's input files travel in archives called *bundles*. The agent unpacks the last bundle for every task, but the earlier bundles only once
+per warm process. Shared data therefore goes into an earlier bundle of its own, called a *pack*. A warm map has at most one pack. An
+executor may have several, and `Packs` reuses them from call to call.
 """
 
 import hashlib
@@ -18,18 +20,20 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from ..api._bundles import Bundle
 from ..worker._loading import DATA, PARTS
 
-# A write of this size counts as large data. The threshold is above pickle's frame size, because a frame holds many small objects.
+# A write of at least this size counts as large data. The threshold must be above pickle's frame size, because the pickler also writes a
+# frame of many small objects at once.
 LARGE_BYTES = 256 << 10
-# A job may have eight bundles. `send` takes two, and the runner and the calls take one each.
+# A job may have eight bundles. The option `send` needs up to two, and the runner and the calls need one each. That leaves four.
 MAX_PACKS = 4
-# Every task of a map unpacks all shared data, so data is shared only if at least one in this many tasks uses it.
+# Every task of a map must unpack all shared data. So a buffer is shared only if at least one in this many tasks uses it.
 MAX_TASKS_PER_USE = 8
 
 
 class Pickled:
-    """A file for a pickler to write to, which keeps large buffers apart in `data`.
+    """A file object that collects a pickle, and keeps its large buffers separately in `data`.
 
-    Those buffers are not copied, so they change when the pickled objects change.
+    This works because the pickler passes each large buffer to `write` in a call of its own. The buffers are not copied, so they change if
+    the pickled objects change.
     """
 
     def __init__(self) -> None:
@@ -63,9 +67,10 @@ def pack(files: Mapping[str, memoryview]) -> Bundle:
 def chunk_files(
     directory: str, tasks: int, pickled: Callable[[int], Pickled], common: dict[str, memoryview]
 ) -> Iterator[tuple[str, bytes]]:
-    """Yields the path and content of each task's chunk, and adds the data that the chunks share to `common`.
+    """Yields the path and the content of each task's chunk. Adds the data that several chunks share to `common`.
 
-    A chunk with large data is pickled twice, first to count the uses of its data, so that only one chunk is in memory at a time.
+    A chunk with large data is pickled twice. The first pass only counts how many chunks use each buffer. Keeping the pickles instead would
+    hold all chunks in memory at once.
     """
     uses: Counter[str] = Counter()
     with_data = []
@@ -85,7 +90,10 @@ def chunk_files(
 
 
 class Packs:
-    """The bundles with the large data of an executor's calls. A pack lives while a call needs it, or while it is the most recently used."""
+    """The packs that hold the large data of an executor's calls.
+
+    A pack is kept as long as a call needs it. The packs of the most recent call are kept too, for the next call.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

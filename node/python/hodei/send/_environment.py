@@ -1,12 +1,13 @@
-"""The environment that calls get on their workers: the client's code and files, and the packages of `requirements`.
+"""Collects the environment that calls get on their workers.
 
-            client                    record        worker
-files       `_sent`
-code        `_sources`, `_modules`    `Table`       `_imports`
-packages    `_requirements`           `Packages`    `_venvs`
+The environment has three parts:
 
-An imported module is sent as it was imported, until the client reloads it. All other files are read when the map or the executor
-starts. Workers compare modules and package versions with the client's. Only `strict=True` compares more.
+- Files: `_sent` selects the files that the option `send` names.
+- Code: `_sources` and `_modules` describe the user's modules in a `Table`. On the worker, `_imports` checks imports against that table.
+- Packages: `_requirements` turns the option `requirements` into `Packages`. On the worker, `_venvs` installs them.
+
+A module that the client has imported is sent in the imported version, until the client reloads it. All other files are read when the map or
+the executor starts.
 """
 
 import os
@@ -38,17 +39,17 @@ class Code(NamedTuple):
     table: Table
     # By path, the files that let `importlib.metadata` find the user's installed projects.
     metadata: dict[str, str]
-    # Whether the worker's directory is not a copy of the client's working directory (see `Sent.is_partial`).
+    # True unless the job's directory is a copy of the client's working directory (see `Sent.is_partial`).
     is_partial: bool
-    # Sources that override the sent files, by place. The client imported or reloaded them after the executor had started.
+    # The sources of the modules that the client imported or reloaded after the executor started, by place. They override the sent files.
     reloaded: dict[str, bytes]
 
 
 class Inputs(NamedTuple):
-    """What the tasks of an array share."""
+    """The inputs that all tasks of an array share."""
 
     code: Code
-    # The files for the checks of `strict=True`. They are not part of the warm key, so changing them keeps a warm process.
+    # The files that `strict=True` needs for its checks. They are not part of the warm key, so a warm process survives a change to them.
     checks: tuple[File, ...] = ()
 
 
@@ -91,7 +92,7 @@ class Environment:
     """Tracks the code, files and packages of one map or executor. For a retry, `earlier` describes the previous round."""
 
     def __init__(self, options: CallOptions, earlier: Description | None = None, *, new_function: bool = False) -> None:
-        # Whether the code is read from this process. A plain retry reuses the code of the previous round instead.
+        # Whether the code is read from this process. If not, this is a retry that reuses the code of the previous round.
         self._is_own_code = not earlier or new_function or "send" in options
         self.sent = Sent(_options.as_list(options.get("send")))
         self._script = self.sent.places(script) if (script := _table.file_of("__main__")) else []
@@ -114,7 +115,7 @@ class Environment:
         self._check_at = 0.0
 
     def _read_packages(self, options: CallOptions, earlier: Description | None) -> Packages | None:
-        """Reads the requirements, and marks them so that workers rebuild a cached environment that may be outdated."""
+        """Reads the requirements. If a worker's cached environment may be outdated, adds a random value that forces a new build."""
         if not (packages := _requirements.read(options, self.sent, earlier.packages if earlier else None)):
             return None
 
@@ -124,7 +125,7 @@ class Environment:
         if may_have_changed or (chooses_again and not packages.locked):
             return packages._replace(nonce=uuid.uuid4().hex)
         if earlier and self._is_own_code and not packages.locked:
-            # A dependency may be built from a directory on the worker. Only the worker can tell, and it then uses the revision.
+            # A dependency may have been built from a directory on the worker. Only the worker knows that, so let it decide on a new build.
             return packages._replace(revision=uuid.uuid4().hex)
         return packages
 
@@ -179,7 +180,10 @@ class Environment:
         self.inputs = self.inputs._replace(code=code._replace(table=table, reloaded=reloaded))
 
     def _is_new(self, module: Module, known: Module | None) -> bool:
-        """Returns whether a surveyed module replaces `known`. A sent file that the client has not imported keeps its first version."""
+        """Returns whether `module` should replace the entry `known` in the table.
+
+        If the module's file was sent and the client has not imported it, workers keep the version that was sent.
+        """
         if not known:
             return True
         is_kept = module.state == State.ON_DISK and any(place in self.sent.files for place in module.places)
@@ -194,9 +198,9 @@ class Environment:
         return not os.path.islink(path) if path else self.sent.would_send(place)
 
     def files(self, code: Code, packages: Packages | None) -> list[File]:
-        """Returns the input files that determine a warm process.
+        """Returns the input files that describe the environment. Tasks can share a warm process only if these files are equal.
 
-        The module table must come after the sources, because `_imports` assumes that a call has written any file newer than the table.
+        The module table must come after the sources. `_imports` assumes that any file newer than the table was written by a call.
         """
         found = [*code.reloaded.items(), _programs.record(_table.TABLE, code.table.to_json())]
         found += [(f"{_runner.HOME}/{name}", content.encode()) for name, content in code.metadata.items()]

@@ -1,4 +1,4 @@
-"""Reads which files a Git repository tracks, and where its exclude files are. This works without Git being installed."""
+"""Reads which files a Git repository tracks, and where its exclude files are. Git does not have to be installed."""
 
 import os
 import re
@@ -28,9 +28,10 @@ def repository(top: Path) -> Repository | None:
     if not own.exists():
         return None
 
-    # In a submodule or a linked worktree, `.git` is a file that names the Git directory. `commondir` names the main repository's.
+    # In a submodule or a linked worktree, `.git` is a file that contains the path of the real Git directory.
     if own.is_file():
         own = top / _text(own).removeprefix("gitdir:").strip()
+    # A linked worktree shares the configuration of the main repository. Its file `commondir` has the path of the main Git directory.
     shared = own / _text(own / "commondir").strip()
 
     hash_size = 32 if _setting(shared / "config", "objectformat") == "sha256" else 20
@@ -73,6 +74,7 @@ def _index(file: Path, hash_size: int) -> list[bytes]:
     if not file.is_file():
         return []
 
+    # The file starts with a header of 12 bytes, and ends with a checksum.
     data = file.read_bytes()[:-hash_size]
     magic, version, count = struct.unpack_from(">4sII", data)
     if magic != b"DIRC" or version not in (2, 3, 4):
@@ -106,7 +108,8 @@ def _index(file: Path, hash_size: int) -> list[bytes]:
         name, size = struct.unpack_from(">4sI", data, at)
         content = data[at + 8 : at + 8 + size]
         at += 8 + size
-        # A split index keeps most entries in a shared index, and has a bitmap of the ones that are deleted.
+        # A split index stores most entries in a second file, the shared index. Its `link` extension has the hash that names that file,
+        # followed by a bitmap of the shared entries that are deleted.
         if name == b"link" and file.name == "index":
             shared = _index(file.with_name(f"sharedindex.{content[:hash_size].hex()}"), hash_size)
             deleted = set(_set_bits(content[hash_size:]))

@@ -1,4 +1,7 @@
-"""Selects the files that `send` takes from a directory. Like `--send`, it follows Git's rules, and `.hodeiignore` overrides them."""
+"""Selects the files that `send` takes from a directory.
+
+As on the command line, Git's ignore rules apply, and the rules in `.hodeiignore` override them.
+"""
 
 import os
 import re
@@ -23,12 +26,15 @@ class Rule(NamedTuple):
 
 
 class Rules(NamedTuple):
-    """The ignore rules in effect in one directory. `own` has those of `.hodeiignore`. In each list, a later rule wins."""
+    """The ignore rules that apply in one directory.
+
+    `own` has the rules from `.hodeiignore` files, and `git` has Git's rules. Within each list, a later rule overrides an earlier one.
+    """
 
     own: list[Rule]
     git: list[Rule]
     repository: _git.Repository | None = None
-    # Whether Git ignores this directory. It is then entered only for the tracked files in it.
+    # Whether Git ignores this directory. The walk enters an ignored directory only if it contains tracked files.
     is_ignored: bool = False
 
     def enter(self, directory: Path, *, is_ignored: bool = False) -> "Rules":
@@ -56,9 +62,10 @@ class Rules(NamedTuple):
 
 
 def contents(directory: Path, entered: dict[str, Rules]) -> Iterator[Path]:
-    """Yields the paths below a resolved directory that are not ignored, and records each visited directory's rules in `entered`.
+    """Yields the paths below a directory that are not ignored. `directory` must be a resolved path.
 
-    The rules of parent directories apply too, up to the top level of the repository.
+    The rules of parent directories apply too, up to the top level of the repository. The rules of each visited directory are stored in
+    `entered`.
     """
     way = [directory, *directory.parents]
     levels = next((level for level, path in enumerate(way) if (path / ".git").exists()), 0)
@@ -108,7 +115,7 @@ def _read(path: Path, directory: Path) -> Iterator[Rule]:
         try:
             regex = re.compile((anywhere + "".join(map(_translated, tokens))).encode(), re.DOTALL)
         except re.error as error:
-            # Git skips an invalid pattern. Skipping one in `.hodeiignore` could send files that the user meant to exclude.
+            # Git skips an invalid pattern. In `.hodeiignore` it is an error, because skipping it could send files that should be excluded.
             if is_own:
                 raise ValueError(f"{path}, line {number}: {error.msg}") from None
             continue

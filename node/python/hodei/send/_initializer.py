@@ -1,11 +1,15 @@
 """Pickles the initializer, and detects when the user's script has changed.
 
-Like a spawned process, a worker process with an initializer holds one version of the script. The initializer is sent as two pickles that
-share a memo. The first has the code: the function, the functions and classes in its arguments, and all that they refer to. The second has
-the arguments.
+A worker process runs the initializer once, and keeps the functions, classes and variables that came with it. If the user later changes one
+of them, that process is outdated. Each change therefore creates a new `Version` of the initializer, and each version gets its own
+processes.
 
-The code is pickled again before each call. If the bytes are unchanged, so are the numbers in the memo, and the call refers to those objects
-by number. Otherwise there is a new version, which gets new processes. `_loading.Script` is the worker's side.
+The initializer is sent as two pickles. The first has the *code*: the function, any functions and classes in its arguments, and everything
+that they refer to. The second has the arguments. Both share one *memo*, which is the table in which pickle numbers the objects that it has
+written.
+
+The code is pickled again before each call. If the bytes are the same, the call refers to the initializer's objects by their memo numbers.
+Otherwise, a new version is created. `_loading.Script` is the worker's side.
 """
 
 import dis
@@ -34,7 +38,10 @@ class Version(NamedTuple):
 
 
 class _Pickler(_pickling.Pickler):
-    """A pickler that gives equal bytes for unchanged objects, and records the functions and classes that it pickles by value."""
+    """A pickler whose output stays the same as long as the objects are unchanged.
+
+    It also collects the functions and classes that it pickles by value in `definitions`.
+    """
 
     def __init__(self, file: Pickled, held: Held, codes: dict[int, tuple[CodeType, object]]) -> None:
         super().__init__(file, held)
@@ -68,7 +75,7 @@ class Initializer:
         self._codes: dict[int, tuple[CodeType, object]] = {}
         self._variables: set[tuple[int, str]] = set()
         self._definitions: list[object] = []
-        # The first pickle of the newest version, with hashes in place of large data.
+        # The pickled code of the newest version, with hashes in place of large data.
         self._fingerprint = b""
         self._version = Version("", b"")
 
@@ -87,7 +94,7 @@ class Initializer:
         return self._function == other._function and list(map(id, self._arguments)) == list(map(id, other._arguments))
 
     def read_arguments_again(self) -> None:
-        """Makes the next `current` pickle the arguments again. The version changes only if they have changed."""
+        """Makes the next call of `current` pickle the arguments again. That creates a new version only if they have changed."""
         with self._lock:
             self._fingerprint = b""
 
@@ -97,7 +104,8 @@ class Initializer:
             try:
                 return self._current()
             except Exception:
-                # The user may have run the initializer locally, leaving an unpicklable value such as a connection in a global.
+                # The user may have run the initializer locally, and so stored an unpicklable value such as a connection in a global. Try
+                # again without such globals.
                 self._variables = set(_unpicklable_results(self._function))
                 return self._current()
 
@@ -107,7 +115,7 @@ class Initializer:
             if pickled.content(pickled.data) == self._fingerprint:
                 return self._version, Held(pickler.memo.copy(), self._variables)
 
-        # The code has changed, or this is the first call. A trial run finds the functions and classes in the arguments.
+        # This is the first call, or the code has changed. Pickle the arguments once just to find the functions and classes in them.
         self._fingerprint = b""
         search = _Pickler(_Discarded(), Held({}, self._variables), self._codes)
         search.dump(self._arguments)
@@ -131,7 +139,10 @@ class Initializer:
 
 
 def _unpicklable_results(initializer: object) -> Iterator[tuple[int, str]]:
-    """Yields the globals that an initializer or its helper functions assign, and whose values on the client cannot be pickled."""
+    """Yields the unpicklable globals that the initializer or its helper functions assign.
+
+    Each global is given as the id of its namespace and its name.
+    """
     functions = [initializer] if isinstance(initializer, FunctionType) else []
     for function in functions:
         variables = function.__globals__

@@ -1,4 +1,8 @@
-"""Adapts cloudpickle to a long-running client, for which a silent copy of a class, a generator or a mapped file would be wrong."""
+"""Pickles calls and unpickles results with cloudpickle.
+
+cloudpickle copies some objects for which a copy gives wrong results, such as the script's classes, the global random generators and
+memory-mapped arrays. The picklers here treat those objects specially.
+"""
 
 import functools
 import io
@@ -21,7 +25,8 @@ from ._data import LARGE_BYTES, Pickled
 # The global random generators, which are pickled by name. If their state were copied, all tasks would draw the same numbers.
 GLOBAL_GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
 ON_EVERY_WORKER = sys.stdlib_module_names | {"__main__", "cloudpickle"}
-# A collection of at least this many `ATOMS` can be pickled separately, because it refers to no other object.
+# A collection is pickled separately if it has at least this many items, and all of them are `ATOMS`. That is safe because atoms refer to no
+# other object.
 MIN_COLLECTION = 1000
 ATOMS = {str, bytes, int, float, bool, type(None)}
 ALWAYS_SHARED = (*_loading.DEFINITIONS, CodeType, BuiltinFunctionType, functools._lru_cache_wrapper, str, bytes)
@@ -34,7 +39,7 @@ class Held(NamedTuple):
 
     # The memo of the initializer's pickler. It maps the id of an object to its memo number and the object itself.
     objects: dict[int, tuple[int, object]]
-    # The globals that only the worker can set, each as the id of its namespace and its name.
+    # The globals that are left out of pickles, because the initializer sets them on the worker. Each is a namespace's id and a name.
     variables: set[tuple[int, str]]
 
 
@@ -52,6 +57,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._held = held
 
     def reducer_override(self, value: Any) -> object:
+        # Record the packages that a worker needs to load this pickle.
         if isinstance(value, (type, FunctionType)) and (package := str(value.__module__).partition(".")[0]) not in ON_EVERY_WORKER:
             self._packages.add(package)
 
@@ -65,13 +71,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if issubclass(type(value), Future):
             raise TypeError("a future cannot be pickled: pass its result()")
 
+        # Pickle a global random generator by name, so that each worker uses its own.
         kind = type(value).__name__
         place = GLOBAL_GENERATORS.get(kind)
         if place and value is getattr(sys.modules.get(place[0]), place[1], None):
             return pkgutil.resolve_name, (":".join(place),)
 
         if kind in ("ndarray", "memmap") and (numpy := sys.modules.get("numpy")) and _is_mapped(value, numpy):
-            # Send a memory-mapped array as a read-only copy. A write would otherwise seem to succeed without reaching the file.
+            # Send a memory-mapped array as a read-only copy. Otherwise, a write would seem to succeed but never reach the file. The last
+            # item of the tuple is the state setter, so unpickling calls `setflags(False)` on the copy.
             return numpy.ndarray.view, (numpy.array(value), type(value)), False, None, None, numpy.ndarray.setflags
 
         if isinstance(value, type) and value.__module__ == "__main__":
@@ -81,9 +89,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _for_sharing(value: Any, reduced: Any, held: Held) -> object:
-    """Adjusts how functions and cells are pickled for a process with an initializer.
+    """Adjusts how a function or a closure cell is pickled for a process with an initializer.
 
-    Closures keep sharing their cells, which cloudpickle would copy for each function. Functions omit the globals in `held.variables`.
+    Closures that share a cell on the client also share it on the worker. cloudpickle alone would give each closure its own copy. The
+    globals in `held.variables` are left out of a function's pickle.
     """
 
     def shared(content: object) -> object:
@@ -103,9 +112,10 @@ def _for_sharing(value: Any, reduced: Any, held: Held) -> object:
 
 
 class _ReferringPickler(Pickler):
-    """Refers to the objects that the worker holds by their memo numbers.
+    """A pickler that writes a memo number in place of each object that the worker already holds.
 
-    A held mutable object that is passed directly, not through a function's variable, is sent as its number together with a copy.
+    If such an object is mutable and is passed as an argument, a copy is sent along with the number. `_loading.Script` chooses between the
+    two.
     """
 
     # The object whose copy is pickled next. It must not be replaced by its number a second time.
@@ -127,12 +137,16 @@ class _ReferringPickler(Pickler):
 
 
 class _CollectingPickler(_ReferringPickler):
-    """Pickles each large collection of atoms separately, so that its bytes are the same in every call and can be stored once."""
+    """A pickler that pickles each large collection of atoms separately.
+
+    The collection then has the same bytes in every call, so it can be stored once as large data.
+    """
 
     def __init__(self, file: Pickled, held: Held | None) -> None:
         super().__init__(file, held)
         self._searched = 0
-        # By id, each collection's persistent id and the collection itself. The reference keeps Python from reusing the id.
+        # Maps a collection's `id` to its persistent id and to the collection itself. Holding the collection keeps Python from reusing the
+        # `id`.
         self._collections: dict[int, tuple[tuple[int, bytes], object]] = {}
 
     def persistent_id(self, value: Any) -> object:
@@ -179,7 +193,7 @@ def _track_by_name(cls: type) -> None:
 
 
 class _BindingUnpickler(_loading.Unpickler):
-    """Resolves a class of `__main__` to this process's class of the same name, if there is one, as plain pickle does."""
+    """An unpickler that uses this process's own class in place of a copied class of `__main__`, as plain pickle does."""
 
     def adapt(self, name: str, found: Any) -> Any:
         own = self.own_classes
@@ -203,7 +217,10 @@ def errors_naming(what: str) -> Iterator[None]:
 
 
 def dump(value: object, what: str, held: Held | None = None, *, find_collections: bool = False) -> Pickled:
-    """Pickles a value, which errors call `what`. With `find_collections`, large collections of atoms are also cut out as data."""
+    """Pickles a value. `what` describes the value in error messages.
+
+    If `find_collections` is set, large collections of atoms are stored separately, like large buffers.
+    """
     pickled = Pickled()
     with errors_naming(what):
         (_ReferringPickler if held else Pickler)(pickled, held).dump(value)
@@ -216,7 +233,7 @@ def dump(value: object, what: str, held: Held | None = None, *, find_collections
 
 
 def raise_for_unpicklable(parts: Iterable[tuple[str, object]], held: Held | None = None) -> None:
-    """Narrows down a failure of `dump`: raises the error of the first of the named parts that cannot be pickled."""
+    """Finds out which part of a value made `dump` fail. Pickles each named part, and raises the first error."""
     for name, value in parts:
         try:
             dump(value, f"{name} ({type(value).__name__})", held)
@@ -225,6 +242,10 @@ def raise_for_unpicklable(parts: Iterable[tuple[str, object]], held: Held | None
 
 
 def load(source: IO[bytes] | bytes, *, bind: bool = True) -> Any:
-    """Unpickles a value. With `bind`, the script's classes resolve to this process's own, and otherwise stay the copies that were sent."""
+    """Unpickles a value.
+
+    If `bind` is set, a class of the user's script resolves to this process's class of the same name. Otherwise, the class is loaded as it
+    was sent.
+    """
     file = io.BytesIO(source) if isinstance(source, bytes) else source
     return (_BindingUnpickler if bind else _loading.Unpickler)(file, _loading.copied_classes()).load()

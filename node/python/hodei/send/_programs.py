@@ -12,7 +12,7 @@ from ..worker._runner import HOME, RUNNER
 
 File = tuple[str, bytes]
 
-# Later marshal versions depend on reference counts, but equal content must give equal bytes.
+# Equal content must give equal bytes. The output of later marshal versions also depends on reference counts.
 MARSHAL_VERSION = 2
 HEADER = importlib.util.MAGIC_NUMBER + bytes(12)
 WORKER_MODULES = ("__init__", "_baseline", "_import_frames", "_imports", "_loading", "_process_files", "_table", "_warm")

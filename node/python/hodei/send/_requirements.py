@@ -34,10 +34,11 @@ ABSOLUTE_PATH = re.compile(r"([^@/]*@\s*)?(?P<path>(file:)?/.*?)(\[[^]]*\])?(\s*
 ARCHIVES = (".whl", ".zip", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 FILE_URL = re.compile(r"([\w.-]+\s*(?P<extras>\[[^]]*\])?\s*@\s*)?file://(?P<path>/[^\s#]*)(#sha\d+=\w+)?(?P<rest>\s+(;|--hash).*)?")
 EDITABLE = re.compile(r"(-e|--editable)[\s=]*(?P<source>.*)")
-# Unsupported lock files. `OTHER_FORMATS` are rejected only if the file exists, because `flufl.lock` is also a package's name.
+# Lock files in formats that are not supported. These names are always rejected.
 OTHER_LOCK_FILES = ("poetry.lock", "Pipfile", "Pipfile.lock", "pdm.lock", "pixi.lock", "pylock.toml", "conda-lock.yml", "environment.yml")
+# A name with one of these suffixes is rejected only if such a file exists. It could also be a package, such as `flufl.lock`.
 OTHER_FORMATS = (".lock", ".toml", ".yml", ".yaml", ".json")
-# Hodei's own packages. A worker needs them only for calls that submit further work.
+# Hodei's own packages. A worker needs them only if a call submits jobs itself.
 CLIENT_PACKAGES = ("hodei", "hodei-bin")
 
 
@@ -58,7 +59,7 @@ def of_lines(lines: list[str]) -> Packages:
 
 
 def builds_unsent_directory(packages: Packages) -> bool:
-    """Returns whether a requirement names a directory by its absolute path, so that workers build it from their own files."""
+    """Returns whether a requirement names a directory by its absolute path. Workers build such a directory from their own files."""
     paths = (ABSOLUTE_PATH.fullmatch(line) for step in packages.steps for line in step)
     return any(found and not found["path"].endswith(ARCHIVES) and found.string not in (packages.if_present or {}) for found in paths)
 
@@ -108,7 +109,7 @@ def _check_format(item: str) -> None:
 
 
 def _for_workers(lines: list[str], sent: Sent) -> list[str]:
-    """Rewrites requirements for workers: sent files get relative paths, and an editable install of this package is dropped."""
+    """Rewrites requirement lines for workers. Sent files get relative paths, and an editable install of Hodei is dropped."""
     lines = [line for line in (_with_sent_file(line, sent) for line in lines) if not _is_editable_client(line)]
     if any(map(EDITABLE.fullmatch, lines)):
         raise ValueError("requirements: an editable install would refer to the directory of one task; leave out -e")
@@ -133,9 +134,9 @@ def _is_editable_client(line: str) -> bool:
 
 
 def _client_path(line: str) -> str | None:
-    """Returns the path if the line installs Hodei's own package from an absolute path.
+    """If the line installs Hodei's own package from an absolute path, returns that path. Otherwise, returns None.
 
-    `pip freeze` writes such lines. Only a worker can tell whether it has that path too.
+    `pip freeze` writes such lines. The client cannot know whether a worker has the path too.
     """
     if not (local := ABSOLUTE_PATH.fullmatch(line)):
         return None
@@ -168,9 +169,10 @@ def _file(path: Path, is_constraint: bool, including: tuple[Path, ...], sent: Se
 
 
 def _expand(text: str, directory: Path | None, is_constraint: bool, including: tuple[Path, ...], sent: Sent) -> Iterator[tuple[bool, str]]:
-    """Yields each line with whether it is a constraint, following `-r` and `-c`.
+    """Yields each line of `text`, paired with whether it is a constraint. Lines with `-r` or `-c` are replaced by the included file.
 
-    An include that the client lacks is left to the worker if it is an absolute path or a URL, or contains a variable.
+    An included file may be missing on the client. If its name is an absolute path or a URL, or contains a variable, the line is left for
+    the worker to resolve. Otherwise, this raises `FileNotFoundError`.
     """
     for line in _lines(text):
         if not (include := INCLUDE.fullmatch(line)):
@@ -238,9 +240,9 @@ def _extra_dependencies(path: Path, project: Json, extras: list[str]) -> Iterato
 
 
 def _lock(path: Path, extras: list[str], sent: Sent) -> Packages:
-    """Turns a uv.lock into installation steps, one for each source.
+    """Turns a uv.lock into installation steps, one for each package source.
 
-    The split is needed because installers apply an index and hash checking to a whole requirements file.
+    One step is not enough, because an installer applies the index and the hash checking to a whole requirements file.
     """
     packages = _toml(path).get("package", [])
     steps: dict[tuple[str, bool], list[str]] = {}
@@ -284,7 +286,10 @@ def _export(path: Path, extras: list[str], mode: str) -> str:
 
 
 def _on_worker(path: str, directory: Path, sent: Sent) -> str:
-    """Returns the path that a worker uses for a client's file. A file that is not sent must be on a shared file system."""
+    """Returns the path by which a worker reaches a file of the client.
+
+    If the file is sent, the path is relative. Otherwise, it is the client's absolute path, which must be on a shared file system.
+    """
     full = os.path.abspath(directory / path)
     return next((f"./{place}" for place in sent.places(full)), full)
 
@@ -296,7 +301,7 @@ def _index(registry: str, directory: Path, sent: Sent) -> str:
 
 
 def _local(line: str, directory: Path, packages: list[Json], sent: Sent) -> str:
-    """Rewrites a line that names a local wheel or directory. Returns "" for Hodei's own package unless it is sent."""
+    """Rewrites a line that names a local wheel or directory. If the line names an unsent copy of Hodei, returns an empty string."""
     given, rest = re.split(r"(?= ;|\s+--hash|$)", line, maxsplit=1)
     full = os.path.abspath(directory / given.removeprefix("file://"))
     for package in (package for package in packages if package["name"] in CLIENT_PACKAGES):

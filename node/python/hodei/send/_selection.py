@@ -11,12 +11,15 @@ from . import _ignore, _links
 
 
 def bundles(sources: list[Sendable]) -> list[Bundle]:
-    """Returns the bundle for a job's `send` in a list, which is empty if there is nothing to send."""
+    """Returns a list with one bundle that contains the files in `sources`. If there are no sources, returns an empty list."""
     return [Bundle(dict(chosen(sources, False, {})).items())] if sources else []
 
 
 def chosen(sources: list[Sendable], keep_packages: bool, entered: dict[str, _ignore.Rules]) -> list[tuple[str, Path]]:
-    """Returns the files and directories to send, each with its name. With `keep_packages`, a package directory keeps its own name."""
+    """Returns the files and directories to send, each with its name in the job's working directory.
+
+    If `keep_packages` is set, a package directory arrives under its own name. Otherwise, only its contents arrive, as for any directory.
+    """
     files = [file for source in sources for file in _files_of(source, keep_packages, entered)]
 
     first: dict[str, Path] = {}

@@ -1,6 +1,7 @@
-"""Maps the client's files to their places on workers, and explains why a file is missing there.
+"""Maps the client's files to their paths on workers, and explains why a file is missing there.
 
-A *place* is a path relative to the working directory of a task. A *root* is a file or directory that `send` names.
+A *root* is a file or directory that the option `send` names. A *place* is a path relative to the job's working directory. For example, with
+`send="project"`, the file `project/data/a.csv` has the place `data/a.csv`.
 """
 
 import os
@@ -42,7 +43,7 @@ class Sent:
         self._add_imported({source.__name__.partition(".")[0] for source in sources if isinstance(source, ModuleType)})
 
     def _add_imported(self, packages: set[str]) -> None:
-        """Adds the imported modules of sent packages even if Git ignores them, as it often does files that a build generates."""
+        """Adds the imported modules of the sent packages, even if Git ignores them. Git often ignores modules that a build generates."""
         files = [file_of(name) for name in list(sys.modules) if name.partition(".")[0] in packages]
         places = [place for file in files if file.endswith(".py") for place in self.places(file)]
         for place in places:
@@ -51,7 +52,10 @@ class Sent:
                 self.files[place] = path
 
     def _is_excluded_below(self, top: Path, file: Path) -> bool:
-        """Returns whether `.hodeiignore` excludes a file below `top`, a directory that the selection did not enter."""
+        """Returns whether `.hodeiignore` excludes `file`.
+
+        `top` is the outermost unsent entry on the path to the file. The ignore files below `top` have not been read yet.
+        """
         rules = self.rules[str(top.parent)]
         for directory in (it for it in reversed(file.parents) if it.is_relative_to(top)):
             if rules.excludes(directory, True):
@@ -61,15 +65,16 @@ class Sent:
 
     @property
     def is_partial(self) -> bool:
-        """Whether the worker's directory is not a copy of the client's working directory, so that relative paths may differ."""
+        """True unless the job's directory is a copy of the client's working directory. If true, relative paths may mean other files."""
         with suppress(OSError):
             return "." not in self.places(os.getcwd())
         return True
 
     def bundles(self, replaced: Mapping[str, Content]) -> list[Bundle]:
-        """Packs the files, using the content in `replaced` for those places.
+        """Packs the sent files into bundles. For a place in `replaced`, that content is used instead of the file.
 
-        A change in the first bundle ends warm processes. Notebooks autosave, so they and their directories go into a second bundle.
+        Notebooks and their directories go into a second bundle. They are saved automatically, and any change to the first bundle would stop
+        the warm processes.
         """
         files: dict[str, Content | Path] = {**self.files, **replaced}
         notebooks = set(filter(NOTEBOOK.search, files))
@@ -82,7 +87,7 @@ class Sent:
         return [Bundle(first), Bundle(second)] if second else [Bundle(first)]
 
     def places(self, path: str) -> list[str]:
-        """Returns the places that correspond to a path on the client. Ignore rules may keep the file from actually being sent."""
+        """Returns the places that correspond to a path on the client. A place is returned even if an ignore rule excludes the file."""
         for spell in (os.path.abspath, os.path.realpath) if self.roots else ():
             full = spell(path)
             within = [(name, full[len(root) + 1 :]) for name, root in self.roots if (full + os.sep).startswith(root + os.sep)]
@@ -98,7 +103,7 @@ class Sent:
         return next((path for path in self._origins(place) if path.is_file()), None)
 
     def would_send(self, place: str) -> bool:
-        """Returns whether a file at this place would be sent if it existed: its directory is sent, and no rule ignores it."""
+        """Returns whether a new file at this place would be sent. It would if its directory is sent and no rule ignores the file."""
         for path in self._origins(place):
             if rules := self.rules.get(str(path.parent)):
                 if (is_excluded := rules.excludes(path, False)) is not None:
@@ -111,12 +116,12 @@ class Sent:
         return found[1] if found else None
 
     def _outermost_unsent(self, place: str) -> tuple[Path, Reason] | None:
-        """Returns the outermost file or directory on the way to `place` that the client has and workers lack, and the reason."""
+        """Finds the first entry on the path to `place` that the client has but did not send. Returns that entry and the reason."""
         if place in self.files or place.startswith("../"):
             return None
 
         for path in self._origins(place):
-            # `top` is the entry of the deepest sent directory on this path.
+            # `top` is the first entry on this path below the last directory that was sent.
             top = next((it for it in (path, *path.parents) if str(it.parent) in self.rules or str(it) in self.rules), None)
             if not top or str(top) in self.rules or not os.path.lexists(top) or self.files.keys() & self.places(str(top)):
                 continue

@@ -1,10 +1,11 @@
 """Determines the source code that this process is running, even if the files have changed since they were imported.
 
-`Recorder` is an import finder that never finds anything. It only records the source of each of the user's modules at import or reload, and
-that source is sent to workers.
+Workers must run the same code as the client, so the client sends each module as it was imported. `Recorder` saves the source of each of the
+user's modules at the moment of its import or reload. It is installed as an import finder, but leaves the finding to the other finders.
 
-A module may have been imported before this package, or patched by IPython's autoreload. For such a module, a candidate source is accepted
-if it compiles to the functions in memory and its other statements are consistent with the module.
+The recorder misses a module that was imported before Hodei, and a patch by IPython's autoreload. In these cases it tries *candidates*, such
+as the file on disk. A candidate is accepted if it compiles to the functions in memory, and if its other statements agree with the module
+too.
 """
 
 import ast
@@ -106,9 +107,11 @@ class Recorder:
     def running(self, name: str, file: str) -> Content | None:
         """Returns the source that matches an imported module as it is in memory, or None if no known source does."""
         imported = self._imported(name, file)
+        # In the usual case, the file has not changed since the import.
         if imported and file_digest(file) == source_digest(imported.data):
             return imported
 
+        # The file has changed, or the imported source is unknown. Check whether the imported source still describes the module.
         namespace = vars(sys.modules[name])
         old = imported.data if imported else None
         patched = _autoreloaded().get(name)
@@ -117,7 +120,8 @@ class Recorder:
         if is_intact and not is_patched:
             return imported
 
-        # Each candidate is paired with the source whose top-level statements it must share, if any.
+        # Try the source of autoreload's patch, and then the file. Each candidate is paired with the source to compare its top-level
+        # statements with, or with None to compare only its constants.
         candidates: list[tuple[Content, bytes | None]] = []
         if patched and is_patched:
             source = Content(patched.encode(), mtime=int(time.time()))
@@ -129,7 +133,8 @@ class Recorder:
                 self._sources[name] = (file, source)
                 return source
 
-        # A mismatch alone proves nothing, because an import hook may have rewritten the functions. Only a patch voids the source.
+        # No candidate matches. An import hook may have rewritten the functions, so that alone does not rule out the imported source. The
+        # source is ruled out only if autoreload has patched the module and the functions no longer match it.
         return imported if is_intact or not is_patched else None
 
     def source(self, module: str) -> bytes:
@@ -146,9 +151,10 @@ def _read(file: str) -> Content:
 
 
 def equivalent_digests(name: str, file: str, running: Content) -> list[str]:
-    """Returns the digest of a module's file if it was edited without any effect on the code, such as in a comment.
+    """Returns the digest of a module's file in a list, if the file was edited without changing the code. Otherwise, returns [].
 
-    Workers must accept that version too, because they may read the file from a shared file system.
+    Editing a comment is such a change. Workers must accept the edited version too, because they may read the file from a shared file
+    system.
     """
     with suppress(OSError):
         if file_digest(file) != source_digest(running.data):
@@ -184,7 +190,7 @@ file_digest = functools.partial(current, _read_digest)
 
 
 def _autoreloaded() -> dict[str, str]:
-    """Returns the source to which IPython 9's autoreload has patched each module. Patching bypasses the import system."""
+    """Maps each module to the source that IPython 9's autoreload has patched it to. These patches bypass the import system."""
     with suppress(AttributeError, KeyError):
         reloader = sys.modules["IPython"].get_ipython().magics_manager.registry["AutoreloadMagics"]._reloader
         return dict(reloader.deduper_reloader.source_by_modname)
@@ -207,7 +213,7 @@ def _compare(namespace: dict[str, Any], source: bytes, imported: bytes | None) -
     tree = ast.parse(source)
     running = [code for code in _functions(namespace) if code.co_filename == file]
     compiled = list(nested_code(compile(source, file, "exec", dont_inherit=True)))
-    # Also compile each definition separately, as autoreload does. That gives other instructions for calls such as `math.floor(x)`.
+    # Also compile each definition on its own, as autoreload does. A call such as `math.floor(x)` then compiles to other instructions.
     for node in (node for node in ast.walk(tree) if isinstance(node, DEFINITIONS)):
         with suppress(SyntaxError):
             compiled += nested_code(compile(ast.unparse(node), file, "exec", dont_inherit=True))
@@ -217,7 +223,8 @@ def _compare(namespace: dict[str, Any], source: bytes, imported: bytes | None) -
         if _instructions(code) not in [_instructions(other) for other in compiled if other.co_name == code.co_name]:
             return False
 
-    # The other statements cannot be read from memory. Compare them with the imported source, or else compare the constants.
+    # The statements outside functions are no longer in memory. If the imported source is unknown, compare only the constants that they
+    # assign. Otherwise, compare them with the statements of the imported source.
     if imported is None:
         return _has_literals(namespace, tree)
     tree.body = [node for node in tree.body if not isinstance(node, DEFINITIONS) or node.decorator_list or node.name.encode() in imported]
@@ -260,7 +267,7 @@ def _instructions(code: CodeType) -> list[object]:
 
 
 def _outline(tree: ast.Module, functions: set[str]) -> str:
-    """Returns a dump of a module's syntax tree without docstrings, and without the bodies of the named functions."""
+    """Returns a dump of a module's syntax tree for comparison. Docstrings and the bodies of the named `functions` are left out."""
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name in functions:
             node.body = []

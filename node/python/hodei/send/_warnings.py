@@ -17,7 +17,10 @@ def format_names(names: list[str]) -> str:
 
 
 def warn_of(differences: bytes) -> None:
-    """Logs each difference that a worker has reported, once per process. Ignores the other kinds that release 0.5.0 reported."""
+    """Logs each difference that a worker has reported, once per process.
+
+    Release 0.5.0 reported further kinds of differences. Those are ignored.
+    """
     lines = differences.decode().splitlines()
     for kind, message in _table.MESSAGES.items() if lines else ():
         if new := not_yet_warned(line for line in lines if line.startswith(kind.value)):

@@ -1,8 +1,11 @@
 """On the worker: detects that a call has looked for a path or an environment variable that only the client has.
 
-An audit hook sees the paths that are opened, listed and globbed, and wrappers see the calls of `os.stat` and similar functions. For native
-code and subprocesses, only the arguments are visible. Reading an outdated file fails immediately. Every other finding is recorded as a
-`Doubt`, and evaluated after the call.
+`Guard` watches the process in three ways. An audit hook sees the paths that are opened, listed or globbed. Wrappers see the calls of
+`os.stat` and similar functions. A replacement for the dict behind `os.environ` sees lookups of unset variables. What native code and
+subprocesses access is invisible, so only their arguments are checked.
+
+If a call reads a file that has changed on the client, the read fails at once. Any other suspicious access is recorded as a `Doubt`, and is
+evaluated after the call.
 """
 
 import os
@@ -17,7 +20,7 @@ from typing import Any
 
 from ._expected import Expected
 
-# Accesses through these standard functions and modules are ignored: they do not affect a result, or another event covers them.
+# Accesses through these standard functions and modules are ignored. Either they cannot affect a result, or another event reports them.
 INDIFFERENT = {"_fill_cache", "addsitedir", "makedirs", "realpath", "resolve", "rmtree", "glob", "rglob"}
 INDIFFERENT |= {"linecache", "importlib.metadata", "logging.handlers"}
 ENVIRON_READERS = {"os", "_collections_abc", "collections.abc", "getenv", "get", "__getitem__", "__contains__", "posixpath", "expandvars"}
@@ -50,7 +53,10 @@ def _is_below(path: str, directory: str) -> bool:
 
 
 class Origin:
-    """The code behind an access: the nearest caller outside the standard library. `via` has the functions and modules in between."""
+    """The code that is responsible for an access, which is the nearest caller outside the standard library.
+
+    `via` has the names of the standard functions and modules through which that caller made the access.
+    """
 
     def __init__(self, frame: FrameType) -> None:
         self.via: set[str] = set()
@@ -65,7 +71,8 @@ class Origin:
 class Stat:
     """Wraps `os.stat` or a similar function that raises no audit event.
 
-    It is an object because, like a built-in function, it must not become a method when it is stored in a class.
+    The wrapper is an object and not a function, because a function would become a method if it were stored in a class. The built-in that it
+    replaces does not.
     """
 
     def __init__(self, name: str, guard: "Guard") -> None:
@@ -104,9 +111,9 @@ class Environ(dict[bytes, bytes]):
 
 
 class Guard:
-    """Watches the accesses of this process from its creation on.
+    """Watches all later accesses of this process to paths and environment variables.
 
-    `directory` contains the job's inputs. `refuse` is called with the path and the message when a call reads an outdated file.
+    `directory` is the job's working directory. If a call reads an outdated file, `refuse` is called with the path and an error message.
     """
 
     def __init__(self, directory: str, refuse: Callable[[str, str], None]) -> None:
@@ -162,12 +169,12 @@ class Guard:
         self._doubts: set[tuple[Doubt, str]] = set()
 
     def doubts(self) -> list[tuple[Doubt, str]]:
-        # An excluded path that exists by now was created by the call, so it is an output and not a missing input.
+        # If an excluded path exists by now, the call has created it. It is then an output, and not a missing input.
         found = [(doubt, name) for doubt, name in list(self._doubts) if not (doubt == Doubt.EXCLUDED and _exists(f"{self._root}/{name}"))]
         return sorted([*found, *self._broken], key=lambda it: (it[0].name, it[1]))
 
     def on_access(self, frame: FrameType, name: object, is_glob: bool = False) -> None:
-        """Records a doubt if the accessed path is one that `.hodeiignore` excludes, or is missing just outside the sent directory."""
+        """Records a doubt if `.hodeiignore` excludes the path, or if the path is missing and lies just outside the job's directory."""
         path = _absolute(name)
         for excluded in self._excluded:
             is_listed = fnmatchcase(excluded, path) if is_glob else os.path.dirname(excluded) == path != self._root

@@ -1,4 +1,4 @@
-"""On the worker: refuses a call that has encountered a difference from the client, unless `may_differ` names the difference."""
+"""On the worker: refuses a call that has encountered a difference from the client. `may_differ` lists the permitted differences."""
 
 import marshal
 import os
@@ -22,8 +22,9 @@ OTHER_VALUES = "workers import modules anew, and have other values than you for 
 class Difference(NamedTuple):
     # The message template, which all differences of one kind share.
     message: str
-    # `name` is what `may_differ` must contain to permit the difference. `shown` is what the message says.
+    # The name that the user must add to `may_differ` to permit the difference.
     name: str
+    # The text that stands for the difference in the message.
     shown: str
 
 
@@ -40,7 +41,7 @@ class StrictImports(Imports):
         self._guard = Guard(directory, self._refuse_read)
 
     def begin_task(self) -> None:
-        """Loads the client's expectations for this task, and marks the modules whose checksums have changed for comparison."""
+        """Loads the client's expectations for this task. If a module's checksums have changed, the module is compared again."""
         with open(os.path.join(self._directory, _expected.PATH), "rb") as file:
             content = file.read()
 

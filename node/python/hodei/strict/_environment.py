@@ -1,4 +1,8 @@
-"""On the client: refuses strict calls while the client's files differ from the sent ones, and tells workers what else to check."""
+"""On the client: the environment of strict calls.
+
+It refuses new calls while the client's files differ from the sent ones. It also builds the `Expected` record, which tells workers what to
+check.
+"""
 
 import os
 import time
@@ -19,7 +23,7 @@ from ._expected import Expected
 from ._files import Files
 from ._variables import QUICK_CHECK_SECONDS, Variables
 
-# Seconds between full checks of the files. inotify misses what other machines write to a shared file system.
+# Seconds between full checks of the files. They are needed because inotify misses what other machines write to a shared file system.
 CHECK_INTERVAL = 1.0
 WORKER_MODULES = ("__init__", "_access", "_checks", "_expected", "_state")
 
@@ -43,7 +47,8 @@ class StrictEnvironment(Environment):
             raise WorkerError(IGNORED % format_names(sorted(self._files.lacking)))
 
         self._rebuilt = {place: REBUILT.format(place) for place in self._files.rebuilt()}
-        # The variables that changed while the executor was open. They are no longer tracked, or each call would get new inputs.
+        # The variables that have changed while the executor was open. They are no longer tracked, because each further change would give
+        # the next call new inputs.
         self._volatile: set[tuple[str, str]] = set()
         # The watcher's count of changes at the last check.
         self._changes = 0
@@ -110,7 +115,8 @@ class StrictEnvironment(Environment):
         if paths != set():
             self._files.compare(paths)
 
-        # Schedule the next full check. If inotify cannot watch all directories, only the cost of a check limits its frequency.
+        # Schedule the next full check. If inotify watches all directories, wait at least `CHECK_INTERVAL`. Otherwise, check as often as the
+        # cost of a check allows.
         if paths is None:
             is_watched = watcher.watch(self._files.directories | self._survey.directories)
             interval = CHECK_INTERVAL if is_watched else 0.0

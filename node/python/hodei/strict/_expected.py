@@ -1,4 +1,7 @@
-"""The client's state as strict calls expect it on workers. Manifests of maps contain its JSON, so it is a stored format."""
+"""The record of the client's state that workers compare with their own.
+
+The manifest of a map stores the record as JSON, so its format must stay compatible between releases.
+"""
 
 from typing import Any, NamedTuple
 
@@ -9,14 +12,16 @@ PATH = ".hodei-call/expected"
 class Expected(NamedTuple):
     # The checksums of the module variables, by module and name. `_state` compares them.
     checksums: dict[str, dict[str, int]]
-    # The user's top-level modules. None marks checksums of release 0.5.0, which also covered the objects of installed packages.
+    # The names of the user's top-level modules. It is None in records of release 0.5.0, whose checksums also cover the objects of installed
+    # packages.
     own: list[str] | None
     # The checksums of the names of the environment variables.
     variables: list[int]
-    # The places that `.hodeiignore` excludes, and the places of the sent links whose targets exist on the client.
+    # The places that `.hodeiignore` excludes. A place is a path relative to the job's working directory.
     excluded: list[str]
+    # The places of the sent links whose targets exist on the client.
     links: list[str]
-    # The files that calls must not read, by place, each with the error message.
+    # Maps the place of each file that calls must not read to the error message for such a read.
     outdated: dict[str, str]
 
     @staticmethod

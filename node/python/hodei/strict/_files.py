@@ -15,11 +15,11 @@ from ..send._sources import file_digest
 SCRATCH_FILES = re.compile(
     r"(^|/)(__pycache__/|\.(git|\w*cache|idea|vscode|ipynb_checkpoints|hypothesis|[tn]ox|DS_Store|coverage)(/|$)|\.?#)|(\.pyc|\.sw[opx]|~)$"
 )
-# Matches build artifacts. They may be left unsent, but are checked for changes if they are sent.
+# Matches build artifacts. It is no error if they are not sent. If they are sent, they are checked for changes like other files.
 BUILD_ARTIFACTS = re.compile(r"^htmlcov/|(^|/)(node_modules/|\.eggs/|_version\.py$)|\.egg-info/|\.o$")
 # A directory that contains one of these is a virtual environment.
 VENV_MARKERS = ("pyvenv.cfg", "conda-meta")
-# The most excluded places, and the most links, that are reported to workers.
+# Workers are told of at most this many excluded places, and at most this many links.
 MAX_LISTED = 200
 # A file up to this size is compared by content, a larger one by size and modification time.
 MAX_READ_BYTES = 128 << 10
@@ -31,7 +31,7 @@ class Files:
         self.directories = {*sent.rules, *(str(path.parent) for path in sent.files.values())}
         # The places that `.hodeiignore` excludes on purpose.
         self.excluded: list[str] = []
-        # The other outermost places that workers lack, because Git ignores them or they are new.
+        # The places that workers lack because Git ignores them or because they are new. For a directory, its contents are not listed.
         self.lacking: set[str] = set()
         # The places of the sent files that were edited or removed.
         self.outdated: set[str] = set()
@@ -55,9 +55,12 @@ class Files:
         return {str(path): _version(str(path)) for place, path in self._sent.files.items() if not SCRATCH_FILES.search(place)}
 
     def compare(self, paths: set[str] | None) -> None:
-        """Updates `outdated` and `lacking` for these paths, or for all if None. The first call must come before the files are packed."""
+        """Updates `outdated` and `lacking` for these paths. If `paths` is None, examines all paths.
+
+        The first call records the versions of the files, so it must come before the files are packed.
+        """
         for path in self._versions if paths is None else paths & self._versions.keys():
-            # A root that has vanished entirely is no change: it may have been a temporary directory, deleted after packing.
+            # If the whole root has vanished, do not count that as a change. It may be a temporary directory that was deleted after packing.
             roots = (root for _, root in self._sent.roots if (path + os.sep).startswith(root + os.sep))
             if _version(path) != self._versions[path] and any(map(os.path.exists, roots)):
                 self.outdated.update(self._sent.places(path))

@@ -1,7 +1,13 @@
-"""Compares the variables of the user's modules between the client and a worker, which imports those modules afresh.
+"""Detects module variables that have another value on a worker than on the client.
 
-Only checksums are sent, never values: a value may be secret, or may stand for work that only the client has done. An object of an installed
-package is compared only by its type, except for NumPy's arrays and numbers.
+A worker imports the user's modules afresh, so it misses the changes that the client has made since its own import. For example, after
+`config.RATE = 0.5` on the client, a call would still see the value in `config.py`.
+
+The client computes a `checksum` of each variable. On the worker, `Comparison` computes the checksums again, and reports those that differ.
+The values themselves are never sent, because they may be secret.
+
+An object whose class comes from an installed package is compared only by its type. NumPy's arrays and numbers are an exception: they are
+compared by content.
 """
 
 import copyreg
@@ -58,7 +64,7 @@ class Opaque:
 
 
 def copied(value: "Any", size: int = MAX_SIZE) -> "Any":
-    """Returns a deep copy of small built-in containers and scalars, in which every other value is replaced by an `Opaque`."""
+    """Returns a deep copy of a value. Only scalars and small built-in containers are copied, and an `Opaque` replaces anything else."""
     if (kind := type(value)) in (list, tuple) and len(value) < size:
         return kind([copied(it, size // (len(value) + 1)) for it in value])
     if kind is dict and len(value) < size and all(type(key) in SCALARS for key in list(value)):
@@ -119,7 +125,11 @@ class Digest(pickle.Pickler):
 
 
 def _function_state(value: "Any") -> "Iterator[object]":
-    """Yields the state of a function. For a third-party decorator, that is only what it wraps or has registered, not its caches."""
+    """Yields the values that make up a function's state.
+
+    For the user's own function, these are its defaults, attributes and closure. For a third-party wrapper, they are only the wrapped and
+    the registered functions, so that its caches are ignored.
+    """
     yield _summary(value)
     if type(value) is FunctionType and _is_own(value):
         yield from (value.__defaults__, value.__kwdefaults__, vars(value))
@@ -129,9 +139,10 @@ def _function_state(value: "Any") -> "Iterator[object]":
 
 
 def checksum(value: object, directory: str, own: "list[str] | None") -> int:
-    """Returns a checksum of only 16 bits, so that it cannot reveal a secret value.
+    """Returns a checksum of a value. It has only 16 bits, so that it cannot reveal a secret.
 
-    `directory` is removed from strings and paths. `own` lists the user's top-level modules, as in `Expected`.
+    `directory` is the working directory. It is removed from strings and paths, because it differs between the client and workers. `own`
+    lists the user's top-level modules.
     """
     try:
         return Digest(value, directory, own).crc & 0xFFFF
@@ -150,7 +161,12 @@ def attributes(value: object) -> "Any":
 def lookup(name: str, module: str) -> object:
     """Returns the value of a name in a module.
 
-    The name is `variable`, `variable.attribute`, `variable.__subclasses__`, or `variable()` for the cached result of a function.
+    The name has one of these forms:
+
+        variable                   the variable's value
+        variable.attribute         an attribute of that value
+        variable.__subclasses__    the names of a class's subclasses
+        variable()                 the cached result of a function, or `UNCACHED`
     """
     variable, _, attribute = name.removesuffix("()").partition(".")
     value = attributes(sys.modules.get(module)).get(variable, ...)
@@ -175,7 +191,7 @@ class Comparison:
         self._checked: set[tuple[str, str, int]] = set()
 
     def note_import(self, module: str) -> None:
-        """Accepts the variables of a freshly imported module that equal the client's. `differences` compares the others later."""
+        """Compares the variables of a module that was just imported. Those that differ get a second chance in `differences`."""
         known = [(module, name, it) for name, it in self.checksums.get(module, {}).items() if not name.endswith("()")]
         self._checked.update(filter(self._is_equal, known))
         self.unchecked.add(module)
@@ -185,11 +201,14 @@ class Comparison:
         return value is UNCACHED or checksum(value, self._directory, self.own) == variable[2]
 
     def differences(self) -> "list[str]":
-        """Returns the variables that matched the client's neither right after the import nor after the following task."""
+        """Returns the names of the variables that differ from the client's.
+
+        A variable is accepted if it has the client's value now, or if it had that value right after its module was imported.
+        """
         modules, self.unchecked = self.unchecked, set()
         known = [(module, *it) for module in modules & sys.modules.keys() for it in self.checksums.get(module, {}).items()]
 
-        # Keep a module for the next comparison if it has a cached function whose cache is still empty.
+        # If a function's cache is still empty, its result cannot be compared yet. Check that module again next time.
         self.unchecked = {module for module, name, _ in known if name.endswith("()") and lookup(name, module) is UNCACHED}
 
         differing = [it for it in known if it not in self._checked and not self._is_equal(it)]

@@ -12,12 +12,15 @@ from ..send._environment import BACKOFF_FACTOR
 from ..send._sources import recorder
 from ._state import UNCACHED, Opaque, attributes, checksum, copied, lookup
 
-# A check that takes longer than this many seconds is not repeated for `BACKOFF_FACTOR` times the excess.
+# Checks up to this many seconds are repeated without delay. After a slower check, the delay is `BACKOFF_FACTOR` times the extra time.
 QUICK_CHECK_SECONDS = 0.01
 
 
 class Variables:
-    """The checksums that workers compare in `_state`. A `volatile` variable is not read, and gets a checksum that matches no value."""
+    """The checksums of the variables in the user's modules, which workers compare with their own.
+
+    A variable that is listed in `volatile` gets a checksum that matches no value, and is not watched for changes.
+    """
 
     def __init__(self, modules: list[str], volatile: set[tuple[str, str]], own: list[str]) -> None:
         self._namespaces = {module: attributes(sys.modules.get(module)) for module in modules}
@@ -39,7 +42,7 @@ class Variables:
 
     def changed(self) -> set[tuple[str, str]]:
         """Returns the name and the module of each variable that has changed."""
-        # This runs for every call, so the first pass only compares each value with its copy.
+        # This method runs for every call, so start with a cheap comparison of each value with its copy.
         changed = set()
         for key, old in self._values.items():
             name, module = key

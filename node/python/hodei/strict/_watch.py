@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
 
-# IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE, IN_DELETE_SELF and IN_MOVE_SELF.
+# The mask of IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE, IN_DELETE_SELF and IN_MOVE_SELF.
 EVENTS = 0xFC2
 MAX_EVENTS = 4096
 # The header of an inotify event: the watch descriptor, the event mask, a cookie, and the length of the name that follows.
@@ -43,9 +43,10 @@ class Watcher:
         return -1 not in added
 
     def changes(self, since: int) -> tuple[int, set[str] | None]:
-        """Returns the total number of changes so far, and the paths that changed after the total was `since`.
+        """Returns the current count of changes, and the paths that have changed recently.
 
-        The paths are None if any path may have changed, for example because events were lost.
+        `since` is the count that an earlier call returned. If the changed paths are unknown, for example because events were lost, None
+        takes their place.
         """
         with self._lock:
             with suppress(BlockingIOError):
@@ -70,6 +71,7 @@ class Watcher:
 def watcher(_pid: int) -> Watcher:
     """Returns the watcher of the process `_pid`.
 
-    Executors share it, because closing a watcher takes milliseconds. A forked child needs its own, or it would consume its parent's events.
+    All executors of a process share one watcher, because closing a watcher takes milliseconds. A forked child needs its own watcher, or it
+    would consume its parent's events.
     """
     return Watcher()

@@ -1,5 +1,8 @@
-"""The code that runs on a worker. These modules are sent with the calls, and need only the standard library and cloudpickle.
+"""The code that runs on a worker.
 
-`_runner` is the task's program. The other modules arrive as byte code in the package `_hodei`, so that an installed `hodei` cannot shadow
-them. The client imports them too, for the formats that both sides share.
+The client sends these modules with the calls. They need only the standard library and cloudpickle. The client also imports them, for the
+formats that both sides share.
+
+`_runner` is the program that a task runs. The other modules arrive as byte code in a package named `_hodei`, so that an installed `hodei`
+cannot shadow them.
 """

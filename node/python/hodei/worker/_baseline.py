@@ -8,14 +8,17 @@ from contextlib import suppress
 
 # Appends can be undone only for files up to this size, because the baseline must keep their content.
 MAX_LOG_BYTES = 64 << 10
-# The suffix of SQLite's shared-memory index. Its changes are ignored, because SQLite writes to it even when it only reads.
+# The suffix of SQLite's shared-memory index. Changes to that file are ignored, because even a read of the database writes to it.
 SQLITE_INDEX = "-shm"
 # Seconds. On some file systems, two writes within this time have the same timestamp.
 TIMESTAMP_RESOLUTION = 2
 
 
 class Baseline:
-    """A snapshot of a file, link or directory, without a directory's entries. Raises `OSError` if the path does not exist."""
+    """A snapshot of a file, link or directory. The entries of a directory are not part of it.
+
+    The constructor raises `OSError` if the path does not exist.
+    """
 
     def __init__(self, path: str, descriptors: "Descriptors") -> None:
         self._path = path
@@ -81,12 +84,16 @@ class Descriptors:
     def may_read(self, file: os.stat_result) -> bool:
         """Returns whether this process may have the file open for reading.
 
-        Such a file must be left alone: a reader like a database caches its content, and loses its locks if any descriptor of it is closed.
+        The caller must not open or change such a file. A reader such as a database may have cached the content. Closing any descriptor of
+        the file would also release the reader's locks.
         """
         return self._numbers is None or any(fcntl.fcntl(it, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY for it in self._of(file))
 
     def rewind(self, file: os.stat_result, size: int) -> None:
-        """Moves the file's descriptors back to `size` at most. A write beyond the end of a truncated file would leave a hole."""
+        """Moves each descriptor of the file back to the offset `size`, if it is beyond that offset.
+
+        Otherwise, the next write to the truncated file would leave a hole.
+        """
         for number in self._of(file):
             os.lseek(number, min(os.lseek(number, 0, os.SEEK_CUR), size), os.SEEK_SET)
 

@@ -1,6 +1,7 @@
-"""On the worker: tells from the stack whether a thread is importing, and reports the end of that import.
+"""On the worker: detects whether a thread is importing a module, and reports when that import ends.
 
-Python has no audit event for the end of an import, and a wrapper around loaders would appear in tracebacks and warnings.
+This module inspects the stack and traces a frame, because Python has no audit event for the end of an import. Wrapping the loaders would
+work too, but the wrapper would appear in tracebacks and warnings.
 """
 
 import sys
@@ -16,9 +17,9 @@ LOADER_METHODS = ("create_module", "exec_module")
 
 
 def outermost_import() -> "FrameType | None":
-    """Returns the loader's frame of this thread's outermost import, if any.
+    """Returns the frame of the loader that runs this thread's outermost import, or None if the thread is not importing.
 
-    `importlib.reload` and direct calls of a loader do not count, because every call of the user's function may repeat them.
+    `importlib.reload` and direct calls of a loader do not count as imports, because the user's function may repeat them in every call.
     """
     found = None
     for frame in _stack():
@@ -54,7 +55,7 @@ def _stack() -> "Iterator[FrameType]":
 
 
 def _caller() -> "FrameType | None":
-    # Importing `inspect` for this takes longer than a short call.
+    # This does the same as `inspect.currentframe().f_back`. Importing `inspect` would take longer than a short call.
     try:
         raise RuntimeError
     except RuntimeError as error:

@@ -1,7 +1,10 @@
-"""On the worker: imports the user's modules from the same places as the client, and detects code that differs.
+"""On the worker: makes sure that calls run the same code as the client.
 
-`Imports` is the process's first import finder. It compares each module in the client's `Table` before the module runs. Installed packages
-are compared by version after the calls.
+The client describes its modules and package versions in a `Table`. `Imports` is the first import finder of the process. It looks for each
+module of the table where the client's copy was sent, and compares the source before the module runs. If the source differs, the import
+fails.
+
+Installed packages are compared only by version, after the calls have run.
 """
 
 import marshal
@@ -38,7 +41,10 @@ class Refusal:
 
 
 class Imports:
-    """Extends `sys.path`, and checks all imports from its creation on. `directory` contains the job's inputs."""
+    """An import finder that checks all later imports. It also adds the sent directories to `sys.path`.
+
+    `directory` is the job's working directory.
+    """
 
     def __init__(self, directory: str) -> None:
         self._refused: tuple[str, bool] | None = None
@@ -48,13 +54,16 @@ class Imports:
         with open(os.path.join(directory, TABLE), "rb") as file:
             self._table = table = Table.from_json(marshal.loads(file.read()))
         self._directory = directory
-        # The start time by the file system's clock. The runner has just created its result file in this directory.
+        # The time at which this process started, by the file system's clock. The directory's ctime is that time, because the runner has
+        # just created its result file there.
         self._started = os.stat(os.path.join(directory, os.path.dirname(TABLE))).st_ctime_ns
         self._modules = table.modules
         if table.may_differ:
-            # fnmatch is slow to import, so load it only if needed. Loading it later could happen in the middle of another import.
+            # fnmatch is slow to import, so it is loaded only if there are patterns to match. It cannot be loaded on first use, because that
+            # may be in the middle of another import.
             self._matches = __import__("fnmatch").fnmatchcase
 
+        # The sent directories come first in `sys.path`, as on the client. Subprocesses get some of them through PYTHONPATH.
         self._worker_path = list(sys.path)
         sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table.path]
         if inherited := [os.path.normpath(os.path.join(directory, entry)) for entry in table.inherited]:
@@ -63,27 +72,28 @@ class Imports:
 
         # The modules that were imported since the last comparison of package versions.
         self._new: list[str] = []
+        # A cache of `distributions`, by directory.
         self._installed: dict[str, dict[str, tuple[str, str]]] = {}
         # The text to show for each difference. Differences stay listed for the life of the process.
         self._differences: dict[tuple[Kind, str], str] = {}
         sys.meta_path.insert(0, self)
 
     def begin_task(self) -> None:
-        """A hook for `StrictImports`, which runs before each task."""
+        """Runs before each task. `StrictImports` overrides this hook."""
 
     def refusal(self, is_call: bool) -> str | None:
-        """A hook for `StrictImports`, which returns why the outcome of the code that has just run must be discarded."""
+        """Returns the reason to discard the outcome of the code that has just run, if any. `StrictImports` overrides this hook."""
         return None
 
     def refuse_call(self, text: str, is_local: bool) -> NoReturn:
         self._refused = text, is_local
-        # The user's code might catch an ImportError or an OSError, and silently use a fallback.
+        # Raise a RuntimeError, because the user's code might catch an ImportError or an OSError and silently use a fallback.
         raise RuntimeError(text)
 
     def failure(self, cannot_load: bool) -> tuple[str, bool] | None:
-        """Returns the import failure that invalidates the outcome, even if the call has caught the error.
+        """Returns an import failure that makes the outcome invalid, or None if there is none.
 
-        The result is the message and whether another worker might succeed, or None if there is no such failure.
+        A failure counts even if the call has caught the error. The result is a pair: the message, and whether another worker might succeed.
         """
         if self.missing and not self._refused and cannot_load:
             return self.explain_missing(), True
@@ -95,7 +105,7 @@ class Imports:
         return MISSING.format(name, self._table.remedies.get(name, SEND_MODULE))
 
     def remedy(self, error: BaseException | None) -> str | None:
-        """Returns advice on how to send the module whose import has failed, if that module lies in a sent directory."""
+        """Returns advice on how to send the module that an `ImportError` names. Returns None unless it lies in a sent directory."""
         if not isinstance(error, ImportError):
             return None
         # For `from package import module`, `error.name` is only the package, so take the module's name from the message.
@@ -127,9 +137,10 @@ class Imports:
         return module in self._table.excluded or self._is_declared(module)
 
     def _has_failed_on_client(self, name: str) -> bool:
-        """Returns whether the client has tried and failed to import a module.
+        """Returns whether the client has also failed to import the module `name`.
 
-        If the client has run the importing module and still lacks this one, the import must have failed there too.
+        The table lists the known failures. A failure is also assumed if the client has imported the module that now asks for `name`,
+        because the client must then have run the same import statement.
         """
         frame: FrameType | None = sys._getframe()
         while frame and frame.f_code.co_name != "<module>":
@@ -138,7 +149,7 @@ class Imports:
         return name in self._table.failed or bool(importer and importer.state in (State.IMPORTED, State.EDITED))
 
     def _is_wanted_by_worker(self, name: str) -> bool:
-        """Returns whether the import statement is in a third-party module, and so cannot mean a file of the client."""
+        """Returns whether a third-party module is importing `name`. Such an import cannot mean one of the user's files."""
         frame = sys._getframe(2)
         while frame.f_back and frame.f_code.co_filename.startswith("<frozen importlib"):
             frame = frame.f_back
@@ -148,9 +159,10 @@ class Imports:
         return is_named and importer not in self._modules and bool(file_of(importer))
 
     def is_generated(self, file: str) -> bool:
-        """Returns whether a call has written the file.
+        """Returns whether a call has written the file, as opposed to the file being an input.
 
-        This compares ctimes, because inputs keep the client's mtime. A warm process gets the table anew after each task's other inputs.
+        A file is generated if it is newer than both this process and the table. The table marks the end of the inputs, because the agent
+        writes it again after the other inputs of each task. The comparison uses ctimes, because inputs keep the client's mtime.
         """
         if not (os.path.abspath(file).startswith(self._directory + os.sep) and os.path.exists(file)):
             return False
@@ -181,12 +193,12 @@ class Imports:
         return spec
 
     def _preferred(self, found: ModuleSpec, digests: list[str], state: State) -> ModuleSpec | None:
-        """Returns the spec to use for a top-level module instead of the file in the table, or None if the table's file applies."""
+        """Returns the spec of a top-level module that takes precedence over the file in the table, or None if there is none."""
         if state == State.SHADOWED:
             package = PathFinder.find_spec(found.name, self._worker_path)
             return package if package and package.origin and (package.origin == found.origin or not _has_digest(found, digests)) else None
         if state == State.ON_DISK:
-            # A directory that the call has added to `sys.path` wins, as it would on the client.
+            # If the call has added a directory to `sys.path`, a module in that directory takes precedence, as it would on the client.
             chosen = PathFinder.find_spec(found.name, [entry for entry in sys.path if entry not in self._first_path])
             return found if chosen and chosen.origin and chosen.origin == found.origin else None
         return None
@@ -194,7 +206,8 @@ class Imports:
     def _namespace(self, name: str, found: ModuleSpec | None, places: list[str], state: State) -> ModuleSpec | None:
         """Returns the spec for a module that is a namespace package on the client."""
         if found and found.origin and state != State.IMPORTED:
-            # Any directory counts as a namespace package, so one that the client has not imported must not hide a real package.
+            # Python takes any directory for a namespace package. If the client has not imported this one, it may be only data, so use the
+            # worker's regular module.
             self._forget(name)
         elif (not found or found.origin) and any(entry.places for other, entry in self._modules.items() if other.startswith(name + ".")):
             others = list(found.submodule_search_locations or []) if found else []
@@ -229,13 +242,16 @@ class Imports:
         return any(name == it or self._matches(name, it) for it in self._table.may_differ)
 
     def _compare_versions(self, directory: str, paths: list[str]) -> None:
-        """Records each package in `directory` that provides one of the module `paths` and has another version than on the client."""
+        """Records the packages whose version differs from the client's.
+
+        Only the packages in `directory` that provide one of the modules in `paths` are compared.
+        """
         if directory not in self._installed:
             self._installed[directory] = distributions(directory)
         installed = self._installed[directory]
         names = {canonical(path): path for path in paths}
 
-        # Most packages have the name of their module. Only for the other modules must the lists of installed files be searched.
+        # Most modules have the same name as their package. For the other modules, search each package's list of installed files.
         starts = [f"\n{path}{end}" for name, path in names.items() if name not in installed for end in "/."]
         for name, (version, metadata) in installed.items():
             if self._table.versions.get(name, version) != version and (Kind.VERSION, name) not in self._differences:

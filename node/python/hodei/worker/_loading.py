@@ -1,7 +1,10 @@
 """Unpickles calls and results, on workers and in the client.
 
-A pickle is stored either whole, or as the marker `PARTS` followed by a marshalled list. The list has pieces of the pickle and, between
-them, the names of the files in `DATA` that hold its large buffers. `send._data` writes this format.
+`send._data` stores a pickle in one of two formats:
+
+- Whole: the file is an ordinary pickle.
+- In parts: the file has the marker `PARTS`, followed by a marshalled list. A `bytes` item of the list is a piece of the pickle. A `str`
+  item names a file in `DATA` that holds a large buffer. Joined in order, the items give the pickle.
 """
 
 import io
@@ -20,9 +23,9 @@ if TYPE_CHECKING:
 DATA = ".hodei-call/data"
 # The first byte of a pickle that is stored in parts. No whole pickle starts with this byte.
 PARTS = b"#"
-# Values of these types are never shared by identity: a copy is indistinguishable, and equal values may be one object by chance.
+# The identity of these values has no meaning. A copy behaves like the original, and two unrelated values may be one object by chance.
 IMMUTABLE = (str, bytes, int, float, complex, type(None), tuple, frozenset)
-# A process keeps one instance of each such definition, even if later calls send it again.
+# A process keeps a single copy of each object of these types, even if later calls send the object again.
 DEFINITIONS = (type, FunctionType, ModuleType, CellType)
 
 
@@ -124,29 +127,32 @@ class _Checksum(pickle.Pickler):
 
 
 class Script:
-    """The version of the client's script that a process with an initializer holds (see `send._initializer`).
+    """The user's script, as a worker process with an initializer holds it. `send._initializer` is the client's side.
 
-    cloudpickle gives the functions of each pickle their own globals, so a call would not see a model that the initializer has loaded. Here,
-    all functions of a module share their globals. Variables and classes that came with the initializer, or that it assigned, are *lasting*:
-    later pickles do not change them. Each task brings its own values for the other variables.
+    An initializer typically loads a model into a global variable, which the calls then use. With plain cloudpickle they would not see the
+    model, because the functions of each pickle get their own globals. This class makes all functions of a module share their globals.
 
-    If an argument is one of the initializer's objects on the client, it arrives as a copy together with its memo number. If the initializer
-    has reassigned or modified the variable that held this object, the call gets that variable's value instead of the copy.
+    A variable or class is *lasting* if it came with the initializer, or if the initializer assigned it. Later pickles do not change it.
+    Each task brings its own values for all other variables.
+
+    A call's argument may be an object that was also pickled with the initializer. It then arrives as a copy, together with its number in
+    the memo of the initializer's pickle. If the initializer has reassigned or modified the variable that held the object, the call gets the
+    variable's current value. Otherwise, the call gets the copy.
     """
 
     def __init__(self) -> None:
         # The memo of the initializer's pickle.
         self.objects: dict[int, Any] = {}
         self._modules: dict[str, dict[str, Any]] = {}
-        # For each variable: a function that reads it, and its value and checksum before the initializer ran.
+        # For each variable: a getter, the value before the initializer ran, and the checksum of that value.
         self._variables: list[tuple[Callable[[], object], object, int | None]] = []
-        # For each value that the initializer has replaced or modified, by its id, a function that reads the variable's current value.
+        # Maps the id of each value that the initializer has replaced or modified to a getter for the variable that held the value.
         self._results: dict[int, Callable[[], object]] = {}
         # The classes and (module, variable) pairs that belong to the initializer.
         self._lasting: set[object] = set()
         # The classes and (module, variable) pairs that the current task has already set.
         self._arrived: set[object] = set()
-        # The attribute names of each class as cloudpickle created it, before any pickle filled it.
+        # For each class, the names of the attributes that it had when cloudpickle created it as an empty skeleton.
         self._skeletons: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
 
     def load_initializer(self, file: "IO[bytes]") -> "tuple[Any, Any]":
@@ -195,11 +201,11 @@ class Script:
         return make(code, self._modules.setdefault(variables["__name__"], variables) if "__name__" in variables else variables, *more)
 
     def set_function(self, set_state: "Any", function: "Any", state: "tuple[Any, dict[str, Any]]") -> None:
-        """Sets a function's state, without overwriting the globals that are lasting or that this task has already set."""
+        """Sets a function's state. A global keeps its value if it is lasting, or if this task has already set it."""
         if (module := function.__globals__.get("__name__")) in self._modules:
             brought = state[1]["__globals__"]
             used = sys.modules["cloudpickle.cloudpickle"]._extract_code_globals(function.__code__)
-            # A global that the pickle lacks no longer exists on the client, so remove an earlier task's value.
+            # If the function uses a global that the pickle lacks, the client has deleted it. Remove the value from an earlier task.
             for name in used:
                 if name not in brought and self._is_open((module, name)):
                     function.__globals__.pop(name, None)

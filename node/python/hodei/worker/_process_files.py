@@ -1,17 +1,22 @@
-"""On the worker: keeps the files that imports and the initializer create, because a warm process does not run that code again.
+"""On the worker: keeps the files that imports and the initializer create, from one task to the next.
 
-These entries of the working directory are of two kinds:
+The agent resets the working directory between the tasks of a warm process. But the process runs its imports and its initializer only once,
+so their files must survive the reset.
 
-- A *fixed* entry is one that an import or the loading of the function has created. Each task finds it as it was then. After a task,
-  what calls have put into a fixed directory or appended to a fixed file is removed. Any other change ends the process.
-- A *shared* entry is one that the initializer has created. It stays with all that calls write to it. Inside a sent directory, the
-  initializer's entries are fixed.
+An *entry* is a file, link or directory below the working directory. A *load* is an import, or the unpickling of the user's function. Two
+kinds of entries are kept:
 
-An audit hook sees which entries an import creates, so an import needs no scan, and files of other threads and processes are never taken
-for the import's. The hook misses what native code, threads and programs create for an import. Before the first call, a scan finds those
-entries. Later they could be a call's, so the process ends if any appear in a new directory of the import, or while it runs a program.
+- A *fixed* entry was created by a load. Each task finds it as the load left it. After a task, the calls' new files in a fixed directory are
+  removed, and their appends to a fixed file are undone. Any other change makes the process exit.
+- A *shared* entry was created by the initializer. It keeps everything that calls write to it. If the initializer creates an entry inside a
+  sent directory, that entry is fixed instead.
 
-The agent resets the working directory between tasks, and can keep only entries at its top. So those in sent directories wait in `STASH`.
+An audit hook records the entries that each load creates. It misses those that native code, other threads or subprocesses create for the
+load. Before the first call, a scan of the directory finds these entries. After that, such an entry could also belong to a call. So the
+process exits if one appears in a directory that the load has created, or after the load has started a subprocess.
+
+The agent can keep only entries at the top of the working directory. Entries inside sent directories are therefore moved to `STASH` between
+tasks.
 """
 
 import os
@@ -45,7 +50,7 @@ class CannotReset(Exception):
 
 
 class _Load:
-    """An import with all that it imports, or the loading of a function."""
+    """A load in progress: either an import, including its nested imports, or the unpickling of a function."""
 
     def __init__(self) -> None:
         # The paths that the load has tried to create.
@@ -66,10 +71,10 @@ class ProcessFiles:
         # Each entry in the stash is named by its index in this list.
         self._stashed: list[str] = []
 
-        # By thread id, the load in progress. An import is added only once it creates a file or starts a subprocess.
+        # The load that each thread is running, by thread id. An import is added only when it creates a file or starts a subprocess.
         self._loads: dict[int, _Load] = {}
         self._has_called = False
-        # The paths that the main thread created before the first call but outside any load, for example by unpickling an argument.
+        # The paths that the main thread created outside any load, before the first call. Unpickling an argument may create such a path.
         self._not_loaded: set[str] = set()
         self._unknown_origin: set[str] = set()
         self._input_versions: dict[str, object] = {}
@@ -85,7 +90,7 @@ class ProcessFiles:
             self._end_load()
 
     def end_loading(self) -> None:
-        """Before the first call, scans for the entries that native code or subprocesses created during imports, and keeps them."""
+        """Scans for the entries that the audit hook has missed, and makes them fixed. Does nothing after the first call."""
         if self._has_called:
             return
 
@@ -103,7 +108,8 @@ class ProcessFiles:
         """Keeps the entries that the initializer has created or written to. Returns the inputs that it has changed."""
         self._end_load()
         written = {path for path, baseline in self._fixed.items() if self._has_new_companion(path) or not baseline.is_unchanged()}
-        # A fixed entry that the initializer has written to counts as new below. A SQLite database takes its companion files along.
+        # If the initializer has written to a fixed entry, forget the entry, so that the scan below finds it as new. For a SQLite database,
+        # also forget its companion files.
         databases = {path.removesuffix(WRITE_AHEAD_LOG) for path in written}
         for path in _with_companions(databases):
             self._fixed.pop(path, None)
@@ -117,7 +123,7 @@ class ProcessFiles:
         return [self._relative(path) for path, before in versions.items() if version(path) != before]
 
     def end_task(self) -> "set[str]":
-        """Undoes the calls' changes to the fixed entries, fills the stash, and returns the names that the agent must keep."""
+        """Undoes the calls' changes to the fixed entries, and fills the stash. Returns the names that the agent must keep."""
         if self._loads:
             raise CannotReset(UNFINISHED)
         if self._unknown_origin:
@@ -147,7 +153,7 @@ class ProcessFiles:
     def _has_new_companion(self, path: str) -> bool:
         """Returns whether a fixed SQLite database has gained a write-ahead log.
 
-        That log may hold a call's rows, and an open connection would still read it after its deletion.
+        The log may hold rows that a call has written. Deleting the log would not undo them, because an open connection would still read it.
         """
         return path + WRITE_AHEAD_LOG not in self._fixed and os.path.lexists(path + WRITE_AHEAD_LOG)
 
@@ -195,7 +201,7 @@ class ProcessFiles:
             return
 
         if not (load := self._current_load()):
-            # Only the main thread's files are ruled out. Another thread may be working on behalf of an import.
+            # Only the main thread's files are known not to belong to a load. Another thread may be creating the file for an import.
             if threading.current_thread() is threading.main_thread():
                 self._not_loaded.add(path)
         elif event in ("os.rename", "os.link"):
@@ -205,7 +211,10 @@ class ProcessFiles:
             load.paths.update(filter(self._is_free_of_call_data, paths))
 
     def _note_move(self, load: _Load, source: str, target: str) -> None:
-        """Records a rename or a hard link during a load. Moving a call's file does not make it the import's."""
+        """Records a rename or a hard link during a load.
+
+        The target belongs to the load only if the load created the source, or if the source is outside the working directory.
+        """
         if not self._is_free_of_call_data(target):
             return
 
@@ -243,7 +252,10 @@ class ProcessFiles:
         return {entry for path in created if os.path.dirname(path) not in created for entry in _scan(path)}
 
     def _mark_fixed(self, paths: "set[str]") -> None:
-        """Makes the existing paths fixed entries, in their current state. An entry inside a call's directory is not kept."""
+        """Records the current state of each path as a fixed entry.
+
+        A path is skipped if it does not exist, or if its directory is neither an input nor fixed.
+        """
         if not paths:
             return
 

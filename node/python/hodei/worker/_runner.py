@@ -1,11 +1,13 @@
-"""The program that a task runs on its worker. It calls the function for each item of the task's chunk.
+"""The program that a task runs on its worker. It calls the user's function for each item of the task's chunk.
 
-This file is sent with the function, and needs only the standard library. It must parse in Python 3.6, so that an old Python can report that
-it is the wrong version.
+The program runs as two processes. The *child* runs the calls, and writes one record per item to the result file. The *parent* only
+supervises the child. It runs no user code, so it can always fork safely.
 
-The result file has one record per item, in order. A record's header says RUNNING until the record is complete. The calls run in a child
-process. If the child dies, the parent marks the open record as CRASHED, and starts another child for the remaining items. The parent runs
-no user code, so it is safe to fork. A warm child continues with further tasks (`_warm`).
+A record's header says RUNNING until the record is complete. If the child dies, the parent changes the open record to CRASHED, and forks a
+new child for the remaining items. A warm child runs further tasks after its first one (see `_warm`).
+
+This file is sent as source, and needs only the standard library. It must parse in Python 3.6, so that an old Python can report that it is
+the wrong version.
 """
 
 import io
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 HOME = ".hodei-call"
 # The hyphen ensures that no module of the user has the same name as this program.
 RUNNER = HOME + "/hodei-runner.py"
-# The pickled function of a map. An executor has no such file: each of its items is a pair of pickles (see `load_call`).
+# The pickled function of a map. An executor has no such file, because each of its items includes the function (see `load_call`).
 FUNCTION = HOME + "/function"
 INITIALIZER = HOME + "/initializer"
 # This marker exists while the initializer loads and runs, so that the parent can attribute a crash to the initializer.
@@ -50,9 +52,9 @@ RETURNED = 1
 RAISED = 2
 # The call's process died. The content is an error message.
 CRASHED = 3
-# The call could not be loaded. The content is an error message, which also applies to all later items.
+# The call could not be loaded. The content is an error message. The record also applies to all later items.
 CANNOT_LOAD = 4
-# The last record, after which no item runs. The content is the output of `Imports.differences`.
+# The task has finished, and no record follows. The content is the output of `Imports.differences`.
 FINISHED = 5
 # The initializer failed. The content is an error message, which applies to all items.
 INITIALIZER_FAILED = 6
@@ -73,7 +75,7 @@ STOP_SIGNAL_DELAY = 0.5
 THREAD_VARIABLES = ["OMP", "OPENBLAS", "MKL", "BLIS", "NUMEXPR", "NUMBA", "RAYON"]
 OTHER_THREAD_VARIABLES = ["VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS", "LOKY_MAX_CPU_COUNT"]
 MODULE_ADVICE = "pass send= for a module of your own, or requirements= or image= for a package"
-# An error message is followed by this prefix and a path for each missing file. The client uses the paths to give advice.
+# An error message may end with a list of missing files, each after this prefix. The client uses the paths to give advice.
 MISSING_FILE = "\nhodei: file not found: "
 MAX_CAUSES = 10
 # The client recognizes these parts of messages.
@@ -137,13 +139,16 @@ class ResultFile:
         self.file.flush()
 
     def kinds(self) -> "list[int]":
-        """Returns the kind of each record, and makes the last record the one that `end` completes."""
+        """Returns the kind of each record. Also moves `start` to the last record, so that `end` would complete that record."""
         found = list(records(self.file))
         self.start = found[-1][1] if found else 0
         return [kind for kind, _, _ in found]
 
     def fail(self, error: SetupError) -> None:
-        """Records this error for all items without an outcome. If the worker is unfit and no call has run, also declines the task."""
+        """Records an error that applies to all items without an outcome.
+
+        If another worker might succeed and no call has run yet, this also declines the task.
+        """
         kinds = self.kinds()
         if kinds[-1:] != [RUNNING]:
             self.begin()
@@ -160,7 +165,7 @@ class ResultFile:
         self.start = self.file.tell()
 
     def end(self, kind: int, write: "Callable[[IO[bytes]], object]") -> None:
-        """Completes the open record. `write` writes its content, which replaces any earlier partial content."""
+        """Completes the open record with the content that `write` writes. Any earlier partial content is discarded."""
         # Truncate only if necessary, because it costs a quarter of the time of an empty call.
         if self.file.seek(0, os.SEEK_END) != self.start:
             self.file.seek(self.start)
@@ -199,7 +204,10 @@ class ResultFile:
             self.end(RETURNED, lambda file: cloudpickle.dump(value, file))
 
     def end_with_error(self, error: BaseException, context: str = "") -> None:
-        """Completes the open record with an exception. If `context` is given, it prefixes the summary, and the exception is not pickled."""
+        """Completes the open record with an exception.
+
+        If `context` is given, it is put before the exception's summary, and the exception itself is not pickled.
+        """
         import traceback
 
         text = traceback_text(error)
@@ -275,7 +283,7 @@ def pickled_error(error: BaseException) -> "bytes | None":
 
 
 def report_progress(text: str) -> None:
-    """Reports the task's progress to the cluster. `_breaker` does not stop an array while one of its tasks shows progress."""
+    """Reports the task's progress to the cluster. The client's `_breaker` does not cancel an array while a task shows progress."""
     try:
         with open(os.environ["HODEI_PROGRESS"], "a") as file:
             print(text, file=file)
@@ -296,7 +304,7 @@ class Caller:
         self.script: Script | None = None
         # The working directory that the initializer has changed to, if any. Calls start there.
         self.directory = ""
-        # The pickle of the most recent call's function, and the function itself. The task's next call may reuse it.
+        # The function of the most recent call, as a pair of its pickle and the loaded function. The task's next call may reuse it.
         self.function: tuple[bytes, Any] | None = None
 
     def load(self, source: "str | bytes") -> "Any":
@@ -324,7 +332,7 @@ class Caller:
             self.check_setup()
 
     def load_function(self, source: "str | bytes") -> "Any":
-        """Unpickles a function that comes without arguments. A warm process keeps the files that this creates."""
+        """Unpickles a function that was pickled without its arguments. A warm process keeps any files that the unpickling creates."""
         if not self.agent:
             return self.load(source)
         with self.agent.files.loading_function():
@@ -349,13 +357,13 @@ class Caller:
         except BaseException as raised:
             error = raised
 
-        # A process that the function has forked returns here too, and must not continue as the runner.
+        # If the function has called `os.fork`, the new process may return here too. That process must exit instead of acting as the runner.
         if os.getpid() != self.pid:
             code = error.code if isinstance(error, SystemExit) else error
             os._exit(code if isinstance(code, int) else int(code is not None))
 
         if isinstance(error, ModuleNotFoundError):
-            # The call did not hide the missing module with a fallback, so the error is simply this item's outcome.
+            # The call has raised the import error instead of using a fallback. So the error is an ordinary outcome of this item.
             self.imports.missing.discard(error.name or "")
         remedy = self.imports.remedy(error)
         if remedy and isinstance(error, ImportError):
@@ -368,21 +376,25 @@ class Caller:
     def initialize(self) -> None:
         """Loads and runs the initializer. Raises `SetupError` if that fails."""
         self.script = script = self.loading.Script()
+        # The initializer may change the working directory, so note the job's directory first.
         directory = os.getcwd()
         if self.agent:
             self.agent.begin_initializer()
         initializer, arguments = self.load(INITIALIZER)
+        # Files created up to this point belong to imports. Files created from here on belong to the initializer.
         if self.agent:
             self.agent.files.end_loading()
 
         error = self.call(initializer, arguments, {})[1]
         self.check_setup()
+        # Another worker may have a missing module, so that error declines the task. Any other error fails it.
         if isinstance(error, ModuleNotFoundError) and error.name:
             advice = self.imports.remedy(error) or MODULE_ADVICE
             raise InitializerUnfit(f"the worker has no module named {error.name!r}, {INITIALIZER_NEEDS}: {advice}")
         if error is not None:
             raise InitializerFailed(f"the initializer failed on the worker:\n{traceback_text(error).rstrip()}{missing_files(error)}")
 
+        # If the initializer has changed the working directory, calls start there. The runner itself needs the job's directory.
         if os.getcwd() != directory:
             self.directory = os.getcwd()
             os.chdir(directory)
@@ -398,9 +410,10 @@ class Caller:
             self.setup_socket = None
 
     def call_all(self, result: ResultFile, done: int) -> None:
-        """Runs the calls of the task's chunk, except the first `done`. `function` is None for the tasks of an executor."""
+        """Runs the calls of the task's chunk, and records their outcomes. Skips the first `done` items."""
         directory = os.getcwd()
         self.begin_pickles()
+        # A map has one function for all items. An executor has none here, because each item brings its own.
         function, spread = self.load_function(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
         items = self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]
 
@@ -420,12 +433,15 @@ class Caller:
 
             is_last = number == len(items) - 1
             self.end_item(result, *self.call(*call), is_last=is_last)
-            # Forget the imports that failed while the result was pickled: pickle tries to import the modules of classes sent by value.
+            # Pickling the result may have caused failed imports, because pickle tries to import the module of each class. The call itself
+            # did not miss those modules, so forget them.
             self.imports.missing.clear()
+            # An executor's task stops early if its calls are slow. The client gives the remaining calls to other tasks.
             if function is None and time.monotonic() - started > BATCH_TIMEOUT:
                 break
 
         self.function = None
+        # Report the duration only if this process has run the task from its first item.
         if function is None and not done:
             result.add(SPENT, SECONDS.pack(time.monotonic() - started))
 
@@ -437,9 +453,10 @@ class Caller:
             self.loading.forget_classes()
 
     def load_call(self, directory: str, function: "bytes | None", rest: bytes) -> "Any":
-        """Unpickles one call of an executor, and returns its function, positional arguments and keyword arguments.
+        """Unpickles one call of an executor. Returns its function, its positional arguments and its keyword arguments.
 
-        If `function` is None, `rest` has all three. Otherwise consecutive calls with the same `function` share one loaded copy of it.
+        If `function` is None, `rest` is a pickle of all three. Otherwise, `rest` has only the arguments, and consecutive calls with the
+        same `function` share one loaded copy of it.
         """
         # The previous call may have changed the directory, and the paths of data files are relative.
         os.chdir(directory)
@@ -458,20 +475,22 @@ class Caller:
             return
 
         result.end_with_text(REFUSED, f"{refusal}\n{traceback_text(error).rstrip()}" if error and error.args != (refusal,) else refusal)
-        # Continue in a new child, because a module or a cache may have kept a fallback value from the refused call.
+        # A module or a cache may have kept a fallback value from the refused call. Exit, so that a new child runs the remaining items. A
+        # call that raised `FileNotFoundError` has not used a fallback.
         if not (is_last or isinstance(error, FileNotFoundError)):
             os._exit(1)
 
     def run_task(self, done: int) -> "int | None":
-        """Runs one task, and returns its exit code.
+        """Runs one task, and returns its exit code. Skips the first `done` items.
 
-        Returns None if a call crashed or was refused, so that the process must not stay warm.
+        Returns None if a call has crashed or was refused. The process must not stay warm in that case.
         """
         with open(RESULT, "r+b" if done else "w+b") as file:
             result = ResultFile(file)
             self.imports.begin_task()
             try:
                 if self.script is None and os.path.exists(INITIALIZER):
+                    # If the initializer crashes, the marker stays, and tells the parent what was running.
                     os.makedirs(INITIALIZING, exist_ok=True)
                     self.initialize()
                     os.rmdir(INITIALIZING)
@@ -484,6 +503,7 @@ class Caller:
             result.add(FINISHED, self.imports.differences())
             kinds = result.kinds()
 
+        # Any other kind of record stands for a crash or a refusal.
         if not set(kinds) <= {RETURNED, RAISED, SPENT, FINISHED}:
             return None
         return 0 if has_succeeded(kinds) else 1
@@ -524,7 +544,7 @@ def supervise(agent: "Agent | None") -> bool:
     if setup_socket is not None:
         os.set_inheritable(setup_socket, False)
 
-    # The parent only records SIGTERM. The child gets the signal too, and has the grace period to handle it.
+    # The parent only records SIGTERM. The child receives the signal too, and may use the grace period to handle it.
     stops: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: stops.append(number))
 
@@ -535,17 +555,18 @@ def supervise(agent: "Agent | None") -> bool:
         if child == 0:
             run_child(done, agent, setup_socket)
         status = os.waitpid(child, 0)[1]
+        # If the task is being stopped, the parent's own SIGTERM may still be on its way. Wait for it, so as not to report a crash.
         if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM and not stops:
             time.sleep(STOP_SIGNAL_DELAY)
 
-        # If a warm child has answered its last task, either the agent has dismissed the process or a new child awaits the next task.
+        # A warm child may have exited between tasks. If the agent has dismissed it, stop. Otherwise, fork a child for the next task.
         if agent and not agent.take_over():
             if agent.is_dismissed():
                 return True
             kinds = []
             continue
 
-        # The child has exited during a task. Stop if the task is over, and otherwise record the crash and continue with the next item.
+        # The child has exited during a task. If the task is over, stop. Otherwise, record the crash and continue with the next item.
         with open(RESULT, "r+b" if os.path.exists(RESULT) else "w+b") as file:
             result = ResultFile(file)
             kinds = result.kinds()

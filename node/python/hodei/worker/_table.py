@@ -1,6 +1,7 @@
 """The table that describes the client's code to workers, and the kinds of differences that workers report.
 
-`send._modules` writes the table, and `_imports` reads it. Manifests of maps contain its JSON, so it is a stored format.
+`send._modules` writes the table, and `_imports` reads it. The manifest of a map stores the table as JSON, so its format must stay
+compatible between releases.
 """
 
 import os
@@ -28,7 +29,7 @@ class State(IntEnum):
 class Module(NamedTuple):
     # The digests of the acceptable sources. A namespace package has none.
     digests: list[str]
-    # The module's paths in the working directory. The file is missing there if an ignore rule excludes it.
+    # The module's paths in the job's working directory. A path is listed even if an ignore rule kept the file from being sent.
     places: list[str]
     state: State
 
@@ -36,13 +37,14 @@ class Module(NamedTuple):
 class Table(NamedTuple):
     # The directories to put at the start of `sys.path`.
     path: list[str]
-    # The part of `path` that subprocesses get too, through PYTHONPATH.
+    # The directories of `path` that are also added to PYTHONPATH, for subprocesses.
     inherited: list[str]
     modules: dict[str, Module]
-    # The modules that the client could not import, and those that `.hodeiignore` excludes.
+    # The modules that the client has failed to import.
     failed: list[str]
+    # The modules that `.hodeiignore` excludes.
     excluded: list[str]
-    # By module, the advice for a module that lies in a sent directory but was not sent.
+    # For each module that lies in a sent directory but was not sent, the advice on how to send it.
     remedies: dict[str, str]
     # The versions of the client's installed packages.
     versions: dict[str, str]
@@ -79,7 +81,7 @@ MESSAGES = {
 
 
 def digest(source: bytes) -> str:
-    # Importing hashlib takes longer than a short call.
+    # Use zlib's checksums, because importing hashlib takes longer than a short call.
     import zlib
 
     source = source.replace(b"\r\n", b"\n")

@@ -1,11 +1,15 @@
-"""On the worker: the virtual environment for a call's requirements, and the cache of these environments.
+"""On the worker: installs a call's requirements into a virtual environment, and caches these environments.
 
-An environment is a directory whose name, the key, is a hash of everything that determines its content. These files belong to it:
+Each environment is a directory in the cache. Its name, the *key*, is a hash of everything that determines its content. These files belong
+to an environment:
 
-    KEY.lock     locked shared by each process that uses or builds the environment, and exclusively to remove it
-    KEY.build    locked exclusively by the process that builds the environment
-    KEY/ready    written last and removed first; has the size and the package versions, and its mtime is the last use
-    KEY/sources  a hash and the URLs of all packages built from the worker's files; the key covers only those named directly
+    KEY.lock     A process holds a shared lock on it while it uses or builds the environment. Removal takes an exclusive lock.
+    KEY.build    The process that builds the environment holds an exclusive lock on it.
+    KEY/ready    Marks a complete environment, and lists its size and package versions. Its mtime is the time of the last use.
+    KEY/sources  Lists the packages that were installed from the worker's own files, with a hash of those files.
+
+Requirements such as `numpy>=2` leave a choice of versions. One task, the *resolver*, therefore installs them first. The versions that it
+gets are the *pins*, and all other tasks install the same versions (see `calls._pins`).
 
 A task imports this module twice, before and after it enters the environment. Most imports are deferred to keep that fast.
 """
@@ -21,10 +25,12 @@ from ._table import distributions
 
 # The input file with the marshalled `Packages`.
 DESCRIPTION = ".hodei-environment"
-# The resolver's output file with the pinned versions, and the directory in which other tasks receive it as an input.
+# The resolver writes the pins to this output file.
 PINS = ".hodei-versions"
+# The other tasks receive the resolver's output in this directory.
 PINS_INPUT = ".hodei-pins"
-# Pins map a package to its version, a colon and a Git URL's hash to its commit, and this name to a nonce for the cache key.
+# Most pins map a package's name to its version. Two kinds of pins have a name that starts with a colon instead. `:HASH` maps the hash of a
+# Git URL to a commit. `:nonce` holds a random value that becomes part of the key.
 NONCE = ":nonce"
 GIT_URL = r"git\+(?P<repository>\w+://[^/\s]*/[^@#;\[\s]+)(@(?P<ref>[^#;\s]+))?"
 ENTERED_VARIABLE = "HODEI_VENV_ENTERED"
@@ -32,9 +38,9 @@ ENTERED_VARIABLE = "HODEI_VENV_ENTERED"
 LIMIT_FILE = "max-gib"
 DEFAULT_CACHE_GIB = 20
 KEY_LENGTH = 32
-# The most characters of the installer's output to quote. The message of a declined task is limited to 1,000 bytes.
+# The maximum number of characters to quote from the installer's output. The message of a declined task is limited to 1,000 bytes.
 MAX_MESSAGE = 700
-# These variables are part of the key, because they affect builds from source or what counts as installed.
+# These variables are part of the key. They affect how packages are built from source, or which packages count as already installed.
 BUILD_VARIABLES = ("CC", "CXX", "FC", "CFLAGS", "CXXFLAGS", "CPPFLAGS", "LDFLAGS", "CMAKE_ARGS", "CUDA_HOME", "PYTHONPATH")
 SETTINGS = {
     "pip": ["/etc/pip.conf", "/etc/xdg/pip/pip.conf", "~/.pip/pip.conf", "~/.config/pip/pip.conf", "$XDG_CONFIG_HOME/pip/pip.conf"],
@@ -43,7 +49,7 @@ SETTINGS = {
 
 
 class Packages(NamedTuple):
-    """Describes a virtual environment. Manifests of maps contain its JSON, so it is a stored format."""
+    """Describes a virtual environment. The manifest of a map stores it as JSON, so the format must stay compatible."""
 
     # Each step has the lines of a requirements file for one run of the installer.
     steps: list[list[str]]
@@ -59,14 +65,15 @@ class Packages(NamedTuple):
     script: Sequence[str] = ()
     # A random part of the key, which forces a new build.
     nonce: str | None = None
-    # Like `nonce`, but used only if the cached environment has a package that was built from a directory on the worker.
+    # A value that becomes the nonce if the cached environment has a package that was built from a directory on the worker.
     revision: str | None = None
     # Whether this task is the resolver, which chooses the pins for the other tasks.
     resolve: bool = False
-    # The id of the resolver job, and the pins if the client has already read them.
+    # The id of the resolver job.
     resolver: str | None = None
+    # The pins, if the client has already downloaded them from the resolver.
     pins: dict[str, str] | None = None
-    # The lines to install only if the worker has a certain path, each with that path.
+    # Maps a requirement line to a path. The line is installed only if the worker has that path.
     if_present: dict[str, str] | None = None
 
     def to_json(self) -> dict[str, Any]:
@@ -83,7 +90,10 @@ class Unfit(Exception):
 
 
 def enter() -> str:
-    """Re-executes the runner inside the environment. Returns "" if the process is already inside, or an error message on failure."""
+    """Re-executes the runner inside the virtual environment.
+
+    If the process is already inside, returns "". If the environment cannot be provided, returns an error message.
+    """
     if os.environ.pop(ENTERED_VARIABLE, None):
         return ""
 
@@ -136,7 +146,7 @@ def _provide_in_time(wanted: Packages) -> "tuple[Venv, dict[str, str]]":
 
 
 def _provide(wanted: Packages) -> "tuple[Venv, dict[str, str]]":
-    """Returns the environment, and the pins with which other tasks get the same packages."""
+    """Finds or builds the environment. Returns it, together with the pins that give other tasks the same packages."""
     absent = [line for line, path in (wanted.if_present or {}).items() if not os.path.exists(os.path.expandvars(path))]
     wanted = wanted._replace(steps=[[line for line in step if line not in absent] for step in wanted.steps])
 
@@ -145,7 +155,7 @@ def _provide(wanted: Packages) -> "tuple[Venv, dict[str, str]]":
         with open(f"{PINS_INPUT}/0/{PINS}") as file:
             pins = parse_pins(file.read())
 
-    # If the cached environment may be outdated in a way that its key does not show, build a new one under a nonce.
+    # A cached environment may be outdated although its key is unchanged. In that case, add a nonce to the key to force a new build.
     venv, was_cached = _find_or_build(_at_commits(wanted, pins), pins)
     if not was_cached:
         is_outdated = False
@@ -192,14 +202,15 @@ def _at_commits(wanted: Packages, pins: dict[str, str]) -> Packages:
 
 
 def _find_or_build(wanted: Packages, pins: dict[str, str], *sources: str) -> "tuple[Venv, bool]":
-    """Returns the environment, building it if necessary, and whether it was already in the cache."""
+    """Finds the environment in the cache, or builds it. Returns the environment, and whether it was in the cache."""
     cache = _cache_directory()
     uv = _find_uv(wanted)
     inputs = [_inputs(wanted, "uv" if uv else "pip"), wanted.nonce, pins.get(NONCE), *sources]
     versions = {name: version for name, version in pins.items() if not name.startswith(":")}
 
     venv = Venv(cache, _hash(inputs))
-    # Pinned versions get their own key, unless the unpinned environment has exactly these versions, as on the resolver's worker.
+    # If the unpinned environment already has the pinned versions, as on the resolver's worker, use it. Otherwise, add the versions to the
+    # key.
     if versions and not (venv.is_ready() and venv.versions() == versions):
         os.close(venv.lock)
         venv = Venv(cache, _hash([inputs, sorted(versions.items())]))
@@ -234,7 +245,10 @@ def _build_once(venv: "Venv", cache: str, wanted: Packages, versions: dict[str, 
 
 
 def _find_uv(wanted: Packages) -> str | None:
-    """Returns the path of uv, or None to use pip. uv ignores pip's settings, so it is the default only if all sources are named."""
+    """Returns the path of uv, or None to use pip.
+
+    If the user has not chosen an installer, uv is used only if the requirements name their indexes, because uv ignores pip's settings.
+    """
     if wanted.installer == "pip" or not (wanted.installer or wanted.has_sources):
         return None
     uv = next(filter(os.path.isfile, (os.path.join(directory, "uv") for directory in os.get_exec_path())), None)
@@ -268,7 +282,7 @@ def _read(path: str) -> bytes:
 
 
 def _inputs(wanted: Packages, installer: str) -> list[object]:
-    """Returns everything that determines what the installer puts into an environment, except the content of package indexes."""
+    """Returns the values that make up the key: all that affects an installation, apart from the content of package indexes."""
     prefix = installer.upper() + "_"
     variables = sorted((name, value) for name, value in os.environ.items() if name.startswith(prefix) or name in BUILD_VARIABLES)
     files = [*SETTINGS[installer], os.environ.get(prefix + "CONFIG_FILE", "")]
@@ -292,9 +306,9 @@ def _inputs(wanted: Packages, installer: str) -> list[object]:
 
 
 def _local_files(lines: list[str], seen: dict[str, bool]) -> Iterator[object]:
-    """Yields the state of the local packages, wheel directories and nested requirements files that these lines name.
+    """Yields the state of each local file that these lines refer to: packages, directories of wheels and nested requirements files.
 
-    Each path is recorded in `seen`, together with whether it is a directory to build.
+    `seen` collects the visited paths. It maps each path to whether the path is a project directory that the installer builds.
     """
     for line in lines:
         for path, is_search in _paths_in(line):
@@ -307,7 +321,8 @@ def _local_files(lines: list[str], seen: dict[str, bool]) -> Iterator[object]:
             files = _files_below(path, only_packages=is_search, is_built=True) if is_directory else [path]
             for file in files:
                 found = os.stat(file)
-                # A job's own files are hashed, because their mtimes change. Shared files may be too large to read for each task.
+                # Hash the job's own files, because their mtimes vary. Use the size and mtime of other files, which may be too large to read
+                # for each task.
                 yield file, (found.st_size, found.st_mtime_ns) if os.path.isabs(file) else _hash_file(file)
 
             if path.endswith((".txt", ".in")):
@@ -347,9 +362,9 @@ def _files_below(directory: str, only_packages: bool, is_built: bool) -> Iterato
 
 
 class Venv:
-    """A cached environment, which is protected from eviction until the descriptor `lock` is closed.
+    """An environment in the cache. It cannot be evicted until the descriptor `lock` is closed.
 
-    With `alone`, the lock is exclusive, and the constructor raises `BlockingIOError` if another process uses the environment.
+    If `alone` is set, the lock is exclusive. The constructor then raises `BlockingIOError` if another process uses the environment.
     """
 
     def __init__(self, cache: str, key: str, *, alone: bool = False) -> None:
@@ -449,14 +464,14 @@ class Venv:
         return {name: f"@{source['vcs_info']['commit_id']}" if source else version for name, version, source in known}
 
     def _local_sources(self) -> list[str]:
-        """Returns the URLs of the packages, including dependencies, that were installed from files outside the job's directory."""
+        """Returns the URLs of the packages that were installed from local files outside the job's directory. Dependencies count too."""
         from urllib.parse import unquote
 
         urls = (source.get("url", "") for _, _, source in self._packages() if "vcs_info" not in source)
         return sorted(url for url in urls if url.startswith("file:") and os.getcwd() + os.sep not in unquote(url) + os.sep)
 
     def changed_sources(self) -> str:
-        """Returns the current hash of the local source files if they have changed since the build, or else ""."""
+        """Returns the current hash of the local source files if they have changed since the build. Otherwise, returns an empty string."""
         built, *urls = _read(self.sources).decode().splitlines() or [""]
         return state if urls and (state := _hash(list(_local_files(urls, {})))) != built else ""
 
@@ -466,7 +481,7 @@ class Venv:
         return any("dir_info" in source and source["url"] in outside for _, _, source in self._packages())
 
     def may_be_outdated(self) -> bool:
-        """Returns whether a package came from a source that can change without changing the key, such as a branch or `main.zip`."""
+        """Returns whether a package came from a source that can change under the same URL, such as a Git branch or `main.zip`."""
         for _, version, source in self._packages():
             if repository := source.get("vcs_info"):
                 if not repository["commit_id"].startswith(repository.get("requested_revision") or "HEAD"):
@@ -507,9 +522,9 @@ def _run(command: list[str], failure: str) -> None:
 
 
 def _cache_directory() -> str:
-    """Returns a directory for the cache that outlives the job, and that no other user can write to."""
+    """Returns the directory for the cache. It must outlive the job, and no other user may be able to write to it."""
     home = os.path.realpath(os.path.expanduser("~"))
-    # If the user has no home, the agent sets HOME to the parent of the working directory, which is deleted with the job.
+    # If the user has no home, the agent sets HOME to the parent of the working directory. That directory is deleted with the job.
     places = [] if home == os.path.dirname(os.getcwd()) else [os.path.join(home, ".cache", "hodei", "venvs")]
     places.append(os.path.join(os.environ.get("TMPDIR", "/tmp"), f"hodei-venvs-{os.getuid()}"))
 
@@ -533,10 +548,14 @@ def _cache_limit(cache: str) -> float:
 
 
 def _evict(cache: str, limit: float) -> bool:
-    """Removes interrupted builds, and the least recently used environments until the cache fits `limit`. Returns whether it removed any."""
+    """Frees space in the cache, and returns whether anything was removed.
+
+    Interrupted builds are always removed. Then the least recently used environments are removed until the cache fits into `limit` bytes. An
+    environment that is in use stays.
+    """
     found = []
     has_removed = False
-    # The shorter keys of release 0.4.0 are skipped, because that release does not lock the environments that it uses.
+    # List the environments. Skip the shorter keys of release 0.4.0, because that release does not lock an environment while using it.
     for key in (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock"):
         ready = os.path.join(cache, key, "ready")
         try:
@@ -545,6 +564,7 @@ def _evict(cache: str, limit: float) -> bool:
             # An unfinished build gets the time and size zero, so that it is removed first.
             found.append((0, 0, key))
 
+    # Remove the oldest first. Interrupted builds have the size zero, and are removed even if the cache fits.
     total = sum(size for _, size, _ in found)
     for _, size, key in sorted(found):
         if size and total <= limit:
@@ -554,7 +574,7 @@ def _evict(cache: str, limit: float) -> bool:
         except BlockingIOError:
             continue
 
-        # A build that was unfinished in the listing may have completed since.
+        # An environment that was unfinished during the listing may be ready by now. Keep it in that case.
         if size or not venv.is_ready():
             venv.remove()
             for path in filter(os.path.exists, (venv.path + ".build", venv.path + ".lock")):

@@ -1,11 +1,17 @@
-"""On the worker: the runner's side of the protocol for warm processes.
+"""On the worker: lets one process run many tasks.
 
-The child that runs the calls also talks to the agent, so a new task does not wake the parent. The child records each task in shared memory.
-If the child dies, the parent therefore knows which task to continue.
+A *warm* process does not exit after a task. It *answers* the agent with the task's exit code, and waits for the next task on a socket.
+Later tasks thus skip the start of Python, the imports and the initializer.
 
-The initializer's subprocesses, files, random seeds and settings last as long as the process, and so do the files of imports
-(`_process_files`). Whatever a call leaves behind is finished or reset before the child answers the agent. If that is impossible, the child
-exits without an answer, and the task ends exactly like a cold one.
+The runner has two processes: a *child* that runs the calls, and a *parent* that replaces the child if it dies (see `_runner`). Only the
+child talks to the agent. It notes its current task in shared memory, so that the parent knows which task to continue after a crash.
+
+Before it answers, the child cleans up after the calls. It waits for their threads, reseeds the random generators, and restores the
+environment variables, the standard streams and the umask. If the cleanup fails, the child exits without an answer, and the task ends like a
+task that is not warm.
+
+The cleanup keeps the initializer's subprocesses, files, seeds and settings. It also keeps the files that imports have created (see
+`_process_files`).
 """
 
 import json
@@ -27,10 +33,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-# The child's state, which is the first byte of the shared memory. The task's variables and directory follow it.
+# The states of the child. The first byte of the shared memory holds the state, and the task's variables and directory follow it.
 WORKING, IDLE, DISMISSED = range(3)
 SHARED_BYTES = 1 << 20
-# These modules start a helper process that lives as long as this process, and that the agent must not kill.
+# Each of these modules starts a helper process that must live as long as this process. The agent is told not to kill it.
 TRACKERS = ("multiprocessing.resource_tracker", "joblib.externals.loky.backend.resource_tracker")
 # The agent's limits on the size of an answer, and on the number of processes or files to keep.
 MAX_ANSWER_BYTES = 4096
@@ -59,7 +65,8 @@ class Settings:
         os.umask(self._umask)
 
         _flush(sys.stdout, sys.stderr, *self._streams)
-        # Restore the stream objects first: dropping a call's wrapper may close the descriptor, which `dup2` then reopens.
+        # Restore the stream objects before the descriptors. If a call has installed its own stream, dropping that stream may close the
+        # descriptor. `dup2` then reopens it.
         sys.stdin, sys.stdout, sys.stderr = self._streams
         for number, copy in enumerate(self._descriptors):
             os.dup2(copy, number)
@@ -68,7 +75,7 @@ class Settings:
 
 
 class Threads:
-    """Detects unfinished work in the threads that Python would wait for at exit."""
+    """Waits for the threads that a call has left running. As at the exit of Python, daemon threads are ignored."""
 
     def __init__(self) -> None:
         # The unfinished work items of all thread pools. An item stays alive from its submission until its callbacks have returned.
@@ -85,7 +92,7 @@ class Threads:
     def finish(self) -> bool:
         """Waits up to `THREAD_TIMEOUT` for the threads to become idle, and returns whether they did."""
         deadline = time.monotonic() + THREAD_TIMEOUT
-        # Check twice, because a thread may hand work to a pool and exit during the first check.
+        # Check twice, because a thread may submit a work item to a pool and exit during the first check.
         while self._have_work() or self._have_work():
             if time.monotonic() > deadline:
                 return False
@@ -94,7 +101,8 @@ class Threads:
 
     def _have_work(self) -> bool:
         others = [it for it in threading.enumerate() if not (it.daemon or it is threading.main_thread())]
-        # A thread pool's threads are covered by `_items`. A process pool's manager thread is idle if it has no `pending_work_items`.
+        # A thread of a thread pool is skipped here, because `_items` tracks its work items. The manager thread of a process pool is busy
+        # only if it has `pending_work_items`. Any other thread counts as busy.
         return bool(self._items) or any(it not in thread_pools._threads_queues and getattr(it, "pending_work_items", True) for it in others)
 
 
@@ -115,7 +123,8 @@ class Agent:
         self._processes: set[int] = set()
         # The modules whose random generators the initializer has seeded. The others are reseeded after each task.
         self._seeded: set[str] = set()
-        # Whether the process must exit after this task, because resetting the directory would undo work of the initializer or an import.
+        # Whether the process must exit after this task. It must if resetting the directory would lose files that the initializer or an
+        # import has written.
         self._must_exit = False
         # The spare value that `random.gauss` had cached before the initializer ran (see `begin_initializer`).
         self._gauss_next: object = None
@@ -123,7 +132,10 @@ class Agent:
         self._begin({}, os.getcwd())
 
     def serve(self, run_task: "Callable[[int], int | None]", done: int) -> None:
-        """Runs tasks until the agent closes the socket or a task requires an exit. `done` items of the first task have already ended."""
+        """Runs tasks until the agent closes the socket, or until the process cannot be reset.
+
+        `done` is the number of items of the first task that an earlier child has already run.
+        """
         while self._shared[0] == WORKING or self._await_task():
             exit_code = run_task(done)
             if exit_code is None or not (answer := self._end_task(exit_code)):
@@ -133,8 +145,9 @@ class Agent:
             os.write(self._socket, answer)
 
     def take_over(self) -> bool:
-        """In the parent, after the child has exited: adopts the child's last task, and returns whether that task is still unanswered."""
-        # The next child must not stay warm. It finds the files of imports and the initializer in place, and cannot tell which to keep.
+        """Adopts the last task of a child that has exited. Returns whether that task is still unanswered. Only the parent calls this."""
+        # The next child must not stay warm. The files that imports and the initializer created already exist when it starts, so it cannot
+        # tell which files to keep.
         self._must_exit = True
 
         variables, directory = marshal.loads(self._shared[1:])
@@ -150,7 +163,8 @@ class Agent:
         import random
 
         self.files.begin_initializer()
-        # Detect seeding: `gauss` caches a spare value in the generator's state, which `seed` clears and other draws leave alone.
+        # Prepare to detect whether the initializer calls `random.seed`. `gauss` caches a spare value in the generator's state. `seed`
+        # clears that value, but other draws do not.
         random.gauss(0, 1)
         self._gauss_next = random.getstate()[-1]
 
@@ -165,7 +179,7 @@ class Agent:
 
         if random.getstate()[-1] != self._gauss_next:
             self._seeded.add("random")
-        # NumPy's `seed` clears the seed sequence from which the global generator was created.
+        # Detect a call of `numpy.random.seed`, which clears the seed sequence of NumPy's global generator.
         with suppress(KeyError, AttributeError):
             if sys.modules["numpy.random"].mtrand._rand._bit_generator._seed_seq is None:
                 self._seeded.add("numpy.random")
@@ -178,7 +192,7 @@ class Agent:
     def _await_task(self) -> bool:
         """Waits for the agent's next task, and enters it. Returns False if the agent has closed the socket."""
         line = b""
-        # A read never goes past the line, because the agent sends nothing more until it has the answer.
+        # A read cannot go past the end of the line, because the agent sends no further task until it has the answer.
         while not line.endswith(b"\n"):
             try:
                 part = os.read(self._socket, 1 << 16)
@@ -209,7 +223,7 @@ class Agent:
             return None
 
         keep = {*_own_processes(), *self._processes}
-        # A cold process would wait for its multiprocessing children at exit, so a call's children rule out staying warm.
+        # Python waits for multiprocessing children at exit. If a call has left one running, exit, so that the task waits for it too.
         children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
         if len(keep) > MAX_KEPT or any(child.pid not in keep for child in children) or not self._threads.finish():
             return None
@@ -219,6 +233,7 @@ class Agent:
             if seed := getattr(sys.modules.get(module), "seed", None):
                 seed()
 
+        # Restore the settings and the files. The answer tells the agent which processes and files to keep.
         settings, self._settings = self._settings, None
         attempt = self._task_variables["HODEI_WARM_ATTEMPT"]
         try:
@@ -233,6 +248,7 @@ class Agent:
         except Exception:
             return None
 
+        # If the answer exceeds the agent's limits, exit instead.
         return line if len(files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES else None
 
 
@@ -244,7 +260,7 @@ def _flush(*streams: "Any") -> None:
 def _descendants() -> "set[int]":
     """Returns the ids of this process and its descendants.
 
-    A daemon has lost its parent, so it is recognized by the `HODEI_WARM_ID` that it has inherited.
+    A daemon is no longer a child of the process that started it. It is recognized by the inherited variable `HODEI_WARM_ID` instead.
     """
     mark = f"HODEI_WARM_ID={os.environ.get('HODEI_WARM_ID')}".encode()
     parents = {}
