@@ -248,38 +248,55 @@ def missing_files(error: "BaseException | None") -> str:
     return lines
 
 
-def pickled_error(error: BaseException) -> "bytes | None":
-    """Returns a pickle of the exception that is known to load, or None if there is no way to pickle it."""
+def can_pickle(value: object) -> bool:
     import cloudpickle
 
-    def rebuild(kind: "type[BaseException]", args: "tuple[object, ...]", state: "dict[str, object]") -> BaseException:
-        copy = kind.__new__(kind)
-        copy.args = args
-        vars(copy).update(state)
-        return copy
+    try:
+        pickle.loads(cloudpickle.dumps(value))
+    except Exception:
+        return False
+    return True
 
-    def can_pickle(value: object) -> bool:
-        try:
-            pickle.loads(cloudpickle.dumps(value))
-        except Exception:
-            return False
-        return True
 
-    class Rebuilt:
-        """Pickles the error without calling its `__init__`, which may not accept `args`, and without unpicklable attributes."""
+class ErrorParts:
+    """Pickles an exception as its class, its `args` and its picklable attributes. Unpickling does not call the class's `__init__`."""
 
-        def __reduce__(self) -> "tuple[Any, ...]":
-            return rebuild, (type(error), error.args, {name: value for name, value in vars(error).items() if can_pickle(value)})
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
 
-    for candidate in (error, Rebuilt()):
-        try:
-            pickled: bytes = cloudpickle.dumps(candidate)
-            copy = pickle.loads(pickled)
-            if candidate is not error or (type(copy) is type(error) and repr(copy.args) == repr(error.args)):
-                return pickled
-        except Exception:
-            continue
-    return None
+    def __reduce__(self) -> "tuple[Any, ...]":
+        # cloudpickle sends a nested function by value, so the client can load it without importing the runner.
+        def rebuild(kind: "type[BaseException]", args: "tuple[object, ...]", state: "dict[str, object]") -> BaseException:
+            copy = kind.__new__(kind)
+            copy.args = args
+            vars(copy).update(state)
+            return copy
+
+        attributes = {name: value for name, value in vars(self.error).items() if can_pickle(value)}
+        return rebuild, (type(self.error), self.error.args, attributes)
+
+
+def pickled_error(error: BaseException) -> "bytes | None":
+    """Returns a pickle of the exception that is known to load. Returns None if the exception cannot be pickled."""
+    import cloudpickle
+
+    # Pickle normally recreates an exception by passing its `args` to `__init__`. If `__init__` has other parameters, that fails or
+    # gives other `args`, so check the copy.
+    try:
+        pickled: bytes = cloudpickle.dumps(error)
+        copy = pickle.loads(pickled)
+        if type(copy) is type(error) and repr(copy.args) == repr(error.args):
+            return pickled
+    except Exception:
+        pass
+
+    # Fall back to a pickle that bypasses `__init__`.
+    try:
+        pickled = cloudpickle.dumps(ErrorParts(error))
+        pickle.loads(pickled)
+    except Exception:
+        return None
+    return pickled
 
 
 def report_progress(text: str) -> None:
@@ -346,7 +363,8 @@ class Caller:
     def check_imports(self, cannot_load: bool = False) -> None:
         failure = self.imports.failure(cannot_load)
         if failure:
-            raise (Unfit if failure[1] else SetupError)(failure[0]) from None
+            message, may_succeed_elsewhere = failure
+            raise (Unfit if may_succeed_elsewhere else SetupError)(message) from None
 
     def call(self, function: "Any", args: "Any", kwargs: "Any") -> "tuple[object, BaseException | None]":
         """Calls the function, and returns its value and its exception, of which at least one is None."""
@@ -376,32 +394,43 @@ class Caller:
     def initialize(self) -> None:
         """Loads and runs the initializer. Raises `SetupError` if that fails."""
         self.script = script = self.loading.Script()
-        # The initializer may change the working directory, so note the job's directory first.
-        directory = os.getcwd()
+        job_directory = os.getcwd()
+
+        initializer, arguments = self.load_initializer()
+        self.call_initializer(initializer, arguments)
+
+        # If the initializer has changed the working directory, calls start there. The runner itself needs the job's directory.
+        if os.getcwd() != job_directory:
+            self.directory = os.getcwd()
+            os.chdir(job_directory)
+
+        script.end_initializer()
+        report_progress("initialized")
+        if self.agent:
+            self.agent.end_initializer()
+
+    def load_initializer(self) -> "tuple[Any, Any]":
+        """Unpickles the initializer, and returns its function and its arguments."""
         if self.agent:
             self.agent.begin_initializer()
         initializer, arguments = self.load(INITIALIZER)
-        # Files created up to this point belong to imports. Files created from here on belong to the initializer.
+
+        # A warm process treats the files created so far as those of imports. Files created from here on are the initializer's.
         if self.agent:
             self.agent.files.end_loading()
+        return initializer, arguments
 
-        error = self.call(initializer, arguments, {})[1]
+    def call_initializer(self, initializer: "Any", arguments: "Any") -> None:
+        """Calls the initializer, and turns its exception into a `SetupError`."""
+        _, error = self.call(initializer, arguments, {})
         self.check_setup()
-        # Another worker may have a missing module, so that error declines the task. Any other error fails it.
+
+        # A missing module makes the worker decline the task, because another worker may have that module.
         if isinstance(error, ModuleNotFoundError) and error.name:
             advice = self.imports.remedy(error) or MODULE_ADVICE
             raise InitializerUnfit(f"the worker has no module named {error.name!r}, {INITIALIZER_NEEDS}: {advice}")
         if error is not None:
             raise InitializerFailed(f"the initializer failed on the worker:\n{traceback_text(error).rstrip()}{missing_files(error)}")
-
-        # If the initializer has changed the working directory, calls start there. The runner itself needs the job's directory.
-        if os.getcwd() != directory:
-            self.directory = os.getcwd()
-            os.chdir(directory)
-        script.end_initializer()
-        report_progress("initialized")
-        if self.agent:
-            self.agent.end_initializer()
 
     def end_setup(self) -> None:
         """Tells the agent that the setup is complete, which ends the setup timeout."""
@@ -413,18 +442,21 @@ class Caller:
         """Runs the calls of the task's chunk, and records their outcomes. Skips the first `done` items."""
         directory = os.getcwd()
         self.begin_pickles()
+
         # A map has one function for all items. An executor has none here, because each item brings its own.
         function, spread = self.load_function(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
+        is_executor = function is None
         items = self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]
 
         started = time.monotonic()
         for number, item in enumerate(items):
             result.begin()
-            if function is None:
+            if is_executor:
                 call: Any = self.load_call(directory, *item)
             else:
                 call = (function, item if spread else (item,), {})
             os.chdir(self.directory or directory)
+
             if number == 0:
                 if self.agent:
                     self.agent.begin_calls()
@@ -436,13 +468,14 @@ class Caller:
             # Pickling the result may have caused failed imports, because pickle tries to import the module of each class. The call itself
             # did not miss those modules, so forget them.
             self.imports.missing.clear()
+
             # An executor's task stops early if its calls are slow. The client gives the remaining calls to other tasks.
-            if function is None and time.monotonic() - started > BATCH_TIMEOUT:
+            if is_executor and time.monotonic() - started > BATCH_TIMEOUT:
                 break
 
         self.function = None
         # Report the duration only if this process has run the task from its first item.
-        if function is None and not done:
+        if is_executor and not done:
             result.add(SPENT, SECONDS.pack(time.monotonic() - started))
 
     def begin_pickles(self) -> None:
@@ -488,8 +521,10 @@ class Caller:
         with open(RESULT, "r+b" if done else "w+b") as file:
             result = ResultFile(file)
             self.imports.begin_task()
+
             try:
-                if self.script is None and os.path.exists(INITIALIZER):
+                needs_initializer = self.script is None and os.path.exists(INITIALIZER)
+                if needs_initializer:
                     # If the initializer crashes, the marker stays, and tells the parent what was running.
                     os.makedirs(INITIALIZING, exist_ok=True)
                     self.initialize()
@@ -538,25 +573,39 @@ def describe_exit(status: int) -> str:
     return f"was killed by signal {number} ({signal.strsignal(number)}){advice}"
 
 
+def take_setup_socket() -> "int | None":
+    """Returns the socket on which the agent awaits the end of the setup, if there is one. Hides the socket from subprocesses."""
+    if "HODEI_SETUP_FD" not in os.environ:
+        return None
+    setup_socket = int(os.environ.pop("HODEI_SETUP_FD"))
+    os.set_inheritable(setup_socket, False)
+    return setup_socket
+
+
 def supervise(agent: "Agent | None") -> bool:
     """Runs the calls in a child process, and replaces the child whenever it dies. Returns whether the last task has succeeded."""
-    setup_socket = int(os.environ.pop("HODEI_SETUP_FD")) if "HODEI_SETUP_FD" in os.environ else None
-    if setup_socket is not None:
-        os.set_inheritable(setup_socket, False)
+    setup_socket = take_setup_socket()
+    is_stopping = False
 
     # The parent only records SIGTERM. The child receives the signal too, and may use the grace period to handle it.
-    stops: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, _: stops.append(number))
+    def note_stop(*_: object) -> None:
+        nonlocal is_stopping
+        is_stopping = True
 
+    signal.signal(signal.SIGTERM, note_stop)
+
+    # The kinds of the records in the result file. A new child skips the items that have a record.
     kinds: list[int] = []
-    while not stops:
+    while not is_stopping:
         child = os.fork()
         done = len(kinds)
         if child == 0:
             run_child(done, agent, setup_socket)
-        status = os.waitpid(child, 0)[1]
+        _, status = os.waitpid(child, 0)
+
         # If the task is being stopped, the parent's own SIGTERM may still be on its way. Wait for it, so as not to report a crash.
-        if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM and not stops:
+        was_terminated = os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM
+        if was_terminated and not is_stopping:
             time.sleep(STOP_SIGNAL_DELAY)
 
         # A warm child may have exited between tasks. If the agent has dismissed it, stop. Otherwise, fork a child for the next task.
@@ -570,8 +619,10 @@ def supervise(agent: "Agent | None") -> bool:
         with open(RESULT, "r+b" if os.path.exists(RESULT) else "w+b") as file:
             result = ResultFile(file)
             kinds = result.kinds()
-            if stops or kinds[-1:] in ([FINISHED], [CANNOT_LOAD], [INITIALIZER_FAILED]):
+            is_task_over = kinds[-1:] in ([FINISHED], [CANNOT_LOAD], [INITIALIZER_FAILED])
+            if is_stopping or is_task_over:
                 break
+
             if len(kinds) > done and kinds[-1] == REFUSED:
                 # The child has exited on purpose, after it recorded a refusal.
                 continue

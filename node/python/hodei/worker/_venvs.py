@@ -554,7 +554,6 @@ def _evict(cache: str, limit: float) -> bool:
     environment that is in use stays.
     """
     found = []
-    has_removed = False
     # List the environments. Skip the shorter keys of release 0.4.0, because that release does not lock an environment while using it.
     for key in (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock"):
         ready = os.path.join(cache, key, "ready")
@@ -564,18 +563,21 @@ def _evict(cache: str, limit: float) -> bool:
             # An unfinished build gets the time and size zero, so that it is removed first.
             found.append((0, 0, key))
 
-    # Remove the oldest first. Interrupted builds have the size zero, and are removed even if the cache fits.
     total = sum(size for _, size, _ in found)
+    has_removed = False
     for _, size, key in sorted(found):
-        if size and total <= limit:
+        is_finished = size != 0
+        if is_finished and total <= limit:
             break
+
         try:
             venv = Venv(cache, key, alone=True)
         except BlockingIOError:
+            # A process is using or building this environment.
             continue
 
         # An environment that was unfinished during the listing may be ready by now. Keep it in that case.
-        if size or not venv.is_ready():
+        if is_finished or not venv.is_ready():
             venv.remove()
             for path in filter(os.path.exists, (venv.path + ".build", venv.path + ".lock")):
                 os.remove(path)

@@ -225,7 +225,8 @@ class Agent:
         keep = {*_own_processes(), *self._processes}
         # Python waits for multiprocessing children at exit. If a call has left one running, exit, so that the task waits for it too.
         children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
-        if len(keep) > MAX_KEPT or any(child.pid not in keep for child in children) or not self._threads.finish():
+        has_running_child = any(child.pid not in keep for child in children)
+        if len(keep) > MAX_KEPT or has_running_child or not self._threads.finish():
             return None
 
         # Reseed the generators, so that a call's seed does not carry over to the next task.
@@ -248,8 +249,8 @@ class Agent:
         except Exception:
             return None
 
-        # If the answer exceeds the agent's limits, exit instead.
-        return line if len(files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES else None
+        fits_limits = len(files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES
+        return line if fits_limits else None
 
 
 def _flush(*streams: "Any") -> None:
