@@ -134,9 +134,11 @@ class Cluster:
             spec["command"] = {"shell": {"cmd": words[0] if words else "", "args": words[1:]}}
 
         bundles = _selection.bundles(_options.as_list(options.get("send")))
+
         # Ctrl-C cancels a job without a name. A named job keeps running.
         keep = bool(spec.get("name"))
-        info = _submission.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=spec.pop("idempotency_key", ""))
+        key = spec.pop("idempotency_key", "")
+        info = _submission.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=key)
         return Job(self._connection, info, cancel_on_interrupt=not keep)
 
     def job(self, name: str) -> Job:
@@ -172,6 +174,7 @@ class Cluster:
         `replace` names a group. The new pipeline cancels the group's earlier pipelines, and waits until they have ended.
         """
         text = _submission.read_pipeline_file(file)
+
         # A parameter that is None is left out. The others are sent as strings, with booleans as `true` and `false`.
         given = {name: value for name, value in (params or {}).items() if value is not None}
         values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}

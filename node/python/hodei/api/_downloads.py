@@ -39,15 +39,17 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
 
     If some files are lost or missing, this downloads the others first, and then raises an error.
     """
+    # The error to raise after the download, if the files are incomplete.
     missing: ApiError | None = None
     try:
         page = _check_conflicts(connection, path, params, to)
     except ApiError as error:
         if error.code != "unknown_bundle":
             raise
-        # The cluster has lost some files. List the remaining ones, and raise the error after they are downloaded.
+        # The cluster has lost some files. List the remaining ones.
         page = _check_conflicts(connection, path, {**params, "partial": True}, to)
         missing = error
+
     if page.get("incomplete") and not missing:
         missing = NotFound(f"the files in {to} are incomplete: {page['incomplete']} jobs or tasks did not succeed", code="incomplete")
 
@@ -56,6 +58,7 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
     for file in files:
         if file.is_symlink() and not file.exists():
             log.warning("hodei: %s is a link whose target was not kept", file)
+
     if missing and page.get("attempt"):
         log.warning("hodei: these are the files of attempt %s", page["attempt"])
     if missing:
@@ -190,7 +193,9 @@ def download_file(connection: Connection, job: str, path: str, into: IO[bytes], 
             for block in response.blocks():
                 into.write(block)
                 retry.note_progress()
+
             # `Content-Range` ends with the size of the whole file, as in `bytes 0-99/100`.
-            if into.tell() < int(response.headers.get("content-range", "/0").rpartition("/")[2]):
+            _, _, size = response.headers.get("content-range", "/0").rpartition("/")
+            if into.tell() < int(size):
                 raise truncated_response()
             return

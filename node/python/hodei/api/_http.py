@@ -107,8 +107,11 @@ class Pool:
         """
         base = urlsplit(server if is_url(server) else f"https://{server}")
         target = quote(base.path + path, safe="/?&=%+:@,")
+        _, _, host = base.netloc.rpartition("@")
+
+        # A body in bytes is sent in one write with the head. An iterable body follows block by block.
         whole, blocks = (content, ()) if isinstance(content, bytes) else (b"", content)
-        fields = {"Host": base.netloc.rpartition("@")[2], "Content-Length": str(len(whole)), **headers}
+        fields = {"Host": host, "Content-Length": str(len(whole)), **headers}
         for name, value in fields.items():
             if not value.isprintable():
                 raise ValueError(f"{name}: expected text without control characters")

@@ -58,6 +58,7 @@ def submit(
             parts = {"bundles": [bundle.upload(connection, timeout) for bundle in uploads], "files": files}
             request["json"] = body | {name: part for name, part in parts.items() if part}
 
+            # Restart the timeout, so that the uploads do not count against it.
             retry.note_progress()
             try:
                 return retry.json("POST", path, **request)
@@ -70,13 +71,15 @@ def submit(
 
                 # The cluster deletes an upload together with the last job that used it. The error then names the upload's digest.
                 removed = [bundle for bundle in uploads if bundle.digest in str(error)]
-                if files and error.field == "files":
+                rejects_inlined_files = files and error.field == "files"
+                if rejects_inlined_files:
                     # The node is too old for inlined files, so upload them in the next attempt.
                     connection.carries_files = False
                 elif removed and reuploads < MAX_REUPLOADS:
                     reuploads += 1
                 else:
                     raise
+
                 for bundle in removed:
                     bundle.upload(connection, timeout, again=True)
     except KeyboardInterrupt:

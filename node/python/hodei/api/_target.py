@@ -81,9 +81,11 @@ def resolve(
         raise ConfigError("no credentials: pass `key` or `identity`, set HODEI_IDENTITY, or run `hodei-node enroll`")
 
     servers = list(dict.fromkeys(map(_normalized, servers)))
-    if not (ca or identity or all(map(is_url, servers))):
+    # A node's certificate can be verified only with the cluster's CA. A URL may have a publicly trusted certificate.
+    has_ca = bool(ca or identity)
+    if not (has_ca or all(map(is_url, servers))):
         raise ConfigError("ca: expected the cluster's ca.pem, to verify its nodes")
-    return Target(servers, _tls(ca, identity), key, reaches_nodes=bool(ca or identity), proxy=_proxy(proxy) if proxy else None)
+    return Target(servers, _tls(ca, identity), key, reaches_nodes=has_ca, proxy=_proxy(proxy) if proxy else None)
 
 
 def _discovered_nodes(servers: list[str]) -> list[str]:

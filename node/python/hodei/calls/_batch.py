@@ -207,6 +207,7 @@ class Batch(Job):
             return WorkerError(NO_PYTHON.format(_runner.python_version()))
         if reason and reason["kind"] == "could_not_start" and "/bin/sh" in (reason.get("message") or ""):
             return WorkerError("the worker has no /bin/sh to look for Python: name the interpreter with python=")
+
         if self.states[task] == SUCCEEDED:
             return TaskFailed(f"the result of task {task} of {self} is lost")
         return TaskFailed(f"task {task} of {self} did not succeed: {reason_text(reason)}")
@@ -259,6 +260,7 @@ class Chunk:
         self._is_finished = False
         # The total duration of an executor's calls, in seconds. It is None for a map, and if the task's process was replaced.
         self.seconds: float | None = None
+
         # FINISHED and SPENT describe the whole task. A RUNNING record is incomplete, so it is no outcome.
         for kind, start, size in list(_runner.records(self._file)):
             if kind == _runner.FINISHED:
@@ -297,8 +299,9 @@ class Chunk:
 
     def outcome(self, at: int) -> Outcome:
         """Returns the value or the error of the item at position `at`."""
-        # The item has no record, and no earlier record applies to it. Each such item gets its own copy of the task's error.
-        if at >= len(self._records) and not (self._records and self._records[-1][0] in FINAL_RECORDS):
+        has_final_record = bool(self._records) and self._records[-1][0] in FINAL_RECORDS
+        if at >= len(self._records) and not has_final_record:
+            # No record applies to this item. Each such item gets its own copy of the task's error.
             return Outcome(error=type(self._missing_error)(*self._missing_error.args))
 
         kind, start, size = self._records[min(at, len(self._records) - 1)]
@@ -313,15 +316,22 @@ class Chunk:
                     return Outcome(error=error)
             content = self._file.read(size)
 
-        # The record describes a failure. Its text may end with the paths of missing files, for which the client can give advice.
+        return Outcome(error=self._recorded_error(kind, content))
+
+    def _recorded_error(self, kind: int, content: bytes) -> BaseException:
+        """Returns the error that a record describes.
+
+        The record's text may end with the paths of missing files. They are replaced by advice on how to send those files.
+        """
         if kind == _runner.RAISED:
             summary, text, exception = _pickling.load(content)
             traceback, *missing = text.split(_runner.MISSING_FILE)
-            return Outcome(error=remote_exception(summary, with_cell_sources(traceback), exception, self._batch.advice(missing)))
+            return remote_exception(summary, with_cell_sources(traceback), exception, self._batch.advice(missing))
+
         text, *missing = content.decode().split(_runner.MISSING_FILE)
         if advice := self._batch.advice(missing):
             text = f"{text}\n{advice}"
-        return Outcome(error=ERRORS[kind](text))
+        return ERRORS[kind](text)
 
     @functools.cached_property
     def _missing_error(self) -> Exception:

@@ -164,7 +164,8 @@ class Executor(concurrent.futures.Executor):
             call = None
             future.set_exception(error)
 
-        if call and self._slow_pickles and not isinstance(fn, _packing.Function):
+        is_prepickled = isinstance(fn, _packing.Function)
+        if call and self._slow_pickles and not is_prepickled:
             self._slow_pickles.note(fn, time.perf_counter() - started)
 
         with self._changed:
@@ -177,6 +178,7 @@ class Executor(concurrent.futures.Executor):
                 self._open[future] = None
                 self._queued[future] = call
                 self._advance()
+
                 # `_advance` starts a thread if there is none. That fails while the interpreter exits, and the call would never run.
                 if not self._threads:
                     self._close(future)
@@ -507,7 +509,9 @@ class Executor(concurrent.futures.Executor):
             self._is_submitting = False
 
             # Do not warn of a late start if the array merely waits behind this executor's earlier tasks.
-            array.warns_of_late_start = self._running - len(self._admitted) <= len(tasks)
+            earlier_tasks = self._running - len(self._admitted) - len(tasks)
+            array.warns_of_late_start = earlier_tasks <= 0
+
             for number, task in enumerate(tasks):
                 # If all futures of a task were cancelled during the submission, cancel the task too.
                 if task.open:
@@ -551,7 +555,8 @@ class Executor(concurrent.futures.Executor):
                 array.output.finish(number)
             if task.open:
                 chunk = Chunk(self._connection, array, number)
-                outcomes = [chunk.outcome(at) for at in range(chunk.count_answered(len(task.futures)))]
+                answered = chunk.count_answered(len(task.futures))
+                outcomes = [chunk.outcome(at) for at in range(answered)]
         except Exception as error:
             outcomes = [Outcome(error=_outcome_unknown(error)) for _ in task.futures]
 
@@ -569,6 +574,7 @@ class Executor(concurrent.futures.Executor):
             if _batch.is_initializer_error(outcome.error):
                 self._break(array, outcome.error)
             self._guard_callbacks(self._settle, future, outcome)
+
         # `_queue_again` may have queued calls after `shutdown` cancelled the queue.
         if self._is_cancelled:
             self._cancel_all()

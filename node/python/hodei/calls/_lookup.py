@@ -29,7 +29,7 @@ def find_map(connection: Connection, name: str, trust: bool) -> Json:
     for info in filter(_is_map, connection.pages("/jobs", name=name)):
         if info["submitted_by"] != connection.caller:
             foreign = foreign or info
-        elif info["labels"][ROUND_LABEL] == "0" and not info["retry_of"]:
+        elif _is_first_round(info):
             own = info
             break
         else:
@@ -58,6 +58,10 @@ def _owner(info: Json) -> str:
 
 def _is_map(info: Json) -> bool:
     return bool(info["array"]) and info["labels"].keys() >= {MAP_LABEL, ROUND_LABEL}
+
+
+def _is_first_round(info: Json) -> bool:
+    return info["labels"][ROUND_LABEL] == "0" and not info["retry_of"]
 
 
 def newest_array(connection: Connection, info: Json, owner: str) -> Json:

@@ -179,6 +179,8 @@ class Results(Generic[T]):
         """
         _options.check(options, CallOptions)
         self._follow_retries()
+
+        # An item cannot be retried if its round was deleted, because its argument is lost too.
         indexes = [failure.index for failure in self.failures() if self._find(failure.index)]
         if not indexes:
             return self
@@ -195,12 +197,14 @@ class Results(Generic[T]):
         # Reuse the uploaded files of `send`, unless the option is given again. A new function needs the current files, so it implies that
         # option.
         sent = base["bundles"][: -last.manifest.own_bundles]
-        if function and sent and "send" not in options:
+        needs_current_files = function and sent and "send" not in options
+        if needs_current_files:
             if not self._send:
                 raise ValueError("send: the map was started with files, and a new function needs them again")
             options["send"] = self._send
         base["bundles"] = [] if "send" in options else sent
 
+        # Without a new function, the stored pickle is sent again. The items must then keep the classes that they were sent with.
         failed = replace(last.manifest.items, indexes=indexes, previous=last.batch.id)
         runtime = Runtime(options, (last.manifest, last.batch), new_function=bool(function))
         pickled = pickled_function(function, failed.spread, runtime) if function else last.batch.read_input(_runner.FUNCTION)
@@ -300,34 +304,46 @@ class Results(Generic[T]):
 
         If Ctrl-C interrupts the block, the map is cancelled. A map that has a name or comes from `attach` keeps running instead.
         """
-        bars: list[Any] = []
+        # The bar is created at the first wait, so that none appears if the results are already there.
+        bar: Any = None
 
         def wait(round: Round, deadline: Deadline) -> None:
-            if show_bar and not bars and _wants_bar(self._progress):
-                bars.append(_bar(desc=round.batch.name, total=len(self), initial=self._count_ended(), unit="call", smoothing=0))
+            nonlocal bar
+            if show_bar and bar is None and _wants_bar(self._progress):
+                bar = _bar(desc=round.batch.name, total=len(self), initial=self._count_ended(), unit="call", smoothing=0)
 
-            time.sleep(deadline.limit(len(round.batch.states) * POLL_DELAY_PER_TASK))
-            _jobs.wait_for_any(self._connection, [round.batch], deadline, POLL_INTERVAL if self._streams_output else _jobs.MAX_WAIT)
-
-            if self._streams_output:
-                round.output.finish_ended()
-                round.output.poll()
-            if not round.count_open():
-                self._connection.forget(round.batch._abandon)
-            for bar in bars:
+            self._poll(round, deadline)
+            if bar is not None:
                 bar.update(self._count_ended() - bar.n)
 
         try:
             yield wait
         except KeyboardInterrupt:
-            if self._rounds[0].batch._cancel_on_interrupt:
-                self._rounds[0].batch._abandon()
-            elif not self._rounds[0].batch.is_over:
-                log.warning("hodei: %s keeps running; `attach` returns to it", self._rounds[0].batch)
+            self._handle_interrupt()
             raise
         finally:
-            for bar in bars:
+            if bar is not None:
                 bar.close()
+
+    def _poll(self, round: Round, deadline: Deadline) -> None:
+        """Makes one long poll for the round's tasks. If output is streamed, also shows their new output."""
+        time.sleep(deadline.limit(len(round.batch.states) * POLL_DELAY_PER_TASK))
+        _jobs.wait_for_any(self._connection, [round.batch], deadline, POLL_INTERVAL if self._streams_output else _jobs.MAX_WAIT)
+
+        if self._streams_output:
+            round.output.finish_ended()
+            round.output.poll()
+
+        # Once all tasks have ended, closing the connection no longer needs to cancel the round.
+        if not round.count_open():
+            self._connection.forget(round.batch._abandon)
+
+    def _handle_interrupt(self) -> None:
+        batch = self._rounds[0].batch
+        if batch._cancel_on_interrupt:
+            batch._abandon()
+        elif not batch.is_over:
+            log.warning("hodei: %s keeps running; `attach` returns to it", batch)
 
     def _count_ended(self) -> int:
         return len(self) - self._rounds[0].count_open()

@@ -177,9 +177,11 @@ def start_round(
     with _pins.for_array(connection, runtime, spec, sent) as spec:
         # This pickles the chunks, and so fills `packages`.
         own, manifest = _call_bundles(function, tasks, pickled, runtime.manifest(which, size), is_warm="warm" in spec)
-        if len(packages) > 1 and not spec.get("array", {}).get("max_fails"):
+        chunks_need_different_packages = len(packages) > 1
+        if chunks_need_different_packages and not spec.get("array", {}).get("max_fails"):
             # Set `max_fails`, so that a chunk that no worker can load does not cancel the chunks that need other packages.
             spec = _options.merged(spec, {"array": {"max_fails": _arrays.MAX_TASKS}})
+
         shared = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)
         info = _arrays.submit(connection, spec, tasks, [*sent, shared, *own], keep=keep, key=key)
 

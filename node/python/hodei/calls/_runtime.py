@@ -55,18 +55,20 @@ class Runtime:
         new_function: bool = False,
         initializer: Initializer | None = None,
     ) -> None:
-        self.environment = _environment(options, earlier[0].environment if earlier else None, new_function)
+        manifest, batch = earlier or (None, None)
+        self.environment = _environment(options, manifest.environment if manifest else None, new_function)
         self._initializer = initializer or Initializer.of(options)
 
         # The version of the initializer that a map's function is pickled for.
         self.version, self.held = self.current()
+
         # A retry reuses the earlier round's initializer. It gets a new version key, so that the initializer runs again in new processes.
-        if earlier and earlier[0].has_initializer and "initializer" not in options:
-            self.version = Version(uuid.uuid4().hex, earlier[1].read_input(_runner.INITIALIZER))
+        if manifest and batch and manifest.has_initializer and "initializer" not in options:
+            self.version = Version(uuid.uuid4().hex, batch.read_input(_runner.INITIALIZER))
 
         # A retry also keeps the earlier round's `warm` option, unless the option is given again.
-        if earlier and "warm" not in options:
-            options = {**options, "warm": earlier[0].warm}
+        if manifest and "warm" not in options:
+            options = {**options, "warm": manifest.warm}
         self._is_warm = is_warm(options, bool(self.version))
         self._warm = options.get("warm")
         # Only tasks of the same scope share a warm process.

@@ -55,7 +55,8 @@ class SlowPickles:
         for _ in range(MEASUREMENTS):
             started = time.perf_counter()
             try:
-                _pickling.dump(function, "the function", self._runtime.current()[1], find_collections=True)
+                _, held = self._runtime.current()
+                _pickling.dump(function, "the function", held, find_collections=True)
             except pickle.PicklingError:
                 return
             if (seconds := time.perf_counter() - started) < SLOW_SECONDS:

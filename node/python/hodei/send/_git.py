@@ -103,11 +103,17 @@ def _index(file: Path, hash_size: int) -> list[bytes]:
             at = end + 8 - (end - start) % 8
         paths.append(path)
 
-    # Extensions follow the entries.
+    return paths + _shared_paths(file, data, at, hash_size)
+
+
+def _shared_paths(file: Path, data: bytes, at: int, hash_size: int) -> list[bytes]:
+    """Returns the paths that a split index keeps in its shared index. The extensions of the index start at the offset `at`."""
+    paths = []
     while at < len(data):
         name, size = struct.unpack_from(">4sI", data, at)
         content = data[at + 8 : at + 8 + size]
         at += 8 + size
+
         # A split index stores most entries in a second file, the shared index. Its `link` extension has the hash that names that file,
         # followed by a bitmap of the shared entries that are deleted.
         if name == b"link" and file.name == "index":

@@ -164,6 +164,7 @@ class Survey:
 
     def table(self, may_differ: list[str]) -> Table:
         """Runs the survey, and returns its result."""
+        # At this point, `_searched` has only the user's directories in `sys.path`.
         own = list(self._searched)
         self._add_imported()
         self._add_top_level(own)
@@ -175,17 +176,24 @@ class Survey:
         # Keep a namespace package only if it contains a module.
         parents = {name[:at] for name, entry in self._modules.items() if entry.digests for at, mark in enumerate(name) if mark == "."}
         modules = {name: entry for name, entry in sorted(self._modules.items()) if entry.digests or name in parents}
+
+        # Prepare advice for each module that lies in a sent directory but was not sent.
         places = self._unchecked | {name: entry.places for name, entry in modules.items()}
         remedies = {name: remedy for name in sorted(places) for place in places[name] if (remedy := self._sent.remedy(place))}
 
+        path = [place for entry in own for place in self._sent.places(entry)]
+        inherited = [place for entry in self._inherited(own) for place in self._sent.places(entry)]
+        # If a package is installed twice, the first directory in `sys.path` wins.
+        versions = {name: version for found in reversed(self._installed) for name, version in found.versions.items()}
+
         return Table(
-            path=list(dict.fromkeys([*(place for entry in own for place in self._sent.places(entry)), "."])),
-            inherited=list(dict.fromkeys(place for entry in self._inherited(own) for place in self._sent.places(entry))),
+            path=list(dict.fromkeys([*path, "."])),
+            inherited=list(dict.fromkeys(inherited)),
             modules=modules,
             failed=sorted(name for name in self._modules if name in recorder.tried and name not in sys.modules),
             excluded=[name for name in remedies if name in modules and Reason.EXCLUDED in map(self._sent.why_unsent, places[name])],
             remedies=remedies,
-            versions=dict(sorted({name: it for found in self._installed[::-1] for name, it in found.versions.items()}.items())),
+            versions=dict(sorted(versions.items())),
             may_differ=may_differ,
         )
 

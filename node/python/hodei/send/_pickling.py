@@ -84,6 +84,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
         if isinstance(value, type) and value.__module__ == "__main__":
             _track_by_name(value)
+
         reduced = super().reducer_override(value)
         return _for_sharing(value, reduced, self._held) if self._held else reduced
 
