@@ -304,6 +304,7 @@ class Chunk:
             # No record applies to this item. Each such item gets its own copy of the task's error.
             return Outcome(error=type(self._missing_error)(*self._missing_error.args))
 
+        # If the item has no record of its own, the last record applies to it.
         kind, start, size = self._records[min(at, len(self._records) - 1)]
         with self._lock:
             self._file.seek(start)

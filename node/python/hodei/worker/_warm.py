@@ -218,11 +218,14 @@ class Agent:
 
     def _end_task(self, exit_code: int) -> "bytes | None":
         """Resets the process after a task, and returns the answer for the agent. Returns None if the process must exit instead."""
+        # Cancel any alarm that a call has set, or it would go off in a later task.
         signal.alarm(0)
         if self._must_exit:
             return None
 
+        # The agent kills all other processes of the task.
         keep = {*_own_processes(), *self._processes}
+
         # Python waits for multiprocessing children at exit. If a call has left one running, exit, so that the task waits for it too.
         children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
         has_running_child = any(child.pid not in keep for child in children)
@@ -247,6 +250,7 @@ class Agent:
             print(f"hodei: {error}", file=sys.stderr)
             return None
         except Exception:
+            # For example, a call has closed a standard stream.
             return None
 
         fits_limits = len(files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES
