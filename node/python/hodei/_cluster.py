@@ -136,10 +136,12 @@ class Cluster:
         bundles = _selection.bundles(_options.as_list(options.get("send")))
 
         # Ctrl-C cancels a job without a name. A named job keeps running.
-        keep = bool(spec.get("name"))
-        key = spec.pop("idempotency_key", "")
-        info = _submission.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=key)
-        return Job(self._connection, info, cancel_on_interrupt=not keep)
+        keep_running = bool(spec.get("name"))
+        idempotency_key = spec.pop("idempotency_key", "")
+        info = _submission.submit(
+            self._connection, "/jobs", {"spec": spec}, bundles, keep_running=keep_running, idempotency_key=idempotency_key
+        )
+        return Job(self._connection, info, cancel_on_interrupt=not keep_running)
 
     def job(self, name: str) -> Job:
         """Returns the job with this id, or your newest job with this name.
@@ -173,11 +175,11 @@ class Cluster:
 
         `replace` names a group. The new pipeline cancels the group's earlier pipelines, and waits until they have ended.
         """
-        text = _submission.read_pipeline_file(file)
+        definition = _submission.read_pipeline_file(file)
 
         # A parameter that is None is left out. The others are sent as strings, with booleans as `true` and `false`.
-        given = {name: value for name, value in (params or {}).items() if value is not None}
-        values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}
+        given_params = {name: value for name, value in (params or {}).items() if value is not None}
+        param_texts = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given_params.items()}
         bundles = _selection.bundles(_options.as_list(send))
 
         options = {
@@ -187,9 +189,9 @@ class Cluster:
             "replace": replace,
             "notify": _options.notify_on(notify),
         }
-        body = {"file": text, "params": values, **{name: value for name, value in options.items() if value}}
+        body = {"file": definition, "params": param_texts, **{name: value for name, value in options.items() if value}}
 
-        info = _submission.submit(self._connection, "/pipelines/run", body, bundles, keep=False)
+        info = _submission.submit(self._connection, "/pipelines/run", body, bundles, keep_running=False)
         return Pipeline(self._connection, _submission.log_warnings(info), _selection.bundles, cancel_on_interrupt=True)
 
     def pipeline(self, name: str) -> Pipeline:

@@ -18,10 +18,10 @@ class DevCluster:
     """A running `hodei-node dev`. It exits when its stdin is closed, so it never outlives this process."""
 
     def __init__(self, workers: int | None, nodes: int) -> None:
-        scripts = sysconfig.get_path("scripts")
+        scripts_directory = sysconfig.get_path("scripts")
         # Jobs inherit this PATH, so they find the client's Python first.
-        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
-        program = shutil.which("hodei-node", path=os.pathsep.join([scripts, path]))
+        search_path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
+        program = shutil.which("hodei-node", path=os.pathsep.join([scripts_directory, search_path]))
         if not program:
             raise ConfigError("hodei.local() needs hodei-node and hodei-agent: install the hodei_bin wheel, or put them in the PATH")
 
@@ -33,24 +33,24 @@ class DevCluster:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
-                env={**os.environ, "PATH": path},
+                env={**os.environ, "PATH": search_path},
                 start_new_session=True,
             )
 
             try:
                 # This read needs no timeout, because `hodei-node dev` exits if its start takes too long.
-                line = self._process.stdout.readline() if self._process.stdout else b""
+                ready_line = self._process.stdout.readline() if self._process.stdout else b""
             except BaseException:
                 self.stop()
                 raise
 
             # Once the cluster is ready, it prints one line of JSON with its addresses and identity. No line means that it has exited.
-            if not line:
+            if not ready_line:
                 self.stop()
                 errors.seek(0)
                 raise ConfigError(f"{program} did not start a cluster: {errors.read().decode(errors='replace').strip()}")
 
-        self.access: dict[str, str] = json.loads(line)
+        self.access: dict[str, str] = json.loads(ready_line)
 
     def stop(self) -> None:
         self._process.terminate()

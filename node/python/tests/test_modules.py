@@ -43,7 +43,7 @@ def scoring(name):
 
 def running(module, recorder=_sources.recorder):
     """The source that travels."""
-    source = recorder.running(module.__name__, module.__file__)
+    source = recorder.running_source(module.__name__, module.__file__)
     return source and source.data.decode()
 
 
@@ -386,7 +386,7 @@ def test_which_edits_matter(on_path, old, new, matters, was_recorded):
     model = importlib.import_module("model")
     write({"model.py": MODULE.replace(old, new)})
     if was_recorded:
-        source = _sources.recorder.running("model", model.__file__)
+        source = _sources.recorder.running_source("model", model.__file__)
         assert source.data.decode() == MODULE and bool(_sources.equivalent_digests("model", model.__file__, source)) != matters
     else:
         assert running(model, _sources.Recorder()) == (None if matters else MODULE.replace(old, new))

@@ -26,7 +26,7 @@ def requests(monkeypatch):
 
 def run(cluster, shared, own):
     connection, bundles = cluster._connection, [shared, _bundles.Bundle([("own", own)])]
-    job = _jobs.Job(connection, _submission.submit(connection, "/jobs", {"spec": SPEC}, bundles, keep=True))
+    job = _jobs.Job(connection, _submission.submit(connection, "/jobs", {"spec": SPEC}, bundles, keep_running=True))
     job._request_inlined("out", [0])
     while True:
         job._advance(_deadline.Deadline(None))

@@ -40,30 +40,32 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
     If some files are lost or missing, this downloads the others first, and then raises an error.
     """
     # The error to raise after the download, if the files are incomplete.
-    missing: ApiError | None = None
+    incomplete_error: ApiError | None = None
     try:
-        page = _check_conflicts(connection, path, params, to)
+        listing = _check_conflicts(connection, path, params, to)
     except ApiError as error:
         if error.code != "unknown_bundle":
             raise
         # The cluster has lost some files. List the remaining ones.
-        page = _check_conflicts(connection, path, {**params, "partial": True}, to)
-        missing = error
+        listing = _check_conflicts(connection, path, {**params, "partial": True}, to)
+        incomplete_error = error
 
-    if page.get("incomplete") and not missing:
-        missing = NotFound(f"the files in {to} are incomplete: {page['incomplete']} jobs or tasks did not succeed", code="incomplete")
+    if listing.get("incomplete") and not incomplete_error:
+        incomplete_error = NotFound(
+            f"the files in {to} are incomplete: {listing['incomplete']} jobs or tasks did not succeed", code="incomplete"
+        )
 
-    files = _download(connection, f"{path}/download", {**params, "partial": True} if missing else params, to)
+    files = _download(connection, f"{path}/download", {**params, "partial": True} if incomplete_error else params, to)
 
     for file in files:
         if file.is_symlink() and not file.exists():
             log.warning("hodei: %s is a link whose target was not kept", file)
 
-    if missing and page.get("attempt"):
-        log.warning("hodei: these are the files of attempt %s", page["attempt"])
-    if missing:
-        raise missing
-    if page.get("unsuccessful"):
+    if incomplete_error and listing.get("attempt"):
+        log.warning("hodei: these are the files of attempt %s", listing["attempt"])
+    if incomplete_error:
+        raise incomplete_error
+    if listing.get("unsuccessful"):
         log.warning("hodei: these are the files of work that did not succeed")
     return files
 
@@ -153,18 +155,18 @@ def _unpack(tar: tarfile.TarFile, entry: tarfile.TarInfo, to: Path) -> Path:
         return directory
 
     # Write under a temporary name, so that an interrupted download leaves no partial file.
-    partial = directory / f".hodei-{os.urandom(8).hex()}"
+    temporary = directory / f".hodei-{os.urandom(8).hex()}"
     try:
         if entry.issym():
-            partial.symlink_to(entry.linkname)
+            temporary.symlink_to(entry.linkname)
         elif content := tar.extractfile(entry):
-            with partial.open("xb") as file:
+            with temporary.open("xb") as file:
                 shutil.copyfileobj(content, file, BLOCK_SIZE)
-            partial.chmod(entry.mode & 0o777)
-            os.utime(partial, (entry.mtime, entry.mtime))
-        return partial.replace(to / relative)
+            temporary.chmod(entry.mode & 0o777)
+            os.utime(temporary, (entry.mtime, entry.mtime))
+        return temporary.replace(to / relative)
     finally:
-        partial.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
 def download_file(connection: Connection, job: str, path: str, into: IO[bytes], *, inputs: bool = False) -> None:

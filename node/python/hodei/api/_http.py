@@ -83,7 +83,7 @@ class Response:
     def close(self) -> None:
         self._message.close()
         if self._is_read and not self._message.will_close:
-            self._pool.keep(self._server, self._connection)
+            self._pool.keep_for_reuse(self._server, self._connection)
         else:
             self._connection.close()
 
@@ -110,21 +110,21 @@ class Pool:
         _, _, host = base.netloc.rpartition("@")
 
         # A body in bytes is sent in one write with the head. An iterable body follows block by block.
-        whole, blocks = (content, ()) if isinstance(content, bytes) else (b"", content)
-        fields = {"Host": host, "Content-Length": str(len(whole)), **headers}
-        for name, value in fields.items():
+        body_bytes, body_blocks = (content, ()) if isinstance(content, bytes) else (b"", content)
+        all_headers = {"Host": host, "Content-Length": str(len(body_bytes)), **headers}
+        for name, value in all_headers.items():
             if not value.isprintable():
                 raise ValueError(f"{name}: expected text without control characters")
 
-        url = f"{base.scheme}://{fields['Host']}{target}"
+        url = f"{base.scheme}://{all_headers['Host']}{target}"
         # If there is a proxy, a plain HTTP request is sent to it with an absolute URL. HTTPS goes through a tunnel that `_connect` opens.
-        forwarder = self._proxy if base.scheme == "http" else None
-        head = _head(method, url, fields | forwarder.headers) if forwarder else _head(method, target, fields)
+        forwarding_proxy = self._proxy if base.scheme == "http" else None
+        head = _head(method, url, all_headers | forwarding_proxy.headers) if forwarding_proxy else _head(method, target, all_headers)
 
         connection = self._reuse(server) or self._connect(server)
         try:
             connection.settimeout(timeout)
-            for block in itertools.chain([head + whole], blocks):
+            for block in itertools.chain([head + body_bytes], body_blocks):
                 # If the server has stopped reading, skip the rest of the body. Its response may explain why.
                 if not _send(connection, block):
                     break
@@ -133,7 +133,7 @@ class Pool:
             connection.close()
             raise
 
-    def keep(self, server: str, connection: socket.socket) -> None:
+    def keep_for_reuse(self, server: str, connection: socket.socket) -> None:
         idle = self._idle.setdefault(server, [])
         if self._is_closed or len(idle) >= MAX_IDLE_CONNECTIONS:
             connection.close()

@@ -216,7 +216,7 @@ class Job(_Work):
         if timeout is not None:
             self._check_retry_option("timeout")
             changes["timeout"] = _options.duration(timeout)
-        info = submit(self._connection, f"{self._path}/retry", changes, [], keep=not self._cancel_on_interrupt)
+        info = submit(self._connection, f"{self._path}/retry", changes, [], keep_running=not self._cancel_on_interrupt)
         return type(self)(self._connection, log_warnings(info), cancel_on_interrupt=self._cancel_on_interrupt)
 
     @property
@@ -241,7 +241,7 @@ class Job(_Work):
 
         Only the given settings change. `timeout="none"` removes the timeout. `task` selects one running task of an array.
         """
-        given = {
+        settings = {
             "priority": priority,
             "cpu_cores": cpu,
             "memory_mb": memory,
@@ -249,7 +249,7 @@ class Job(_Work):
             "max_parallel": max_parallel,
             "progress": progress,
         }
-        changes: Json = {name: value for name, value in given.items() if value is not None}
+        changes: Json = {name: value for name, value in settings.items() if value is not None}
         if timeout is not None:
             changes["timeout"] = None if timeout == "none" else _options.duration(timeout)
 
@@ -383,7 +383,7 @@ class Pipeline(_Work):
 
         path = self._retry_path(all=all, force=force, resume=resume)
         bundles = self._pack(_options.as_list(send))
-        info = submit(self._connection, path, _retry_body(from_jobs, file), bundles, keep=not self._cancel_on_interrupt)
+        info = submit(self._connection, path, _retry_body(from_jobs, file), bundles, keep_running=not self._cancel_on_interrupt)
         return Pipeline(self._connection, log_warnings(info), self._pack, cancel_on_interrupt=self._cancel_on_interrupt)
 
     def plan_retry(

@@ -28,15 +28,17 @@ class Event(NamedTuple):
     parts: list[Part]
 
 
-def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callable[[], None] = lambda: None) -> Iterator[Event]:
+def events(retry: Retry, job: str, follow: bool, last_id: str = "", on_idle: Callable[[], None] = lambda: None) -> Iterator[Event]:
     """Yields a job's log events. If the connection breaks, resumes on another node.
 
-    `last` is the id of the event after which to start. Until the first output arrives, `on_idle` is called at each keep-alive.
+    `last_id` is the id of the event after which to start. Until the first output arrives, `on_idle` is called at each keep-alive.
     """
     params = {"follow": follow, "batch": True, "timestamps": False}
     while True:
         with retry:
-            response = retry.send("GET", f"/jobs/{quote(job)}/logs/stream", params=params, headers={"Last-Event-ID": last} if last else {})
+            response = retry.send(
+                "GET", f"/jobs/{quote(job)}/logs/stream", params=params, headers={"Last-Event-ID": last_id} if last_id else {}
+            )
             if response.status == HTTPStatus.NO_CONTENT:
                 return
 
@@ -44,15 +46,15 @@ def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callab
                 if not event:
                     # An empty event is a keep-alive.
                     retry.note_progress()
-                    if not last:
+                    if not last_id:
                         on_idle()
                     continue
 
                 name = event.get("event", "")
-                last = event.get("id", last)
+                last_id = event.get("id", last_id)
                 if name == "done":
-                    if missing := json.loads(event["data"]).get("missing_nodes"):
-                        raise Unavailable(f"the rest of the output is on nodes that do not answer: {', '.join(missing)}")
+                    if missing_nodes := json.loads(event["data"]).get("missing_nodes"):
+                        raise Unavailable(f"the rest of the output is on nodes that do not answer: {', '.join(missing_nodes)}")
                     return
 
                 if "id" in event:
@@ -61,9 +63,9 @@ def events(retry: Retry, job: str, follow: bool, last: str = "", on_idle: Callab
                 # A `gap` event reports lost lines. An event without a name carries output.
                 if name == "gap":
                     log.warning("hodei: %s lines of output were lost", json.loads(event["data"])["lost"] or "some")
-                    yield Event(last, [])
+                    yield Event(last_id, [])
                 elif not name:
-                    yield Event(last, [Part(it["stream"], it["line"], it.get("partial", False)) for it in json.loads(event["data"])])
+                    yield Event(last_id, [Part(it["stream"], it["line"], it.get("partial", False)) for it in json.loads(event["data"])])
 
             # The stream has ended without a `done` event.
             raise truncated_response()

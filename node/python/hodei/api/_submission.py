@@ -38,14 +38,21 @@ def log_warnings(info: Json) -> Json:
 
 
 def submit(
-    connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str = "", timeout: float = 0.0
+    connection: Connection,
+    path: str,
+    body: Json,
+    bundles: Sequence[Bundle],
+    *,
+    keep_running: bool,
+    idempotency_key: str = "",
+    timeout: float = 0.0,
 ) -> Json:
     """Submits a job or a pipeline with its files, and returns its description.
 
-    If Ctrl-C interrupts the submission, the new job or pipeline is cancelled, unless `keep` is set. `key` is the idempotency key.
+    If Ctrl-C interrupts the submission, the new job or pipeline is cancelled, unless `keep_running` is set.
     """
     timeout = timeout or connection.timeout
-    request: Json = {"headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
+    request: Json = {"headers": {"Idempotency-Key": idempotency_key or uuid.uuid4().hex}}
     retry = Retry(connection, timeout, writes=True)
     reuploads = 0
 
@@ -53,10 +60,10 @@ def submit(
         while True:
             # The last bundle is inlined in the request if it is small. The others are uploaded first.
             can_inline = bundles and path == "/jobs" and connection.carries_files
-            files = bundles[-1].for_submission() if can_inline else {}
-            uploads = bundles[:-1] if files else bundles
-            parts = {"bundles": [bundle.upload(connection, timeout) for bundle in uploads], "files": files}
-            request["json"] = body | {name: part for name, part in parts.items() if part}
+            inlined_files = bundles[-1].for_submission() if can_inline else {}
+            uploads = bundles[:-1] if inlined_files else bundles
+            file_fields = {"bundles": [bundle.upload(connection, timeout) for bundle in uploads], "files": inlined_files}
+            request["json"] = body | {name: part for name, part in file_fields.items() if part}
 
             # Restart the timeout, so that the uploads do not count against it.
             retry.note_progress()
@@ -70,20 +77,20 @@ def submit(
                     raise
 
                 # The cluster deletes an upload together with the last job that used it. The error then names the upload's digest.
-                removed = [bundle for bundle in uploads if bundle.digest in str(error)]
-                rejects_inlined_files = files and error.field == "files"
+                deleted_uploads = [bundle for bundle in uploads if bundle.digest in str(error)]
+                rejects_inlined_files = inlined_files and error.field == "files"
                 if rejects_inlined_files:
                     # The node is too old for inlined files, so upload them in the next attempt.
                     connection.carries_files = False
-                elif removed and reuploads < MAX_REUPLOADS:
+                elif deleted_uploads and reuploads < MAX_REUPLOADS:
                     reuploads += 1
                 else:
                     raise
 
-                for bundle in removed:
+                for bundle in deleted_uploads:
                     bundle.upload(connection, timeout, again=True)
     except KeyboardInterrupt:
-        if retry.may_be_done and not keep:
+        if retry.may_be_done and not keep_running:
             # The job or pipeline may exist already. The request is idempotent, so repeating it returns the id to cancel.
             with suppress(HodeiError):
                 info = Retry(connection, CANCEL_TIMEOUT, writes=True).json("POST", path, **request)

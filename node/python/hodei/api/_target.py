@@ -54,8 +54,8 @@ def resolve(
 
     A missing address or identity is taken from the environment, or else from the configuration file of the command line.
     """
-    given = os.environ.get("HODEI_SERVER", "") if url is None else url
-    servers = [server for server in (given.split(",") if isinstance(given, str) else given) if server.strip()]
+    addresses = os.environ.get("HODEI_SERVER", "") if url is None else url
+    servers = [server for server in (addresses.split(",") if isinstance(addresses, str) else addresses) if server.strip()]
 
     if key is not None:
         key = key.strip()
@@ -66,12 +66,12 @@ def resolve(
 
     if not servers:
         # Use the command line's default cluster. With an API key, the CA that verifies the nodes comes from that cluster's identity.
-        default = _read_toml("client.toml")
-        servers = default.get("servers", [])
+        client_config = _read_toml("client.toml")
+        servers = client_config.get("servers", [])
         if not identity:
             servers = [*servers, *_discovered_nodes(servers)]
-        if key and not ca and "identity" in default:
-            ca = Path(default["identity"], "ca.pem")
+        if key and not ca and "identity" in client_config:
+            ca = Path(client_config["identity"], "ca.pem")
     if not (key or identity):
         identity = _read_toml("client.toml").get("identity")
 

@@ -88,8 +88,8 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("max_workers must be greater than 0")
 
         self._connection = connection
-        self._limit = _options.positive("max_workers", max_workers)
-        self._interrupts = interrupt
+        self._max_tasks = _options.positive("max_workers", max_workers)
+        self._can_interrupt = interrupt
         self._streams_output = bool(options.get("stream_output"))
         self._runtime = Runtime(options, initializer=initializer)
 
@@ -99,17 +99,17 @@ class Executor(concurrent.futures.Executor):
 
         # Calls with a timeout or a retry policy are not batched. The cluster applies these settings to a whole task, but the user means
         # them for each call.
-        self._batches = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
+        self._batches_calls = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
         self._durations = _packing.Durations()
         self._slow_pickles = SlowPickles(self._runtime) if batch else None
         # Replaces equal pickles of a function by a single object. A task then sends and loads the function only once.
-        self._intern: Callable[[bytes], bytes] = functools.lru_cache(_packing.MAX_FUNCTIONS)(lambda content: content)
+        self._intern_function: Callable[[bytes], bytes] = functools.lru_cache(_packing.MAX_FUNCTIONS)(lambda content: content)
 
         # Take the first snapshot of the environment before packing the files. Later changes are detected against this snapshot.
         self._runtime.environment.current()
-        self._sent = self._runtime.environment.bundles()
+        self._sent_bundles = self._runtime.environment.bundles()
         self._packs = Packs()
-        self._pace = None if interrupt or self._limit else Pace()
+        self._pace = None if interrupt or self._max_tasks else Pace()
 
         self._pid = os.getpid()
         # Both conditions share one lock, which guards all state below. Idle threads wait for `_step_due`, and `shutdown` for `_changed`.
@@ -119,28 +119,28 @@ class Executor(concurrent.futures.Executor):
         self._is_shut_down = False
         # After `shutdown(cancel_futures=True)`, no task is admitted.
         self._is_cancelled = False
-        self._broken: InitializerFailed | None = None
+        self._initializer_error: InitializerFailed | None = None
 
         # Maps each future that has no outcome yet to its task. The task is None while the call is queued.
-        self._open: dict[Future[Any], Task | None] = {}
+        self._open_futures: dict[Future[Any], Task | None] = {}
         self._queued: OrderedDict[Future[Any], Call] = OrderedDict()
         # The number of tasks that at least one future still waits for.
-        self._running = 0
+        self._open_task_count = 0
         self._admitted: OrderedDict[Task, None] = OrderedDict()
         # For each kind of call, the newest admitted task, which further calls may join.
-        self._filling: dict[Hashable, Task] = {}
+        self._joinable_tasks: dict[Hashable, Task] = {}
         # The queues for the steps, in this order: arrays to poll, ended tasks to read, tasks to cancel, and arrays to delete.
-        self._unpolled: deque[Array] = deque()
-        self._ended: deque[tuple[Array, int, Task]] = deque()
-        self._cancelled: dict[Array, list[int]] = {}
-        self._read: deque[Array] = deque()
+        self._arrays_to_poll: deque[Array] = deque()
+        self._tasks_to_read: deque[tuple[Array, int, Task]] = deque()
+        self._tasks_to_cancel: dict[Array, list[int]] = {}
+        self._arrays_to_delete: deque[Array] = deque()
         # The newest array that could be deleted. Its deletion is postponed, because the cluster would also delete its uploads, and the next
         # call may need them.
-        self._kept: Array | None = None
+        self._kept_array: Array | None = None
 
         self._threads: set[threading.Thread] = set()
         self._idle_threads = 0
-        self._polls = 0
+        self._running_polls = 0
         self._is_submitting = False
 
     def __reduce__(self) -> NoReturn:
@@ -149,7 +149,7 @@ class Executor(concurrent.futures.Executor):
     @functools.cached_property
     def _max_workers(self) -> int:
         """The number of calls that can run at once. Dask reads this attribute to decide how many calls to submit."""
-        return self._limit or _sizing.count_slots(self._connection, self._spec)
+        return self._max_tasks or _sizing.count_slots(self._connection, self._spec)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         if os.getpid() != self._pid:
@@ -169,19 +169,19 @@ class Executor(concurrent.futures.Executor):
             self._slow_pickles.note(fn, time.perf_counter() - started)
 
         with self._changed:
-            if self._broken:
-                raise InitializerFailed(*self._broken.args)
+            if self._initializer_error:
+                raise InitializerFailed(*self._initializer_error.args)
             if self._is_shut_down or self._connection.is_closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
 
             if call:
-                self._open[future] = None
+                self._open_futures[future] = None
                 self._queued[future] = call
                 self._advance()
 
                 # `_advance` starts a thread if there is none. That fails while the interpreter exits, and the call would never run.
                 if not self._threads:
-                    self._close(future)
+                    self._remove_future(future)
                     raise RuntimeError("cannot schedule new futures: no thread can be started")
                 future.add_done_callback(self._on_done)
         return future
@@ -192,12 +192,12 @@ class Executor(concurrent.futures.Executor):
         Returns None if calls are not batched, or if `fn` is another kind of callable. Such a callable has state, for example bound
         arguments, and each call needs its own copy of that state.
         """
-        if not (self._batches and isinstance(fn, FunctionType)):
+        if not (self._batches_calls and isinstance(fn, FunctionType)):
             return None
 
         version, held = self._runtime.current()
         pickled = _pickling.dump(fn, "the function or something that it refers to", held, find_collections=True)
-        content = self._intern(pickled.content(pickled.data))
+        content = self._intern_function(pickled.content(pickled.data))
         return _packing.Function(content, pickled.data, pickled.packages, _packing.kind_of(fn), version, held)
 
     def _pickled(self, fn: object, args: tuple[object, ...], kwargs: dict[str, object]) -> Call:
@@ -216,7 +216,7 @@ class Executor(concurrent.futures.Executor):
         needs = Needs(self._packs.of(data), packages, version, self._runtime.environment.current())
         if function:
             return Call(function.content, pickled.content(pickled.data), needs, function.kind)
-        return Call(None, pickled.content(pickled.data), needs, _packing.kind_of(fn) if self._batches else None)
+        return Call(None, pickled.content(pickled.data), needs, _packing.kind_of(fn) if self._batches_calls else None)
 
     def map(
         self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1, **more: Any
@@ -274,14 +274,14 @@ class Executor(concurrent.futures.Executor):
         self.shutdown(wait=False, cancel_futures=True)
         if os.getpid() == self._pid:
             with self._changed:
-                running = list(self._open)
+                running = list(self._open_futures)
             self._fail(running, TaskFailed("the call was stopped by Ctrl-C, or because its cluster was closed"))
             self._wait_until_idle(2 * CANCEL_TIMEOUT)
 
     def _cancel_all(self) -> None:
         """Cancels the queued calls. If `interrupt` is set, also cancels the admitted and running calls."""
         with self._changed:
-            futures = list(self._open if self._interrupts else self._queued)
+            futures = list(self._open_futures if self._can_interrupt else self._queued)
             # The future of a requeued call is in the running state, in which it cannot be cancelled. `Future` has no public way to make it
             # pending again, so set the private state.
             for future in filter(Future.running, futures):
@@ -296,18 +296,18 @@ class Executor(concurrent.futures.Executor):
 
     def _release_kept(self) -> None:
         with self._changed:
-            kept, self._kept = self._kept, None
+            kept, self._kept_array = self._kept_array, None
         if kept:
             kept.release()
 
     def _wait_until_idle(self, timeout: float | None) -> None:
         with self._changed:
             self._changed.wait_for(
-                lambda: len(self._threads - {threading.current_thread()}) <= self._polls and not self._has_work(), timeout
+                lambda: len(self._threads - {threading.current_thread()}) <= self._running_polls and not self._has_work(), timeout
             )
 
     def _has_work(self) -> bool:
-        return bool(self._open or self._cancelled or self._read)
+        return bool(self._open_futures or self._tasks_to_cancel or self._arrays_to_delete)
 
     def _on_done(self, future: Future[Any]) -> None:
         if future.cancelled():
@@ -316,9 +316,9 @@ class Executor(concurrent.futures.Executor):
     def _settle(self, future: Future[Any], outcome: Outcome | None) -> None:
         """Completes a future unless it is already settled. Cancels its task if no other future waits for that task."""
         with self._changed:
-            if future not in self._open:
+            if future not in self._open_futures:
                 return
-            if self._close(future):
+            if self._remove_future(future):
                 self._advance()
 
         if (future.running() or future.set_running_or_notify_cancel()) and outcome:
@@ -327,10 +327,10 @@ class Executor(concurrent.futures.Executor):
             else:
                 future.set_exception(outcome.error)
 
-    def _close(self, future: Future[Any]) -> bool:
+    def _remove_future(self, future: Future[Any]) -> bool:
         """Removes a future from the executor. Returns False if other futures still wait for its task, and True otherwise."""
         self._queued.pop(future, None)
-        task = self._open.pop(future)
+        task = self._open_futures.pop(future)
         return self._leave(task) if task else True
 
     def _leave(self, task: Task) -> bool:
@@ -339,7 +339,7 @@ class Executor(concurrent.futures.Executor):
         if task.open:
             return False
 
-        self._running -= 1
+        self._open_task_count -= 1
         self._seal(task)
         if task.place:
             self._drop_task(*task.place)
@@ -348,26 +348,26 @@ class Executor(concurrent.futures.Executor):
     def _seal(self, task: Task) -> None:
         """Removes a task from the admitted ones, so that no further call joins it."""
         self._admitted.pop(task, None)
-        if self._filling.get(task.kind) is task:
-            del self._filling[task.kind]
+        if self._joinable_tasks.get(task.kind) is task:
+            del self._joinable_tasks[task.kind]
 
     def _drop_task(self, array: Array, task: int) -> None:
         """Schedules the cancellation of a submitted task, unless it has already ended."""
         if array.waiting.pop(task, None):
-            self._cancelled.setdefault(array, []).append(task)
+            self._tasks_to_cancel.setdefault(array, []).append(task)
             self._note_read(array)
 
     def _note_read(self, array: Array) -> None:
         """Counts one task of the array as read.
 
-        If that was the last task and the array holds much data, the array becomes `_kept`. The previous `_kept` is then queued for
-        deletion.
+        If that was the last task and the array holds much data, the array becomes `_kept_array`. The previous `_kept_array` is then queued
+        for deletion.
         """
         array.unread -= 1
         if not array.unread and (array.packs or array.excess_bytes >= 0):
-            if self._kept:
-                self._read.append(self._kept)
-            self._kept = array
+            if self._kept_array:
+                self._arrays_to_delete.append(self._kept_array)
+            self._kept_array = array
             self._connection.defer(array.release)
 
     def _advance(self) -> None:
@@ -382,10 +382,12 @@ class Executor(concurrent.futures.Executor):
 
     def _admit(self) -> None:
         """Moves queued calls into tasks, in order, as far as the concurrency limit allows."""
-        capacity = self._pace.free_capacity(self._running) if self._pace else (self._limit or sys.maxsize) - self._running
+        capacity = (
+            self._pace.free_capacity(self._open_task_count) if self._pace else (self._max_tasks or sys.maxsize) - self._open_task_count
+        )
         while self._queued and not self._is_cancelled:
             future, call = next(iter(self._queued.items()))
-            task = self._filling.get(call.kind)
+            task = self._joinable_tasks.get(call.kind)
             if task and not task.has_space_for(call):
                 task = None
             if not task and capacity <= 0:
@@ -394,22 +396,22 @@ class Executor(concurrent.futures.Executor):
             del self._queued[future]
             # Without `interrupt`, the future now becomes running. If the user has cancelled it, skip the call. The future of a requeued
             # call is running already.
-            if not (self._interrupts or future.running() or future.set_running_or_notify_cancel()):
-                del self._open[future]
+            if not (self._can_interrupt or future.running() or future.set_running_or_notify_cancel()):
+                del self._open_futures[future]
                 continue
 
             if not task:
                 task = self._admit_task(call)
                 capacity -= 1
             task.add(future, call)
-            self._open[future] = task
+            self._open_futures[future] = task
 
     def _admit_task(self, first: Call) -> Task:
         task = Task(first, self._durations.calls_per_task(first.kind))
         self._admitted[task] = None
-        self._running += 1
+        self._open_task_count += 1
         if first.kind:
-            self._filling[first.kind] = task
+            self._joinable_tasks[first.kind] = task
         return task
 
     def _start_thread(self) -> None:
@@ -428,17 +430,17 @@ class Executor(concurrent.futures.Executor):
         A step has two phases. The caller calls the returned function with the lock held, and that function removes the step's tasks or
         arrays from their queue. It returns a second function, which makes the requests and must be called without the lock.
         """
-        if self._cancelled:
+        if self._tasks_to_cancel:
             return self._take_cancel
         if self._admitted and not self._is_submitting:
             return self._take_submit
-        if self._ended:
-            return lambda: functools.partial(self._read_task, *self._ended.popleft())
-        if self._unpolled and self._polls < MAX_POLLS:
+        if self._tasks_to_read:
+            return lambda: functools.partial(self._read_task, *self._tasks_to_read.popleft())
+        if self._arrays_to_poll and self._running_polls < MAX_POLLS:
             return self._take_poll
         if self._queued and self._pace and self._pace.wants_count():
             return functools.partial(self._take_count, self._pace)
-        return (lambda: self._read.popleft().release) if self._read else None
+        return (lambda: self._arrays_to_delete.popleft().release) if self._arrays_to_delete else None
 
     def _work(self) -> None:
         with self._changed:
@@ -493,11 +495,11 @@ class Executor(concurrent.futures.Executor):
     def _submit(self, tasks: list[Task], needs: Needs) -> None:
         """Submits tasks as one array. If that fails, their futures get the error."""
         try:
-            _pins.resolve(self._connection, self._runtime, self._spec, self._sent, lambda: bool(self._open))
+            _pins.resolve(self._connection, self._runtime, self._spec, self._sent_bundles, lambda: bool(self._open_futures))
             chunks = Bundle((f"{_runner.CHUNKS}/{number}", task.take_chunk()) for number, task in enumerate(tasks))
-            shared = self._runtime.bundle_for(self._spec, needs.version, needs.inputs)
-            bundles = [*self._sent, shared, *needs.packs, chunks]
-            info = _arrays.submit(self._connection, self._spec, len(tasks), bundles, keep=False, timeout=self._connection.outage)
+            runtime_bundle = self._runtime.bundle_for(self._spec, needs.version, needs.inputs)
+            bundles = [*self._sent_bundles, runtime_bundle, *needs.packs, chunks]
+            info = _arrays.submit(self._connection, self._spec, len(tasks), bundles, keep_running=False, timeout=self._connection.outage)
             array = Array(self._connection, info, tasks, self._runtime.environment.sent, self._streams_output)
         except Exception as error:
             with self._changed:
@@ -509,7 +511,7 @@ class Executor(concurrent.futures.Executor):
             self._is_submitting = False
 
             # Do not warn of a late start if the array merely waits behind this executor's earlier tasks.
-            earlier_tasks = self._running - len(self._admitted) - len(tasks)
+            earlier_tasks = self._open_task_count - len(self._admitted) - len(tasks)
             array.warns_of_late_start = earlier_tasks <= 0
 
             for number, task in enumerate(tasks):
@@ -518,11 +520,13 @@ class Executor(concurrent.futures.Executor):
                     task.place = array, number
                 else:
                     self._drop_task(array, number)
-            self._unpolled.append(array)
+            self._arrays_to_poll.append(array)
 
     def _take_poll(self) -> Callable[[], None]:
-        self._polls += 1
-        return functools.partial(self._poll, [self._unpolled.popleft() for _ in range(min(len(self._unpolled), MAX_POLLED_ARRAYS))])
+        self._running_polls += 1
+        return functools.partial(
+            self._poll, [self._arrays_to_poll.popleft() for _ in range(min(len(self._arrays_to_poll), MAX_POLLED_ARRAYS))]
+        )
 
     def _poll(self, arrays: list[Array]) -> None:
         """Long-polls the arrays, and queues their ended tasks for reading."""
@@ -537,13 +541,13 @@ class Executor(concurrent.futures.Executor):
             self._fail(futures, _outcome_unknown(error))
 
         with self._changed:
-            self._polls -= 1
+            self._running_polls -= 1
             for array in arrays:
                 ended = [number for number in array.waiting if array.has_ended(number)]
                 for number in ended:
-                    self._ended.append((array, number, array.waiting.pop(number)))
+                    self._tasks_to_read.append((array, number, array.waiting.pop(number)))
                 if array.waiting:
-                    self._unpolled.append(array)
+                    self._arrays_to_poll.append(array)
 
     def _read_task(self, array: Array, number: int, task: Task) -> None:
         """Downloads the outcomes of an ended task, and completes its futures."""
@@ -572,7 +576,7 @@ class Executor(concurrent.futures.Executor):
         # Complete the futures without the lock, because that runs the user's callbacks.
         for future, outcome in zip(task.futures, outcomes, strict=False):
             if _batch.is_initializer_error(outcome.error):
-                self._break(array, outcome.error)
+                self._handle_initializer_error(array, outcome.error)
             self._guard_callbacks(self._settle, future, outcome)
 
         # `_queue_again` may have queued calls after `shutdown` cancelled the queue.
@@ -585,14 +589,14 @@ class Executor(concurrent.futures.Executor):
         If none of the calls has an outcome, any of them may have caused the failure. Each call then runs in a task of its own.
         """
         for future, call in reversed(list(zip(task.futures[answered:], task.calls[answered:], strict=False))):
-            if future in self._open:
-                self._open[future] = None
+            if future in self._open_futures:
+                self._open_futures[future] = None
                 self._queued[future] = call if answered else call._replace(kind=None)
                 self._queued.move_to_end(future, last=False)
                 if self._leave(task):
                     self._advance()
 
-    def _break(self, array: Array, error: WorkerError) -> None:
+    def _handle_initializer_error(self, array: Array, error: WorkerError) -> None:
         """Handles a failed initializer.
 
         The calls that are not submitted yet fail. `_breaker` decides whether to cancel the array that was already submitted.
@@ -606,16 +610,16 @@ class Executor(concurrent.futures.Executor):
             # an exception, the executor is broken.
             if not isinstance(error, InitializerFailed):
                 return
-            self._broken = error
+            self._initializer_error = error
             unsent = [*_futures(self._admitted), *self._queued]
         self._fail(reversed(unsent), error)
 
     def _take_cancel(self) -> Callable[[], None]:
-        array, tasks = next(iter(self._cancelled.items()))
+        array, tasks = next(iter(self._tasks_to_cancel.items()))
         # If futures still wait for other tasks of the array, cancel a single task. Otherwise, cancel the whole array with one request.
         id = array.task_id(tasks.pop()) if array.waiting else array.id
         if not (array.waiting and tasks):
-            del self._cancelled[array]
+            del self._tasks_to_cancel[array]
         return functools.partial(_submission.try_to_cancel, self._connection, "job", id, self._connection.timeout)
 
     def _fail(self, futures: Iterable[Future[Any]], error: Exception) -> None:

@@ -24,31 +24,31 @@ def find_map(connection: Connection, name: str, trust: bool) -> Json:
 
     # Jobs are listed newest first. Look for the caller's newest first round, because a retry does not make an old map newer. If all first
     # rounds were deleted, use the newest retry.
-    own = None
-    foreign = None
+    own_map = None
+    foreign_map = None
     for info in filter(_is_map, connection.pages("/jobs", name=name)):
         if info["submitted_by"] != connection.caller:
-            foreign = foreign or info
+            foreign_map = foreign_map or info
         elif _is_first_round(info):
-            own = info
+            own_map = info
             break
         else:
-            own = own or info
+            own_map = own_map or info
 
-    if own:
-        if foreign and foreign["created_at"] > own["created_at"]:
-            log.warning("hodei: %r means your own map; %s has a newer one of that name", name, _owner(foreign))
-        return own
+    if own_map:
+        if foreign_map and foreign_map["created_at"] > own_map["created_at"]:
+            log.warning("hodei: %r means your own map; %s has a newer one of that name", name, _owner(foreign_map))
+        return own_map
 
-    if foreign and trust:
+    if foreign_map and trust:
         # Let the cluster resolve the name, as it does for jobs. The response includes a note that tells the user who owns the map.
         chosen = _search.find(connection, "job", name)
         if _is_map(chosen):
             return chosen
-        log.warning("hodei: %r means the map of %s, because you have none of that name", name, _owner(foreign))
-        return foreign
+        log.warning("hodei: %r means the map of %s, because you have none of that name", name, _owner(foreign_map))
+        return foreign_map
 
-    hint = f"; {foreign['submitted_by']} has one, which trust=True would read" if foreign else ""
+    hint = f"; {foreign_map['submitted_by']} has one, which trust=True would read" if foreign_map else ""
     raise NotFound(f"you have no map named {name!r}{hint}", code="unknown_job")
 
 

@@ -40,7 +40,7 @@ def _start(connection: Connection, runtime: Runtime, packages: Packages, spec: J
     outputs = [{"path": path, "optional": True} for path in (_runner.RESULT, _venvs.PINS)]
     spec |= {"name": "requirements", "labels": {"python": "requirements"}, "outputs": outputs}
     bundles = [*sent, runtime.bundle_with(packages._replace(resolve=True))]
-    return Batch(connection, _arrays.submit(connection, spec, 1, bundles, keep=False, timeout=timeout))
+    return Batch(connection, _arrays.submit(connection, spec, 1, bundles, keep_running=False, timeout=timeout))
 
 
 def _read(connection: Connection, resolver: str) -> dict[str, str]:
@@ -50,7 +50,7 @@ def _read(connection: Connection, resolver: str) -> dict[str, str]:
 
 
 @contextmanager
-def for_array(connection: Connection, runtime: Runtime, spec: Json, sent: Sequence[Bundle]) -> Iterator[Json]:
+def for_array(connection: Connection, runtime: Runtime, spec: Json, sent_bundles: Sequence[Bundle]) -> Iterator[Json]:
     """Yields the job file for an array of a map. If the versions must be pinned, starts a resolver and adds its output as an input.
 
     The caller submits the array in the `with` block. If the block fails, the resolver is cancelled.
@@ -71,12 +71,12 @@ def for_array(connection: Connection, runtime: Runtime, spec: Json, sent: Sequen
         yield spec
         return
 
-    resolver = _start(connection, runtime, packages, spec, sent, 0.0)
+    resolver = _start(connection, runtime, packages, spec, sent_bundles, 0.0)
     try:
         # The resolver's id becomes part of the warm key, so these tasks never reuse a process that has another map's versions.
         runtime.environment.packages = packages._replace(resolver=resolver.id)
-        pins = {"job": resolver.id.removeprefix("job_"), "path": _venvs.PINS, "to": _venvs.PINS_INPUT}
-        yield {**spec, "inputs": [*spec["inputs"], pins]}
+        pins_input = {"job": resolver.id.removeprefix("job_"), "path": _venvs.PINS, "to": _venvs.PINS_INPUT}
+        yield {**spec, "inputs": [*spec["inputs"], pins_input]}
     except BaseException:
         resolver._abandon()
         raise

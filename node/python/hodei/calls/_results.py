@@ -73,7 +73,7 @@ class Results(Generic[T]):
     ) -> None:
         self._connection = connection
         self._trust = trust
-        self._send: list[Sendable] = []
+        self._send_option: list[Sendable] = []
         # A retry that replaces the function or the initializer must pickle both again, so that they come from the same version of the
         # script. Both are kept here for that purpose.
         self._function: Callable[..., T] | None = None
@@ -84,7 +84,7 @@ class Results(Generic[T]):
         self._streams_output = stream_output
         self._readers: dict[Round, Reader] = {}
         # The errors that occurred while reading results, by item index. These items count as failed even if their task succeeded.
-        self._unreadable: dict[int, BaseException] = {}
+        self._read_errors: dict[int, BaseException] = {}
 
     def __repr__(self) -> str:
         return f"<Results of {len(self)} calls, {self.job}>"
@@ -151,11 +151,11 @@ class Results(Generic[T]):
     def failures(self) -> list[Failure]:
         """Waits until all calls have ended, and returns the items without a result."""
         self.wait()
-        errors = dict(self._unreadable)
+        errors = dict(self._read_errors)
 
         # If the oldest known round names a previous round, that round was deleted. The items that only it had are lost.
         if self._rounds[-1].manifest.items.previous:
-            errors |= {index: _removed_error(index) for index in range(len(self)) if not self._find(index)}
+            errors |= {index: _removed_error(index) for index in range(len(self)) if not self._locate_item(index)}
 
         round = self._rounds[0]
         for task, state in enumerate(round.batch.states):
@@ -167,7 +167,7 @@ class Results(Generic[T]):
                 if (error := chunk.outcome(at).error) is not None:
                     errors[indexes[at]] = error
 
-        return [Failure(index, errors[index], self._item) for index in sorted(errors)]
+        return [Failure(index, errors[index], self._load_item) for index in sorted(errors)]
 
     def retry(
         self, function: Callable[..., T] | None = None, *, chunksize: int | None = None, **options: "Unpack[CallOptions]"
@@ -178,51 +178,55 @@ class Results(Generic[T]):
         are read again.
         """
         _options.check(options, CallOptions)
-        self._follow_retries()
+        self._load_newer_rounds()
 
         # An item cannot be retried if its round was deleted, because its argument is lost too.
-        indexes = [failure.index for failure in self.failures() if self._find(failure.index)]
-        if not indexes:
+        failed_indexes = [failure.index for failure in self.failures() if self._locate_item(failure.index)]
+        if not failed_indexes:
             return self
 
-        last = self._rounds[0]
-        if last.manifest.python != _runner.python_version():
-            raise HodeiError(f"the map was started with {last.manifest.python}: retry it with that version")
+        last_round = self._rounds[0]
+        if last_round.manifest.python != _runner.python_version():
+            raise HodeiError(f"the map was started with {last_round.manifest.python}: retry it with that version")
 
-        if last.manifest.has_initializer:
+        if last_round.manifest.has_initializer:
             function, options = self._pair_with_initializer(function, options)
 
-        base = next_round_spec(last.batch._info, options)
+        base_spec = next_round_spec(last_round.batch._info, options)
 
         # Reuse the uploaded files of `send`, unless the option is given again. A new function needs the current files, so it implies that
         # option.
-        sent = base["bundles"][: -last.manifest.own_bundles]
-        needs_current_files = function and sent and "send" not in options
+        sent_bundles = base_spec["bundles"][: -last_round.manifest.own_bundles]
+        needs_current_files = function and sent_bundles and "send" not in options
         if needs_current_files:
-            if not self._send:
+            if not self._send_option:
                 raise ValueError("send: the map was started with files, and a new function needs them again")
-            options["send"] = self._send
-        base["bundles"] = [] if "send" in options else sent
+            options["send"] = self._send_option
+        base_spec["bundles"] = [] if "send" in options else sent_bundles
 
         # Without a new function, the stored pickle is sent again. The items must then keep the classes that they were sent with.
-        failed = replace(last.manifest.items, indexes=indexes, previous=last.batch.id)
-        runtime = Runtime(options, (last.manifest, last.batch), new_function=bool(function))
-        pickled = pickled_function(function, failed.spread, runtime) if function else last.batch.read_input(_runner.FUNCTION)
-        items = [self._item(index, bind=bool(function)) for index in indexes]
-        keep = not last.batch._cancel_on_interrupt or bool(options.get("name"))
+        retry_selection = replace(last_round.manifest.items, indexes=failed_indexes, previous=last_round.batch.id)
+        runtime = Runtime(options, (last_round.manifest, last_round.batch), new_function=bool(function))
+        function_pickle = (
+            pickled_function(function, retry_selection.spread, runtime) if function else last_round.batch.read_input(_runner.FUNCTION)
+        )
+        items = [self._load_item(index, use_current_classes=bool(function)) for index in failed_indexes]
+        keep_running = not last_round.batch._cancel_on_interrupt or bool(options.get("name"))
 
         try:
-            spec = _arrays.call_spec(options, base)
+            spec = _arrays.call_spec(options, base_spec)
             # If two processes retry the same round at once, they use the same idempotency key. So only one new round is created.
-            key = f"retry of {last.batch.id}"
-            round = start_round(self._connection, pickled, items, failed, runtime, spec, chunksize, keep, key)
+            idempotency_key = f"retry of {last_round.batch.id}"
+            round = start_round(
+                self._connection, function_pickle, items, retry_selection, runtime, spec, chunksize, keep_running, idempotency_key
+            )
             self._rounds = [round, *self._rounds]
-            self._unreadable = {}
-            self._remember(function, options)
+            self._read_errors = {}
+            self._remember_for_retry(function, options)
         except Conflict as error:
             if error.code != "payload_mismatch":
                 raise
-            raise Conflict(f"another process has just retried {last.batch}: call retry again to follow it", code=error.code) from None
+            raise Conflict(f"another process has just retried {last_round.batch}: call retry again to follow it", code=error.code) from None
         return self
 
     def _pair_with_initializer(
@@ -239,28 +243,28 @@ class Results(Generic[T]):
             options = {**self._initializer, **options}
         return function, options
 
-    def _remember(self, function: Callable[..., T] | None, options: CallOptions) -> None:
+    def _remember_for_retry(self, function: Callable[..., T] | None, options: CallOptions) -> None:
         """Stores the function and the options that a later retry may need again."""
         self._function = function or self._function
         self._streams_output = bool(options.get("stream_output", self._streams_output))
         if "initializer" in options:
             self._initializer = {"initializer": options["initializer"], "initargs": options.get("initargs", ())}
         if "send" in options:
-            self._send = [
+            self._send_option = [
                 it if isinstance(it, ModuleType) else Path(it).expanduser().absolute() for it in _options.as_list(options["send"])
             ]
 
-    def _follow_retries(self) -> None:
+    def _load_newer_rounds(self) -> None:
         """Reloads the rounds if another process or the command line has retried this map."""
         batch = self._rounds[0].batch
         if (newest := newest_array(self._connection, batch._info, self._connection.caller))["id"] != batch.id:
             self._rounds = load_rounds(self._connection, newest, self._trust)
-            self._unreadable = {}
+            self._read_errors = {}
             self._function = None
             self._initializer = {}
             self._rounds[0].batch._cancel_on_interrupt = batch._cancel_on_interrupt
 
-    def _find(self, index: int) -> tuple[Round, int, int] | None:
+    def _locate_item(self, index: int) -> tuple[Round, int, int] | None:
         """Finds an item in the newest round that has it. Returns that round, the item's task, and the item's position in the task."""
         for round in self._rounds:
             if place := round.place(index):
@@ -275,7 +279,7 @@ class Results(Generic[T]):
 
     def _outcome(self, index: int, readers: dict[Round, Reader], wait: Callable[[Round, Deadline], None], read_ahead: int) -> Outcome:
         """Waits for the task of one item, and returns the item's outcome."""
-        if not (found := self._find(index)):
+        if not (found := self._locate_item(index)):
             return Outcome(error=_removed_error(index))
         round, task, at = found
 
@@ -290,13 +294,13 @@ class Results(Generic[T]):
             readers[round] = Reader(round, read_ahead)
         outcome = readers[round].chunk(task).outcome(at)
         if isinstance(outcome.error, TaskFailed | RemoteError):
-            self._unreadable[index] = outcome.error
+            self._read_errors[index] = outcome.error
         return outcome
 
-    def _item(self, index: int, bind: bool = True) -> Any:
-        if not (found := self._find(index)):
+    def _load_item(self, index: int, use_current_classes: bool = True) -> Any:
+        if not (found := self._locate_item(index)):
             raise _removed_error(index)
-        return found[0].item(*found[1:], bind)
+        return found[0].item(*found[1:], use_current_classes)
 
     @contextmanager
     def _waiting(self, show_bar: bool = True) -> Iterator[Callable[[Round, Deadline], None]]:
@@ -386,12 +390,12 @@ def start(
     labels = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}
     array = {"max_parallel": _options.positive("max_parallel", max_parallel)}
     spec = _options.merged(_arrays.call_spec(options), {"labels": labels, "array": array})
-    keep = bool(spec.get("name"))
+    keep_running = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
 
-    round = start_round(connection, pickled, items, Items(len(items), spread), runtime, spec, chunksize, keep, "")
+    round = start_round(connection, pickled, items, Items(len(items), spread), runtime, spec, chunksize, keep_running, "")
     results: Results[T] = Results(connection, [round], progress, bool(options.get("stream_output")))
-    results._remember(function, options)
+    results._remember_for_retry(function, options)
     return results
 
 

@@ -62,13 +62,13 @@ class Round:
         absent = len(states) * self.chunksize - len(self.indexes) if states[-1] == OPEN else 0
         return 0 if self.batch.is_over else states.count(OPEN) * self.chunksize - absent
 
-    def item(self, task: int, at: int, bind: bool) -> Any:
+    def item(self, task: int, at: int, use_current_classes: bool) -> Any:
         """Downloads and unpickles the argument of one call. The most recent chunk is cached."""
         items = self._items
-        if items[0] != (task, bind):
+        if items[0] != (task, use_current_classes):
             chunk = io.BytesIO(self._read_input(f"{_runner.CHUNKS}/{task}"))
             whole = _loading.whole(chunk, lambda path: io.BytesIO(self.batch.read_input(path)))
-            items = self._items = ((task, bind), _pickling.load(whole, bind=bind))
+            items = self._items = ((task, use_current_classes), _pickling.load(whole, use_current_classes=use_current_classes))
         return items[1][at]
 
     def _read_input(self, path: str) -> bytes:
@@ -138,55 +138,63 @@ def start_round(
     connection: Connection,
     function: bytes,
     items: list[Any],
-    which: Items,
+    selection: Items,
     runtime: Runtime,
     spec: Json,
     chunksize: int | None,
-    keep: bool,
-    key: str,
+    keep_running: bool,
+    idempotency_key: str,
 ) -> Round:
     """Splits the items into chunks, and submits them as one round of a map.
 
-    `which` says which of the map's items these are. If `keep` is set, the round outlives this process. `key` is the idempotency key of the
-    submission.
+    `selection` says which of the map's items these are. If `keep_running` is set, the round outlives this process.
     """
     spec = runtime.job_file(spec)
-    size = _options.positive("chunksize", chunksize) or _sizing.default_chunksize(connection, len(items), spec)
+    items_per_task = _options.positive("chunksize", chunksize) or _sizing.default_chunksize(connection, len(items), spec)
     # An empty map still gets one task, so that `attach` can find it by name.
-    tasks = math.ceil(len(items) / size) or 1
-    if tasks > _arrays.MAX_TASKS:
+    task_count = math.ceil(len(items) / items_per_task) or 1
+    if task_count > _arrays.MAX_TASKS:
         raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _arrays.MAX_TASKS)} for {len(items)} items")
 
     # The distinct sets of packages that the chunks need.
-    packages: set[frozenset[str]] = set()
+    package_sets: set[frozenset[str]] = set()
 
-    def pickled(task: int) -> _data.Pickled:
-        part = slice(task * size, (task + 1) * size)
+    def pickle_chunk(task: int) -> _data.Pickled:
+        part = slice(task * items_per_task, (task + 1) * items_per_task)
         try:
             chunk = _pickling.dump(items[part], "an item")
         except pickle.PicklingError:
             # Pickle the items one by one, so that the error names the item at fault.
-            indexes = (which.indexes or range(which.count))[part]
+            indexes = (selection.indexes or range(selection.count))[part]
             _pickling.raise_for_unpicklable((f"an item, at index {index}", item) for index, item in zip(indexes, items[part], strict=True))
             raise
 
-        packages.add(frozenset(chunk.packages))
+        package_sets.add(frozenset(chunk.packages))
         return chunk
 
-    sent = runtime.environment.bundles()
-    with _pins.for_array(connection, runtime, spec, sent) as spec:
-        # This pickles the chunks, and so fills `packages`.
-        own, manifest = _call_bundles(function, tasks, pickled, runtime.manifest(which, size), is_warm="warm" in spec)
-        chunks_need_different_packages = len(packages) > 1
+    sent_bundles = runtime.environment.bundles()
+    with _pins.for_array(connection, runtime, spec, sent_bundles) as spec:
+        # This pickles the chunks, and so fills `package_sets`.
+        call_bundles, manifest = _call_bundles(
+            function, task_count, pickle_chunk, runtime.manifest(selection, items_per_task), is_warm="warm" in spec
+        )
+        chunks_need_different_packages = len(package_sets) > 1
         if chunks_need_different_packages and not spec.get("array", {}).get("max_fails"):
             # Set `max_fails`, so that a chunk that no worker can load does not cancel the chunks that need other packages.
             spec = _options.merged(spec, {"array": {"max_fails": _arrays.MAX_TASKS}})
 
-        shared = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)
-        info = _arrays.submit(connection, spec, tasks, [*sent, shared, *own], keep=keep, key=key)
+        runtime_bundle = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)
+        info = _arrays.submit(
+            connection,
+            spec,
+            task_count,
+            [*sent_bundles, runtime_bundle, *call_bundles],
+            keep_running=keep_running,
+            idempotency_key=idempotency_key,
+        )
 
-    batch = Batch(connection, info, cancel_on_interrupt=not keep, sent=runtime.environment.sent)
-    if not keep:
+    batch = Batch(connection, info, cancel_on_interrupt=not keep_running, sent=runtime.environment.sent)
+    if not keep_running:
         connection.defer(batch._abandon)
     if manifest.has_initializer:
         _breaker.watch(batch)
@@ -194,7 +202,7 @@ def start_round(
 
 
 def _call_bundles(
-    function: bytes, tasks: int, pickled: Callable[[int], _data.Pickled], manifest: Manifest, *, is_warm: bool
+    function: bytes, task_count: int, pickle_chunk: Callable[[int], _data.Pickled], manifest: Manifest, *, is_warm: bool
 ) -> tuple[list[Bundle], Manifest]:
     """Packs the function, the chunks and the manifest. Returns the bundles, and the manifest with the new number of bundles.
 
@@ -206,7 +214,7 @@ def _call_bundles(
 
     def files() -> Iterator[tuple[str, bytes]]:
         nonlocal manifest
-        yield from _data.chunk_files(_runner.CHUNKS, tasks, pickled, common)
+        yield from _data.chunk_files(_runner.CHUNKS, task_count, pickle_chunk, common)
 
         if is_warm and sum(map(len, common.values())) >= _data.LARGE_BYTES:
             packs.append(_data.pack(common))

@@ -70,13 +70,13 @@ class Runtime:
         if manifest and "warm" not in options:
             options = {**options, "warm": manifest.warm}
         self._is_warm = is_warm(options, bool(self.version))
-        self._warm = options.get("warm")
+        self._warm_option = options.get("warm")
         # Only tasks of the same scope share a warm process.
         self._warm_scope = CLIENT_ID
 
         self._setup_timeout = options.get("setup_timeout")
         # The cache of `bundle_for`. It holds the values that the bundle was built from, the bundle, and the digest of the environment.
-        self._shared: tuple[object, Bundle, str] | None = None
+        self._cached_bundle: tuple[object, Bundle, str] | None = None
 
     def current(self) -> tuple[Version | None, Held | None]:
         """Returns the result of `Initializer.current`, or `(None, None)` without an initializer."""
@@ -87,7 +87,7 @@ class Runtime:
         self._warm_scope = uuid.uuid4().hex
 
     def manifest(self, items: Items, chunksize: int) -> Manifest:
-        return Manifest(items, chunksize, _runner.python_version(), self.environment.description, self._warm, bool(self.version))
+        return Manifest(items, chunksize, _runner.python_version(), self.environment.description, self._warm_option, bool(self.version))
 
     def job_file(self, spec: Json) -> Json:
         """Returns `spec` with the setup timeout and the warm key that this runtime needs."""
@@ -109,15 +109,15 @@ class Runtime:
         Also sets the warm key in `spec`, because a warm process cannot switch to another environment or initializer.
         """
         packages = self.environment.packages
-        if not self._shared or self._shared[0] != (version, inputs, packages):
+        if not self._cached_bundle or self._cached_bundle[0] != (version, inputs, packages):
             files = self.environment.files(inputs.code, packages)
             digest = hashlib.sha256(marshal.dumps(files, _programs.MARSHAL_VERSION)).hexdigest()
             if version:
                 files.append((_runner.INITIALIZER, version.content))
             bundle = Bundle([*_programs.runner(), *files, *inputs.checks])
-            self._shared = (version, inputs, packages), bundle, digest
+            self._cached_bundle = (version, inputs, packages), bundle, digest
 
         if "warm" in spec:
-            identity = [self._warm_scope, version.key if version else "", self._shared[2]]
+            identity = [self._warm_scope, version.key if version else "", self._cached_bundle[2]]
             spec["warm"] = "python-" + hashlib.sha256("-".join(identity).encode()).hexdigest()
-        return self._shared[1]
+        return self._cached_bundle[1]

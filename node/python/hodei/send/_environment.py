@@ -101,10 +101,10 @@ class Environment:
 
         # The sources of the imported modules, by their place in the working directory.
         self._sources: dict[str, Content] = {}
-        self._expected: Json | None = None
+        self._earlier_expectations: Json | None = None
         if earlier and not self._is_own_code:
             code = earlier.code._replace(table=earlier.code.table._replace(may_differ=self._may_differ))
-            self._expected = earlier.expected
+            self._earlier_expectations = earlier.expected
         else:
             table = self._read_code()
             code = Code(table, self._survey.metadata(), self.sent.is_partial, {})
@@ -112,7 +112,7 @@ class Environment:
 
         self.inputs = Inputs(code)
         self._lock = threading.Lock()
-        self._check_at = 0.0
+        self._next_check_at = 0.0
 
     def _read_packages(self, options: CallOptions, earlier: Description | None) -> Packages | None:
         """Reads the requirements. If a worker's cached environment may be outdated, adds a random value that forces a new build."""
@@ -131,7 +131,7 @@ class Environment:
 
     @property
     def description(self) -> Description:
-        return Description(self.inputs.code, self.packages, False, self._expected)
+        return Description(self.inputs.code, self.packages, False, self._earlier_expectations)
 
     def bundles(self) -> list[Bundle]:
         """Packs the files that `send` names."""
@@ -145,18 +145,18 @@ class Environment:
 
     def _refresh(self) -> None:
         """Updates the code after an import or a reload, and periodically checks the files for changes."""
-        if self._generation != recorder.generation:
+        if self._import_generation != recorder.generation:
             self._update_code()
 
-        if (start := time.monotonic()) < self._check_at:
+        if (start := time.monotonic()) < self._next_check_at:
             return
         is_outdated = self._fingerprint != self._survey.fingerprint()
-        self._check_at = start + BACKOFF_FACTOR * (time.monotonic() - start)
+        self._next_check_at = start + BACKOFF_FACTOR * (time.monotonic() - start)
         if is_outdated:
             self._update_code()
 
     def _read_code(self) -> Table:
-        self._generation = recorder.generation
+        self._import_generation = recorder.generation
         self._survey = Survey(self.sent)
         table = self._survey.table(self._may_differ)
         self._fingerprint = self._survey.fingerprint()

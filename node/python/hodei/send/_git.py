@@ -36,7 +36,7 @@ def repository(top: Path) -> Repository | None:
 
     hash_size = 32 if _setting(shared / "config", "objectformat") == "sha256" else 20
     try:
-        files = {top / os.fsdecode(name) for name in _index(own / "index", hash_size)}
+        files = {top / os.fsdecode(name) for name in _paths_in_index(own / "index", hash_size)}
     except (IndexError, ValueError, struct.error):
         raise ValueError(f"send: {own / 'index'} is not an index of Git that this package can read") from None
 
@@ -69,7 +69,7 @@ def _users_exclude_file(top: Path, local: Path) -> Path:
     return next((Path(os.path.expanduser(value)) for value in settings if value is not None), directory / "ignore")
 
 
-def _index(file: Path, hash_size: int) -> list[bytes]:
+def _paths_in_index(file: Path, hash_size: int) -> list[bytes]:
     """Returns the paths in an index file. The manual page `gitformat-index` describes the format."""
     if not file.is_file():
         return []
@@ -82,28 +82,28 @@ def _index(file: Path, hash_size: int) -> list[bytes]:
 
     paths = []
     path = b""
-    at = 12
+    offset = 12
     for _ in range(count):
         # An entry has stat data, a hash, two or four bytes of flags, and the path.
-        start = at
-        at += STAT_SIZE + hash_size
-        (flags,) = struct.unpack_from(">H", data, at)
-        at += 4 if flags & HAS_MORE_FLAGS else 2
+        start = offset
+        offset += STAT_SIZE + hash_size
+        (flags,) = struct.unpack_from(">H", data, offset)
+        offset += 4 if flags & HAS_MORE_FLAGS else 2
 
         if version == 4:
             # The path is stored as the number of bytes to drop from the previous path, and the bytes to append.
-            dropped, at = _varint(data, at)
-            end = data.index(0, at)
-            path = path[: len(path) - dropped] + data[at:end]
-            at = end + 1
+            dropped, offset = _varint(data, offset)
+            end = data.index(0, offset)
+            path = path[: len(path) - dropped] + data[offset:end]
+            offset = end + 1
         else:
             # NUL bytes pad the entry to a multiple of eight.
-            end = data.index(0, at)
-            path = data[at:end]
-            at = end + 8 - (end - start) % 8
+            end = data.index(0, offset)
+            path = data[offset:end]
+            offset = end + 8 - (end - start) % 8
         paths.append(path)
 
-    return paths + _shared_paths(file, data, at, hash_size)
+    return paths + _shared_paths(file, data, offset, hash_size)
 
 
 def _shared_paths(file: Path, data: bytes, at: int, hash_size: int) -> list[bytes]:
@@ -117,7 +117,7 @@ def _shared_paths(file: Path, data: bytes, at: int, hash_size: int) -> list[byte
         # A split index stores most entries in a second file, the shared index. Its `link` extension has the hash that names that file,
         # followed by a bitmap of the shared entries that are deleted.
         if name == b"link" and file.name == "index":
-            shared = _index(file.with_name(f"sharedindex.{content[:hash_size].hex()}"), hash_size)
+            shared = _paths_in_index(file.with_name(f"sharedindex.{content[:hash_size].hex()}"), hash_size)
             deleted = set(_set_bits(content[hash_size:]))
             paths += [path for position, path in enumerate(shared) if position not in deleted]
     return paths

@@ -154,7 +154,7 @@ class Survey:
 
     def _add_source(self, name: str, file: str) -> None:
         places = self._sent.places(file)
-        if source := recorder.running(name, file):
+        if source := recorder.running_source(name, file):
             is_sent = any(place in self._sent.files for place in places)
             others = [] if is_sent else equivalent_digests(name, file, source)
             self._modules[name] = Module([source_digest(source.data), *others], places, State.IMPORTED)
@@ -165,9 +165,9 @@ class Survey:
     def table(self, may_differ: list[str]) -> Table:
         """Runs the survey, and returns its result."""
         # At this point, `_searched` has only the user's directories in `sys.path`.
-        own = list(self._searched)
+        own_directories = list(self._searched)
         self._add_imported()
-        self._add_top_level(own)
+        self._add_top_level(own_directories)
         self._search(self._packages, MAX_PACKAGE_ENTRIES)
         self._search(self._namespaces, MAX_NAMESPACE_ENTRIES)
         # Search the regular packages that were found inside namespace packages.
@@ -181,8 +181,8 @@ class Survey:
         places = self._unchecked | {name: entry.places for name, entry in modules.items()}
         remedies = {name: remedy for name in sorted(places) for place in places[name] if (remedy := self._sent.remedy(place))}
 
-        path = [place for entry in own for place in self._sent.places(entry)]
-        inherited = [place for entry in self._inherited(own) for place in self._sent.places(entry)]
+        path = [place for entry in own_directories for place in self._sent.places(entry)]
+        inherited = [place for entry in self._inherited(own_directories) for place in self._sent.places(entry)]
         # If a package is installed twice, the first directory in `sys.path` wins.
         versions = {name: version for found in reversed(self._installed) for name, version in found.versions.items()}
 

@@ -72,12 +72,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             raise TypeError("a future cannot be pickled: pass its result()")
 
         # Pickle a global random generator by name, so that each worker uses its own.
-        kind = type(value).__name__
-        place = GLOBAL_GENERATORS.get(kind)
+        type_name = type(value).__name__
+        place = GLOBAL_GENERATORS.get(type_name)
         if place and value is getattr(sys.modules.get(place[0]), place[1], None):
             return pkgutil.resolve_name, (":".join(place),)
 
-        if kind in ("ndarray", "memmap") and (numpy := sys.modules.get("numpy")) and _is_mapped(value, numpy):
+        if type_name in ("ndarray", "memmap") and (numpy := sys.modules.get("numpy")) and _is_mapped(value, numpy):
             # Send a memory-mapped array as a read-only copy. Otherwise, a write would seem to succeed but never reach the file. The last
             # item of the tuple is the state setter, so unpickling calls `setflags(False)` on the copy.
             return numpy.ndarray.view, (numpy.array(value), type(value)), False, None, None, numpy.ndarray.setflags
@@ -242,11 +242,11 @@ def raise_for_unpicklable(parts: Iterable[tuple[str, object]], held: Held | None
             raise error from None
 
 
-def load(source: IO[bytes] | bytes, *, bind: bool = True) -> Any:
+def load(source: IO[bytes] | bytes, *, use_current_classes: bool = True) -> Any:
     """Unpickles a value.
 
-    If `bind` is set, a class of the user's script resolves to this process's class of the same name. Otherwise, the class is loaded as it
-    was sent.
+    If `use_current_classes` is set, a class of the user's script resolves to this process's class of the same name. Otherwise, the class
+    is loaded as it was sent.
     """
     file = io.BytesIO(source) if isinstance(source, bytes) else source
-    return (_BindingUnpickler if bind else _loading.Unpickler)(file, _loading.copied_classes()).load()
+    return (_BindingUnpickler if use_current_classes else _loading.Unpickler)(file, _loading.copied_classes()).load()

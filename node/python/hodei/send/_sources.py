@@ -104,7 +104,7 @@ class Recorder:
         origin, source = self._sources.get(name, ("", None))
         return source if origin == file else None
 
-    def running(self, name: str, file: str) -> Content | None:
+    def running_source(self, name: str, file: str) -> Content | None:
         """Returns the source that matches an imported module as it is in memory, or None if no known source does."""
         imported = self._imported(name, file)
         # In the usual case, the file has not changed since the import.
@@ -113,29 +113,29 @@ class Recorder:
 
         # The file has changed, or the imported source is unknown. Check whether the imported source still describes the module.
         namespace = vars(sys.modules[name])
-        old = imported.data if imported else None
-        patched = _autoreloaded().get(name)
-        is_patched = patched is not None and (old is None or patched != decode_source(old))
-        is_intact = old is not None and _matches_source(namespace, old, old)
-        if is_intact and not is_patched:
+        imported_bytes = imported.data if imported else None
+        patched_text = _autoreloaded().get(name)
+        is_patched = patched_text is not None and (imported_bytes is None or patched_text != decode_source(imported_bytes))
+        matches_imported = imported_bytes is not None and _matches_source(namespace, imported_bytes, imported_bytes)
+        if matches_imported and not is_patched:
             return imported
 
         # Try the source of autoreload's patch, and then the file. Each candidate is paired with the source to compare its top-level
         # statements with, or with None to compare only its constants.
         candidates: list[tuple[Content, bytes | None]] = []
-        if patched and is_patched:
-            source = Content(patched.encode(), mtime=int(time.time()))
-            candidates += [(source, old), (source, None)]
+        if patched_text and is_patched:
+            source = Content(patched_text.encode(), mtime=int(time.time()))
+            candidates += [(source, imported_bytes), (source, None)]
         with suppress(OSError):
-            candidates.append((_read(file), old))
-        for source, earlier in candidates:
-            if _matches_source(namespace, source.data, earlier):
+            candidates.append((_read(file), imported_bytes))
+        for source, compare_with in candidates:
+            if _matches_source(namespace, source.data, compare_with):
                 self._sources[name] = (file, source)
                 return source
 
         # No candidate matches. An import hook may have rewritten the functions, so that alone does not rule out the imported source. The
         # source is ruled out only if autoreload has patched the module and the functions no longer match it.
-        return imported if is_intact or not is_patched else None
+        return imported if matches_imported or not is_patched else None
 
     def source(self, module: str) -> bytes:
         return self._sources[module][1].data if module in self._sources else b""

@@ -85,7 +85,7 @@ class StrictImports(Imports):
         return b""
 
     def failure(self, cannot_load: bool) -> tuple[str, bool] | None:
-        if self.missing and not self._refused and not cannot_load:
+        if self.missing and not self._import_failure and not cannot_load:
             return self.explain_missing() + OPTIONAL, True
         return super().failure(cannot_load)
 

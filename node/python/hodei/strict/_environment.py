@@ -27,111 +27,113 @@ from ._variables import QUICK_CHECK_SECONDS, Variables
 CHECK_INTERVAL = 1.0
 WORKER_MODULES = ("__init__", "_access", "_checks", "_expected", "_state")
 
-CHANGED = "calls do not see what has changed since the executor read send=: %s. Create a new one, or add outputs to .hodeiignore"
-IGNORED = "calls lack what Git ignores: %s. List each in .hodeiignore, after a `!` if calls need it and it is not secret"
-PARTIAL = 'strict: relative paths would mean other files on workers. Enter your project\'s directory (os.chdir), and pass send="."'
-OUTDATED = "{} has changed on the client since the executor read send=: create a new executor"
-REBUILT = "{} was rebuilt after the client loaded it: restart the client"
+FILES_CHANGED = "calls do not see what has changed since the executor read send=: %s. Create a new one, or add outputs to .hodeiignore"
+GIT_IGNORED_FILES_NOT_SENT = "calls lack what Git ignores: %s. List each in .hodeiignore, after a `!` if calls need it and it is not secret"
+WORKING_DIRECTORY_NOT_SENT = (
+    'strict: relative paths would mean other files on workers. Enter your project\'s directory (os.chdir), and pass send="."'
+)
+FILE_OUTDATED = "{} has changed on the client since the executor read send=: create a new executor"
+LIBRARY_REBUILT = "{} was rebuilt after the client loaded it: restart the client"
 
 
 class StrictEnvironment(Environment):
     def __init__(self, options: CallOptions, earlier: Description | None = None, *, new_function: bool = False) -> None:
         # The modules that the client has imported.
-        self._imported: list[str] = []
+        self._imported_modules: list[str] = []
         super().__init__(options, earlier, new_function=new_function)
 
         if self.inputs.code.is_partial:
-            raise WorkerError(PARTIAL)
+            raise WorkerError(WORKING_DIRECTORY_NOT_SENT)
         self._files = Files(self.sent)
-        if self._files.lacking:
-            raise WorkerError(IGNORED % format_names(sorted(self._files.lacking)))
+        if self._files.unsent_places:
+            raise WorkerError(GIT_IGNORED_FILES_NOT_SENT % format_names(sorted(self._files.unsent_places)))
 
-        self._rebuilt = {place: REBUILT.format(place) for place in self._files.rebuilt()}
+        self._rebuilt_library_errors = {place: LIBRARY_REBUILT.format(place) for place in self._files.rebuilt_libraries()}
         # The variables that have changed while the executor was open. They are no longer tracked, because each further change would give
         # the next call new inputs.
-        self._volatile: set[tuple[str, str]] = set()
+        self._volatile_variables: set[tuple[str, str]] = set()
         # The watcher's count of changes at the last check.
-        self._changes = 0
-        self._record = Expected({}, None, [], sorted(self._files.excluded), self._files.links(), self._rebuilt)
+        self._seen_change_count = 0
+        self._expectations = Expected({}, None, [], sorted(self._files.excluded), self._files.links(), self._rebuilt_library_errors)
 
-        if self._expected:
-            self._expect(Expected.from_json(self._expected))
+        if self._earlier_expectations:
+            self._send_with_calls(Expected.from_json(self._earlier_expectations))
         else:
-            self._imported = _imported(self.inputs.code.table)
+            self._imported_modules = _imported_names(self.inputs.code.table)
             self._read_variables()
             self._read_environ()
 
     @property
     def description(self) -> Description:
-        return super().description._replace(is_strict=True, expected=self._record._asdict())
+        return super().description._replace(is_strict=True, expected=self._expectations._asdict())
 
     def files(self, code: Code, packages: Packages | None) -> list[File]:
         return [*super().files(code, packages), *(_programs.compiled(f"strict/{name}") for name in WORKER_MODULES)]
 
-    def _expect(self, record: Expected) -> None:
-        if record != self._record or not self.inputs.checks:
-            self._record = record
-            self.inputs = self.inputs._replace(checks=(_programs.record(_expected.PATH, record._asdict()),))
+    def _send_with_calls(self, expectations: Expected) -> None:
+        if expectations != self._expectations or not self.inputs.checks:
+            self._expectations = expectations
+            self.inputs = self.inputs._replace(checks=(_programs.record(_expected.PATH, expectations._asdict()),))
 
     def _read_code(self) -> Table:
         table = super()._read_code()
-        self._imported = _imported(table)
+        self._imported_modules = _imported_names(table)
         return table
 
     def _refresh(self) -> None:
         """Updates the expectations for the next call. Raises `WorkerError` if a file has changed that workers would need."""
-        self._follow_files()
+        self._check_files()
         if changed := self._variables.changed():
-            self._volatile |= changed
+            self._volatile_variables |= changed
             self._read_variables()
         if list(os.environ) != self._environ:
             self._read_environ()
 
-        differing = self._files.outdated | self._files.lacking
+        differing = self._files.outdated | self._files.unsent_places
         if refused := sorted(place for place in differing if not self._is_sent_from_memory(place)):
-            raise WorkerError(CHANGED % format_names(refused))
-        outdated = {place: OUTDATED.format(place) for place in sorted(differing) if place not in self._sources}
-        self._expect(self._record._replace(outdated=self._rebuilt | outdated))
+            raise WorkerError(FILES_CHANGED % format_names(refused))
+        outdated = {place: FILE_OUTDATED.format(place) for place in sorted(differing) if place not in self._sources}
+        self._send_with_calls(self._expectations._replace(outdated=self._rebuilt_library_errors | outdated))
 
     def _is_sent_from_memory(self, place: str) -> bool:
         """Returns whether workers get this file's code from the client's memory, so that changes to the file do not matter."""
         return place in self._sources or place in self._script or place.endswith(".ipynb")
 
-    def _follow_files(self) -> None:
+    def _check_files(self) -> None:
         """Examines the paths that the watcher reports as changed, or all paths if a full check is due."""
         watcher = _watch.watcher(os.getpid())
         start = time.monotonic()
-        self._changes, paths = watcher.changes(self._changes)
+        self._seen_change_count, changed_paths = watcher.changes(self._seen_change_count)
         # None stands for all paths.
-        if start >= self._check_at:
-            paths = None
+        if start >= self._next_check_at:
+            changed_paths = None
 
-        may_be_code = paths is None or any(may_be_module(os.path.basename(path)) for path in paths)
-        if self._generation != recorder.generation or (may_be_code and self._fingerprint != self._survey.fingerprint()):
+        code_may_have_changed = changed_paths is None or any(may_be_module(os.path.basename(path)) for path in changed_paths)
+        if self._import_generation != recorder.generation or (code_may_have_changed and self._fingerprint != self._survey.fingerprint()):
             self._update_code()
             self._read_variables()
             watcher.watch(self._survey.directories)
 
-        if paths != set():
-            self._files.compare(paths)
+        if changed_paths != set():
+            self._files.compare(changed_paths)
 
         # Schedule the next full check. If inotify watches all directories, wait at least `CHECK_INTERVAL`. Otherwise, check as often as the
         # cost of a check allows.
-        if paths is None:
+        if changed_paths is None:
             is_watched = watcher.watch(self._files.directories | self._survey.directories)
             interval = CHECK_INTERVAL if is_watched else 0.0
             now = time.monotonic()
-            self._check_at = now + max(interval, BACKOFF_FACTOR * (now - start - QUICK_CHECK_SECONDS))
+            self._next_check_at = now + max(interval, BACKOFF_FACTOR * (now - start - QUICK_CHECK_SECONDS))
 
     def _read_variables(self) -> None:
         own = sorted({name.partition(".")[0] for name, it in self.inputs.code.table.modules.items() if it.state != State.SHADOWED})
-        self._variables = Variables(recorder.recorded(self._imported), self._volatile, own)
-        self._expect(self._record._replace(checksums=self._variables.checksums, own=own))
+        self._variables = Variables(recorder.recorded(self._imported_modules), self._volatile_variables, own)
+        self._send_with_calls(self._expectations._replace(checksums=self._variables.checksums, own=own))
 
     def _read_environ(self) -> None:
         self._environ = list(os.environ)
-        self._expect(self._record._replace(variables=sorted(zlib.crc32(os.fsencode(name)) for name in self._environ)))
+        self._send_with_calls(self._expectations._replace(variables=sorted(zlib.crc32(os.fsencode(name)) for name in self._environ)))
 
 
-def _imported(table: Table) -> list[str]:
+def _imported_names(table: Table) -> list[str]:
     return [name for name, module in table.modules.items() if module.state == State.IMPORTED]

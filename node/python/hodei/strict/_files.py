@@ -32,7 +32,7 @@ class Files:
         # The places that `.hodeiignore` excludes on purpose.
         self.excluded: list[str] = []
         # The places that workers lack because Git ignores them or because they are new. For a directory, its contents are not listed.
-        self.lacking: set[str] = set()
+        self.unsent_places: set[str] = set()
         # The places of the sent files that were edited or removed.
         self.outdated: set[str] = set()
         # The paths that are known to be sent or harmless, and are not examined again.
@@ -43,7 +43,7 @@ class Files:
         """Returns the places of the sent links whose targets exist on the client."""
         return sorted(place for place, path in self._sent.files.items() if os.path.islink(path) and os.path.exists(path))[:MAX_LISTED]
 
-    def rebuilt(self) -> list[str]:
+    def rebuilt_libraries(self) -> list[str]:
         """Returns the places of the sent shared libraries that were replaced after this process loaded them. This works only on Linux."""
         with suppress(OSError):
             paths = re.findall(rb"(?m)^\S+ ..x. [^/\n]*(/.*) \(deleted\)$", Path("/proc/self/maps").read_bytes())
@@ -55,7 +55,7 @@ class Files:
         return {str(path): _version(str(path)) for place, path in self._sent.files.items() if not SCRATCH_FILES.search(place)}
 
     def compare(self, paths: set[str] | None) -> None:
-        """Updates `outdated` and `lacking` for these paths. If `paths` is None, examines all paths.
+        """Updates `outdated` and `unsent_places` for these paths. If `paths` is None, examines all paths.
 
         The first call records the versions of the files, so it must come before the files are packed.
         """
@@ -70,7 +70,7 @@ class Files:
 
     def _look_for_unsent(self, paths: set[str] | None) -> None:
         if paths is None:
-            self.lacking = set()
+            self.unsent_places = set()
             paths = {path for directory in self._sent.rules for path in _entries(directory)}
 
         for path in sorted(paths - self._settled):
@@ -78,9 +78,9 @@ class Files:
                 continue
             places = [place for place in self._sent.places(path) if place not in self._sent.files]
             if not os.path.lexists(path):
-                self.lacking.difference_update(places)
+                self.unsent_places.difference_update(places)
             elif places and self._needs_decision(path, places, rules):
-                self.lacking.update(places)
+                self.unsent_places.update(places)
             else:
                 self._settled.add(path)
 

@@ -51,12 +51,12 @@ class Watcher:
         with self._lock:
             with suppress(BlockingIOError):
                 while self._descriptor >= 0:
-                    self._record(os.read(self._descriptor, 1 << 16))
+                    self._record_paths(os.read(self._descriptor, 1 << 16))
 
             paths = set(itertools.islice(reversed(self._paths), self._changes - since))
             return self._changes, None if "" in paths or self._changes - since > MAX_EVENTS else paths
 
-    def _record(self, events: bytes) -> None:
+    def _record_paths(self, events: bytes) -> None:
         """Records the path of each event. An event without a name, such as a queue overflow, is recorded as an empty path."""
         at = 0
         while at < len(events):

@@ -30,7 +30,7 @@ class Baseline:
             # Backdate a fresh file, so that a later write changes the timestamp even within the same clock tick.
             if abs(time.time() - info.st_mtime) < TIMESTAMP_RESOLUTION:
                 os.utime(path, ns=(info.st_atime_ns, info.st_mtime_ns - 1))
-            if info.st_size <= MAX_LOG_BYTES and not descriptors.may_read(info):
+            if info.st_size <= MAX_LOG_BYTES and not descriptors.may_be_open_for_reading(info):
                 with suppress(PermissionError), open(path, "rb") as file:
                     self._content = file.read()
         self._info = os.lstat(path)
@@ -50,7 +50,7 @@ class Baseline:
         descriptors = Descriptors()
         try:
             info = os.lstat(self._path)
-            if self._content is None or not self._is_same_file(info) or descriptors.may_read(info):
+            if self._content is None or not self._is_same_file(info) or descriptors.may_be_open_for_reading(info):
                 return False
 
             with open(self._path, "r+b") as file:
@@ -81,7 +81,7 @@ class Descriptors:
                     info = os.fstat(number)
                     self._numbers.setdefault((info.st_dev, info.st_ino), []).append(number)
 
-    def may_read(self, file: os.stat_result) -> bool:
+    def may_be_open_for_reading(self, file: os.stat_result) -> bool:
         """Returns whether this process may have the file open for reading.
 
         The caller must not open or change such a file. A reader such as a database may have cached the content. Closing any descriptor of

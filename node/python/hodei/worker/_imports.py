@@ -47,7 +47,7 @@ class Imports:
     """
 
     def __init__(self, directory: str) -> None:
-        self._refused: tuple[str, bool] | None = None
+        self._import_failure: tuple[str, bool] | None = None
         # The client's modules whose import has failed on this worker.
         self.missing: set[str] = set()
 
@@ -56,22 +56,22 @@ class Imports:
         self._directory = directory
         # The time at which this process started, by the file system's clock. The directory's ctime is that time, because the runner has
         # just created its result file there.
-        self._started = os.stat(os.path.join(directory, os.path.dirname(TABLE))).st_ctime_ns
+        self._started_ns = os.stat(os.path.join(directory, os.path.dirname(TABLE))).st_ctime_ns
         self._modules = table.modules
         if table.may_differ:
             # fnmatch is slow to import, so it is loaded only if there are patterns to match. It cannot be loaded on first use, because that
             # may be in the middle of another import.
-            self._matches = __import__("fnmatch").fnmatchcase
+            self._matches_pattern = __import__("fnmatch").fnmatchcase
 
         # The sent directories come first in `sys.path`, as on the client. Subprocesses get some of them through PYTHONPATH.
         self._worker_path = list(sys.path)
         sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table.path]
         if inherited := [os.path.normpath(os.path.join(directory, entry)) for entry in table.inherited]:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*inherited, os.environ.get("PYTHONPATH")]))
-        self._first_path = set(sys.path)
+        self._initial_path = set(sys.path)
 
         # The modules that were imported since the last comparison of package versions.
-        self._new: list[str] = []
+        self._newly_imported: list[str] = []
         # A cache of `distributions`, by directory.
         self._installed: dict[str, dict[str, tuple[str, str]]] = {}
         # The text to show for each difference. Differences stay listed for the life of the process.
@@ -86,7 +86,7 @@ class Imports:
         return None
 
     def refuse_call(self, text: str, is_local: bool) -> NoReturn:
-        self._refused = text, is_local
+        self._import_failure = text, is_local
         # Raise a RuntimeError, because the user's code might catch an ImportError or an OSError and silently use a fallback.
         raise RuntimeError(text)
 
@@ -95,10 +95,10 @@ class Imports:
 
         A failure counts even if the call has caught the error. The result is a pair: the message, and whether another worker might succeed.
         """
-        if self.missing and not self._refused and cannot_load:
+        if self.missing and not self._import_failure and cannot_load:
             return self.explain_missing(), True
         self._differences.update(((Kind.MODULE, name), name) for name in self.missing)
-        return self._refused
+        return self._import_failure
 
     def explain_missing(self) -> str:
         name = min(self.missing)
@@ -115,7 +115,7 @@ class Imports:
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Finds and checks a module of the client's table. Other modules are left to the regular finders."""
-        self._new.append(name)
+        self._newly_imported.append(name)
         if name not in self._modules:
             return None
 
@@ -166,7 +166,7 @@ class Imports:
         """
         if not (os.path.abspath(file).startswith(self._directory + os.sep) and os.path.exists(file)):
             return False
-        return os.stat(file).st_ctime_ns >= max(self._started, os.stat(os.path.join(self._directory, TABLE)).st_ctime_ns + 1)
+        return os.stat(file).st_ctime_ns >= max(self._started_ns, os.stat(os.path.join(self._directory, TABLE)).st_ctime_ns + 1)
 
     def _find(self, name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
         """Returns the spec for a module of the table. If the source differs from the client's, the spec's loader is a `Refusal`."""
@@ -199,7 +199,7 @@ class Imports:
             return package if package and package.origin and (package.origin == found.origin or not _has_digest(found, digests)) else None
         if state == State.ON_DISK:
             # If the call has added a directory to `sys.path`, a module in that directory takes precedence, as it would on the client.
-            chosen = PathFinder.find_spec(found.name, [entry for entry in sys.path if entry not in self._first_path])
+            chosen = PathFinder.find_spec(found.name, [entry for entry in sys.path if entry not in self._initial_path])
             return found if chosen and chosen.origin and chosen.origin == found.origin else None
         return None
 
@@ -226,7 +226,7 @@ class Imports:
 
     def _compare_packages(self) -> None:
         """Compares the versions of the packages that were imported since the last comparison."""
-        new, self._new = self._new, []
+        new, self._newly_imported = self._newly_imported, []
         by_directory: dict[str, list[str]] = {}
         for name in new:
             file = file_of(name)
@@ -239,7 +239,7 @@ class Imports:
             self._compare_versions(directory, paths)
 
     def _is_declared(self, name: str) -> bool:
-        return any(name == it or self._matches(name, it) for it in self._table.may_differ)
+        return any(name == it or self._matches_pattern(name, it) for it in self._table.may_differ)
 
     def _compare_versions(self, directory: str, paths: list[str]) -> None:
         """Records the packages whose version differs from the client's.

@@ -320,9 +320,9 @@ class Caller:
         self.loading = sent_module("worker._loading")
         self.script: Script | None = None
         # The working directory that the initializer has changed to, if any. Calls start there.
-        self.directory = ""
+        self.initializer_directory = ""
         # The function of the most recent call, as a pair of its pickle and the loaded function. The task's next call may reuse it.
-        self.function: tuple[bytes, Any] | None = None
+        self.last_function: tuple[bytes, Any] | None = None
 
     def load(self, source: "str | bytes") -> "Any":
         """Unpickles a file, given by its path or its content. Raises `SetupError` if that fails."""
@@ -401,7 +401,7 @@ class Caller:
 
         # If the initializer has changed the working directory, calls start there. The runner itself needs the job's directory.
         if os.getcwd() != job_directory:
-            self.directory = os.getcwd()
+            self.initializer_directory = os.getcwd()
             os.chdir(job_directory)
 
         script.end_initializer()
@@ -438,24 +438,24 @@ class Caller:
             os.write(self.setup_socket, b'{"ready": true}\n')
             self.setup_socket = None
 
-    def call_all(self, result: ResultFile, done: int) -> None:
-        """Runs the calls of the task's chunk, and records their outcomes. Skips the first `done` items."""
-        directory = os.getcwd()
+    def call_all(self, result: ResultFile, items_done: int) -> None:
+        """Runs the calls of the task's chunk, and records their outcomes. Skips the first `items_done` items."""
+        job_directory = os.getcwd()
         self.begin_pickles()
 
         # A map has one function for all items. An executor has none here, because each item brings its own.
         function, spread = self.load_function(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
         is_executor = function is None
-        items = self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]
+        items = self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[items_done:]
 
         started = time.monotonic()
         for number, item in enumerate(items):
             result.begin()
             if is_executor:
-                call: Any = self.load_call(directory, *item)
+                call: Any = self.load_call(job_directory, *item)
             else:
                 call = (function, item if spread else (item,), {})
-            os.chdir(self.directory or directory)
+            os.chdir(self.initializer_directory or job_directory)
 
             if number == 0:
                 if self.agent:
@@ -473,9 +473,9 @@ class Caller:
             if is_executor and time.monotonic() - started > BATCH_TIMEOUT:
                 break
 
-        self.function = None
+        self.last_function = None
         # Report the duration only if this process has run the task from its first item.
-        if is_executor and not done:
+        if is_executor and not items_done:
             result.add(SPENT, SECONDS.pack(time.monotonic() - started))
 
     def begin_pickles(self) -> None:
@@ -493,12 +493,12 @@ class Caller:
         """
         # The previous call may have changed the directory, and the paths of data files are relative.
         os.chdir(directory)
-        if not (self.function and self.function[0] is function):
+        if not (self.last_function and self.last_function[0] is function):
             self.begin_pickles()
-            self.function = (function, self.load_function(function)) if function else None
+            self.last_function = (function, self.load_function(function)) if function else None
         elif self.script:
             self.script.begin_task()
-        return (self.function[1], *self.load(rest)) if self.function else self.load(rest)
+        return (self.last_function[1], *self.load(rest)) if self.last_function else self.load(rest)
 
     def end_item(self, result: ResultFile, value: object, error: "BaseException | None", is_last: bool) -> None:
         """Records the outcome of a call, or the refusal of a strict call."""
@@ -513,12 +513,12 @@ class Caller:
         if not (is_last or isinstance(error, FileNotFoundError)):
             os._exit(1)
 
-    def run_task(self, done: int) -> "int | None":
-        """Runs one task, and returns its exit code. Skips the first `done` items.
+    def run_task(self, items_done: int) -> "int | None":
+        """Runs one task, and returns its exit code. Skips the first `items_done` items.
 
         Returns None if a call has crashed or was refused. The process must not stay warm in that case.
         """
-        with open(RESULT, "r+b" if done else "w+b") as file:
+        with open(RESULT, "r+b" if items_done else "w+b") as file:
             result = ResultFile(file)
             self.imports.begin_task()
 
@@ -530,34 +530,34 @@ class Caller:
                     self.initialize()
                     os.rmdir(INITIALIZING)
                 self.end_setup()
-                self.call_all(result, done)
+                self.call_all(result, items_done)
             except SetupError as error:
                 result.fail(error)
                 os._exit(1)
 
             result.add(FINISHED, self.imports.differences())
-            kinds = result.kinds()
+            record_kinds = result.kinds()
 
         # Any other kind of record stands for a crash or a refusal.
-        if not set(kinds) <= {RETURNED, RAISED, SPENT, FINISHED}:
+        if not set(record_kinds) <= {RETURNED, RAISED, SPENT, FINISHED}:
             return None
-        return 0 if has_succeeded(kinds) else 1
+        return 0 if has_succeeded(record_kinds) else 1
 
 
 def has_succeeded(kinds: "list[int]") -> bool:
     return kinds[-1:] == [FINISHED] and set(kinds[:-1]) <= {RETURNED, SPENT}
 
 
-def run_child(done: int, agent: "Agent | None", setup_socket: "int | None") -> "NoReturn":
+def run_child(items_done: int, agent: "Agent | None", setup_socket: "int | None") -> "NoReturn":
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     # Replace `__main__`, so that a pickle that refers to the user's script cannot find the runner's names instead.
     sys.modules["__main__"] = type(sys)("__main__")
 
     caller = Caller(agent, setup_socket)
     if agent:
-        agent.serve(caller.run_task, done)
+        agent.serve(caller.run_task, items_done)
     else:
-        caller.run_task(done)
+        caller.run_task(items_done)
 
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(EXIT_TIMEOUT)
@@ -595,12 +595,12 @@ def supervise(agent: "Agent | None") -> bool:
     signal.signal(signal.SIGTERM, note_stop)
 
     # The kinds of the records in the result file. A new child skips the items that have a record.
-    kinds: list[int] = []
+    record_kinds: list[int] = []
     while not is_stopping:
         child = os.fork()
-        done = len(kinds)
+        items_done = len(record_kinds)
         if child == 0:
-            run_child(done, agent, setup_socket)
+            run_child(items_done, agent, setup_socket)
         _, status = os.waitpid(child, 0)
 
         # If the task is being stopped, the parent's own SIGTERM may still be on its way. Wait for it, so as not to report a crash.
@@ -609,30 +609,30 @@ def supervise(agent: "Agent | None") -> bool:
             time.sleep(STOP_SIGNAL_DELAY)
 
         # A warm child may have exited between tasks. If the agent has dismissed it, stop. Otherwise, fork a child for the next task.
-        if agent and not agent.take_over():
+        if agent and not agent.adopt_last_task():
             if agent.is_dismissed():
                 return True
-            kinds = []
+            record_kinds = []
             continue
 
         # The child has exited during a task. If the task is over, stop. Otherwise, record the crash and continue with the next item.
         with open(RESULT, "r+b" if os.path.exists(RESULT) else "w+b") as file:
             result = ResultFile(file)
-            kinds = result.kinds()
-            is_task_over = kinds[-1:] in ([FINISHED], [CANNOT_LOAD], [INITIALIZER_FAILED])
+            record_kinds = result.kinds()
+            is_task_over = record_kinds[-1:] in ([FINISHED], [CANNOT_LOAD], [INITIALIZER_FAILED])
             if is_stopping or is_task_over:
                 break
 
-            if len(kinds) > done and kinds[-1] == REFUSED:
+            if len(record_kinds) > items_done and record_kinds[-1] == REFUSED:
                 # The child has exited on purpose, after it recorded a refusal.
                 continue
-            if kinds[-1:] != [RUNNING]:
+            if record_kinds[-1:] != [RUNNING]:
                 # No call was running, so the child died during its setup, and another child would die too.
                 process = INITIALIZER_CRASHED if os.path.exists(INITIALIZING) else "the process that unpickles the call"
                 raise SetupError(f"{process} {describe_exit(status)}")
 
             result.end_with_text(CRASHED, f"the call's process {describe_exit(status)}")
-    return has_succeeded(kinds)
+    return has_succeeded(record_kinds)
 
 
 def prepare(wanted: str) -> None:

@@ -98,17 +98,17 @@ def enter() -> str:
         return ""
 
     with open(DESCRIPTION, "rb") as file:
-        wanted = Packages.from_json(marshal.loads(file.read()))
+        packages = Packages.from_json(marshal.loads(file.read()))
     try:
-        venv, chosen = _provide_in_time(wanted)
+        venv, chosen_versions = _provide_in_time(packages)
     except Unfit as error:
         return str(error)
     except OSError as error:
         return f"the worker cannot install the requirements: {error}"
 
-    if wanted.resolve:
+    if packages.resolve:
         with open(PINS, "w") as pins:
-            pins.writelines(f"{name} {version}\n" for name, version in chosen.items())
+            pins.writelines(f"{name} {version}\n" for name, version in chosen_versions.items())
         os._exit(0)
 
     # The new process inherits the lock, which protects the environment from eviction.
@@ -364,10 +364,10 @@ def _files_below(directory: str, only_packages: bool, is_built: bool) -> Iterato
 class Venv:
     """An environment in the cache. It cannot be evicted until the descriptor `lock` is closed.
 
-    If `alone` is set, the lock is exclusive. The constructor then raises `BlockingIOError` if another process uses the environment.
+    If `exclusive` is set, the lock is exclusive. The constructor then raises `BlockingIOError` if another process uses the environment.
     """
 
-    def __init__(self, cache: str, key: str, *, alone: bool = False) -> None:
+    def __init__(self, cache: str, key: str, *, exclusive: bool = False) -> None:
         import fcntl
 
         self.path = os.path.join(cache, key)
@@ -378,7 +378,7 @@ class Venv:
         while True:
             self.lock = os.open(self.path + ".lock", os.O_RDWR | os.O_CREAT, 0o600)
             try:
-                fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB if alone else fcntl.LOCK_SH)
+                fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB if exclusive else fcntl.LOCK_SH)
                 # An eviction may have deleted the lock file in the meantime. In that case, retry with a new one.
                 if os.path.samestat(os.fstat(self.lock), os.stat(self.path + ".lock")):
                     return
@@ -553,25 +553,25 @@ def _evict(cache: str, limit: float) -> bool:
     Interrupted builds are always removed. Then the least recently used environments are removed until the cache fits into `limit` bytes. An
     environment that is in use stays.
     """
-    found = []
+    environments = []
     # List the environments. Skip the shorter keys of release 0.4.0, because that release does not lock an environment while using it.
     for key in (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock"):
-        ready = os.path.join(cache, key, "ready")
+        ready_file = os.path.join(cache, key, "ready")
         try:
-            found.append((os.stat(ready).st_mtime_ns, int(_read(ready).partition(b"\n")[0]), key))
+            environments.append((os.stat(ready_file).st_mtime_ns, int(_read(ready_file).partition(b"\n")[0]), key))
         except (OSError, ValueError):
             # An unfinished build gets the time and size zero, so that it is removed first.
-            found.append((0, 0, key))
+            environments.append((0, 0, key))
 
-    total = sum(size for _, size, _ in found)
+    total_bytes = sum(size for _, size, _ in environments)
     has_removed = False
-    for _, size, key in sorted(found):
+    for _, size, key in sorted(environments):
         is_finished = size != 0
-        if is_finished and total <= limit:
+        if is_finished and total_bytes <= limit:
             break
 
         try:
-            venv = Venv(cache, key, alone=True)
+            venv = Venv(cache, key, exclusive=True)
         except BlockingIOError:
             # A process is using or building this environment.
             continue
@@ -581,7 +581,7 @@ def _evict(cache: str, limit: float) -> bool:
             venv.remove()
             for path in filter(os.path.exists, (venv.path + ".build", venv.path + ".lock")):
                 os.remove(path)
-            total -= size
+            total_bytes -= size
             has_removed = True
         os.close(venv.lock)
     return has_removed

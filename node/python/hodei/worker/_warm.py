@@ -120,9 +120,9 @@ class Agent:
         self._threads = Threads()
         self.files = ProcessFiles(os.getcwd())
         # The processes that the initializer has left running.
-        self._processes: set[int] = set()
+        self._initializer_pids: set[int] = set()
         # The modules whose random generators the initializer has seeded. The others are reseeded after each task.
-        self._seeded: set[str] = set()
+        self._seeded_modules: set[str] = set()
         # Whether the process must exit after this task. It must if resetting the directory would lose files that the initializer or an
         # import has written.
         self._must_exit = False
@@ -131,20 +131,20 @@ class Agent:
 
         self._begin({}, os.getcwd())
 
-    def serve(self, run_task: "Callable[[int], int | None]", done: int) -> None:
+    def serve(self, run_task: "Callable[[int], int | None]", items_done: int) -> None:
         """Runs tasks until the agent closes the socket, or until the process cannot be reset.
 
-        `done` is the number of items of the first task that an earlier child has already run.
+        `items_done` is the number of items of the first task that an earlier child has already run.
         """
         while self._shared[0] == WORKING or self._await_task():
-            exit_code = run_task(done)
+            exit_code = run_task(items_done)
             if exit_code is None or not (answer := self._end_task(exit_code)):
                 return
             self._shared[0] = IDLE
-            done = 0
+            items_done = 0
             os.write(self._socket, answer)
 
-    def take_over(self) -> bool:
+    def adopt_last_task(self) -> bool:
         """Adopts the last task of a child that has exited. Returns whether that task is still unanswered. Only the parent calls this."""
         # The next child must not stay warm. The files that imports and the initializer created already exist when it starts, so it cannot
         # tell which files to keep.
@@ -171,18 +171,18 @@ class Agent:
     def end_initializer(self) -> None:
         import random
 
-        self._processes = _descendants()
+        self._initializer_pids = _descendants()
         if changed := self.files.end_initializer():
             advice = "write to a new file or directory to keep the process"
             print(f"hodei: the initializer has changed {min(changed)!r} among the inputs, so each task runs it: {advice}", file=sys.stderr)
             self._must_exit = True
 
         if random.getstate()[-1] != self._gauss_next:
-            self._seeded.add("random")
+            self._seeded_modules.add("random")
         # Detect a call of `numpy.random.seed`, which clears the seed sequence of NumPy's global generator.
         with suppress(KeyError, AttributeError):
             if sys.modules["numpy.random"].mtrand._rand._bit_generator._seed_seq is None:
-                self._seeded.add("numpy.random")
+                self._seeded_modules.add("numpy.random")
 
     def begin_calls(self) -> None:
         """Marks the end of the setup. The settings and files that exist now are restored after the task."""
@@ -224,16 +224,16 @@ class Agent:
             return None
 
         # The agent kills all other processes of the task.
-        keep = {*_own_processes(), *self._processes}
+        kept_pids = {*_own_processes(), *self._initializer_pids}
 
         # Python waits for multiprocessing children at exit. If a call has left one running, exit, so that the task waits for it too.
         children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
-        has_running_child = any(child.pid not in keep for child in children)
-        if len(keep) > MAX_KEPT or has_running_child or not self._threads.finish():
+        has_running_child = any(child.pid not in kept_pids for child in children)
+        if len(kept_pids) > MAX_KEPT or has_running_child or not self._threads.finish():
             return None
 
         # Reseed the generators, so that a call's seed does not carry over to the next task.
-        for module in {"random", "numpy.random"} - self._seeded:
+        for module in {"random", "numpy.random"} - self._seeded_modules:
             if seed := getattr(sys.modules.get(module), "seed", None):
                 seed()
 
@@ -243,8 +243,8 @@ class Agent:
         try:
             if settings:
                 settings.restore()
-            files = self.files.end_task()
-            answer = {"attempt": attempt, "exit_code": exit_code, "stay": True, "keep": [*keep], "keep_files": [*files]}
+            kept_files = self.files.end_task()
+            answer = {"attempt": attempt, "exit_code": exit_code, "stay": True, "keep": [*kept_pids], "keep_files": [*kept_files]}
             line = json.dumps(answer, ensure_ascii=False).encode() + b"\n"
         except CannotReset as error:
             print(f"hodei: {error}", file=sys.stderr)
@@ -253,7 +253,7 @@ class Agent:
             # For example, a call has closed a standard stream.
             return None
 
-        fits_limits = len(files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES
+        fits_limits = len(kept_files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES
         return line if fits_limits else None
 
 
