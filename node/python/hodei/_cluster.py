@@ -96,7 +96,7 @@ class Cluster:
 
         if batch and options.get("warm") is None:
             options["warm"] = True
-        return Executor(self._connection, max_workers, options, not batch if interrupt is None else interrupt, batch=batch)
+        return Executor(self._connection, max_workers, options, interrupt=not batch if interrupt is None else interrupt, batch=batch)
 
     def run(
         self,

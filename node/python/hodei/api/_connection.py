@@ -213,6 +213,7 @@ class Retry:
         if not 200 <= response.status < 300:
             if response.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
                 raise ProxyRefused(f"the proxy answered {response.status} {response.reason}")
+            # Do not ask this server again before the time that its `Retry-After` header names.
             self._not_before[self._server] = time.monotonic() + _retry_after(response.headers)
             raise _api_error(response)
 

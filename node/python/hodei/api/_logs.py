@@ -36,9 +36,8 @@ def events(retry: Retry, job: str, follow: bool, last_id: str = "", on_idle: Cal
     params = {"follow": follow, "batch": True, "timestamps": False}
     while True:
         with retry:
-            response = retry.send(
-                "GET", f"/jobs/{quote(job)}/logs/stream", params=params, headers={"Last-Event-ID": last_id} if last_id else {}
-            )
+            headers = {"Last-Event-ID": last_id} if last_id else {}
+            response = retry.send("GET", f"/jobs/{quote(job)}/logs/stream", params=params, headers=headers)
             if response.status == HTTPStatus.NO_CONTENT:
                 return
 
@@ -65,7 +64,8 @@ def events(retry: Retry, job: str, follow: bool, last_id: str = "", on_idle: Cal
                     log.warning("hodei: %s lines of output were lost", json.loads(event["data"])["lost"] or "some")
                     yield Event(last_id, [])
                 elif not name:
-                    yield Event(last_id, [Part(it["stream"], it["line"], it.get("partial", False)) for it in json.loads(event["data"])])
+                    lines = json.loads(event["data"])
+                    yield Event(last_id, [Part(it["stream"], it["line"], is_partial=it.get("partial", False)) for it in lines])
 
             # The stream has ended without a `done` event.
             raise truncated_response()

@@ -130,13 +130,12 @@ def parse_seconds(text: str) -> float | None:
 
 def job_file(options: JobOptions, base: Json | None = None) -> Json:
     """Returns the job file for these options. For a retry, the options are applied on top of the earlier job file `base`."""
-    pool = options.get("pool")
-    secrets = options.get("secrets") or {}
     fields = {
         **{key: options.get(key) for key in ("name", "team", "exclusive", "image", "priority", "env", "labels")},
         "resources": {field: options.get(name) for name, field in RESOURCES.items()},
         "timeout": duration(options.get("timeout")),
     }
+    # The named options override the option `spec`, which overrides `base`.
     spec = merged(merged(base or {}, options.get("spec") or {}), fields)
 
     # Only a new job takes its team from the environment. A retry keeps the team of the earlier job, if it had one.
@@ -149,14 +148,16 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
 
     # This package shows job ids with the prefix `job_`, but job files take them without it.
     spec["depends_on"] = [job.removeprefix("job_") if is_id(job) else job for job in as_list(spec.get("depends_on"))]
+
     extend(spec, "limits", as_list(options.get("limits")))
 
     # A secret in the options replaces an earlier one for the same variable.
+    secrets = options.get("secrets") or {}
     spec["secrets"] = [other for other in spec.get("secrets", []) if other.get("env") not in secrets]
     extend(spec, "secrets", [{"name": name, "env": variable} for variable, name in secrets.items()])
 
-    # The pool is set as a constraint. It replaces any pool that `spec` or the earlier job file names.
-    if pool:
+    # The option `pool` becomes a constraint, which replaces any pool that `spec` or the earlier job file names.
+    if pool := options.get("pool"):
         spec.pop("pool", None)
         others = [other for other in spec.get("constraints", []) if other["attribute"] != "label.hodei.pool"]
         spec["constraints"] = [*others, {"attribute": "label.hodei.pool", "operator": "=", "value": pool}]

@@ -70,8 +70,8 @@ def submit(
             try:
                 return retry.json("POST", path, **request)
             except (NotFound, InvalidRequest, NotAllowed) as error:
-                # Three kinds of rejection are worth another attempt: of an inherited team, of inlined files, and of a deleted upload.
                 if _drop_refused_team(body.get("spec", body), error):
+                    # The cluster has refused a team that was only inherited, so try again without that team.
                     continue
                 if isinstance(error, NotAllowed):
                     raise

@@ -102,20 +102,29 @@ class Executor(concurrent.futures.Executor):
         self._batches_calls = batch and not (self._spec.get("timeout") or self._spec.get("retry"))
         self._durations = _packing.Durations()
         self._slow_pickles = SlowPickles(self._runtime) if batch else None
-        # Replaces equal pickles of a function by a single object. A task then sends and loads the function only once.
+
+        # This cache returns one object for all equal pickles of a function. A task then sends and loads the function only once.
         self._intern_function: Callable[[bytes], bytes] = functools.lru_cache(_packing.MAX_FUNCTIONS)(lambda content: content)
 
         # Take the first snapshot of the environment before packing the files. Later changes are detected against this snapshot.
         self._runtime.environment.current()
         self._sent_bundles = self._runtime.environment.bundles()
         self._packs = Packs()
+
+        # Without `interrupt`, an admitted call cannot be cancelled. If no limit holds calls back, `Pace` keeps them queued for longer.
         self._pace = None if interrupt or self._max_tasks else Pace()
 
+        # A forked copy of this executor must not be used, and is recognized by its different pid.
         self._pid = os.getpid()
-        # Both conditions share one lock, which guards all state below. Idle threads wait for `_step_due`, and `shutdown` for `_changed`.
+
+        # Both conditions share one lock. Idle threads wait for `_step_due`, and `shutdown` for `_changed`.
         lock = threading.RLock()
         self._changed = threading.Condition(lock)
         self._step_due = threading.Condition(lock)
+        self._init_guarded_state()
+
+    def _init_guarded_state(self) -> None:
+        """Creates the state that the user's threads and the background threads share. Access it only with the lock held."""
         self._is_shut_down = False
         # After `shutdown(cancel_futures=True)`, no task is admitted.
         self._is_cancelled = False
@@ -124,16 +133,20 @@ class Executor(concurrent.futures.Executor):
         # Maps each future that has no outcome yet to its task. The task is None while the call is queued.
         self._open_futures: dict[Future[Any], Task | None] = {}
         self._queued: OrderedDict[Future[Any], Call] = OrderedDict()
+
         # The number of tasks that at least one future still waits for.
         self._open_task_count = 0
+        # The tasks that wait to be submitted, oldest first.
         self._admitted: OrderedDict[Task, None] = OrderedDict()
         # For each kind of call, the newest admitted task, which further calls may join.
         self._joinable_tasks: dict[Hashable, Task] = {}
-        # The queues for the steps, in this order: arrays to poll, ended tasks to read, tasks to cancel, and arrays to delete.
+
+        # The queues of work for the background threads. An `int` is the number of a task within its array.
         self._arrays_to_poll: deque[Array] = deque()
         self._tasks_to_read: deque[tuple[Array, int, Task]] = deque()
         self._tasks_to_cancel: dict[Array, list[int]] = {}
         self._arrays_to_delete: deque[Array] = deque()
+
         # The newest array that could be deleted. Its deletion is postponed, because the cluster would also delete its uploads, and the next
         # call may need them.
         self._kept_array: Array | None = None
@@ -495,12 +508,14 @@ class Executor(concurrent.futures.Executor):
     def _submit(self, tasks: list[Task], needs: Needs) -> None:
         """Submits tasks as one array. If that fails, their futures get the error."""
         try:
-            _pins.resolve(self._connection, self._runtime, self._spec, self._sent_bundles, lambda: bool(self._open_futures))
+            _pins.resolve(self._connection, self._runtime, self._spec, self._sent_bundles, is_wanted=lambda: bool(self._open_futures))
+
             chunks = Bundle((f"{_runner.CHUNKS}/{number}", task.take_chunk()) for number, task in enumerate(tasks))
             runtime_bundle = self._runtime.bundle_for(self._spec, needs.version, needs.inputs)
             bundles = [*self._sent_bundles, runtime_bundle, *needs.packs, chunks]
+
             info = _arrays.submit(self._connection, self._spec, len(tasks), bundles, keep_running=False, timeout=self._connection.outage)
-            array = Array(self._connection, info, tasks, self._runtime.environment.sent, self._streams_output)
+            array = Array(self._connection, info, tasks, sent=self._runtime.environment.sent, streams_output=self._streams_output)
         except Exception as error:
             with self._changed:
                 self._is_submitting = False
@@ -567,11 +582,15 @@ class Executor(concurrent.futures.Executor):
         with self._changed:
             array.excess_bytes += chunk.size if chunk else 0
             self._note_read(array)
+
+            # Update the estimates that decide when calls are admitted, and how many calls share a task.
             if self._pace:
                 self._pace.note_end()
             if chunk and chunk.seconds is not None and task.kind and outcomes:
                 self._durations.note(task.kind, len(outcomes), chunk.seconds)
-            self._queue_again(task, len(outcomes))
+
+            # A batched task may have ended before it reached all its calls. The calls without an outcome run again.
+            self._queue_again(task, answered=len(outcomes))
 
         # Complete the futures without the lock, because that runs the user's callbacks.
         for future, outcome in zip(task.futures, outcomes, strict=False):

@@ -71,7 +71,7 @@ def for_array(connection: Connection, runtime: Runtime, spec: Json, sent_bundles
         yield spec
         return
 
-    resolver = _start(connection, runtime, packages, spec, sent_bundles, 0.0)
+    resolver = _start(connection, runtime, packages, spec, sent_bundles, timeout=0.0)
     try:
         # The resolver's id becomes part of the warm key, so these tasks never reuse a process that has another map's versions.
         runtime.environment.packages = packages._replace(resolver=resolver.id)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from .._errors import Conflict, HodeiError, RemoteError, RemoteTraceback, TaskFailed
 from ..api import _jobs, _options
-from ..api._connection import Connection, log
+from ..api._connection import Connection, Json, log
 from ..api._deadline import Deadline
 from ..api._jobs import Job
 from ..api._options import CallOptions, Sendable
@@ -193,41 +193,60 @@ class Results(Generic[T]):
             function, options = self._pair_with_initializer(function, options)
 
         base_spec = next_round_spec(last_round.batch._info, options)
-
-        # Reuse the uploaded files of `send`, unless the option is given again. A new function needs the current files, so it implies that
-        # option.
         sent_bundles = base_spec["bundles"][: -last_round.manifest.own_bundles]
-        needs_current_files = function and sent_bundles and "send" not in options
-        if needs_current_files:
+        if function and sent_bundles and "send" not in options:
+            # A new function needs the current content of the map's files, so repeat the map's `send` option.
             if not self._send_option:
                 raise ValueError("send: the map was started with files, and a new function needs them again")
             options["send"] = self._send_option
+        # With a `send` option, the files are uploaded anew. Otherwise, the last round's uploads are reused.
         base_spec["bundles"] = [] if "send" in options else sent_bundles
 
-        # Without a new function, the stored pickle is sent again. The items must then keep the classes that they were sent with.
-        retry_selection = replace(last_round.manifest.items, indexes=failed_indexes, previous=last_round.batch.id)
-        runtime = Runtime(options, (last_round.manifest, last_round.batch), new_function=bool(function))
-        function_pickle = (
-            pickled_function(function, retry_selection.spread, runtime) if function else last_round.batch.read_input(_runner.FUNCTION)
-        )
-        items = [self._load_item(index, use_current_classes=bool(function)) for index in failed_indexes]
-        keep_running = not last_round.batch._cancel_on_interrupt or bool(options.get("name"))
+        new_round = self._start_retry_round(last_round, failed_indexes, function, base_spec=base_spec, chunksize=chunksize, options=options)
+        self._rounds = [new_round, *self._rounds]
+        self._read_errors = {}
+        self._remember_for_retry(function, options)
+        return self
+
+    def _start_retry_round(
+        self,
+        last_round: Round,
+        indexes: list[int],
+        new_function: Callable[..., T] | None,
+        *,
+        base_spec: Json,
+        chunksize: int | None,
+        options: CallOptions,
+    ) -> Round:
+        """Submits the items with these indexes as the round after `last_round`. Raises `Conflict` if another process was faster."""
+        selection = replace(last_round.manifest.items, indexes=indexes, previous=last_round.batch.id)
+        runtime = Runtime(options, earlier=(last_round.manifest, last_round.batch), new_function=bool(new_function))
+
+        if new_function:
+            function_pickle = pickled_function(new_function, selection.spread, runtime)
+        else:
+            function_pickle = last_round.batch.read_input(_runner.FUNCTION)
+
+        # The items' classes must match the function. The stored function expects them as they were sent, a new one as they are now.
+        items = [self._load_item(index, use_current_classes=bool(new_function)) for index in indexes]
 
         try:
-            spec = _arrays.call_spec(options, base_spec)
-            # If two processes retry the same round at once, they use the same idempotency key. So only one new round is created.
-            idempotency_key = f"retry of {last_round.batch.id}"
-            round = start_round(
-                self._connection, function_pickle, items, retry_selection, runtime, spec, chunksize, keep_running, idempotency_key
+            return start_round(
+                self._connection,
+                function_pickle,
+                items,
+                selection=selection,
+                runtime=runtime,
+                spec=_arrays.call_spec(options, base_spec),
+                chunksize=chunksize,
+                keep_running=not last_round.batch._cancel_on_interrupt or bool(options.get("name")),
+                # Two processes that retry the same round at once use the same key, so only one new round is created.
+                idempotency_key=f"retry of {last_round.batch.id}",
             )
-            self._rounds = [round, *self._rounds]
-            self._read_errors = {}
-            self._remember_for_retry(function, options)
         except Conflict as error:
             if error.code != "payload_mismatch":
                 raise
             raise Conflict(f"another process has just retried {last_round.batch}: call retry again to follow it", code=error.code) from None
-        return self
 
     def _pair_with_initializer(
         self, function: Callable[..., T] | None, options: CallOptions
@@ -393,7 +412,16 @@ def start(
     keep_running = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
 
-    round = start_round(connection, pickled, items, Items(len(items), spread), runtime, spec, chunksize, keep_running, "")
+    round = start_round(
+        connection,
+        pickled,
+        items,
+        selection=Items(len(items), spread),
+        runtime=runtime,
+        spec=spec,
+        chunksize=chunksize,
+        keep_running=keep_running,
+    )
     results: Results[T] = Results(connection, [round], progress, bool(options.get("stream_output")))
     results._remember_for_retry(function, options)
     return results

@@ -138,12 +138,13 @@ def start_round(
     connection: Connection,
     function: bytes,
     items: list[Any],
+    *,
     selection: Items,
     runtime: Runtime,
     spec: Json,
     chunksize: int | None,
     keep_running: bool,
-    idempotency_key: str,
+    idempotency_key: str = "",
 ) -> Round:
     """Splits the items into chunks, and submits them as one round of a map.
 
@@ -174,27 +175,22 @@ def start_round(
 
     sent_bundles = runtime.environment.bundles()
     with _pins.for_array(connection, runtime, spec, sent_bundles) as spec:
-        # This pickles the chunks, and so fills `package_sets`.
-        call_bundles, manifest = _call_bundles(
-            function, task_count, pickle_chunk, runtime.manifest(selection, items_per_task), is_warm="warm" in spec
-        )
+        manifest = runtime.manifest(selection, items_per_task)
+        call_bundles, manifest = _call_bundles(function, task_count, pickle_chunk, manifest, is_warm="warm" in spec)
+
+        # `_call_bundles` has called `pickle_chunk` for every task, so `package_sets` is complete.
         chunks_need_different_packages = len(package_sets) > 1
         if chunks_need_different_packages and not spec.get("array", {}).get("max_fails"):
             # Set `max_fails`, so that a chunk that no worker can load does not cancel the chunks that need other packages.
             spec = _options.merged(spec, {"array": {"max_fails": _arrays.MAX_TASKS}})
 
         runtime_bundle = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)
-        info = _arrays.submit(
-            connection,
-            spec,
-            task_count,
-            [*sent_bundles, runtime_bundle, *call_bundles],
-            keep_running=keep_running,
-            idempotency_key=idempotency_key,
-        )
+        bundles = [*sent_bundles, runtime_bundle, *call_bundles]
+        info = _arrays.submit(connection, spec, task_count, bundles, keep_running=keep_running, idempotency_key=idempotency_key)
 
     batch = Batch(connection, info, cancel_on_interrupt=not keep_running, sent=runtime.environment.sent)
     if not keep_running:
+        # Cancel the round when the connection is closed.
         connection.defer(batch._abandon)
     if manifest.has_initializer:
         _breaker.watch(batch)

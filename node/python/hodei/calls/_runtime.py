@@ -55,27 +55,28 @@ class Runtime:
         new_function: bool = False,
         initializer: Initializer | None = None,
     ) -> None:
-        manifest, batch = earlier or (None, None)
-        self.environment = _environment(options, manifest.environment if manifest else None, new_function)
-        self._initializer = initializer or Initializer.of(options)
+        earlier_manifest, earlier_batch = earlier or (None, None)
+        self.environment = _environment(options, earlier_manifest.environment if earlier_manifest else None, new_function)
 
-        # The version of the initializer that a map's function is pickled for.
+        # A map's function is pickled for this version of the initializer. Both values are None without an initializer.
+        self._initializer = initializer or Initializer.of(options)
         self.version, self.held = self.current()
 
-        # A retry reuses the earlier round's initializer. It gets a new version key, so that the initializer runs again in new processes.
-        if manifest and batch and manifest.has_initializer and "initializer" not in options:
-            self.version = Version(uuid.uuid4().hex, batch.read_input(_runner.INITIALIZER))
+        if earlier_manifest and earlier_batch and earlier_manifest.has_initializer and "initializer" not in options:
+            # A retry reuses the earlier round's initializer. The random key makes the initializer run again, in new processes.
+            self.version = Version(key=uuid.uuid4().hex, content=earlier_batch.read_input(_runner.INITIALIZER))
 
         # A retry also keeps the earlier round's `warm` option, unless the option is given again.
-        if manifest and "warm" not in options:
-            options = {**options, "warm": manifest.warm}
-        self._is_warm = is_warm(options, bool(self.version))
+        if earlier_manifest and "warm" not in options:
+            options = {**options, "warm": earlier_manifest.warm}
+        self._is_warm = is_warm(options, has_initializer=bool(self.version))
         self._warm_option = options.get("warm")
         # Only tasks of the same scope share a warm process.
         self._warm_scope = CLIENT_ID
 
         self._setup_timeout = options.get("setup_timeout")
-        # The cache of `bundle_for`. It holds the values that the bundle was built from, the bundle, and the digest of the environment.
+
+        # `bundle_for` caches a triple here: the values that the bundle was built from, the bundle, and the digest of the environment.
         self._cached_bundle: tuple[object, Bundle, str] | None = None
 
     def current(self) -> tuple[Version | None, Held | None]:

@@ -168,21 +168,23 @@ class Survey:
         own_directories = list(self._searched)
         self._add_imported()
         self._add_top_level(own_directories)
+
+        # Search the packages for modules that are not imported yet.
         self._search(self._packages, MAX_PACKAGE_ENTRIES)
         self._search(self._namespaces, MAX_NAMESPACE_ENTRIES)
         # Search the regular packages that were found inside namespace packages.
         self._search(self._packages, MAX_NAMESPACE_ENTRIES)
 
-        # Keep a namespace package only if it contains a module.
-        parents = {name[:at] for name, entry in self._modules.items() if entry.digests for at, mark in enumerate(name) if mark == "."}
-        modules = {name: entry for name, entry in sorted(self._modules.items()) if entry.digests or name in parents}
+        modules = self._modules_without_empty_namespaces()
 
         # Prepare advice for each module that lies in a sent directory but was not sent.
         places = self._unchecked | {name: entry.places for name, entry in modules.items()}
         remedies = {name: remedy for name in sorted(places) for place in places[name] if (remedy := self._sent.remedy(place))}
 
+        # Translate the client's import paths into places in the job's directory.
         path = [place for entry in own_directories for place in self._sent.places(entry)]
         inherited = [place for entry in self._inherited(own_directories) for place in self._sent.places(entry)]
+
         # If a package is installed twice, the first directory in `sys.path` wins.
         versions = {name: version for found in reversed(self._installed) for name, version in found.versions.items()}
 
@@ -196,6 +198,11 @@ class Survey:
             versions=dict(sorted(versions.items())),
             may_differ=may_differ,
         )
+
+    def _modules_without_empty_namespaces(self) -> dict[str, Module]:
+        """Returns the modules found, sorted by name. A namespace package, which has no digests, counts only if it contains a module."""
+        parents = {name[:at] for name, entry in self._modules.items() if entry.digests for at, mark in enumerate(name) if mark == "."}
+        return {name: entry for name, entry in sorted(self._modules.items()) if entry.digests or name in parents}
 
     def _inherited(self, own: list[str]) -> list[str]:
         """Returns the directories in `own` that a new Python process would search too. These come from PYTHONPATH and editable installs."""

@@ -73,9 +73,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
         # Pickle a global random generator by name, so that each worker uses its own.
         type_name = type(value).__name__
-        place = GLOBAL_GENERATORS.get(type_name)
-        if place and value is getattr(sys.modules.get(place[0]), place[1], None):
-            return pkgutil.resolve_name, (":".join(place),)
+        if type_name in GLOBAL_GENERATORS:
+            module, attribute = GLOBAL_GENERATORS[type_name]
+            if value is getattr(sys.modules.get(module), attribute, None):
+                return pkgutil.resolve_name, (f"{module}:{attribute}",)
 
         if type_name in ("ndarray", "memmap") and (numpy := sys.modules.get("numpy")) and _is_mapped(value, numpy):
             # Send a memory-mapped array as a read-only copy. Otherwise, a write would seem to succeed but never reach the file. The last

@@ -38,27 +38,40 @@ LIBRARY_REBUILT = "{} was rebuilt after the client loaded it: restart the client
 
 class StrictEnvironment(Environment):
     def __init__(self, options: CallOptions, earlier: Description | None = None, *, new_function: bool = False) -> None:
-        # The modules that the client has imported.
+        # This list must exist before the base class calls `_read_code`, which fills it.
         self._imported_modules: list[str] = []
         super().__init__(options, earlier, new_function=new_function)
 
+        # Strict calls need a complete copy of the client's working directory.
         if self.inputs.code.is_partial:
             raise WorkerError(WORKING_DIRECTORY_NOT_SENT)
         self._files = Files(self.sent)
         if self._files.unsent_places:
             raise WorkerError(GIT_IGNORED_FILES_NOT_SENT % format_names(sorted(self._files.unsent_places)))
 
-        self._rebuilt_library_errors = {place: LIBRARY_REBUILT.format(place) for place in self._files.rebuilt_libraries()}
         # The variables that have changed while the executor was open. They are no longer tracked, because each further change would give
         # the next call new inputs.
         self._volatile_variables: set[tuple[str, str]] = set()
-        # The watcher's count of changes at the last check.
+
+        # The number of file changes that the watcher had counted at the last check.
         self._seen_change_count = 0
-        self._expectations = Expected({}, None, [], sorted(self._files.excluded), self._files.links(), self._rebuilt_library_errors)
+
+        # The *expectations* describe the client's state, which workers compare with their own. Start with the state of the files.
+        self._rebuilt_library_errors = {place: LIBRARY_REBUILT.format(place) for place in self._files.rebuilt_libraries()}
+        self._expectations = Expected(
+            checksums={},
+            own=None,
+            variables=[],
+            excluded=sorted(self._files.excluded),
+            links=self._files.links(),
+            outdated=self._rebuilt_library_errors,
+        )
 
         if self._earlier_expectations:
+            # A retry that reuses the previous round's code also reuses that round's expectations.
             self._send_with_calls(Expected.from_json(self._earlier_expectations))
         else:
+            # Add this process's module variables and environment variables to the expectations.
             self._imported_modules = _imported_names(self.inputs.code.table)
             self._read_variables()
             self._read_environ()
@@ -104,26 +117,32 @@ class StrictEnvironment(Environment):
         watcher = _watch.watcher(os.getpid())
         start = time.monotonic()
         self._seen_change_count, changed_paths = watcher.changes(self._seen_change_count)
-        # None stands for all paths.
         if start >= self._next_check_at:
+            # A full check is due. None stands for all paths.
             changed_paths = None
 
+        # Survey the code again after an import or a reload, or if a module's file has changed.
+        has_imported = self._import_generation != recorder.generation
         code_may_have_changed = changed_paths is None or any(may_be_module(os.path.basename(path)) for path in changed_paths)
-        if self._import_generation != recorder.generation or (code_may_have_changed and self._fingerprint != self._survey.fingerprint()):
+        if has_imported or (code_may_have_changed and self._fingerprint != self._survey.fingerprint()):
             self._update_code()
             self._read_variables()
             watcher.watch(self._survey.directories)
 
-        if changed_paths != set():
+        if changed_paths is None:
+            self._files.compare(paths=None)
+            self._schedule_full_check(watcher, last_check_start=start)
+        elif changed_paths:
             self._files.compare(changed_paths)
 
-        # Schedule the next full check. If inotify watches all directories, wait at least `CHECK_INTERVAL`. Otherwise, check as often as the
-        # cost of a check allows.
-        if changed_paths is None:
-            is_watched = watcher.watch(self._files.directories | self._survey.directories)
-            interval = CHECK_INTERVAL if is_watched else 0.0
-            now = time.monotonic()
-            self._next_check_at = now + max(interval, BACKOFF_FACTOR * (now - start - QUICK_CHECK_SECONDS))
+    def _schedule_full_check(self, watcher: _watch.Watcher, last_check_start: float) -> None:
+        """Sets the time of the next full check. The longer the last check took, the later the next one is due."""
+        # If inotify watches all directories, it reports most changes, so full checks can be rare.
+        is_watched = watcher.watch(self._files.directories | self._survey.directories)
+        min_interval = CHECK_INTERVAL if is_watched else 0.0
+
+        now = time.monotonic()
+        self._next_check_at = now + max(min_interval, BACKOFF_FACTOR * (now - last_check_start - QUICK_CHECK_SECONDS))
 
     def _read_variables(self) -> None:
         own = sorted({name.partition(".")[0] for name, it in self.inputs.code.table.modules.items() if it.state != State.SHADOWED})

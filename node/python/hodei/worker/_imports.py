@@ -40,6 +40,13 @@ class Refusal:
         self._imports.refuse_call(*self._failure)
 
 
+def _add_sent_directories_to_path(table: Table, job_directory: str) -> None:
+    """Puts the sent directories first in `sys.path`, as on the client. Subprocesses get those of `table.inherited` through PYTHONPATH."""
+    sys.path[:0] = [os.path.normpath(os.path.join(job_directory, entry)) for entry in table.path]
+    if inherited := [os.path.normpath(os.path.join(job_directory, entry)) for entry in table.inherited]:
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*inherited, os.environ.get("PYTHONPATH")]))
+
+
 class Imports:
     """An import finder that checks all later imports. It also adds the sent directories to `sys.path`.
 
@@ -47,27 +54,28 @@ class Imports:
     """
 
     def __init__(self, directory: str) -> None:
+        # Once an import was refused, the error message and whether another worker might succeed.
         self._import_failure: tuple[str, bool] | None = None
         # The client's modules whose import has failed on this worker.
         self.missing: set[str] = set()
 
         with open(os.path.join(directory, TABLE), "rb") as file:
             self._table = table = Table.from_json(marshal.loads(file.read()))
-        self._directory = directory
-        # The time at which this process started, by the file system's clock. The directory's ctime is that time, because the runner has
-        # just created its result file there.
-        self._started_ns = os.stat(os.path.join(directory, os.path.dirname(TABLE))).st_ctime_ns
         self._modules = table.modules
+        self._directory = directory
+
+        # The time at which this process started, by the file system's clock. The ctime of the table's directory is that time, because the
+        # runner has just created its result file there.
+        self._started_ns = os.stat(os.path.join(directory, os.path.dirname(TABLE))).st_ctime_ns
+
         if table.may_differ:
-            # fnmatch is slow to import, so it is loaded only if there are patterns to match. It cannot be loaded on first use, because that
-            # may be in the middle of another import.
+            # fnmatch is slow to import, so load it only if there are patterns to match. Load it now, because the first match may happen
+            # in the middle of another import.
             self._matches_pattern = __import__("fnmatch").fnmatchcase
 
-        # The sent directories come first in `sys.path`, as on the client. Subprocesses get some of them through PYTHONPATH.
         self._worker_path = list(sys.path)
-        sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table.path]
-        if inherited := [os.path.normpath(os.path.join(directory, entry)) for entry in table.inherited]:
-            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*inherited, os.environ.get("PYTHONPATH")]))
+        _add_sent_directories_to_path(table, directory)
+        # `sys.path` before any user code has run.
         self._initial_path = set(sys.path)
 
         # The modules that were imported since the last comparison of package versions.
@@ -76,6 +84,8 @@ class Imports:
         self._installed: dict[str, dict[str, tuple[str, str]]] = {}
         # The text to show for each difference. Differences stay listed for the life of the process.
         self._differences: dict[tuple[Kind, str], str] = {}
+
+        # From here on, every import passes through this finder first.
         sys.meta_path.insert(0, self)
 
     def begin_task(self) -> None:

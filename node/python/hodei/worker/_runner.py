@@ -464,7 +464,9 @@ class Caller:
                 started = time.monotonic()
 
             is_last = number == len(items) - 1
-            self.end_item(result, *self.call(*call), is_last=is_last)
+            value, error = self.call(*call)
+            self.end_item(result, value, error, is_last=is_last)
+
             # Pickling the result may have caused failed imports, because pickle tries to import the module of each class. The call itself
             # did not miss those modules, so forget them.
             self.imports.missing.clear()
@@ -538,8 +540,8 @@ class Caller:
             result.add(FINISHED, self.imports.differences())
             record_kinds = result.kinds()
 
-        # Any other kind of record stands for a crash or a refusal.
-        if not set(record_kinds) <= {RETURNED, RAISED, SPENT, FINISHED}:
+        has_crash_or_refusal = not set(record_kinds) <= {RETURNED, RAISED, SPENT, FINISHED}
+        if has_crash_or_refusal:
             return None
         return 0 if has_succeeded(record_kinds) else 1
 
@@ -582,56 +584,80 @@ def take_setup_socket() -> "int | None":
     return setup_socket
 
 
+class StopSignal:
+    """Notes that the parent has received SIGTERM, which stops the task.
+
+    The parent keeps running, because the child receives the signal too, and may use the grace period to handle it.
+    """
+
+    def __init__(self) -> None:
+        self.is_received = False
+        signal.signal(signal.SIGTERM, self.note)
+
+    def note(self, *_: object) -> None:
+        self.is_received = True
+
+
+def wait_for_child(child_pid: int, stop_signal: StopSignal) -> int:
+    """Waits until the child has exited, and returns its wait status."""
+    _, status = os.waitpid(child_pid, 0)
+
+    # If the task is being stopped, the parent's own SIGTERM may still be on its way. Wait for that signal, so as not to report a crash.
+    was_terminated = os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM
+    if was_terminated and not stop_signal.is_received:
+        time.sleep(STOP_SIGNAL_DELAY)
+    return status
+
+
+def record_crash(result: ResultFile, record_kinds: "list[int]", wait_status: int) -> None:
+    """Records the child's death as the outcome of the running call. Raises `SetupError` if no call was running."""
+    if record_kinds[-1:] != [RUNNING]:
+        # The child died during its setup, so another child would die too.
+        process = INITIALIZER_CRASHED if os.path.exists(INITIALIZING) else "the process that unpickles the call"
+        raise SetupError(f"{process} {describe_exit(wait_status)}")
+
+    result.end_with_text(CRASHED, f"the call's process {describe_exit(wait_status)}")
+
+
 def supervise(agent: "Agent | None") -> bool:
-    """Runs the calls in a child process, and replaces the child whenever it dies. Returns whether the last task has succeeded."""
+    """Runs the calls in a child process, and replaces the child whenever it dies. Returns whether the last task has succeeded.
+
+    `agent` is given only for a warm process, whose child runs one task after another.
+    """
     setup_socket = take_setup_socket()
-    is_stopping = False
+    stop_signal = StopSignal()
 
-    # The parent only records SIGTERM. The child receives the signal too, and may use the grace period to handle it.
-    def note_stop(*_: object) -> None:
-        nonlocal is_stopping
-        is_stopping = True
-
-    signal.signal(signal.SIGTERM, note_stop)
-
-    # The kinds of the records in the result file. A new child skips the items that have a record.
+    # The kinds of the records in the task's result file. Each item that has run has one record.
     record_kinds: list[int] = []
-    while not is_stopping:
-        child = os.fork()
+    while not stop_signal.is_received:
         items_done = len(record_kinds)
-        if child == 0:
+        child_pid = os.fork()
+        if child_pid == 0:
             run_child(items_done, agent, setup_socket)
-        _, status = os.waitpid(child, 0)
+        wait_status = wait_for_child(child_pid, stop_signal)
 
-        # If the task is being stopped, the parent's own SIGTERM may still be on its way. Wait for it, so as not to report a crash.
-        was_terminated = os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM
-        if was_terminated and not is_stopping:
-            time.sleep(STOP_SIGNAL_DELAY)
-
-        # A warm child may have exited between tasks. If the agent has dismissed it, stop. Otherwise, fork a child for the next task.
-        if agent and not agent.adopt_last_task():
+        if agent:
+            agent.adopt_last_task()
             if agent.is_dismissed():
+                # The child has answered all its tasks, and the agent will send no more.
                 return True
-            record_kinds = []
-            continue
+            if agent.is_between_tasks():
+                # No task needs finishing, so the next child waits for a new task.
+                record_kinds = []
+                continue
 
-        # The child has exited during a task. If the task is over, stop. Otherwise, record the crash and continue with the next item.
+        # The child has exited during a task or at its end. The result file shows how far the child got.
         with open(RESULT, "r+b" if os.path.exists(RESULT) else "w+b") as file:
             result = ResultFile(file)
             record_kinds = result.kinds()
             is_task_over = record_kinds[-1:] in ([FINISHED], [CANNOT_LOAD], [INITIALIZER_FAILED])
-            if is_stopping or is_task_over:
+            if stop_signal.is_received or is_task_over:
                 break
 
-            if len(record_kinds) > items_done and record_kinds[-1] == REFUSED:
-                # The child has exited on purpose, after it recorded a refusal.
-                continue
-            if record_kinds[-1:] != [RUNNING]:
-                # No call was running, so the child died during its setup, and another child would die too.
-                process = INITIALIZER_CRASHED if os.path.exists(INITIALIZING) else "the process that unpickles the call"
-                raise SetupError(f"{process} {describe_exit(status)}")
-
-            result.end_with_text(CRASHED, f"the call's process {describe_exit(status)}")
+            # A child exits on purpose after it has refused a strict call. Any other early exit is a crash.
+            exited_after_refusal = len(record_kinds) > items_done and record_kinds[-1] == REFUSED
+            if not exited_after_refusal:
+                record_crash(result, record_kinds, wait_status)
     return has_succeeded(record_kinds)
 
 

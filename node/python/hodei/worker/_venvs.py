@@ -107,14 +107,17 @@ def enter() -> str:
         return f"the worker cannot install the requirements: {error}"
 
     if packages.resolve:
+        # This task runs no calls. It only records the chosen versions, so that all other tasks install the same ones.
         with open(PINS, "w") as pins:
             pins.writelines(f"{name} {version}\n" for name, version in chosen_versions.items())
         os._exit(0)
 
     # The new process inherits the lock, which protects the environment from eviction.
     os.set_inheritable(venv.lock, True)
+
     path = os.path.dirname(venv.python) + os.pathsep + os.environ.get("PATH", os.defpath)
-    os.execve(venv.python, [venv.python, "-u", *sys.argv], {**os.environ, "VIRTUAL_ENV": venv.path, "PATH": path, ENTERED_VARIABLE: "1"})
+    variables = {**os.environ, "VIRTUAL_ENV": venv.path, "PATH": path, ENTERED_VARIABLE: "1"}
+    os.execve(venv.python, [venv.python, "-u", *sys.argv], variables)
 
 
 def parse_pins(text: str) -> dict[str, str]:
@@ -547,25 +550,35 @@ def _cache_limit(cache: str) -> float:
         raise Unfit(f"{path} on the worker must contain a number") from None
 
 
+def _list_by_last_use(cache: str) -> "list[tuple[int, int, str]]":
+    """Returns the time of the last use, the size and the key of each environment, oldest first.
+
+    An unfinished build has the time and size zero, and so comes first.
+    """
+    # Skip the shorter keys of release 0.4.0, because that release does not lock an environment while using it.
+    keys = (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock")
+
+    environments = []
+    for key in keys:
+        ready_file = os.path.join(cache, key, "ready")
+        try:
+            environments.append((os.stat(ready_file).st_mtime_ns, int(_read(ready_file).partition(b"\n")[0]), key))
+        except (OSError, ValueError):
+            environments.append((0, 0, key))
+    return sorted(environments)
+
+
 def _evict(cache: str, limit: float) -> bool:
     """Frees space in the cache, and returns whether anything was removed.
 
     Interrupted builds are always removed. Then the least recently used environments are removed until the cache fits into `limit` bytes. An
     environment that is in use stays.
     """
-    environments = []
-    # List the environments. Skip the shorter keys of release 0.4.0, because that release does not lock an environment while using it.
-    for key in (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock"):
-        ready_file = os.path.join(cache, key, "ready")
-        try:
-            environments.append((os.stat(ready_file).st_mtime_ns, int(_read(ready_file).partition(b"\n")[0]), key))
-        except (OSError, ValueError):
-            # An unfinished build gets the time and size zero, so that it is removed first.
-            environments.append((0, 0, key))
-
+    environments = _list_by_last_use(cache)
     total_bytes = sum(size for _, size, _ in environments)
     has_removed = False
-    for _, size, key in sorted(environments):
+    for _, size, key in environments:
+        # An unfinished build is listed with the size zero.
         is_finished = size != 0
         if is_finished and total_bytes <= limit:
             break

@@ -144,8 +144,8 @@ class Agent:
             items_done = 0
             os.write(self._socket, answer)
 
-    def adopt_last_task(self) -> bool:
-        """Adopts the last task of a child that has exited. Returns whether that task is still unanswered. Only the parent calls this."""
+    def adopt_last_task(self) -> None:
+        """Takes on the environment variables and the directory of the exited child's last task. Only the parent calls this."""
         # The next child must not stay warm. The files that imports and the initializer created already exist when it starts, so it cannot
         # tell which files to keep.
         self._must_exit = True
@@ -154,7 +154,10 @@ class Agent:
         self._task_variables.update(variables)
         os.environ.update(variables)
         os.chdir(directory)
-        return self._shared[0] == WORKING
+
+    def is_between_tasks(self) -> bool:
+        """Returns whether the child has answered its last task, and has not begun another."""
+        return self._shared[0] == IDLE
 
     def is_dismissed(self) -> bool:
         return self._shared[0] == DISMISSED
@@ -223,19 +226,16 @@ class Agent:
         if self._must_exit:
             return None
 
-        # The agent kills all other processes of the task.
+        # The agent will kill every process of the task that is not listed here.
         kept_pids = {*_own_processes(), *self._initializer_pids}
-
-        # Python waits for multiprocessing children at exit. If a call has left one running, exit, so that the task waits for it too.
-        children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
-        has_running_child = any(child.pid not in kept_pids for child in children)
-        if len(kept_pids) > MAX_KEPT or has_running_child or not self._threads.finish():
+        if len(kept_pids) > MAX_KEPT:
             return None
 
-        # Reseed the generators, so that a call's seed does not carry over to the next task.
-        for module in {"random", "numpy.random"} - self._seeded_modules:
-            if seed := getattr(sys.modules.get(module), "seed", None):
-                seed()
+        # If a call has left a child process or a thread running, exit. Python then waits for them, as in a task that is not warm.
+        if _has_multiprocessing_child(ignored_pids=kept_pids) or not self._threads.finish():
+            return None
+
+        self._reseed_generators()
 
         # Restore the settings and the files. The answer tells the agent which processes and files to keep.
         settings, self._settings = self._settings, None
@@ -255,6 +255,17 @@ class Agent:
 
         fits_limits = len(kept_files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES
         return line if fits_limits else None
+
+    def _reseed_generators(self) -> None:
+        """Reseeds the global random generators, so that a call's seed does not carry over to the next task. An initializer's seed stays."""
+        for module in {"random", "numpy.random"} - self._seeded_modules:
+            if seed := getattr(sys.modules.get(module), "seed", None):
+                seed()
+
+
+def _has_multiprocessing_child(ignored_pids: "set[int]") -> bool:
+    children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
+    return any(child.pid not in ignored_pids for child in children)
 
 
 def _flush(*streams: "Any") -> None:
