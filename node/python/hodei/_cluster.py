@@ -137,6 +137,8 @@ class Cluster:
 
         # Ctrl-C cancels a job without a name. A named job keeps running.
         keep_running = bool(spec.get("name"))
+
+        # The idempotency key is sent as a header, not as part of the job file.
         idempotency_key = spec.pop("idempotency_key", "")
         info = _submission.submit(
             self._connection, "/jobs", {"spec": spec}, bundles, keep_running=keep_running, idempotency_key=idempotency_key

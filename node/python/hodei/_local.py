@@ -27,13 +27,13 @@ class DevCluster:
 
         command = [program, "dev", "--embedded", f"--nodes={nodes}", *([f"--capacity={workers}"] if workers else [])]
         with tempfile.TemporaryFile() as errors:
-            # A separate session keeps Ctrl-C from reaching the cluster.
             self._process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
                 env={**os.environ, "PATH": search_path},
+                # A separate session keeps Ctrl-C from reaching the cluster.
                 start_new_session=True,
             )
 
@@ -44,7 +44,7 @@ class DevCluster:
                 self.stop()
                 raise
 
-            # Once the cluster is ready, it prints one line of JSON with its addresses and identity. No line means that it has exited.
+            # A cluster that is ready prints one line of JSON with its addresses and identity. No line means that the cluster exited.
             if not ready_line:
                 self.stop()
                 errors.seek(0)

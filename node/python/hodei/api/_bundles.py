@@ -52,7 +52,7 @@ class Bundle:
     """
 
     def __init__(self, files: Iterable[Entry]) -> None:
-        # The digest that the cluster has given the bundle. It is empty before the upload.
+        # The digest that the cluster has given the bundle, or an empty string before the upload.
         self.digest = ""
         self.size = 0
         # The files by name while the bundle is small enough to inline. Packing moves them into the archive.

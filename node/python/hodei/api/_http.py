@@ -117,7 +117,7 @@ class Pool:
                 raise ValueError(f"{name}: expected text without control characters")
 
         url = f"{base.scheme}://{all_headers['Host']}{target}"
-        # If there is a proxy, a plain HTTP request is sent to it with an absolute URL. HTTPS goes through a tunnel that `_connect` opens.
+        # A plain HTTP request goes to the proxy, if any, with an absolute URL. HTTPS goes through a tunnel that `_connect` opens.
         forwarding_proxy = self._proxy if base.scheme == "http" else None
         head = _head(method, url, all_headers | forwarding_proxy.headers) if forwarding_proxy else _head(method, target, all_headers)
 
@@ -125,7 +125,7 @@ class Pool:
         try:
             connection.settimeout(timeout)
             for block in itertools.chain([head + body_bytes], body_blocks):
-                # If the server has stopped reading, skip the rest of the body. Its response may explain why.
+                # If the server has stopped reading, skip the rest of the body. The server's response may explain why.
                 if not _send(connection, block):
                     break
             return Response(self, server, url, connection)

@@ -65,13 +65,15 @@ def resolve(
         identity = os.environ.get("HODEI_IDENTITY")
 
     if not servers:
-        # Use the command line's default cluster. With an API key, the CA that verifies the nodes comes from that cluster's identity.
+        # Use the command line's default cluster.
         client_config = _read_toml("client.toml")
         servers = client_config.get("servers", [])
         if not identity:
             servers = [*servers, *_discovered_nodes(servers)]
         if key and not ca and "identity" in client_config:
+            # An API key brings no CA to verify the nodes with, so take the CA from the default cluster's identity.
             ca = Path(client_config["identity"], "ca.pem")
+
     if not (key or identity):
         identity = _read_toml("client.toml").get("identity")
 
@@ -81,6 +83,7 @@ def resolve(
         raise ConfigError("no credentials: pass `key` or `identity`, set HODEI_IDENTITY, or run `hodei-node enroll`")
 
     servers = list(dict.fromkeys(map(_normalized, servers)))
+
     # A node's certificate can be verified only with the cluster's CA. A URL may have a publicly trusted certificate.
     has_ca = bool(ca or identity)
     if not (has_ca or all(map(is_url, servers))):

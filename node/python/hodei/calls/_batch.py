@@ -186,8 +186,10 @@ class Batch(Job):
         if self.is_removed:
             return TaskFailed(f"{self} does not exist any more")
         if self.states[task] != SUCCEEDED and (error := self._resolver_error):
+            # The job that installs the requirements has failed, so the task could not run.
             return error
         if self.states[task] == OPEN:
+            # The array ended before this task started.
             return self._stop_cause or TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
 
         try:
@@ -245,23 +247,24 @@ class Chunk:
         self._task = task
         self._lock = threading.Lock()
 
-        # A small result file may already have arrived with a long poll. Otherwise, download it.
+        # A small result file may already have arrived with a long poll. Otherwise, download the file, unless the task never started.
         inlined = batch._take_inlined(task)
         self._file: IO[bytes] = _bundles.spool(self) if inlined is None else io.BytesIO(inlined)
         if inlined is None and batch.states[task] != OPEN:
             try:
                 _downloads.download_file(connection, quote(batch.task_id(task)), _runner.RESULT, self._file)
             except (NotFound, Conflict):
+                # The task has left no result file. Discard any part that was downloaded.
                 self._file.truncate(0)
         self.size = self._file.seek(0, io.SEEK_END)
 
         # The kind, offset and size of each item's record.
         self._records: list[tuple[int, int, int]] = []
         self._is_finished = False
-        # The total duration of an executor's calls, in seconds. It is None for a map, and if the task's process was replaced.
+        # The total duration of an executor's calls, in seconds. The runner reports no duration for a map, or after a crash.
         self.seconds: float | None = None
 
-        # FINISHED and SPENT describe the whole task. A RUNNING record is incomplete, so it is no outcome.
+        # FINISHED and SPENT records describe the whole task. The other records describe one item each.
         for kind, start, size in list(_runner.records(self._file)):
             if kind == _runner.FINISHED:
                 self._is_finished = True
@@ -269,6 +272,7 @@ class Chunk:
             elif kind == _runner.SPENT:
                 self.seconds = _runner.SECONDS.unpack(self._read(start, size))[0]
             elif kind != _runner.RUNNING:
+                # A RUNNING record is incomplete, so only the other kinds count as outcomes.
                 self._records.append((kind, start, size))
 
     def _read(self, start: int, size: int) -> bytes:

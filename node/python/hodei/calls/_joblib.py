@@ -24,13 +24,13 @@ WARM_BATCH_SECONDS = 0.2, 2.0
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    # The range of seconds that joblib aims at for one batch. It is high, because a new process must first start Python and import modules.
+    # The range of seconds that joblib aims at for one batch. Batches are long, because a new process must start Python and import modules.
     MIN_IDEAL_BATCH_DURATION = 10.0
     MAX_IDEAL_BATCH_DURATION = 60.0
     default_n_jobs = -1
     supports_retrieve_callback = True
     supports_timeout = True
-    # The initializer of the newest loop with `warm=True`. It is a class variable, because each `parallel_config` creates a new back end.
+    # The initializer of the newest loop with `warm=True`. The class holds it, because each `parallel_config` creates a new back end.
     _initializer: ClassVar[Initializer | None] = None
 
     def __init__(self, connection: Connection, nesting_level: int | None = None, **options: Any) -> None:

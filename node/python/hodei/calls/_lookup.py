@@ -41,10 +41,12 @@ def find_map(connection: Connection, name: str, trust: bool) -> Json:
         return own_map
 
     if foreign_map and trust:
-        # Let the cluster resolve the name, as it does for jobs. The response includes a note that tells the user who owns the map.
+        # Let the cluster resolve the name, as for any job. The response includes a note that tells the user who owns the map.
         chosen = _search.find(connection, "job", name)
         if _is_map(chosen):
             return chosen
+
+        # The cluster has chosen a job that is no map. Use the newest map of another user instead.
         log.warning("hodei: %r means the map of %s, because you have none of that name", name, _owner(foreign_map))
         return foreign_map
 

@@ -63,6 +63,7 @@ def for_array(connection: Connection, runtime: Runtime, spec: Json, sent_bundles
         try:
             runtime.environment.packages = packages._replace(pins=_read(connection, packages.resolver))
         except (NotFound, Conflict) as error:
+            # The pins are unavailable, so a new resolver starts below.
             if error.code == "unknown_job":
                 log.warning("hodei: the job that chose the versions of the requirements was removed, so the retry may get others")
 

@@ -103,6 +103,7 @@ def _paths_in_index(file: Path, hash_size: int) -> list[bytes]:
             offset = end + 8 - (end - start) % 8
         paths.append(path)
 
+    # A split index stores further paths in a shared file.
     return paths + _shared_paths(file, data, offset, hash_size)
 
 

@@ -84,8 +84,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return numpy.ndarray.view, (numpy.array(value), type(value)), False, None, None, numpy.ndarray.setflags
 
         if isinstance(value, type) and value.__module__ == "__main__":
+            # Let the client recognize the script's class when it comes back in a result.
             _track_by_name(value)
 
+        # If workers have an initializer, let the pickle refer to the objects that they already hold.
         reduced = super().reducer_override(value)
         return _for_sharing(value, reduced, self._held) if self._held else reduced
 

@@ -133,8 +133,8 @@ class Recorder:
                 self._sources[name] = (file, source)
                 return source
 
-        # No candidate matches. An import hook may have rewritten the functions, so that alone does not rule out the imported source. The
-        # source is ruled out only if autoreload has patched the module and the functions no longer match it.
+        # No candidate matches. A mismatch alone does not rule out the imported source, because an import hook may have rewritten the
+        # functions. The imported source is ruled out only if autoreload has also patched the module.
         return imported if matches_imported or not is_patched else None
 
     def source(self, module: str) -> bytes:

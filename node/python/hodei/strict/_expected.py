@@ -12,8 +12,8 @@ PATH = ".hodei-call/expected"
 class Expected(NamedTuple):
     # The checksums of the module variables, by module and name. `_state` compares them.
     checksums: dict[str, dict[str, int]]
-    # The names of the user's top-level modules. It is None in records of release 0.5.0, whose checksums also cover the objects of installed
-    # packages.
+    # The names of the user's top-level modules. Release 0.5.0 did not write this field, because its checksums also cover the objects of
+    # installed packages. The field is None for such a record.
     own: list[str] | None
     # The checksums of the names of the environment variables.
     variables: list[int]

@@ -460,7 +460,7 @@ class Caller:
             if number == 0:
                 if self.agent:
                     self.agent.begin_calls()
-                # The measured time excludes loading the function, which a task does only once.
+                # Restart the clock, so that the duration excludes loading the function, which a task does only once.
                 started = time.monotonic()
 
             is_last = number == len(items) - 1
@@ -475,7 +475,9 @@ class Caller:
             if is_executor and time.monotonic() - started > BATCH_TIMEOUT:
                 break
 
+        # The next task must load its own copy of the function.
         self.last_function = None
+
         # Report the duration only if this process has run the task from its first item.
         if is_executor and not items_done:
             result.add(SPENT, SECONDS.pack(time.monotonic() - started))
@@ -527,7 +529,7 @@ class Caller:
             try:
                 needs_initializer = self.script is None and os.path.exists(INITIALIZER)
                 if needs_initializer:
-                    # If the initializer crashes, the marker stays, and tells the parent what was running.
+                    # If the initializer crashes, the marker directory stays, and tells the parent what was running.
                     os.makedirs(INITIALIZING, exist_ok=True)
                     self.initialize()
                     os.rmdir(INITIALIZING)

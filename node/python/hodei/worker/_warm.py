@@ -123,7 +123,7 @@ class Agent:
         self._initializer_pids: set[int] = set()
         # The modules whose random generators the initializer has seeded. The others are reseeded after each task.
         self._seeded_modules: set[str] = set()
-        # Whether the process must exit after this task. It must if resetting the directory would lose files that the initializer or an
+        # Whether the process must exit after this task, because resetting the directory would lose files that the initializer or an
         # import has written.
         self._must_exit = False
         # The spare value that `random.gauss` had cached before the initializer ran (see `begin_initializer`).
