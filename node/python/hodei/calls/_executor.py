@@ -111,7 +111,8 @@ class Executor(concurrent.futures.Executor):
         self._sent_bundles = self._runtime.environment.bundles()
         self._packs = Packs()
 
-        # Without `interrupt`, an admitted call cannot be cancelled. If no limit holds calls back, `Pace` keeps them queued for longer.
+        # Without `interrupt`, only queued calls can be cancelled. Without `max_workers`, every call would leave the queue at once. In that
+        # case, `Pace` throttles the submissions, so that calls stay cancellable.
         self._pace = None if interrupt or self._max_tasks else Pace()
 
         # A forked copy of this executor must not be used, and is recognized by its different pid.
@@ -373,8 +374,8 @@ class Executor(concurrent.futures.Executor):
     def _note_read(self, array: Array) -> None:
         """Counts one task of the array as read.
 
-        If that was the last task and the array holds much data, the array becomes `_kept_array`. The previous `_kept_array` is then queued
-        for deletion.
+        An array with much data is deleted once all its tasks are read. The newest such array is kept, so that later calls can reuse its
+        uploads.
         """
         array.unread -= 1
         if not array.unread and (array.packs or array.excess_bytes >= 0):
@@ -508,6 +509,7 @@ class Executor(concurrent.futures.Executor):
     def _submit(self, tasks: list[Task], needs: Needs) -> None:
         """Submits tasks as one array. If that fails, their futures get the error."""
         try:
+            # Pin the package versions first. The wait for the resolver ends early if all futures are cancelled.
             _pins.resolve(self._connection, self._runtime, self._spec, self._sent_bundles, is_wanted=lambda: bool(self._open_futures))
 
             chunks = Bundle((f"{_runner.CHUNKS}/{number}", task.take_chunk()) for number, task in enumerate(tasks))
@@ -526,7 +528,8 @@ class Executor(concurrent.futures.Executor):
             self._is_submitting = False
 
             # Do not warn of a late start if the array merely waits behind this executor's earlier tasks.
-            earlier_tasks = self._open_task_count - len(self._admitted) - len(tasks)
+            new_tasks = len(self._admitted) + len(tasks)
+            earlier_tasks = self._open_task_count - new_tasks
             array.warns_of_late_start = earlier_tasks <= 0
 
             for number, task in enumerate(tasks):

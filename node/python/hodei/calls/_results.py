@@ -227,7 +227,8 @@ class Results(Generic[T]):
         else:
             function_pickle = last_round.batch.read_input(_runner.FUNCTION)
 
-        # The items' classes must match the function. The stored function expects them as they were sent, a new one as they are now.
+        # Load the items with the class definitions that the function expects. The stored function needs the definitions that were
+        # originally sent. A new function needs the current definitions.
         items = [self._load_item(index, use_current_classes=bool(new_function)) for index in indexes]
 
         try:

@@ -181,7 +181,8 @@ def start_round(
         # `_call_bundles` has called `pickle_chunk` for every task, so `package_sets` is complete.
         chunks_need_different_packages = len(package_sets) > 1
         if chunks_need_different_packages and not spec.get("array", {}).get("max_fails"):
-            # Set `max_fails`, so that a chunk that no worker can load does not cancel the chunks that need other packages.
+            # By default, the array is cancelled if no worker can load a chunk. Chunks with other packages may still succeed, so allow
+            # any number of failures.
             spec = _options.merged(spec, {"array": {"max_fails": _arrays.MAX_TASKS}})
 
         runtime_bundle = runtime.bundle_for(spec, runtime.version, runtime.environment.inputs)

@@ -58,8 +58,10 @@ class Runtime:
         earlier_manifest, earlier_batch = earlier or (None, None)
         self.environment = _environment(options, earlier_manifest.environment if earlier_manifest else None, new_function)
 
-        # A map's function is pickled for this version of the initializer. Both values are None without an initializer.
         self._initializer = initializer or Initializer.of(options)
+
+        # `version` is a snapshot of the initializer, and `held` has the objects that workers get from it. The pickle of a map's function
+        # refers to those objects instead of copying them. Without an initializer, `version` and `held` are None.
         self.version, self.held = self.current()
 
         if earlier_manifest and earlier_batch and earlier_manifest.has_initializer and "initializer" not in options:

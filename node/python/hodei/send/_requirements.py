@@ -59,7 +59,10 @@ def of_lines(lines: list[str]) -> Packages:
 
 
 def builds_unsent_directory(packages: Packages) -> bool:
-    """Returns whether a requirement names a directory by its absolute path. Workers build such a directory from their own files."""
+    """Returns whether a requirement is the absolute path of a directory.
+
+    The client does not send that directory, so each worker builds the package from that path on its own file system.
+    """
     paths = (ABSOLUTE_PATH.fullmatch(line) for step in packages.steps for line in step)
     return any(found and not found["path"].endswith(ARCHIVES) and found.string not in (packages.if_present or {}) for found in paths)
 

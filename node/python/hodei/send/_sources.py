@@ -133,8 +133,8 @@ class Recorder:
                 self._sources[name] = (file, source)
                 return source
 
-        # No candidate matches. A mismatch alone does not rule out the imported source, because an import hook may have rewritten the
-        # functions. The imported source is ruled out only if autoreload has also patched the module.
+        # No candidate matches. Fall back to the source as it was at import, which may differ merely because an import hook has rewritten
+        # the functions. If it differs and autoreload has patched the module, it is stale: return None.
         return imported if matches_imported or not is_patched else None
 
     def source(self, module: str) -> bytes:
