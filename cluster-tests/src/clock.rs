@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::run::clock;
+use crate::faketime;
 
 const DAY: i64 = 24 * 3600;
 
@@ -16,7 +16,7 @@ impl Clock {
     /// # Panics
     /// If this machine has no libfaketime.
     pub fn new(dir: &Path, name: &str) -> Self {
-        clock::ready().unwrap_or_else(|why| panic!("{why}"));
+        faketime::ready().unwrap_or_else(|why| panic!("{why}"));
         let new = Self(dir.join(name).with_extension("clock"));
         new.set_ahead(0);
         new
@@ -24,11 +24,11 @@ impl Clock {
 
     /// Sets the clock this many days ahead.
     pub fn set_ahead(&self, days: i64) {
-        clock::set(&self.0, days * DAY);
+        faketime::set(&self.0, days * DAY);
     }
 
     /// The environment variables with which a process uses this clock.
     pub fn env(&self) -> Vec<(String, String)> {
-        clock::faked(&self.0)
+        faketime::faked(&self.0)
     }
 }

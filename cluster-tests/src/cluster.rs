@@ -412,12 +412,12 @@ impl Cluster {
 
     /// The processes of all jobs of this cluster's agents, found by the environment that the agent gave them.
     pub fn job_processes(&self) -> Vec<Pid> {
-        processes::of_jobs(&self.agents)
+        processes_of_jobs(&self.agents)
     }
 
     /// The processes of one agent's jobs.
     pub fn job_processes_of(&self, agent: usize) -> Vec<Pid> {
-        processes::of_jobs(&self.agents[agent..=agent])
+        processes_of_jobs(&self.agents[agent..=agent])
     }
 
     /// The processes of one agent's jobs, with their watchdogs and guardians.
@@ -475,4 +475,13 @@ impl Drop for Cluster {
             eprintln!("the cluster's directory is kept: {}", self.dir.path().display());
         }
     }
+}
+
+/// The processes of these agents' jobs, found by the environment that the agent gave them.
+fn processes_of_jobs(agents: &[Agent]) -> Vec<Pid> {
+    let is_worker = |id: &[u8]| agents.iter().any(|agent| agent.worker.as_bytes() == id);
+    let mut found =
+        processes::with_variable(|variable| variable.strip_prefix(b"HODEI_WORKER_ID=").is_some_and(is_worker));
+    found.retain(|pid| agents.iter().all(|agent| agent.pid() != Some(*pid)));
+    found
 }

@@ -20,9 +20,11 @@
 //! and added files are detected.
 
 mod evidence;
+pub mod limits;
 mod note;
 mod operation;
 mod record;
+pub mod seeded;
 mod training;
 
 use std::{
@@ -47,6 +49,9 @@ pub use self::{
     record::{Body, Kind, Record},
     training::{Content, Training, Version},
 };
+
+/// The process number of the driver in histories.
+pub const DRIVER: u32 = 0;
 
 /// The time in nanoseconds of `CLOCK_MONOTONIC`.
 ///

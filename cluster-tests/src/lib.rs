@@ -24,10 +24,12 @@ pub mod cli;
 pub mod client;
 pub mod clock;
 pub mod cluster;
+pub mod context;
 pub mod damage;
 pub mod disk;
 pub mod docker_cluster;
 pub mod failpoints;
+mod faketime;
 pub mod groups;
 pub mod history;
 pub mod nemesis;
@@ -39,10 +41,12 @@ pub mod release;
 pub mod report;
 pub mod run;
 pub mod schedule;
+pub mod submitters;
 pub mod terminal;
 pub mod wait;
 pub mod witness;
 pub mod workload;
+pub mod world;
 
 pub use hodei_test_support::timing;
 

@@ -4,16 +4,6 @@ use std::{fs, path::Path};
 
 use nix::unistd::Pid;
 
-use crate::Agent;
-
-/// The processes of these agents' jobs, found by the environment that the agent gave them.
-pub fn of_jobs(agents: &[Agent]) -> Vec<Pid> {
-    let is_worker = |id: &[u8]| agents.iter().any(|agent| agent.worker.as_bytes() == id);
-    let mut found = with_variable(|variable| variable.strip_prefix(b"HODEI_WORKER_ID=").is_some_and(is_worker));
-    found.retain(|pid| agents.iter().all(|agent| agent.pid() != Some(*pid)));
-    found
-}
-
 /// The processes with an environment variable (`NAME=value`) that satisfies `wanted`.
 pub fn with_variable(wanted: impl Fn(&[u8]) -> bool) -> Vec<Pid> {
     let has = |pid: &i32| {

@@ -31,9 +31,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use self::answers::changed;
 use self::answers::{answer, ask};
-use crate::{Cli, Cluster, cluster::Node, run::clock};
+use crate::{Cli, Cluster, cluster::Node, faketime};
+
+pub use self::answers::changed;
 
 /// What a test needs to know about the directories of an archive.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -150,7 +151,7 @@ pub async fn start_again(cluster: &mut Cluster, nodes: usize) -> Option<(u64, St
 /// # Panics
 /// If the archive cannot be read, or if this machine has no libfaketime.
 pub fn unpack(release: &Path, name: &str) -> (Cluster, Record) {
-    clock::ready().unwrap_or_else(|why| panic!("{why}"));
+    faketime::ready().unwrap_or_else(|why| panic!("{why}"));
     let mut cluster = Cluster::empty();
     let archive = release.join(name).with_extension("tar.gz");
     let mut tar = Command::new("tar");
@@ -158,7 +159,7 @@ pub fn unpack(release: &Path, name: &str) -> (Cluster, Record) {
     let record = read(&cluster.dir().join(RECORD));
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_secs();
-    cluster.env = clock::ahead(record.left_at.cast_signed() - now.cast_signed());
+    cluster.env = faketime::ahead(record.left_at.cast_signed() - now.cast_signed());
     for _ in 0..record.nodes {
         cluster.prepare();
     }

@@ -15,15 +15,10 @@
 //! is written and judged all the same.
 
 pub mod clients;
-pub(crate) mod clock;
-pub mod context;
+mod driver;
 mod folder;
-mod inventory;
 mod lasting;
-pub mod load;
 mod ready;
-mod task;
-pub mod world;
 
 use std::{
     path::{Path, PathBuf},
@@ -31,8 +26,6 @@ use std::{
 };
 
 use futures::FutureExt as _;
-use rand::{SeedableRng as _, rngs::SmallRng};
-use serde_json::Value;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep},
@@ -40,34 +33,27 @@ use tokio::{
 
 use self::{
     clients::Clients,
-    context::RunContext,
-    world::{DRIVER, World},
-};
-pub use self::{
-    ready::ready,
-    task::{Task, caught},
+    driver::{POLL_INTERVAL, drive},
 };
 use crate::{
-    check::{self, Checker, Reports, residue},
-    history::{Body, Evidence, Note, Record, Run, now_ns},
-    nemesis::{self, Active},
-    schedule::{Plan, Step},
+    check::{self, Checker, Reports},
+    context::{
+        self, RunContext,
+        task::{Task, caught},
+    },
+    history::{DRIVER, Evidence, InventoryItem, Note, Run},
+    schedule::Plan,
     workload::flows::{self, Flows},
+    world::World,
 };
+
+pub use self::ready::ready;
 
 const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
 /// How long to wait until an inventory shows running jobs.
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the driver looks for something to do.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often [`first_violation`] checks the history.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a fault waits until there is a node or an agent that it can affect.
-const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
-/// How much longer a fault lasts at most while a node of its minority starts. With slow syncs, a start takes 10 s.
-const MAX_FAULT_EXTENSION: Duration = Duration::from_secs(20);
-/// How long a reinstallation waits for `doctor`.
-const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs a plan in a new cluster. The folder of the run is written to `keep`. Without `keep`, it is kept in the
 /// temporary directory if the run is not valid.
@@ -75,7 +61,7 @@ const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
 /// # Panics
 /// If the process is not root, or the cluster does not start.
 pub async fn run(plan: &Plan, keep: Option<&Path>) -> RunResult {
-    run_in(World::new(plan).await, plan, keep).await
+    run_in(World::new(&plan.setup()).await, plan, keep).await
 }
 
 /// Runs a plan in a cluster that has already started.
@@ -141,7 +127,8 @@ pub async fn interrupted() -> &'static str {
 
 /// Runs the clients and the faults of the plan.
 async fn run_plan(world: &mut World, plan: &Plan) {
-    let flows = Flows::prepare(world.context.clone(), world.cluster.cli(), world.cluster.dir(), plan).await;
+    let flows =
+        Flows::prepare(world.context.clone(), world.cluster.cli(), world.cluster.dir(), plan.flow_settings()).await;
     if !plan.lasting.is_empty() {
         return lasting::run_plan(world, plan, &flows).await;
     }
@@ -203,120 +190,10 @@ fn describe(plan: &Plan) -> Run {
         least_faults,
         hits_leader: plan.hits_leader(),
         changes_leader: plan.changes_leader(),
-        inventories: residue::KINDS.into_iter().filter(|_| plan.lasting.is_empty()).map(str::to_owned).collect(),
+        inventories: InventoryItem::KINDS.into_iter().filter(|_| plan.lasting.is_empty()).map(str::to_owned).collect(),
         sealed: true,
         ..Run::default()
     }
-}
-
-/// An active fault, and when to heal it.
-struct TimedFault {
-    key: String,
-    fault: Active,
-    begun: Instant,
-    duration: Duration,
-    extension: Duration,
-}
-
-impl TimedFault {
-    /// L7 judges the answers of the minority, so the fault's duration counts only once those nodes listen, and the
-    /// requests that clients sent before have timed out.
-    fn extend_while_minority_starts(&mut self, world: &World, now: Instant) {
-        if self.fault.minority().iter().any(|node| world.context.is_starting(*node)) {
-            self.extension = (now - self.begun + context::REQUEST_TIMEOUT).min(MAX_FAULT_EXTENSION);
-        }
-    }
-
-    fn is_over(&self, now: Instant) -> bool {
-        self.begun + self.extension + self.duration <= now || self.fault.has_struck() == Some(true)
-    }
-}
-
-/// Begins and heals each fault at its time. A fault that finds nothing to affect yet waits for other faults to end.
-async fn drive(world: &mut World, steps: &[Step]) {
-    let begun = Instant::now();
-    let mut active: Vec<TimedFault> = Vec::new();
-    let mut busy_until = begun;
-    let mut waiting: Vec<(usize, &Step)> = steps.iter().enumerate().collect();
-    while !waiting.is_empty() || !active.is_empty() {
-        let now = Instant::now();
-        if !active.is_empty() {
-            busy_until = now;
-        }
-
-        for timed in &mut active {
-            timed.extend_while_minority_starts(world, now);
-        }
-        let over: Vec<_> = active.extract_if(.., |timed| timed.is_over(now)).collect();
-        for TimedFault { key, fault, .. } in over {
-            let was_alone = fault.is_alone();
-            end(world, &key, fault);
-            // A node may have a new id now, which the next fault must know. If a node does not come back, the rest of
-            // the plan makes no sense.
-            if was_alone && !world.wait_for_nodes().await {
-                waiting.clear();
-            }
-        }
-        let is_due = |step: &Step| step.kind == nemesis::REINSTALL && begun + Duration::from_millis(step.at_ms) <= now;
-        let may_wipe = active.is_empty() && waiting.iter().any(|(_, step)| is_due(step));
-        if may_wipe && !wait_for_doctor(world).await {
-            waiting.clear();
-        }
-        waiting.retain(|(number, step)| {
-            let at = begun + Duration::from_millis(step.at_ms);
-            if now < at || active.iter().any(|timed| timed.fault.is_alone()) {
-                return true;
-            }
-            let key = number.to_string();
-            let Some(fault) = begin(world, &key, step, active.is_empty()) else {
-                return now < at.max(busy_until) + FAULT_TARGET_TIMEOUT;
-            };
-            let duration = Duration::from_millis(step.for_ms);
-            active.push(TimedFault { key, fault, begun: now, duration, extension: Duration::ZERO });
-            false
-        });
-        world.supervise();
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Waits until `doctor` exits with 0, or warns only of the slowness that a busy machine causes. If it does not, this records a
-/// violation and returns `false`.
-async fn wait_for_doctor(world: &mut World) -> bool {
-    let by = Instant::now() + DOCTOR_TIMEOUT;
-    loop {
-        let doctor = world.cluster.cli().run(&["doctor", "--output", "json"]).await;
-        let is_harmless = |found: &Value| {
-            found["severity"] == "notice" || found["code"] == "long_round_trip" || found["code"] == "slow_disk"
-        };
-        if serde_json::from_slice::<Vec<Value>>(&doctor.stdout).is_ok_and(|found| found.iter().all(is_harmless)) {
-            return true;
-        }
-        if Instant::now() > by {
-            world.context.violation(format!("`doctor` has not exited with 0: {}{}", doctor.text(), doctor.stderr));
-            return false;
-        }
-        world.supervise();
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Begins a fault and records that. `None` if it finds nothing to affect yet, or needs to be alone and is not.
-fn begin(world: &mut World, key: &str, step: &Step, quiet: bool) -> Option<Active> {
-    let kind = nemesis::kinds().find(|kind| kind.name == step.kind).filter(|kind| quiet || !kind.alone)?;
-    // Beginning a fault may take a while, and it may have effects from the first moment on.
-    let begun_ns = now_ns();
-    let fault = nemesis::begin(world, kind, &mut SmallRng::seed_from_u64(step.seed))?;
-    world.context.history().extend([Record::new(begun_ns, DRIVER, key, Body::Note(Note::Fault(fault.begun())))]);
-    Some(fault)
-}
-
-/// Heals a fault and records its end.
-fn end(world: &mut World, key: &str, fault: Active) {
-    let ended = fault.ended();
-    nemesis::heal(world, fault);
-    world.supervise();
-    world.context.history().note(DRIVER, key, Note::Fault(ended));
 }
 
 /// After the last fault: waits until the cluster has settled, and looks at everything.

@@ -9,8 +9,10 @@ use rand::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    context::load::Load,
     nemesis::{self, Class, Kind},
-    run::load::Load,
+    workload::flows,
+    world::Setup,
 };
 
 /// How long there are no faults between two rounds, in milliseconds. Checkers then judge whether the cluster recovers
@@ -201,6 +203,33 @@ impl Plan {
             }
         }
         Ok(())
+    }
+
+    /// The cluster that this plan needs.
+    pub fn setup(&self) -> Setup {
+        Setup {
+            seed: self.seed,
+            nodes: self.nodes,
+            agents: self.agents,
+            load: self.load,
+            joins: self.joins(),
+            without_disks: self.without_disks,
+            has_archive: self.has_archive(),
+            has_little_space: self.has_little_space(),
+            has_slow_syncs: self.has_lasting("slow_syncs"),
+            needs_clocks: self.needs_clocks(),
+            needs_failpoints: self.needs_failpoints(),
+            agents_may_end: self.has_points(),
+        }
+    }
+
+    pub fn flow_settings(&self) -> flows::Settings {
+        flows::Settings {
+            has_lasting_faults: !self.lasting.is_empty(),
+            has_clock_faults: self.needs_clocks(),
+            has_archive: self.has_archive(),
+            has_little_space: self.has_little_space(),
+        }
     }
 
     pub fn has_lasting(&self, kind: &str) -> bool {

@@ -75,6 +75,17 @@ fn the_modules_of_the_product_have_no_import_cycle() {
 }
 
 #[test]
+fn the_modules_of_the_harness_have_no_import_cycle() {
+    for file in ["cluster-tests/src/lib.rs", "cluster-tests/simulation/src/main.rs"] {
+        let imports = imports::of_crate(&root().join(file), false);
+        assert!(imports["run"].contains_key("world"), "{file}: the imports were not found");
+        if let Some(cycle) = imports::cycle(&imports) {
+            panic!("{file}: {cycle}");
+        }
+    }
+}
+
+#[test]
 fn an_import_cycle_is_named_however_it_is_written() {
     let src = tempfile::tempdir().unwrap();
     let write = |file: &str, text: &str| fs::write(src.path().join(file), text).unwrap();

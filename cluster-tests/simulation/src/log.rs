@@ -4,7 +4,7 @@
 
 use std::{fmt, io, panic};
 
-use cluster_tests::{history::now_ns, run::context::RunContext};
+use cluster_tests::{context::RunContext, history::now_ns};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::{
     EnvFilter, Layer,

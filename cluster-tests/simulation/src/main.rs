@@ -11,9 +11,11 @@
 
 mod faults;
 mod files;
+mod kinds;
 mod log;
 mod machine;
 mod node;
+mod options;
 mod plan;
 mod programs;
 mod run;
@@ -21,57 +23,18 @@ mod seeds;
 mod workload;
 mod world;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::process::ExitCode;
 
-use clap::Parser;
-use cluster_tests::check::{Checker, Verdict};
+use clap::Parser as _;
+use cluster_tests::check::Verdict;
 
 use crate::{
-    faults::kinds::{self, Kind},
-    plan::{Plan, Workload},
+    options::{Options, RACED_TOKENS_PREFIX, UNKNOWN},
+    plan::Plan,
 };
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// The exit code if a history does not show whether a promise was kept.
-const UNKNOWN: u8 = 3;
-/// Runs of real processes have too few such races for a release (`cluster-tests/system/reliability/counts.sh`).
-const RACED_TOKENS_PREFIX: &str = "count: tokens raced across a cut: ";
-
-/// Simulates whole clusters under faults, and judges what happened
-///
-/// Exit codes: 0 valid, 1 invalid, 3 unknown.
-#[derive(Debug, Parser)]
-struct Options {
-    /// The seed of the run, or of the first one
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Run seeds until so many have a verdict, and print a line for each
-    #[arg(long, value_name = "N", conflicts_with_all = ["log", "history"])]
-    seeds: Option<u64>,
-    /// How many runs at a time [default: the number of cores]
-    #[arg(long, value_name = "N", requires = "seeds")]
-    jobs: Option<usize>,
-    /// Stop after the first invalid run
-    #[arg(long, requires = "seeds")]
-    until_failure: bool,
-    /// Stop a run at the first violation that this checker finds, if it can judge an unfinished run
-    #[arg(long, value_name = "CHECKER", value_parser = Checker::named)]
-    until_violation: Option<&'static Checker>,
-    /// [default: the seed decides]
-    #[arg(long)]
-    workload: Option<Workload>,
-    /// These kinds of fault, one after the other [default: the seed decides]
-    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = kinds::named)]
-    kind: Vec<&'static Kind>,
-    /// What nodes and agents log to standard error, as RUST_LOG: for example hodei=info
-    #[arg(long, value_name = "FILTER")]
-    log: Option<String>,
-    /// Write the history to this file. Findings name its lines
-    #[arg(long, value_name = "FILE")]
-    history: Option<PathBuf>,
-}
 
 fn main() -> anyhow::Result<ExitCode> {
     let options = Options::parse();

@@ -4,7 +4,7 @@ use std::{fmt, ops::RangeInclusive, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
-use crate::faults::kinds::{KINDS, Kind};
+use crate::kinds::{Action, KINDS, Kind};
 
 /// How many chains of faults run beside each other, and how many faults each has.
 const CHAINS: RangeInclusive<usize> = 1..=2;
@@ -91,13 +91,24 @@ impl Plan {
 
     fn random_rounds(&self, rng: &mut SmallRng) -> Vec<Round> {
         let choose = |is_alone: bool, rng: &mut SmallRng| {
-            let kinds: Vec<_> = KINDS.iter().filter(|kind| kind.is_alone == is_alone && kind.suits(self)).collect();
+            let kinds: Vec<_> = KINDS.iter().filter(|kind| kind.is_alone == is_alone && self.allows(kind)).collect();
             step(kinds.choose_weighted(rng, |kind| kind.weight).expect("there are kinds"), rng)
         };
         let alone = rng.random_ratio(1, ALONE).then(|| vec![vec![choose(true, rng)]]);
         let count = rng.random_range(CHAINS);
         let chain = |_| (0..rng.random_range(CHAIN_FAULTS)).map(|_| choose(false, rng)).collect();
         alone.into_iter().chain([(0..count).map(chain).collect()]).collect()
+    }
+
+    fn allows(&self, kind: &Kind) -> bool {
+        match kind.action {
+            Action::ArchiveDown => self.has_archive,
+            // The checker of L4 needs the jobs of this workload.
+            Action::KillForLong => self.workload == Workload::Jobs,
+            // A step of all clocks would expire the tokens of the workload `Jobs`.
+            Action::CorrectClocks => self.workload == Workload::Batch,
+            _ => self.nodes == 5 || !kind.needs_five_nodes(),
+        }
     }
 
     /// Whether only their owners' requests may make the outputs of jobs unreadable.

@@ -5,15 +5,16 @@ use std::{fs, path::Path, rc::Rc, thread, time::Duration};
 use anyhow::Context as _;
 use cluster_tests::{
     check::{self, Checker, Reports, token},
-    history::{Evidence, Note, Run},
-    run::{context::REQUEST_TIMEOUT, world::DRIVER},
+    context::REQUEST_TIMEOUT,
+    history::{DRIVER, Evidence, Note, Run},
 };
 use turmoil::{Builder, Sim};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::{
-    Options, log,
+    log,
     machine::{self, Machine, clock, entropy},
+    options::Options,
     plan::Plan,
     workload,
     world::World,

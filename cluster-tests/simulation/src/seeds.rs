@@ -14,7 +14,7 @@ use nix::sys::{
     time::TimeValLike as _,
 };
 
-use crate::{Options, RACED_TOKENS_PREFIX, UNKNOWN};
+use crate::options::{Options, RACED_TOKENS_PREFIX, UNKNOWN};
 
 /// A run whose verdict is unknown does not count, and the next seed replaces it. At most one run in so many may be such.
 const UNKNOWN_SHARE: u64 = 20;

@@ -16,11 +16,8 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use cluster_tests::{
     Client,
-    history::{Capacity, Members, Note},
-    run::{
-        context::{NodeEndpoint, RunContext, Witnesses, within},
-        world::DRIVER,
-    },
+    context::{NodeEndpoint, RunContext, Witnesses, within},
+    history::{Capacity, DRIVER, Members, Note},
 };
 use hodei_common::base32;
 use hodei_fleet::{tally::SharedTally, worker::Worker};

@@ -11,9 +11,10 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Parser;
 use cluster_tests::{
     binaries, check,
+    context::task::caught,
     history::Evidence,
     report::html::{Page, REPORT_FILE, Setup},
-    run::{caught, interrupted, ready, run},
+    run::{interrupted, ready, run},
     schedule::Plan,
 };
 use tokio::process::Command;

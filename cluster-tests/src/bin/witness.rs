@@ -21,8 +21,7 @@ use std::{
 use anyhow::Context as _;
 use clap::Parser;
 use cluster_tests::{
-    check::logs::seeded::Lines,
-    history::{Body, Content, Mark, MarkKind, Note, Record, Training, Version, now_ns},
+    history::{Body, Content, Mark, MarkKind, Note, Record, Training, Version, now_ns, seeded::Lines},
     workload::training,
 };
 use nix::{

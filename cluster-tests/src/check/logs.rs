@@ -7,7 +7,7 @@
 //! reader gets     lines 12 to 19 of stdout     <- two lines are missing, without a gap record
 //! ```
 //!
-//! Witnessed jobs print seeded lines ([`seeded`]), which are numbered in each of the two output streams. Readers record
+//! Witnessed jobs print seeded lines ([`seeded`](crate::history::seeded)), which are numbered in each of the two output streams. Readers record
 //! what they get as ranges of such lines. The checker verifies that
 //!
 //! - the sequence numbers that a reader gets are consecutive, except that one gap record may replace several;
@@ -19,7 +19,6 @@
 
 mod attempts;
 mod losses;
-pub mod seeded;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

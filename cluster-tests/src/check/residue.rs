@@ -18,9 +18,6 @@ use super::{
 };
 use crate::history::{Evidence, Inventory, InventoryItem, Note, RecordIndex, Request};
 
-/// The kinds of item that every running attempt has. If a history names no kinds, only the first two are expected.
-pub(crate) const KINDS: [&str; 4] = ["process", "directory", "watchdog", "guardian"];
-
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let observations = observations::observations(evidence);
     let mut last_inventory = None;
@@ -83,7 +80,8 @@ fn check_inventories_work(evidence: &Evidence, judge: &mut Judge<'_>, observatio
     judge.remark(format!("found while jobs ran: {counts:?}"));
 
     let named = &evidence.run().inventories;
-    let expected = if named.is_empty() { KINDS[..2].to_vec() } else { named.iter().map(String::as_str).collect() };
+    let expected =
+        if named.is_empty() { InventoryItem::KINDS[..2].to_vec() } else { named.iter().map(String::as_str).collect() };
     for what in expected.into_iter().filter(|what| !counts.contains_key(what)) {
         judge.missing("S13", &format!("no inventory found a {what} while jobs ran"));
     }

@@ -34,18 +34,18 @@ use std::{
 };
 
 use self::register::{Access, RegisterModel};
+use super::{Judge, observations};
+use crate::history::{
+    Evidence, Op, Outcome, RecordIndex, Reply, Request,
+    limits::{MAX_CONCURRENT, MAX_OPERATIONS},
+};
+
 pub use self::{
     counterexample::{Counterexample, Operation, Role, counterexamples},
     model::{Action, JobModel, MAX_ATTEMPT},
     search::{Concurrent, Model, SearchResult, linearizable},
 };
-use super::{Judge, observations};
-use crate::history::{Evidence, Op, Outcome, RecordIndex, Reply, Request};
 
-/// How many operations on one object can be judged.
-pub const MAX_OPERATIONS: usize = 40;
-/// How many operations on one object may be open at the same time. Those with an unknown outcome stay open.
-pub const MAX_CONCURRENT: usize = 8;
 /// How many steps the search takes for one object before it gives up.
 const MAX_STEPS: usize = 2_000_000;
 

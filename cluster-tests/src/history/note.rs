@@ -453,6 +453,11 @@ pub struct InventoryItem {
     pub owner: String,
 }
 
+impl InventoryItem {
+    /// The kinds of item that every running attempt has. If a history names no kinds, only the first two are expected.
+    pub(crate) const KINDS: [&str; 4] = ["process", "directory", "watchdog", "guardian"];
+}
+
 /// See [`Note::Violation`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

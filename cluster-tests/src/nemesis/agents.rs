@@ -8,12 +8,17 @@ use nix::{
 };
 use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 
-use super::{Active, Class, Kind, Undo, agent, leader, of_nodes};
+use super::{
+    active::{Active, of_nodes},
+    kind::{Class, Kind},
+    targets::{agent, leader},
+    undo::Undo,
+};
 use crate::{
     history::Effect,
     netns::{Direction, Link},
-    run::world::World,
     workload::long_job,
+    world::World,
 };
 
 /// Longer than the seven seconds after which attempts count as lost. Other workers then get the jobs while the first
@@ -123,10 +128,4 @@ fn freeze_machine(world: &World, agent: usize) -> Vec<Pid> {
         let _ = kill(*pid, Signal::SIGSTOP);
     }
     all
-}
-
-pub(super) fn thaw_machine(pids: &[Pid]) {
-    for pid in pids {
-        let _ = kill(*pid, Signal::SIGCONT);
-    }
 }

@@ -2,11 +2,16 @@
 
 use rand::{Rng as _, rngs::SmallRng};
 
-use super::{Active, Class, Kind, Undo, everyone, follower, leader, of_nodes};
-use crate::run::world::World;
+use super::{
+    active::{Active, of_nodes},
+    kind::{BRIEF, Class, Kind},
+    targets::{everyone, follower, leader},
+    undo::Undo,
+};
+use crate::world::World;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Clock, nodes: 3, alone: false, lasts_ms: super::BRIEF, begin }
+    Kind { name, class: Class::Clock, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
 }
 
 pub(super) const KINDS: &[Kind] = &[

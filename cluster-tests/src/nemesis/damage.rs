@@ -11,10 +11,14 @@ use rand::{
     seq::{IndexedRandom as _, IteratorRandom as _},
 };
 
-use super::{Active, Class, Kind, Undo, of_nodes};
+use super::{
+    active::{Active, of_nodes},
+    kind::{BRIEF, Class, Kind},
+    undo::Undo,
+};
 use crate::{
     damage::{How, harm},
-    run::world::World,
+    world::World,
 };
 
 /// The part of the data that is damaged.
@@ -41,7 +45,7 @@ const CHANGING: [&str; 2] = ["wal/mark", "db/db"];
 const TRIES: u32 = 20;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Damage, nodes: 3, alone: true, lasts_ms: super::BRIEF, begin }
+    Kind { name, class: Class::Damage, nodes: 3, alone: true, lasts_ms: BRIEF, begin }
 }
 
 /// A fault that lasts long enough for the node to rewrite the stored state, which it does every few seconds.

@@ -11,10 +11,11 @@ use nix::{
     unistd::Pid,
 };
 
-use super::Undo;
+use super::undo::Undo;
 use crate::{
+    context::RunContext,
     netns::{Direction, Link, Links},
-    run::{context::RunContext, world::World},
+    world::World,
 };
 
 /// How long messages that were sent before the cut may take to be answered.

@@ -5,20 +5,23 @@ use std::time::Duration;
 use hodei_proto::v1::RemoveRequest;
 use rand::rngs::SmallRng;
 
-use super::{Active, Class, Kind, REINSTALL, Undo, everyone, follower, leader, of_nodes};
+use super::{
+    active::{Active, of_nodes},
+    kind::{BRIEF, Class, Kind, REINSTALL},
+    targets::{everyone, follower, leader},
+    undo::Undo,
+};
 use crate::{
+    context::{RunContext, within},
     history::{Reply, Request},
-    run::{
-        context::{RunContext, within},
-        world::World,
-    },
+    world::World,
 };
 
 /// The pause between two requests to remove a node.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Membership, nodes: 3, alone: false, lasts_ms: super::BRIEF, begin }
+    Kind { name, class: Class::Membership, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
 }
 
 /// These faults happen alone. Two at once would take the disks of a majority, and a cluster of three nodes cannot

@@ -4,11 +4,16 @@ use std::{ops::RangeInclusive, sync::mpsc, thread, time::Duration};
 
 use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
-use super::{Active, Class, Kind, Undo, everyone, follower, leader, majority, moment, of_nodes};
+use super::{
+    active::{Active, of_nodes},
+    kind::{BRIEF, Class, Kind},
+    targets::{everyone, follower, leader, majority},
+    undo::Undo,
+};
 use crate::{
     history::Effect,
     netns::{Direction, Host, Link},
-    run::world::World,
+    world::World,
 };
 
 /// How many outages a repeated fault plans. It then begins again with the first.
@@ -17,7 +22,7 @@ const OUTAGES: usize = 32;
 const CLIENT_OUTAGE_MS: RangeInclusive<u64> = 700..=1_200;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Network, nodes: 3, alone: false, lasts_ms: super::BRIEF, begin }
+    Kind { name, class: Class::Network, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
 }
 
 /// A fault that happens alone, and lasts as long as rule L6 needs to count leaders.
@@ -177,10 +182,6 @@ fn unplug(world: &World, node: usize) -> Active {
     Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Carrier(node)] }
 }
 
-pub(super) fn plug(world: &World, node: usize) {
-    world.net.replug(&world.nodes[node]);
-}
-
 /// One of the cuts of a fault that cuts links again and again.
 struct Outage {
     ways: Vec<Direction>,
@@ -249,4 +250,9 @@ fn cut_repeatedly(world: &World, nodes: Vec<usize>, outages: Vec<Outage>) -> Act
     let thread = thread::Builder::new().name("flap".to_owned()).spawn(flapping).ok();
     let fault = of_nodes(world, &nodes);
     Active { fault, nodes, agents: Vec::new(), undo: vec![Undo::Flap(stop, thread)] }
+}
+
+/// A random duration of at most two seconds, for links that fail again and again.
+fn moment(rng: &mut SmallRng) -> Duration {
+    Duration::from_millis(rng.random_range(100..2_000))
 }

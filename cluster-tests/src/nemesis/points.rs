@@ -8,12 +8,18 @@ use nix::sys::signal::{Signal, kill};
 use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use uuid::Uuid;
 
-use super::{Active, Class, Kind, Undo, depose::depose, everyone, follower, leader, of_nodes};
+use super::{
+    active::{Active, of_nodes},
+    depose::depose,
+    kind::{Class, Kind},
+    targets::{everyone, follower, leader},
+    undo::Undo,
+};
 use crate::{
     cluster::Agent,
     failpoints::Failpoints,
-    run::world::World,
     workload::jobs::{self, patient},
+    world::World,
 };
 
 /// How long a follower is stopped, so that the other nodes purge entries that it does not have yet.

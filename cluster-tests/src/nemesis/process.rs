@@ -7,20 +7,23 @@ use nix::unistd::Pid;
 use rand::rngs::SmallRng;
 use tokio::time::sleep;
 
-use super::{Active, Class, Kind, Undo, everyone, follower, leader, majority, of_nodes};
+use super::{
+    active::{Active, of_nodes},
+    kind::{BRIEF, Class, Kind},
+    targets::{everyone, follower, leader, majority},
+    undo::Undo,
+};
 use crate::{
+    context::{NodeEndpoint, RunContext, within},
     groups::{Controller, Group},
-    run::{
-        context::{NodeEndpoint, RunContext, within},
-        world::World,
-    },
+    world::World,
 };
 
 /// How often a rolling restart checks whether a node is back.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Process, nodes: 3, alone: false, lasts_ms: super::BRIEF, begin }
+    Kind { name, class: Class::Process, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
 }
 
 /// A fault that happens alone, and lasts long enough to show how the other nodes go on.

@@ -8,14 +8,19 @@ use std::{
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 
-use super::{Active, Class, Kind, Undo, everyone, follower, leader, majority, of_nodes};
-use crate::{disk, groups::Controller, run::world::World};
+use super::{
+    active::{Active, of_nodes},
+    kind::{BRIEF, Class, Kind},
+    targets::{everyone, follower, leader, majority},
+    undo::Undo,
+};
+use crate::{disk, groups::Controller, world::World};
 
 /// How long a stuttering disk stands still, and how long it works in between, in milliseconds.
 const STUTTERS: std::ops::RangeInclusive<u64> = 50..=500;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Storage, nodes: 3, alone: false, lasts_ms: super::BRIEF, begin }
+    Kind { name, class: Class::Storage, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
 }
 
 pub(super) const KINDS: &[Kind] = &[

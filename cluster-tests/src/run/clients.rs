@@ -8,15 +8,13 @@ use hodei_proto::v1::Job;
 use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
-use super::{
-    POLL_INTERVAL,
-    context::{NodeEndpoint, Pace, RunContext},
-    load::Load,
-    task::Task,
-};
-use crate::workload::{
-    events, identities, jobs, keys, late, long_job, planned, polls, printer, registers, tokens, training, waits,
-    witnessed,
+use super::driver::POLL_INTERVAL;
+use crate::{
+    context::{NodeEndpoint, Pace, RunContext, load::Load, task::Task},
+    workload::{
+        events, identities, jobs, keys, late, long_job, planned, polls, printer, registers, tokens, training, waits,
+        witnessed,
+    },
 };
 
 /// How long clients go on as before after faults are healed.

@@ -7,11 +7,9 @@ use std::{
 };
 
 use crate::{
-    history::{Evidence, History, Note, Seal},
+    history::{DRIVER, Evidence, History, Note, Seal},
     schedule::Plan,
 };
-
-use super::world::DRIVER;
 
 /// The file with the records of clients and of the driver.
 const HISTORY: &str = "history.jsonl";

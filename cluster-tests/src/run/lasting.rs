@@ -5,8 +5,12 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::{POLL_INTERVAL, begin, clients::CLIENT_STOP_TIMEOUT, drive, end, task::Task, world::World};
+use super::{
+    clients::CLIENT_STOP_TIMEOUT,
+    driver::{POLL_INTERVAL, begin, drive, end},
+};
 use crate::{
+    context::task::Task,
     history::now_ns,
     nemesis::Active,
     schedule::{Plan, Step},
@@ -14,6 +18,7 @@ use crate::{
         flows::{self, Flows},
         polls, printer, probes,
     },
+    world::World,
 };
 
 /// How long a flow may take, or a fault to find a leader.
@@ -24,7 +29,8 @@ const SUBMITTERS: usize = 2;
 pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>) {
     let context = world.context.clone();
     let polls: Vec<_> = (0..plan.nodes).map(|node| Task::spawn("a poll", polls::poll(context.clone(), node))).collect();
-    printer::start(&world.cluster, plan).await;
+    let burst_bytes = if plan.has_little_space() && !plan.has_lasting("thin_links") { printer::BURST_BYTES } else { 0 };
+    printer::start(&world.cluster, burst_bytes).await;
     for kind in &plan.lasting {
         start(world, kind, plan.seed).await;
     }

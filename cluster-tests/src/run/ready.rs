@@ -5,8 +5,7 @@ use std::env;
 
 use nix::unistd::geteuid;
 
-use super::clock;
-use crate::{binaries, schedule::Plan};
+use crate::{binaries, faketime, schedule::Plan};
 
 const NETWORK_PROGRAMS: &[&str] = &["ip", "ss"];
 const DISK_PROGRAMS: &[&str] = &["mkfs.ext4", "mount", "umount"];
@@ -29,7 +28,7 @@ pub fn ready(plan: &Plan) -> Result<(), String> {
             .try_for_each(|name| binaries::find_with_failpoints(name).map(drop))?;
     }
     if plan.needs_clocks() {
-        clock::ready()?;
+        faketime::ready()?;
     }
     let path = env::var_os("PATH").unwrap_or_default();
     let is_there = |program: &&str| env::split_paths(&path).any(|dir| dir.join(program).is_file());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::jobs;
-use crate::run::context::{NodeEndpoint, RunContext};
+use crate::context::{NodeEndpoint, RunContext};
 
 /// The pause between two tries. It is short, to catch the moment at which the node begins to serve.
 const RETRY_DELAY: Duration = Duration::from_millis(20);

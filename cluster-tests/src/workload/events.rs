@@ -9,8 +9,8 @@ use tonic::Status;
 
 use super::jobs;
 use crate::{
+    context::{NodeEndpoint, Pace, RunContext},
     history::{Event, EventPosition, Note, StreamProgress, Subscribe},
-    run::context::{NodeEndpoint, Pace, RunContext},
 };
 
 const RESUME_DELAY: Duration = Duration::from_millis(200);

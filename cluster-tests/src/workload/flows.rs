@@ -21,12 +21,11 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{late, tasks};
+use super::{jobs, tasks};
 use crate::{
     cli::Cli,
-    history::{Flow, Found, Note, now_ns},
-    run::{context::RunContext, world::DRIVER},
-    schedule::Plan,
+    context::RunContext,
+    history::{DRIVER, Flow, Found, Note, now_ns},
 };
 
 const PIPELINE_FILE: &str = r#"
@@ -75,22 +74,14 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a client of this module may take to end.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Creates the directories for the archive and the backups, and writes the nodes' configuration. Returns that file's
-/// path.
-///
-/// # Panics
-/// If the directory cannot be written.
-pub async fn configuration(plan: &Plan, dir: &Path) -> String {
-    let store = |name: &str| {
-        fs::create_dir(dir.join(name)).expect("a directory can be made");
-        format!("to = 'file://{}'", dir.join(name).display())
-    };
-    let recipient = Cli::nobody(dir).ok(&["backup", "keygen", "backup.key"]).await;
-    let space = if plan.has_little_space() { "log_space = '4M'" } else { "" };
-    let archive = if plan.has_archive() { format!("[archive]\n{}", store("archive")) } else { String::new() };
-    let text = format!("{space}\n{archive}\n[backup]\n{}\nrecipients = ['{recipient}']\n", store("backups"));
-    fs::write(dir.join("node.toml"), text).expect("a file can be written");
-    dir.join("node.toml").display().to_string()
+/// What flows must know about their run.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    pub has_lasting_faults: bool,
+    pub has_clock_faults: bool,
+    pub has_archive: bool,
+    /// Whether the outputs of a few flows fill the nodes' `log_space`.
+    pub has_little_space: bool,
 }
 
 /// What the clients of this workload share.
@@ -99,7 +90,7 @@ pub struct Flows {
     context: RunContext,
     cli: Cli,
     dir: PathBuf,
-    plan: Plan,
+    settings: Settings,
     known: Mutex<Known>,
 }
 
@@ -120,14 +111,14 @@ impl Flows {
     ///
     /// # Panics
     /// If the cluster refuses them.
-    pub async fn prepare(context: RunContext, cli: Cli, dir: &Path, plan: &Plan) -> Arc<Self> {
+    pub async fn prepare(context: RunContext, cli: Cli, dir: &Path, settings: Settings) -> Arc<Self> {
         let cli = cli.request_timeout(REQUEST_TIMEOUT);
-        let flows = Self { context, cli, dir: dir.to_owned(), plan: plan.clone(), known: Mutex::default() };
+        let flows = Self { context, cli, dir: dir.to_owned(), settings, known: Mutex::default() };
 
-        let avoided = late::avoid_manual_agents();
+        let avoided = jobs::avoid_manual_agents();
         let (attribute, operator) = (avoided.attribute, avoided.operator);
         let mut file = format!("defaults.constraints = [{{attribute = '{attribute}', operator = '{operator}'}}]\n");
-        if plan.lasting.is_empty() {
+        if !settings.has_lasting_faults {
             // The lease is shorter than the faults of agents, so that these lose attempts.
             file.push_str("defaults.lost_after = '5s'");
         }
@@ -189,12 +180,12 @@ impl Flows {
             self.call_until_ok(command).await;
         }
 
-        if self.plan.lasting.is_empty() {
+        if !self.settings.has_lasting_faults {
             return;
         }
 
         // With little space, the age is so long that only the shortage of space removes jobs.
-        let age = if self.plan.has_little_space() { "1h" } else { "15s" };
+        let age = if self.settings.has_little_space { "1h" } else { "15s" };
         self.call_until_ok(&format!("cluster retention --age {age}")).await;
         while !self.context.is_quiet() {
             if self
@@ -209,7 +200,7 @@ impl Flows {
     }
 
     async fn pause(&self) {
-        let until = Instant::now() + if self.plan.lasting.is_empty() { SHARED_INTERVAL } else { RETRY_DELAY };
+        let until = Instant::now() + if self.settings.has_lasting_faults { RETRY_DELAY } else { SHARED_INTERVAL };
         while Instant::now() < until && !self.context.is_quiet() {
             sleep(RETRY_DELAY).await;
         }
@@ -232,7 +223,7 @@ impl Flows {
             match run["id"].as_str().filter(|_| run["result"] == "pipeline") {
                 Some(id) if self.known().words.contains_key(id) => {}
                 Some(id) => self.record_submission(DRIVER, id, SCHEDULED_WORD, 0),
-                None if run["result"] == "missed" && self.plan.needs_clocks() => {}
+                None if run["result"] == "missed" && self.settings.has_clock_faults => {}
                 None => self.context.violation(format!("a run of the schedule has not started: {run}")),
             }
         }
@@ -248,7 +239,7 @@ impl Flows {
     /// Records where the tasks of a flow ran, unless that is done already. Runs with lasting faults skip this: no
     /// checker needs it there, and retention may remove the tasks first.
     async fn record_tasks(&self, id: &str) {
-        if self.plan.lasting.is_empty() && self.known().with_recorded_tasks.insert(id.to_owned()) {
+        if !self.settings.has_lasting_faults && self.known().with_recorded_tasks.insert(id.to_owned()) {
             tasks::record(&self.context, id, job_of(id, "each")).await;
         }
     }
@@ -298,7 +289,7 @@ impl Flows {
         let submitted = Flow::Submitted {
             asked_ns,
             outputs: OUTPUTS.len(),
-            is_kept: self.plan.has_archive() || self.plan.lasting.is_empty(),
+            is_kept: self.settings.has_archive || !self.settings.has_lasting_faults,
             array: array.to_string(),
             jobs: jobs.map(|job| job.to_string()).collect(),
         };
@@ -374,7 +365,7 @@ impl Flows {
 
     /// The content of a flow's input file.
     fn input_bytes(&self, word: u64) -> Vec<u8> {
-        let mut bytes = vec![0; if self.plan.has_little_space() { 128 << 10 } else { 16 << 10 }];
+        let mut bytes = vec![0; if self.settings.has_little_space { 128 << 10 } else { 16 << 10 }];
         SmallRng::seed_from_u64(word).fill_bytes(&mut bytes);
         bytes
     }

@@ -19,8 +19,8 @@ use uuid::Uuid;
 use super::tokens::{self, NewToken, Party, Token};
 use crate::{
     Client,
+    context::{NodeEndpoint, RunContext, within},
     history::{Call, Reply, Request},
-    run::context::{NodeEndpoint, RunContext, within},
 };
 
 /// The pause between two agents.

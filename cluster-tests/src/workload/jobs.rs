@@ -3,21 +3,22 @@
 use std::time::Duration;
 
 use hodei_proto::v1::{
-    self as wire, CancelJobRequest, GetJobRequest, JobSelector, JobSpec, ListJobsRequest, ListJobsResponse, Position,
-    QueueJobRequest,
+    self as wire, CancelJobRequest, Constraint, GetJobRequest, JobSelector, JobSpec, ListJobsRequest, ListJobsResponse,
+    Position, QueueJobRequest,
 };
 use rand::{Rng as _, rngs::SmallRng};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::late;
 use crate::{
     Client,
     client::shell,
+    context::{NodeEndpoint, RunContext, within},
     history::{AttemptView, CancelAccepted, Get, JobList, JobState, JobView, Reply, Request, Submit, SubmitReply},
-    run::context::{NodeEndpoint, RunContext, within},
 };
 
+/// The label of the agents of a round. Its value is the name of the round.
+pub(super) const ROUND_LABEL: &str = "label.round";
 /// The pause between two jobs of a client.
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How many times a client sends one submission at most.
@@ -27,6 +28,11 @@ const MAX_TRIES: u32 = 3;
 const MAX_READS: u32 = 6;
 /// How many attempts a job may lose to faults. It is so high that faults make no job fail.
 const MAX_LOST_ATTEMPTS: u32 = 100;
+
+/// A constraint that keeps a job away from the manual agents of the workload [`late`](super::late).
+pub fn avoid_manual_agents() -> Constraint {
+    Constraint { attribute: ROUND_LABEL.to_owned(), operator: "not_exists".to_owned(), value: String::new() }
+}
 
 /// A job that does nothing, and that faults cannot make fail.
 pub fn nothing() -> JobSpec {
@@ -42,7 +48,7 @@ pub fn patient(spec: JobSpec) -> JobSpec {
         backoff_max_ms: 1_000,
         ..wire::Retry::default()
     };
-    let constraints = vec![late::avoid_manual_agents()];
+    let constraints = vec![avoid_manual_agents()];
     JobSpec { lost_after_ms: 5_000, retry: Some(retry), constraints, ..spec }
 }
 

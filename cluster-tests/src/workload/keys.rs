@@ -8,7 +8,7 @@ use rand::Rng as _;
 use uuid::Uuid;
 
 use super::jobs::{self, patient};
-use crate::{client::shell, run::context::RunContext};
+use crate::{client::shell, context::RunContext};
 
 const RACE_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How many times a client of a race submits at most.

@@ -24,18 +24,16 @@ use uuid::Uuid;
 
 use super::{
     identities::{self, Agent},
-    jobs,
+    jobs::{self, ROUND_LABEL},
 };
 use crate::{
+    context::{NodeEndpoint, REQUEST_TIMEOUT, RunContext, within},
     history::{AttemptResult, Capacity, JobState, Note, Reply, Request, Submit},
-    run::context::{NodeEndpoint, REQUEST_TIMEOUT, RunContext, within},
 };
 
 /// How long this client may take to end once the run is quiet: 90 s for the current round and for each extra one. That
 /// covers the timeouts below.
 pub const LAST_ROUNDS_TIMEOUT: Duration = Duration::from_secs(90 * (1 + MAX_EXTRA_ROUNDS as u64));
-/// The label of the agents of a round. Its value is the name of the round.
-const ROUND_LABEL: &str = "label.round";
 /// How many jobs a round has.
 const JOBS_PER_ROUND: usize = 3;
 /// How long the first agent may take to get the jobs.
@@ -61,11 +59,6 @@ const LATE_REPORTS: u32 = 2;
 const CURRENT_EXIT_CODE: i32 = 0;
 /// The exit code that the first agent reports, too late.
 const LATE_EXIT_CODE: i32 = 3;
-
-/// A constraint that keeps a job away from the agents of this module.
-pub fn avoid_manual_agents() -> Constraint {
-    Constraint { attribute: ROUND_LABEL.to_owned(), operator: "not_exists".to_owned(), value: String::new() }
-}
 
 /// Runs one round after the other, until the run is quiet and a late result was refused. Once the run is quiet, it
 /// starts at most `MAX_EXTRA_ROUNDS` more rounds.

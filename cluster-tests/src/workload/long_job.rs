@@ -14,9 +14,9 @@ use super::jobs;
 use crate::{
     Client,
     client::shell,
+    context::{RunContext, Witnesses, within},
     history::{JobState, Submit, WITNESS_PREFIX},
     processes,
-    run::context::{RunContext, Witnesses, within},
 };
 
 /// How long the job runs: longer than the warm-up of a run, a lease and the start of the next attempt together.

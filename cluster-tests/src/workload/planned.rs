@@ -9,8 +9,8 @@ use uuid::Uuid;
 use super::jobs;
 use crate::{
     client::shell,
+    context::{RunContext, Witnesses},
     history::{Submit, WITNESS_PREFIX},
-    run::context::{RunContext, Witnesses},
 };
 
 /// The pause between two groups of jobs. It is longer than a group runs, or the jobs would pile up behind the limit.

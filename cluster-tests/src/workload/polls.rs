@@ -5,11 +5,8 @@ use std::time::Duration;
 use hodei_proto::v1::{Position, StatusRequest, StatusResponse};
 
 use crate::{
+    context::{NodeEndpoint, RunContext, load},
     history::{Body, Note, Poll, Record},
-    run::{
-        context::{NodeEndpoint, RunContext},
-        load,
-    },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -9,12 +9,12 @@ use tonic::Code;
 use uuid::Uuid;
 
 use super::jobs;
-use crate::{Cluster, client::shell, run::context::RunContext, schedule::Plan};
+use crate::{Cluster, client::shell, context::RunContext};
 
 /// The rate is bounded, so that the job takes no CPU time from the run and fits through a thin link.
 const BYTES_PER_SECOND: u64 = 16_000;
 /// How much the job prints at its start if the nodes have little space: more than their `log_space`.
-const BURST_BYTES: u64 = 5 << 20;
+pub const BURST_BYTES: u64 = 5 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -47,9 +47,8 @@ pub async fn run(context: RunContext) {
 ///
 /// # Panics
 /// If the cluster refuses it.
-pub async fn start(cluster: &Cluster, plan: &Plan) {
-    let burst = if plan.has_little_space() && !plan.has_lasting("thin_links") { BURST_BYTES } else { 0 };
+pub async fn start(cluster: &Cluster, burst_bytes: u64) {
     // Use the default lease, because the shortest one would expire under lasting faults.
-    let spec = JobSpec { lost_after_ms: 0, ..spec(burst) };
+    let spec = JobSpec { lost_after_ms: 0, ..spec(burst_bytes) };
     cluster.client(0).submit(spec, SUBMIT_TIMEOUT).await.expect("a cluster without faults takes a job");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::jobs;
-use crate::run::{Task, context::RunContext};
+use crate::context::{RunContext, task::Task};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 

@@ -1,4 +1,4 @@
-//! Three clients that write and read one register through different nodes. The checker [`wgl`] judges them.
+//! Three clients that write and read one register through different nodes. The checker [`wgl`](crate::check::wgl) judges them.
 //!
 //! They use the client of the command line, so one operation includes all retries of that client and of the nodes. If a retry
 //! applies a change again, it undoes what another client has written meanwhile, and a later read shows that.
@@ -26,14 +26,13 @@ use rustls::ClientConfig;
 
 use self::register::{Kind, Register};
 use crate::{
-    check::wgl,
-    history::{Change, RegisterValue, Reply, Request},
-    run::context::{REQUEST_TIMEOUT, RunContext},
+    context::{REQUEST_TIMEOUT, RunContext},
+    history::{Change, RegisterValue, Reply, Request, limits},
 };
 
 const CLIENTS: usize = 3;
 /// How many operations each client may have on one register.
-const MAX_CLIENT_OPERATIONS: usize = wgl::MAX_OPERATIONS / CLIENTS;
+const MAX_CLIENT_OPERATIONS: usize = limits::MAX_OPERATIONS / CLIENTS;
 /// The kinds that take turns. A limit follows each of them, because the writes of limits lose their answers most often: a node
 /// forwards them at once, but most other writes only after a read from the leader.
 const KINDS: [Kind; 6] = [Kind::Member, Kind::Paused, Kind::Timeout, Kind::Secret, Kind::Priority, Kind::Template];
@@ -44,7 +43,7 @@ const OPERATION_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_mul(2);
 const OPERATION_INTERVAL: Duration = Duration::from_millis(200);
 
 // Each client has at most one write with an unknown outcome on a register, and one further operation open.
-const _: () = assert!(2 * CLIENTS <= wgl::MAX_CONCURRENT);
+const _: () = assert!(2 * CLIENTS <= limits::MAX_CONCURRENT);
 
 /// Uses one register after the other, until the run is quiet.
 ///

@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 
 use super::jobs;
 use crate::{
+    context::{RunContext, within},
     history::{AttemptView, Flow, JobState, Note},
-    run::context::{RunContext, within},
 };
 
 /// The numbers of the tasks of each flow.

@@ -14,8 +14,8 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::{
+    context::{NodeEndpoint, RunContext, within},
     history::{CreateToken, Enroll, EnrollReply, Reply, Request},
-    run::context::{NodeEndpoint, RunContext, within},
 };
 
 const TOKEN_INTERVAL: Duration = Duration::from_millis(1_500);

@@ -17,8 +17,8 @@ use super::jobs;
 use crate::{
     Client,
     client::shell,
+    context::{RunContext, Witnesses, within},
     history::{Content, Note, Training, Version, now_ns},
-    run::context::{RunContext, Witnesses, within},
 };
 
 /// The name of the job.

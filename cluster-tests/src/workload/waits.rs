@@ -10,8 +10,8 @@ use uuid::Uuid;
 use super::jobs;
 use crate::{
     client::shell,
+    context::{NodeEndpoint, RunContext},
     history::{Body, JobState, Note, Record},
-    run::context::{NodeEndpoint, RunContext},
 };
 
 /// The pause between two jobs, and before a stream is opened again.

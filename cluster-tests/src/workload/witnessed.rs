@@ -19,10 +19,12 @@ use uuid::Uuid;
 
 use super::jobs;
 use crate::{
-    check::logs::seeded::{Entry, Lines, PartBuilder},
     client::{GAP, shell},
-    history::{Body, Capacity, LogEnd, LogFrom, LogRead, Note, Record, Submit, WITNESS_PREFIX},
-    run::context::{NodeEndpoint, Pace, RunContext, Witnesses},
+    context::{NodeEndpoint, Pace, RunContext, Witnesses},
+    history::{
+        Body, Capacity, LogEnd, LogFrom, LogRead, Note, Record, Submit, WITNESS_PREFIX,
+        seeded::{Entry, Lines, PartBuilder},
+    },
 };
 
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(1_200);

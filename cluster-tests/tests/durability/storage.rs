@@ -11,8 +11,8 @@ use cluster_tests::{
     Cluster,
     client::STDOUT,
     disk::{self, Disk},
+    submitters::{Submitters, check_submissions},
     wait,
-    workload::{Submitters, check_submissions},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 

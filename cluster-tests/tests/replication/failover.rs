@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::{Cluster, client::STDOUT, history::Kind, wait, workload::Submitters};
+use cluster_tests::{Cluster, client::STDOUT, history::Kind, submitters::Submitters, wait};
 use hodei_proto::v1::ListJobsRequest;
 use nix::{
     sys::{

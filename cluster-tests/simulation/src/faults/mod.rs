@@ -2,8 +2,6 @@
 //!
 //! A fault reserves the nodes and agents that it affects. It is skipped if no suitable target becomes free in time.
 
-pub mod kinds;
-
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
@@ -12,11 +10,8 @@ use std::{
 };
 
 use cluster_tests::{
-    history::{Effect, Fault, Note, Phase},
-    run::{
-        context::{RunContext, within},
-        world::DRIVER,
-    },
+    context::{RunContext, within},
+    history::{DRIVER, Effect, Fault, Note, Phase},
 };
 use futures::future::join_all;
 use hodei_proto::v1::{ListFindingsRequest, RemoveRequest, TransferLeaderRequest};
@@ -28,8 +23,8 @@ use rand::{
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Code;
 
-use self::kinds::{Action, Kind, Target};
 use crate::{
+    kinds::{Action, Kind, Target},
     machine::{
         Machine,
         network::{self, Direction},

@@ -3,111 +3,20 @@
 //! Each machine is a host of turmoil, with a runtime of its own. So the current runtime says on which machine some code runs.
 
 pub mod archive;
+mod host;
 pub mod network;
 pub mod threads;
 
 pub use hodei_determinism::{clock, entropy};
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-    fmt,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    time::Duration,
-};
-
-use rand::Rng as _;
-use tokio::runtime;
-
-const PORT: u16 = 50051;
-/// The last byte of the first agent's IP address.
-const FIRST_AGENT: u8 = 101;
-/// The last byte of the IP address of the users' machine.
-const USERS: u8 = 200;
-const MAX_STALL_MS: u64 = 150;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Machine {
-    Node(usize),
-    Agent(usize),
-    /// Runs the clients and the faults.
-    Users,
-}
-
-/// What faults change on a machine.
-#[derive(Clone, Copy, Default)]
-pub struct Condition {
-    runtime: Option<runtime::Id>,
-    /// How far the machine's wall clock is ahead.
-    pub skew_ms: i64,
-    /// How much longer than usual an access to the machine's disk may take.
-    pub disk_delay_ms: u64,
-}
-
-thread_local! {
-    static CONDITIONS: RefCell<BTreeMap<Machine, Condition>> = RefCell::default();
-    static STALL_ONE_IN: Cell<u32> = const { Cell::new(u32::MAX) };
-}
+pub use self::host::{Machine, disk_delay};
 
 /// Replaces the clocks, the network and the threads of the process with simulated ones. One disk access in
 /// `stall_one_in` stalls.
 pub fn install(stall_one_in: u32) {
-    STALL_ONE_IN.set(stall_one_in);
+    host::set_stall_rate(stall_one_in);
     clock::set(0);
-    clock::skew_by(|| current().map_or(0, |(_, condition)| condition.skew_ms));
+    clock::skew_by(host::skew_ms);
     hodei_common::net::replace(network::connect);
     hodei_common::blocking::replace(&threads::Coroutines);
-}
-
-fn current() -> Option<(Machine, Condition)> {
-    let runtime = Some(runtime::Handle::try_current().ok()?.id());
-    CONDITIONS.with_borrow(|all| all.iter().find(|(_, it)| it.runtime == runtime).map(|(machine, it)| (*machine, *it)))
-}
-
-/// How long the next access to the disk of the current machine takes.
-pub fn disk_delay() -> Duration {
-    let usual = if rand::rng().random_ratio(1, STALL_ONE_IN.get()) { MAX_STALL_MS } else { 1 };
-    let longest = usual + current().map_or(0, |(_, condition)| condition.disk_delay_ms);
-    Duration::from_millis(rand::rng().random_range(0..=longest))
-}
-
-impl Machine {
-    pub fn current() -> Option<Self> {
-        current().map(|(machine, _)| machine)
-    }
-
-    /// Binds the current runtime to this machine. The machine's software must call this first after each start.
-    pub fn boot(self) {
-        let runtime = Some(runtime::Handle::current().id());
-        self.change(|condition| condition.runtime = runtime);
-    }
-
-    pub fn change(self, change: impl FnOnce(&mut Condition)) {
-        CONDITIONS.with_borrow_mut(|all| change(all.entry(self).or_default()));
-    }
-
-    /// The machine's address, from the range that is reserved for documentation.
-    pub fn ip(self) -> IpAddr {
-        let small = |index| u8::try_from(index).expect("there are few machines");
-        let last = match self {
-            Self::Node(index) => 1 + small(index),
-            Self::Agent(index) => FIRST_AGENT + small(index),
-            Self::Users => USERS,
-        };
-        Ipv4Addr::new(192, 0, 2, last).into()
-    }
-
-    pub fn address(self) -> SocketAddr {
-        SocketAddr::new(self.ip(), PORT)
-    }
-}
-
-impl fmt::Display for Machine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Node(index) => write!(f, "node{}", index + 1),
-            Self::Agent(index) => write!(f, "agent{}", index + 1),
-            Self::Users => f.write_str("users"),
-        }
-    }
 }

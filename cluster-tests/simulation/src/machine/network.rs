@@ -22,7 +22,7 @@ use tokio::{
 };
 use turmoil::net::{TcpListener, TcpStream};
 
-use super::Machine;
+use super::host::Machine;
 
 const SYN_RETRY_DELAY: Duration = Duration::from_secs(1);
 

@@ -15,7 +15,7 @@ use corosensei::{Coroutine, CoroutineResult, Yielder, stack::DefaultStack};
 use hodei_common::blocking::Threads;
 use tokio::{runtime::Handle, time::sleep};
 
-use super::disk_delay;
+use super::host::disk_delay;
 
 /// The same stack size as tokio's blocking threads have.
 const STACK_BYTES: usize = 2 << 20;

@@ -13,9 +13,8 @@ use std::{
 };
 
 use cluster_tests::{
-    check::logs::seeded::Lines,
-    history::{Capacity, InventoryItem, Mark, MarkKind, Note},
-    run::{context::RunContext, world::DRIVER},
+    context::RunContext,
+    history::{Capacity, DRIVER, InventoryItem, Mark, MarkKind, Note, seeded::Lines},
     workload,
 };
 use futures::FutureExt as _;

@@ -6,11 +6,8 @@
 use std::{ops::Range, time::Duration};
 
 use cluster_tests::{
-    history::{Note, Training, Version},
-    run::{
-        context::{RunContext, within},
-        world::DRIVER,
-    },
+    context::{RunContext, within},
+    history::{DRIVER, Note, Training, Version},
     workload::training,
 };
 use hodei_fleet::process::Gateway;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::{
     client::shell,
-    run::context::{RunContext, within},
+    context::{RunContext, within},
     workload::jobs,
 };
 use futures::future::join_all;
@@ -14,7 +14,7 @@ use rand::{Rng as _, rngs::SmallRng};
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::{RETRY_DELAY, any_client, is_removed};
+use super::requests::{RETRY_DELAY, any_client, is_removed};
 use crate::world::SLOTS;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(700);

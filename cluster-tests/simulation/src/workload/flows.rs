@@ -17,12 +17,9 @@ use std::{
 
 use cluster_tests::{
     Client,
-    history::{Flow, Found, Note, now_ns},
-    run::{
-        context::{RunContext, within},
-        world::DRIVER,
-    },
-    workload::{late, tasks},
+    context::{RunContext, within},
+    history::{DRIVER, Flow, Found, Note, now_ns},
+    workload::{jobs, tasks},
 };
 use futures::{StreamExt as _, stream};
 use hodei_proto::v1::{
@@ -36,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 use uuid::Uuid;
 
-use super::{RETRY_DELAY, any_client, is_removed, retry_until_ok};
+use super::requests::{RETRY_DELAY, any_client, is_removed, retry_until_ok};
 use crate::{
     files::{self, Files},
     plan::{Plan, Workload},
@@ -174,7 +171,7 @@ impl Flows {
         let packed = &files::pack("sent", input_bytes(word));
         retry_until_ok(&self.context, |client| files::upload(client.channel(), packed, None)).await;
 
-        let avoided = late::avoid_manual_agents();
+        let avoided = jobs::avoid_manual_agents();
         let constraint = format!("{{attribute = '{}', operator = '{}'}}", avoided.attribute, avoided.operator);
         let end = if self.has_gang { END_WITH_GANG } else { END_WITHOUT_GANG };
         let request = &RunPipelineRequest {

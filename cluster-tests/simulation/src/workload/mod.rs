@@ -4,27 +4,22 @@ mod backfill;
 pub mod flows;
 mod preemptions;
 mod reads;
+mod requests;
 mod updates;
 
 use std::{sync::Arc, time::Duration};
 
 use cluster_tests::{
     check::{CHECKERS, Checker},
-    history::{Inventory, InventoryItem, Note},
-    run::{
-        Task,
-        clients::{self, Clients, Readers},
-        context::{REQUEST_TIMEOUT, RunContext},
-        world::DRIVER,
-    },
+    context::{RunContext, task::Task},
+    history::{DRIVER, Inventory, InventoryItem, Note},
+    run::clients::{self, Clients, Readers},
     workload::probes,
 };
 use hodei_proto::v1::SetRetentionRequest;
-use rand::Rng as _;
 use tokio::time::{sleep, sleep_until};
-use tonic::Status;
 
-use self::flows::Flows;
+use self::{flows::Flows, requests::retry_until_ok};
 use crate::{faults, plan::Workload, world::World};
 
 const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
@@ -32,7 +27,6 @@ const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
 const END_TIMEOUT: Duration = Duration::from_secs(45);
 /// The minimum time for which nodes are polled after the last fault. It is longer than the bound of L1.
 const POLL_PERIOD: Duration = Duration::from_millis(3_500);
-const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// How many users run flows at the same time in [`Workload::Batch`].
 const FLOW_USERS: usize = 3;
 
@@ -135,31 +129,4 @@ async fn set_retention(context: &RunContext, age_ms: u64) {
     let request = SetRetentionRequest { age_ms: Some(age_ms), count: None };
     retry_until_ok(context, |client| async move { client.cluster().set_retention(RunContext::ask(request)).await })
         .await;
-}
-
-/// A client of a random node.
-fn any_client(context: &RunContext) -> cluster_tests::Client {
-    let endpoints = context.endpoints();
-    context.client(endpoints[rand::rng().random_range(0..endpoints.len())], 1)
-}
-
-/// Repeats a request at random nodes until it succeeds. It has no timeout of its own: the run waits only a limited time
-/// for each client to end.
-async fn retry_until_ok<T, F>(context: &RunContext, request: impl Fn(cluster_tests::Client) -> F) -> T
-where
-    F: Future<Output = Result<T, Status>>,
-{
-    loop {
-        match tokio::time::timeout(3 * REQUEST_TIMEOUT, request(any_client(context))).await {
-            Ok(Ok(answer)) => return answer,
-            Ok(Err(status)) => tracing::info!("a request is repeated: {}", status.message()),
-            Err(_) => {}
-        }
-        sleep(RETRY_DELAY).await;
-    }
-}
-
-/// Whether a node says that the job or the pipeline is not there any more.
-fn is_removed(status: &Status) -> bool {
-    status.code() == tonic::Code::NotFound && status.message().contains("removed")
 }

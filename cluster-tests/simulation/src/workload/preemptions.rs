@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use cluster_tests::{
     client::shell,
-    run::context::RunContext,
+    context::RunContext,
     workload::{jobs, training},
 };
 use hodei_proto::v1::{Constraint, JobSpec, Resources};
 use uuid::Uuid;
 
-use super::any_client;
+use super::requests::any_client;
 
 const PREEMPTION_INTERVAL: Duration = Duration::from_secs(4);
 

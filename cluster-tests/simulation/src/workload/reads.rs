@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use cluster_tests::{run::context::RunContext, workload::jobs};
+use cluster_tests::{context::RunContext, workload::jobs};
 
 const READ_INTERVAL: Duration = Duration::from_millis(400);
 /// A job is read after this many newer jobs have been accepted.

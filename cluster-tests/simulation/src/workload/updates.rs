@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::{
     client::shell,
-    run::context::{RunContext, within},
+    context::{RunContext, within},
     workload::jobs,
 };
 use hodei_proto::v1::{CancelJobRequest, GetJobRequest, Job, JobSelector, JobState, UpdateJobRequest};
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tonic::Code;
 use uuid::Uuid;
 
-use super::{RETRY_DELAY, any_client, is_removed};
+use super::requests::{RETRY_DELAY, any_client, is_removed};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const NEW_TIMEOUT_MS: u64 = 2_500;

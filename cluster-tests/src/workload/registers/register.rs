@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use crate::{
+    context::RunContext,
     history::{CancelAccepted, Change, JobState, Reply, Request, Submit, SubmitReply},
-    run::context::RunContext,
     workload::jobs,
 };
 

@@ -17,10 +17,12 @@ use std::{
 use clap::Parser;
 use cluster_tests::{
     check::Checker,
+    context::task::caught,
     nemesis::{self, Class, Kind},
     report::{self, Summary},
-    run::{caught, first_violation, interrupted, ready, run_in, world::World},
+    run::{first_violation, interrupted, ready, run_in},
     schedule::Plan,
+    world::World,
 };
 
 /// The number of named places per run. More faults would make a run longer than the checkers can judge.
@@ -256,7 +258,7 @@ async fn once(cli: &Cli, plan: &Plan) -> (Summary, bool) {
         // Remove the results of an earlier run with this seed.
         let _ = fs::remove_dir_all(dir);
     }
-    let world = match caught(World::new(plan)).await {
+    let world = match caught(World::new(&plan.setup())).await {
         Ok(world) => world,
         Err(words) => {
             println!("seed {}: the cluster does not start: {words}", plan.seed);

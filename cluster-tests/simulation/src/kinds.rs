@@ -2,8 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use crate::plan::{Plan, Workload};
-
 const BRIEF: RangeInclusive<u64> = 1_000..=8_000;
 /// A duration that is longer than the seven seconds after which attempts count as lost.
 const OUTLASTS_LEASES: RangeInclusive<u64> = 8_000..=11_000;
@@ -16,8 +14,8 @@ const LONG: RangeInclusive<u64> = 13_000..=16_000;
 #[derive(Debug)]
 pub struct Kind {
     pub name: &'static str,
-    pub(super) target: Target,
-    pub(super) action: Action,
+    pub target: Target,
+    pub action: Action,
     pub lasts_ms: RangeInclusive<u64>,
     /// How often this kind is chosen, relative to the others.
     pub weight: u32,
@@ -27,28 +25,17 @@ pub struct Kind {
 
 impl Kind {
     /// Whether this kind erases a node's disk.
-    pub(super) fn erases(&self) -> bool {
+    pub fn erases(&self) -> bool {
         matches!(self.action, Action::Replace | Action::Reinstall)
     }
 
     pub fn needs_five_nodes(&self) -> bool {
         matches!(self.action, Action::Ring | Action::Bridge)
     }
-
-    pub fn suits(&self, plan: &Plan) -> bool {
-        match self.action {
-            Action::ArchiveDown => plan.has_archive,
-            // The checker of L4 needs the jobs of this workload.
-            Action::KillForLong => plan.workload == Workload::Jobs,
-            // A step of all clocks would expire the tokens of the workload `Jobs`.
-            Action::CorrectClocks => plan.workload == Workload::Batch,
-            _ => plan.nodes == 5 || !self.needs_five_nodes(),
-        }
-    }
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Target {
+pub enum Target {
     Leader,
     Follower,
     AnyNode,
@@ -67,7 +54,7 @@ pub(super) enum Target {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub enum Action {
     Kill,
     /// Like `Kill`, but for so long that the other nodes must schedule jobs meanwhile (L4).
     KillForLong,

@@ -34,7 +34,7 @@ fn environment(time: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 /// The file with a node's clock. It is not on the node's disk, because that disk may fail.
-pub(super) fn of(dir: &Path, node: usize) -> PathBuf {
+pub(crate) fn of(dir: &Path, node: usize) -> PathBuf {
     dir.join(format!("node{}.clock", node + 1))
 }
 

@@ -1,6 +1,10 @@
 //! The nodes and agents of a run, as faults act on them. Each has a host of its own, and each node a disk of its own
 //! unless the plan has none.
 
+mod inventory;
+mod setup;
+pub(crate) mod slow_syncs;
+
 use std::{
     collections::BTreeSet,
     fs,
@@ -14,30 +18,22 @@ use hodei_proto::v1::StatusRequest;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-use super::{
-    clock,
-    context::{NodeEndpoint, RunContext, Witnesses},
-    inventory,
-    load::Load,
-};
+pub use self::setup::Setup;
 use crate::{
     Cluster, binaries,
-    check::residue,
     cluster::{Agent, Node},
+    context::{NodeEndpoint, RunContext, Witnesses},
     disk::{self, Disk},
-    history::{Body, Damage, DamageClass, DamageEnd, Inventory, Members, Note, Record},
-    nemesis::lasting::with_slow_syncs,
+    faketime,
+    history::{Body, DRIVER, Damage, DamageClass, DamageEnd, Inventory, InventoryItem, Members, Note, Record},
     netns::{Host, Net},
-    schedule::Plan,
-    workload::{damaged, flows},
+    workload::damaged,
 };
 
 /// The prefix of the names of runs' directories. The id of the test's process follows.
 const PREFIX: &str = "hodei-run";
 /// The size of a node's disk: enough for a few segments of a log.
 const DISK_MIB: u64 = 256;
-/// How many jobs an agent runs at once.
-const SLOTS: u64 = 4;
 /// How often nodes are asked until all of them answer.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long nodes may take to answer with their ids.
@@ -48,8 +44,6 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// An address at which nobody listens.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
-/// The process number of the driver in histories.
-pub const DRIVER: u32 = 0;
 
 /// The cluster of a run and the machinery below it.
 #[derive(Debug)]
@@ -93,12 +87,12 @@ pub struct World {
 }
 
 impl World {
-    /// Starts the nodes and agents of a plan, and waits until all of them work.
+    /// Starts the nodes and agents, and waits until all of them work.
     ///
     /// # Panics
-    /// If the process is not [`ready`](super::ready()), or the nodes and agents do not start.
-    pub async fn new(plan: &Plan) -> Self {
-        let (nodes, agents) = (plan.nodes, plan.agents);
+    /// If the process is not [`ready`](crate::run::ready()), or the nodes and agents do not start.
+    pub async fn new(setup: &Setup) -> Self {
+        let (nodes, agents) = (setup.nodes, setup.agents);
         disk::sweep(PREFIX);
         let prefix = format!("{PREFIX}-{}-", std::process::id());
         let dir = tempfile::Builder::new().prefix(&prefix).tempdir().expect("a temporary directory");
@@ -106,10 +100,10 @@ impl World {
         let hosts: Vec<Host> = (0..nodes).map(|_| net.host()).collect();
         let agent_hosts: Vec<Host> = (0..agents).map(|_| net.host()).collect();
         let disk = |index| Disk::in_memory(dir.path(), &format!("disk{index}"), DISK_MIB);
-        let disks: Vec<Disk> = if plan.without_disks { Vec::new() } else { (1..=nodes).map(disk).collect() };
-        let mut cluster = start(plan, dir.path(), [&hosts, &agent_hosts], &disks).await;
+        let disks: Vec<Disk> = if setup.without_disks { Vec::new() } else { (1..=nodes).map(disk).collect() };
+        let mut cluster = setup::start(setup, dir.path(), [&hosts, &agent_hosts], &disks).await;
         let mut tokens = Vec::new();
-        for _ in 0..plan.joins() {
+        for _ in 0..setup.joins {
             tokens.push(cluster.token("node").await);
         }
         let marks = dir.path().join("marks");
@@ -119,7 +113,7 @@ impl World {
         let offered = cluster.agents.first().map(|agent| agent.capacity).unwrap_or_default();
         let program = binaries::locate("witness").display().to_string();
         let witnesses = Witnesses { program, dir: marks.display().to_string() };
-        let context = RunContext::new(plan.seed, cluster.admin(), witnesses, offered);
+        let context = RunContext::new(setup.seed, cluster.admin(), witnesses, offered);
         let mut world = Self {
             cluster,
             disks,
@@ -129,8 +123,8 @@ impl World {
             context,
             reserved: [vec![0; nodes], vec![0; agents]],
             held: vec![0; nodes],
-            clocks: plan.needs_clocks(),
-            agents_may_end: plan.has_points(),
+            clocks: setup.needs_clocks,
+            agents_may_end: setup.agents_may_end,
             agents_are_late: false,
             apart: None,
             ids: Vec::new(),
@@ -261,7 +255,7 @@ impl World {
 
     /// Sets a node's wall clock some seconds ahead.
     pub fn set_clock(&self, node: usize, ahead: i64) {
-        clock::set(&clock::of(self.dir(), node), ahead);
+        faketime::set(&faketime::of(self.dir(), node), ahead);
     }
 
     /// Kills a node with SIGKILL and moves it to another address and port. All nodes are started with the current
@@ -448,49 +442,12 @@ impl World {
     pub fn busy_inventory(&self) -> bool {
         let found = inventory::of_running(&self.cluster.agents);
         let has = |what: &&str| found.iter().any(|found| found.what == **what);
-        let shows_all = residue::KINDS.iter().all(has);
+        let shows_all = InventoryItem::KINDS.iter().all(has);
         if shows_all {
             self.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live: Vec::new(), busy: true }));
         }
         shows_all
     }
-}
-
-/// Starts the nodes and agents on these hosts. A node without a disk keeps its data in the cluster's directory.
-async fn start(plan: &Plan, dir: &Path, [hosts, agent_hosts]: [&[Host]; 2], disks: &[Disk]) -> Cluster {
-    let clocks = plan.needs_clocks();
-    if clocks {
-        clock::ready().unwrap_or_else(|why| panic!("{why}"));
-    }
-    let mut env = if plan.has_lasting("slow_syncs") { with_slow_syncs(dir) } else { Vec::new() };
-    env.push(("HODEI_CONFIG".to_owned(), flows::configuration(plan, dir).await));
-    let orders = plan.needs_failpoints().then_some(dir);
-    let mut cluster = Cluster::start_with(hosts.iter().enumerate(), |node, (index, host)| {
-        node.at(host);
-        node.die_by(orders);
-        node.has_own_session = plan.load == Load::Light;
-        if let Some(disk) = disks.get(index) {
-            node.data = disk.path().join("data");
-        }
-        if clocks {
-            let clock = clock::of(dir, index);
-            clock::set(&clock, 0);
-            node.env = clock::faked(&clock);
-        }
-        node.env.extend(env.clone());
-    })
-    .await;
-    cluster.failpoints = orders.map(Path::to_owned);
-    for (index, host) in agent_hosts.iter().enumerate() {
-        // Each agent connects to another node first.
-        let mut gateways: Vec<usize> = (0..hosts.len()).collect();
-        gateways.rotate_left(index % hosts.len());
-        cluster.agent_at(Some(host), &gateways, &["--capacity", &SLOTS.to_string()]).await;
-    }
-    // Faults hit the same agent again and again. The scheduler would set that agent aside, and the other one would get
-    // all the work.
-    cluster.cli().ok(&["scheduler", "set", "--set-aside-flaps", "0"]).await;
-    cluster
 }
 
 fn last_line(text: &str) -> &str {

@@ -5,7 +5,7 @@ use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
 use futures::FutureExt as _;
 use tokio::{task::JoinHandle, time::timeout};
 
-use super::context::RunContext;
+use super::RunContext;
 
 /// A client that runs in a task of its own. Dropping this ends the task.
 #[derive(Debug)]
@@ -67,8 +67,8 @@ mod tests {
 
     use super::*;
     use crate::{
+        context::Witnesses,
         history::{Capacity, Note},
-        run::context::Witnesses,
     };
 
     const SHORT_TIMEOUT: Duration = Duration::from_millis(10);

@@ -1,5 +1,8 @@
 //! What all clients of a run share: the nodes' addresses, an identity, the history, and the signals that end clients.
 
+pub mod load;
+pub mod task;
+
 use std::{
     collections::HashMap,
     net::SocketAddr,
@@ -13,10 +16,9 @@ use std::{
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
-use super::{load, world::DRIVER};
 use crate::{
     Client,
-    history::{Capacity, EventPosition, History, Note, Violation},
+    history::{Capacity, DRIVER, EventPosition, History, Note, Violation},
 };
 
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

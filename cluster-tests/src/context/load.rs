@@ -25,11 +25,11 @@ pub enum Load {
 }
 
 impl Load {
-    pub(super) fn client<F: Future>(self, client: F) -> impl Future<Output = F::Output> {
+    pub(crate) fn client<F: Future>(self, client: F) -> impl Future<Output = F::Output> {
         self.slowed(CLIENT_SLOWDOWN, client)
     }
 
-    pub(super) fn poller<F: Future>(self, poller: F) -> impl Future<Output = F::Output> {
+    pub(crate) fn poller<F: Future>(self, poller: F) -> impl Future<Output = F::Output> {
         self.slowed(POLL_SLOWDOWN, poller)
     }
 

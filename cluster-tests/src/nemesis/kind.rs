@@ -1,0 +1,69 @@
+//! A kind of fault: its name, what it needs, and the function that begins it.
+
+use std::ops::RangeInclusive;
+
+use rand::rngs::SmallRng;
+
+use super::active::Active;
+use crate::world::World;
+
+pub struct Kind {
+    /// The name in histories and schedules.
+    pub name: &'static str,
+    /// The part of the cluster that it affects.
+    pub class: Class,
+    /// The smallest number of nodes with which it works.
+    pub nodes: usize,
+    /// Whether no other fault may happen at the same time, because its effect is judged by itself.
+    pub alone: bool,
+    pub lasts_ms: RangeInclusive<u64>,
+    pub(super) begin: fn(&mut World, &mut SmallRng) -> Option<Active>,
+}
+
+impl std::fmt::Debug for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+impl Kind {
+    /// Whether a node's process may end because of this fault. Nodes must survive all other kinds.
+    pub fn ends_nodes(&self) -> bool {
+        let survived: &[&str] = match self.class {
+            Class::Network | Class::Agents | Class::Clock | Class::Lasting => return false,
+            Class::Process => &["pause", "frozen", "transfer"],
+            Class::Storage => &["slow_disk", "stuttering_disk", "stalled_disk"],
+            Class::Membership | Class::Damage | Class::Points => &[],
+        };
+        !survived.iter().any(|name| self.name.starts_with(name))
+    }
+}
+
+/// The fault that wipes a node as soon as `doctor` exits with 0. Other faults may leave findings for good, so samples leave it out.
+pub const REINSTALL: &str = "reinstall";
+
+/// How long most faults last, in milliseconds.
+pub(super) const BRIEF: RangeInclusive<u64> = 5_000..=8_000;
+
+/// The part of the cluster that a fault affects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Class {
+    /// Links between hosts.
+    Network,
+    /// Processes of nodes.
+    Process,
+    /// Disks of nodes.
+    Storage,
+    /// Agents.
+    Agents,
+    /// Clocks of nodes.
+    Clock,
+    /// The members of the cluster, and their addresses.
+    Membership,
+    /// Files of nodes.
+    Damage,
+    /// Processes, which die at named places in their code.
+    Points,
+    /// All nodes, for the whole run.
+    Lasting,
+}
