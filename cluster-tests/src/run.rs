@@ -17,6 +17,8 @@
 pub mod clients;
 mod driver;
 mod folder;
+mod inspect;
+mod inventory;
 mod lasting;
 mod ready;
 
@@ -74,7 +76,7 @@ pub async fn run_in(mut world: World, plan: &Plan, keep: Option<&Path>) -> RunRe
     if let Err(words) = caught(run_plan(&mut world, plan)).await {
         context.violation(format!("the run panicked: {words}"));
     }
-    world.check_processes();
+    inspect::check_processes(&mut world);
     // If the run panicked, some clients may still be running.
     context.quieten();
     context.end();
@@ -154,7 +156,7 @@ async fn warm_up(world: &World) {
     let begun = Instant::now();
     let mut has_inventory = false;
     while begun.elapsed() < WARM_UP_PERIOD || !has_inventory && begun.elapsed() < INVENTORY_TIMEOUT {
-        has_inventory = has_inventory || world.busy_inventory();
+        has_inventory = has_inventory || inspect::record_busy_inventory(world);
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -214,8 +216,8 @@ async fn settle(world: &mut World, plan: &Plan, mut clients: Clients, flow_clien
     }
     let readers = clients.audit(healed, &found, &world.removed).await;
     if plan.small_logs {
-        world.require_snapshots();
+        inspect::require_snapshots(world);
     }
-    world.inventory(&found.keys().map(String::as_str).collect(), clients::live_attempts(&found));
+    inspect::record_inventory(world, &found.keys().map(String::as_str).collect(), clients::live_attempts(&found));
     readers.stop().await;
 }

@@ -1,12 +1,10 @@
 //! The nodes and agents of a run, as faults act on them. Each has a host of its own, and each node a disk of its own
 //! unless the plan has none.
 
-mod inventory;
 mod setup;
 pub(crate) mod slow_syncs;
 
 use std::{
-    collections::BTreeSet,
     fs,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::Path,
@@ -18,17 +16,18 @@ use hodei_proto::v1::StatusRequest;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-pub use self::setup::Setup;
 use crate::{
     Cluster, binaries,
-    cluster::{Agent, Node},
+    cluster::Agent,
     context::{NodeEndpoint, RunContext, Witnesses},
     disk::{self, Disk},
     faketime,
-    history::{Body, DRIVER, Damage, DamageClass, DamageEnd, Inventory, InventoryItem, Members, Note, Record},
+    history::{Body, DRIVER, Damage, DamageClass, DamageEnd, Members, Note, Record},
     netns::{Host, Net},
     workload::damaged,
 };
+
+pub use self::setup::Setup;
 
 /// The prefix of the names of runs' directories. The id of the test's process follows.
 const PREFIX: &str = "hodei-run";
@@ -402,51 +401,6 @@ impl World {
         let mut client = self.cluster.client(node).cluster();
         let status = tokio::time::timeout(STATUS_TIMEOUT, client.status(StatusRequest {})).await;
         Some(status.ok()?.ok()?.into_inner().answered_by)
-    }
-
-    /// At the end of the run, records a violation for each node that has ended by itself, and for each panic. Panics in
-    /// sled are permitted, because sled panics if its disk fails.
-    pub fn check_processes(&mut self) {
-        let gone = |(node, id): (&mut Node, &u64)| (node.is_started() && node.process().is_gone()).then_some(*id);
-        let gone: Vec<u64> = self.cluster.nodes.iter_mut().zip(&self.ids).filter_map(gone).collect();
-        if !gone.is_empty() {
-            self.context.violation(format!("nodes {gone:?} have ended by themselves at the end"));
-        }
-        let files = fs::read_dir(self.cluster.dir()).into_iter().flatten().flatten().map(|entry| entry.path());
-        for file in files.filter(|path| path.extension().is_some_and(|of| of == "err")) {
-            let stderr = fs::read(&file).unwrap_or_default();
-            let stderr = String::from_utf8_lossy(&stderr);
-            for line in stderr.lines().filter(|line| line.contains("panicked at") && !line.contains("/sled-")) {
-                self.context.violation(format!("{}: {line}", file.display()));
-            }
-        }
-    }
-
-    /// Records a violation for each node without a snapshot.
-    pub fn require_snapshots(&self) {
-        for (node, id) in self.cluster.nodes.iter().zip(&self.ids) {
-            let names = fs::read_dir(node.data.join("snapshots")).into_iter().flatten().flatten();
-            if !names.into_iter().any(|entry| entry.path().extension().is_some_and(|of| of == "snap")) {
-                self.context.violation(format!("node {id} has no snapshot, although logs are small"));
-            }
-        }
-    }
-
-    /// Records what attempts of these jobs have left on this machine. `live` lists the attempts that still run.
-    pub fn inventory(&self, jobs: &BTreeSet<&str>, live: Vec<String>) {
-        let found = inventory::of(&self.cluster.agents, |job| jobs.contains(job));
-        self.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live, busy: false }));
-    }
-
-    /// Records what running attempts have on this machine, if things of each kind are found. Returns whether they are.
-    pub fn busy_inventory(&self) -> bool {
-        let found = inventory::of_running(&self.cluster.agents);
-        let has = |what: &&str| found.iter().any(|found| found.what == **what);
-        let shows_all = InventoryItem::KINDS.iter().all(has);
-        if shows_all {
-            self.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live: Vec::new(), busy: true }));
-        }
-        shows_all
     }
 }
 

@@ -126,6 +126,14 @@ impl World {
         pending().await
     }
 
+    pub fn node_machines(&self) -> impl Iterator<Item = Machine> + use<> {
+        (0..self.nodes.len()).map(Machine::Node)
+    }
+
+    pub fn other_nodes(&self, than: &[Machine]) -> Vec<Machine> {
+        self.node_machines().filter(|node| !than.contains(node)).collect()
+    }
+
     fn dir_of(&self, machine: Machine) -> PathBuf {
         self.dir.join(machine.to_string())
     }

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    SECOND,
     svg::{Anchor, INK, text_width},
-    time_axis::{LEFT, TOP, TimeAxis, WIDTH},
+    time_axis::{LEFT, SECOND, TOP, TimeAxis, WIDTH},
 };
 use crate::{check::timeline, history::Evidence};
 

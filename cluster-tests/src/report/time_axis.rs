@@ -2,16 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    SECOND,
-    svg::{Anchor, FAINT_INK, INK, Svg},
-};
+use super::svg::{Anchor, FAINT_INK, INK, Svg};
 use crate::{
     check::timeline::{self, FaultPeriod},
     history::Evidence,
     nemesis::{self, Class},
 };
 
+/// One second, in nanoseconds.
+pub(super) const SECOND: u64 = 1_000_000_000;
 /// The width of a plot, and the edges of its data, in pixels. The names of the last faults reach into the right margin.
 pub(super) const WIDTH: f64 = 1000.0;
 pub(super) const LEFT: f64 = 70.0;

@@ -2,10 +2,11 @@
 //!
 //! A fault reserves the nodes and agents that it affects. It is skipped if no suitable target becomes free in time.
 
+mod actions;
+
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
-    ops::Range,
     time::Duration,
 };
 
@@ -14,21 +15,16 @@ use cluster_tests::{
     history::{DRIVER, Effect, Fault, Note, Phase},
 };
 use futures::future::join_all;
-use hodei_proto::v1::{ListFindingsRequest, RemoveRequest, TransferLeaderRequest};
+use hodei_proto::v1::ListFindingsRequest;
 use rand::{
     Rng as _,
-    rngs::SmallRng,
     seq::{IteratorRandom as _, SliceRandom as _},
 };
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::Code;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     kinds::{Action, Kind, Target},
-    machine::{
-        Machine,
-        network::{self, Direction},
-    },
+    machine::Machine,
     plan::{Chain, Step},
     world::{POLL_INTERVAL, World},
 };
@@ -38,12 +34,8 @@ const LEASE: Duration = Duration::from_secs(5);
 /// The time without faults between two rounds. It is longer than every time bound of the promises.
 const CALM_PERIOD: Duration = Duration::from_secs(12);
 const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long each cut of `lost_answers` lasts, and the pause after it.
-const FLAP_PERIOD_MS: Range<u64> = 100..2_000;
 const DOCTOR_INTERVAL: Duration = Duration::from_millis(300);
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(25);
-/// How long the cluster may take to replace a node, while other faults last.
-const REPLACE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Begins and heals the faults of the plan.
 pub async fn drive(world: &World) {
@@ -124,7 +116,7 @@ impl Nemesis<'_> {
         tracing::info!("{} begins: {targets:?}", kind.name);
 
         let cut_off = if kind.action == Action::Separate { &[] } else { &fault.workers[..] };
-        tokio::join!(self.inflict(kind.action, &targets, lasts), self.check_leases_end(cut_off));
+        tokio::join!(actions::inflict(self.world, kind.action, &targets, lasts), self.check_leases_end(cut_off));
 
         tracing::info!("{} ends", kind.name);
         self.reserved.borrow_mut().retain(|machine| !affected.contains(machine));
@@ -143,19 +135,11 @@ impl Nemesis<'_> {
         }
     }
 
-    fn nodes(&self) -> impl Iterator<Item = Machine> + use<> {
-        (0..self.world.nodes.len()).map(Machine::Node)
-    }
-
-    fn others(&self, than: &[Machine]) -> Vec<Machine> {
-        self.nodes().filter(|node| !than.contains(node)).collect()
-    }
-
     fn choose(&self, target: Target) -> Option<Vec<Machine>> {
         let is_free = |machine: &Machine| !self.reserved.borrow().contains(machine);
         let leads = |node: &Machine| self.id(*node) == self.world.context.leader();
-        let leader = self.nodes().filter(leads).find(is_free);
-        let mut followers: Vec<_> = self.nodes().filter(|node| !leads(node) && is_free(node)).collect();
+        let leader = self.world.node_machines().filter(leads).find(is_free);
+        let mut followers: Vec<_> = self.world.node_machines().filter(|node| !leads(node) && is_free(node)).collect();
         followers.shuffle(&mut rand::rng());
         let mut agents: Vec<_> = (0..self.world.plan.agents).filter(|it| is_free(&Machine::Agent(*it))).collect();
         agents.shuffle(&mut rand::rng());
@@ -175,7 +159,7 @@ impl Nemesis<'_> {
         match target {
             Target::Leader => Some(vec![leader?]),
             Target::Follower => Some(vec![*followers.first()?]),
-            Target::AnyNode => Some(vec![self.nodes().filter(is_free).choose(&mut rand::rng())?]),
+            Target::AnyNode => Some(vec![self.world.node_machines().filter(is_free).choose(&mut rand::rng())?]),
             Target::LeaderAndFollower => Some(vec![leader?, *followers.first()?]),
             Target::TwoFollowers => Some(followers.get(..2)?.to_vec()),
             Target::Minority => leader_and(count / 2 - 1),
@@ -192,7 +176,7 @@ impl Nemesis<'_> {
     fn left_without_majority(&self, kind: &Kind, targets: &[Machine]) -> Vec<Machine> {
         match (kind.action, kind.target) {
             (Action::Isolate, _) | (Action::Separate, Target::AllNodes) => targets.to_vec(),
-            (Action::Kill, Target::Majority) => self.others(targets),
+            (Action::Kill, Target::Majority) => self.world.other_nodes(targets),
             _ => Vec::new(),
         }
     }
@@ -207,7 +191,7 @@ impl Nemesis<'_> {
             Machine::Agent(index) => Some(self.world.agents.borrow()[*index].worker.clone()),
             _ => None,
         };
-        let nodes = if kind.action == Action::Delay { ids(&self.others(&[])) } else { ids(targets) };
+        let nodes = if kind.action == Action::Delay { ids(&self.world.other_nodes(&[])) } else { ids(targets) };
 
         Fault {
             kind: kind.name.to_owned(),
@@ -227,155 +211,5 @@ impl Nemesis<'_> {
             may_lose: false,
             detail: String::new(),
         }
-    }
-
-    /// Injects a fault, and returns when it is healed.
-    async fn inflict(&self, action: Action, targets: &[Machine], period: Duration) {
-        let world = self.world;
-        let index = |machine: &Machine| if let Machine::Node(index) = machine { Some(*index) } else { None };
-        let nodes: Vec<usize> = targets.iter().filter_map(index).collect();
-        let others = self.others(targets);
-
-        match action {
-            Action::Kill | Action::KillForLong => self.down(&nodes, World::kill, period).await,
-            Action::Stop => self.down(&nodes, World::stop, period).await,
-            Action::Vanish => {
-                let rest = others.into_iter().chain((0..world.plan.agents).map(Machine::Agent)).chain([Machine::Users]);
-                let directions = both_ways(targets, &rest.collect::<Vec<_>>());
-                tokio::join!(cut(&directions, period), self.down(&nodes, World::kill, period));
-            }
-            Action::Transfer => {
-                let mut client = world.context.client(world.endpoint(nodes[0]), DRIVER).cluster();
-                let _ = within(client.transfer_leader(RunContext::ask(TransferLeaderRequest { to: 0 }))).await;
-            }
-            Action::Isolate => cut(&both_ways(targets, &others), period).await,
-            Action::Mute => cut(&one_way(targets, &others), period).await,
-            Action::Deafen => cut(&one_way(&others, targets), period).await,
-            Action::Separate => cut(&one_way(targets, targets), period).await,
-            Action::LoseAnswers => lose_answers(targets[0], targets[1], period).await,
-            Action::Ring => {
-                let apart = |at: usize| both_ways(&[targets[at]], &[targets[(at + 2) % targets.len()]]);
-                cut(&(0..targets.len()).flat_map(apart).collect::<Vec<_>>(), period).await;
-            }
-            Action::Bridge => cut(&both_ways(&targets[..2], &targets[3..]), period).await,
-            Action::Delay => self.delay_messages(period).await,
-            Action::SlowDisk => slow_disks(targets, period).await,
-            Action::StepClock => step_clocks(targets, period).await,
-            Action::CorrectClocks => {
-                let ms = clock_step_ms();
-                for node in self.nodes() {
-                    node.change(|condition| condition.skew_ms += ms);
-                }
-            }
-            Action::Replace | Action::Reinstall => {
-                if timeout(REPLACE_TIMEOUT, self.replace(nodes[0], action, period)).await.is_err() {
-                    world.context.violation(format!("{} is not replaced within {REPLACE_TIMEOUT:?}", targets[0]));
-                }
-            }
-            Action::ArchiveDown => {
-                world.bucket.set_down(true);
-                sleep(period).await;
-                world.bucket.set_down(false);
-            }
-        }
-    }
-
-    async fn delay_messages(&self, period: Duration) {
-        let usual = self.world.plan.latency;
-        let slow = Duration::from_millis(rand::rng().random_range(40..400));
-        self.world.order(move |sim| sim.set_max_message_latency(slow));
-        sleep(period).await;
-        self.world.order(move |sim| sim.set_max_message_latency(usual));
-    }
-
-    /// Ends the nodes with `end`, and starts them again after `period`.
-    async fn down(&self, nodes: &[usize], end: fn(&World, usize), period: Duration) {
-        for &node in nodes {
-            end(self.world, node);
-        }
-        sleep(period).await;
-        for &node in nodes {
-            self.world.start(node);
-        }
-    }
-
-    async fn replace(&self, node: usize, action: Action, period: Duration) {
-        let id = self.world.nodes[node].id.get();
-        self.world.wipe(node);
-        sleep(period).await;
-        let (_, mut rng) = self.world.context.process();
-        if action == Action::Replace {
-            self.remove(id, &mut rng).await;
-        }
-        self.world.start(node);
-        self.world.learn_id(node).await;
-        self.world.note_members();
-    }
-
-    async fn remove(&self, id: u64, rng: &mut SmallRng) {
-        let context = &self.world.context;
-        loop {
-            let mut client = context.client(context.another_node(Some(id), rng), DRIVER).cluster();
-            match within(client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }))).await {
-                Err(status) if status.code() != Code::NotFound => sleep(POLL_INTERVAL).await,
-                _ => return,
-            }
-        }
-    }
-}
-
-async fn slow_disks(nodes: &[Machine], period: Duration) {
-    let delay_ms = rand::rng().random_range(50..600);
-    for node in nodes {
-        node.change(|condition| condition.disk_delay_ms = delay_ms);
-    }
-    sleep(period).await;
-    for node in nodes {
-        node.change(|condition| condition.disk_delay_ms = 0);
-    }
-}
-
-async fn step_clocks(nodes: &[Machine], period: Duration) {
-    let steps: Vec<_> = nodes.iter().map(|node| (node, clock_step_ms())).collect();
-    for (node, ms) in &steps {
-        node.change(|condition| condition.skew_ms += ms);
-    }
-    sleep(period).await;
-    for (node, ms) in &steps {
-        node.change(|condition| condition.skew_ms -= ms);
-    }
-}
-
-fn clock_step_ms() -> i64 {
-    rand::rng().random_range(-3_600_000..=3_600_000)
-}
-
-fn one_way(from: &[Machine], to: &[Machine]) -> Vec<Direction> {
-    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
-    pairs.filter(|(from, to)| from != to).collect()
-}
-
-fn both_ways(these: &[Machine], those: &[Machine]) -> Vec<Direction> {
-    [one_way(these, those), one_way(those, these)].concat()
-}
-
-async fn cut(directions: &[Direction], period: Duration) {
-    network::cut(directions);
-    sleep(period).await;
-    network::mend(directions);
-}
-
-/// The leader commits what the follower has forwarded, but its answers never arrive, so the follower and its clients retry.
-async fn lose_answers(leader: Machine, follower: Machine, period: Duration) {
-    let end = Instant::now() + period;
-    let next_change = || end.min(Instant::now() + Duration::from_millis(rand::rng().random_range(FLAP_PERIOD_MS)));
-    let direction = [(leader, follower)];
-
-    while Instant::now() < end {
-        network::cut(&direction);
-        sleep_until(next_change()).await;
-        network::reset(follower, leader);
-        network::mend(&direction);
-        sleep_until(next_change()).await;
     }
 }

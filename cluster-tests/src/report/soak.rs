@@ -1,0 +1,147 @@
+//! Reports on a soak, which is a series of runs: a page of figures (`report.md`) with a picture, and the counts for
+//! `cluster-tests/system/reliability/counts.sh`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    fs, io,
+    path::Path,
+};
+
+use super::{summary::Summary, timeline::picture};
+use crate::nemesis::{self, Class};
+
+pub fn kinds(summaries: &[Summary]) -> BTreeSet<&str> {
+    summaries.iter().flat_map(|run| &run.faults).map(|span| span.kind.as_str()).collect()
+}
+
+/// The counts of these runs, as lines for `cluster-tests/system/reliability/counts.sh`.
+pub fn count_lines(summaries: &[Summary]) -> Vec<String> {
+    let class = |name: &str| nemesis::kinds().find(|kind| kind.name == name).map(|kind| kind.class);
+    let sum = |of: fn(&Summary) -> usize| summaries.iter().map(of).sum::<usize>();
+    let cuts = summaries.iter().flat_map(|run| &run.faults).filter(|span| span.kind.starts_with("power_"));
+    let of_kinds = kinds(summaries).into_iter().map(|kind| match class(kind) {
+        Some(Class::Points) => format!("count: failpoints: {kind}"),
+        _ => format!("count: kinds of fault: {kind}"),
+    });
+    let counts = [
+        ("runs under faults", summaries.len()),
+        ("valid runs in a row", streak(summaries)),
+        ("runs that were not valid", sum(|run| usize::from(!run.valid))),
+        ("jobs under faults", sum(|run| run.jobs)),
+        ("further attempts witnessed", sum(|run| run.further)),
+        ("attempts in reused processes", sum(|run| run.reused)),
+        ("tokens raced across a cut", sum(|run| run.raced)),
+        ("power cuts", cuts.map(|span| span.nodes).sum()),
+        ("violations of S1-S20", sum(|run| run.violations)),
+        ("acknowledged writes lost", sum(|run| run.lost)),
+    ];
+    let promises: BTreeSet<&str> = summaries.iter().flat_map(|run| run.promises.iter().copied()).collect();
+    let promises =
+        promises.into_iter().filter(|name| *name != "run").map(|name| format!("count: promises judged: {name}"));
+    of_kinds.chain(promises).chain(counts.map(|(what, count)| format!("count: {what}: {count}"))).collect()
+}
+
+/// The largest number of consecutive runs that were all valid.
+fn streak(summaries: &[Summary]) -> usize {
+    summaries.split(|run| !run.valid).map(<[Summary]>::len).max().unwrap_or(0)
+}
+
+/// Writes `report.md` and `timeline.svg`.
+pub fn write(to: &Path, summaries: &[Summary]) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    fs::write(to.join("report.md"), page(summaries))?;
+    fs::write(to.join("timeline.svg"), picture(summaries))
+}
+
+fn page(summaries: &[Summary]) -> String {
+    let sum = |of: fn(&Summary) -> usize| summaries.iter().map(of).sum::<usize>();
+    let mut page = format!(
+        "# Soak\n\n{} runs, {} not valid; {} violations. {} operations ended well, {} certainly failed, {} are of unknown outcome; {} jobs \
+         accepted; {} changes of leader.\n\n",
+        summaries.len(),
+        sum(|run| usize::from(!run.valid)),
+        sum(|run| run.violations),
+        sum(|run| run.ended[0]),
+        sum(|run| run.ended[1]),
+        sum(|run| run.ended[2]),
+        sum(|run| run.jobs),
+        sum(|run| run.leader_changes),
+    );
+    for run in summaries.iter().filter(|run| !run.valid) {
+        let _ = writeln!(page, "- seed {}: {}", run.seed, run.bad.join(", "));
+    }
+    let mut kinds: BTreeMap<&str, [Vec<u64>; 2]> = BTreeMap::new();
+    for span in summaries.iter().flat_map(|run| &run.faults) {
+        let [pauses, backs] = kinds.entry(&span.kind).or_default();
+        pauses.push(span.pause_ms);
+        backs.extend(span.back_ms);
+    }
+    let count: usize = kinds.values().map(|[pauses, _]| pauses.len()).sum();
+    let _ = write!(
+        page,
+        "\n{count} faults of {} kinds. Beside each, the longest time without an accepted write from its beginning to five \
+         seconds after its end, and the time from its end to the next accepted write; other faults at the same time may have \
+         caused either.\n\n| fault | times | without, median ms | longest ms | back, median ms | longest ms |\n\
+         | --- | ---: | ---: | ---: | ---: | ---: |\n",
+        kinds.len(),
+    );
+    let row = |mut times: Vec<u64>| {
+        times.sort_unstable();
+        let [median, longest] =
+            [times.get(times.len() / 2), times.last()].map(|ms| ms.map_or("-".to_owned(), u64::to_string));
+        format!("{median} | {longest}")
+    };
+    for (kind, [pauses, backs]) in kinds {
+        let _ = writeln!(page, "| {kind} | {} | {} | {} |", pauses.len(), row(pauses), row(backs));
+    }
+    page.push_str("\n![accepted writes and faults over time](timeline.svg)\n");
+    page
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::summary::Span, *};
+
+    #[test]
+    fn a_page_and_a_picture_name_every_kind_and_every_bad_seed() {
+        let span =
+            |kind: &str| Span { kind: kind.to_owned(), from: 1.0, to: 2.5, pause_ms: 700, back_ms: Some(90), nodes: 2 };
+        let run = |seed, valid| Summary {
+            seed,
+            valid,
+            bad: if valid { Vec::new() } else { vec!["set"] },
+            violations: usize::from(!valid),
+            lost: 0,
+            promises: BTreeSet::from(["S1", "L8"]),
+            ended: [10, 2, 1],
+            jobs: 7,
+            further: 1,
+            reused: 1,
+            leader_changes: 1,
+            raced: 1,
+            faults: vec![span("kill_leader"), span("halves"), span("power_all"), span("vote::after-save")],
+            writes: vec![3, 0, 4],
+        };
+        let runs = [run(1, true), run(2, false)];
+        let (page, picture) = (page(&runs), picture(&runs));
+        assert!(page.contains("2 runs, 1 not valid; 1 violations. 20 operations ended well"), "{page}");
+        assert!(page.contains("- seed 2: set") && page.contains("| kill_leader | 2 | 700 | 700 | 90 | 90 |"), "{page}");
+        assert!(picture.contains("seed 2: set") && picture.matches("halves").count() == 2, "{picture}");
+        let lines = count_lines(&runs);
+        let lost = || Summary::without_evidence(3, "run");
+        assert_eq!(
+            [streak(&[]), streak(&[lost()]), streak(&[run(1, true), run(2, true), lost(), run(4, true)])],
+            [0, 0, 2]
+        );
+        let wanted = [
+            "valid runs in a row: 1",
+            "kinds of fault: halves",
+            "failpoints: vote::after-save",
+            "promises judged: L8",
+            "power cuts: 4",
+            "violations of S1-S20: 1",
+        ];
+        assert!(wanted.iter().all(|count| lines.contains(&format!("count: {count}"))), "{lines:?}");
+    }
+}

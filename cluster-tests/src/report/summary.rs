@@ -1,0 +1,187 @@
+//! The figures of one run that the report of a soak needs.
+
+use std::collections::BTreeSet;
+
+use super::time_axis::SECOND;
+use crate::{
+    check::{Report, Reports, Verdict, timeline, token},
+    history::{Evidence, Mark, MarkKind, Note, Outcome, Reply, Request},
+};
+
+/// How long after the end of a fault the lack of accepted writes still counts as an effect of the fault.
+const AFTER_FAULT_WINDOW_NS: u64 = 5 * SECOND;
+
+#[derive(Debug)]
+pub struct Summary {
+    pub(super) seed: u64,
+    pub(super) valid: bool,
+    /// Checkers whose verdict was not valid.
+    pub(super) bad: Vec<&'static str>,
+    /// How often a safety promise (S1 to S20) was broken.
+    pub(super) violations: usize,
+    /// How often the checker `set` found a lost job, or one that should not exist.
+    pub(super) lost: usize,
+    /// Promises that the run allowed checkers to judge.
+    pub(super) promises: BTreeSet<&'static str>,
+    /// How many operations succeeded, certainly failed, and have an unknown outcome.
+    pub(super) ended: [usize; 3],
+    /// How many jobs were accepted.
+    pub(super) jobs: usize,
+    /// How many witnessed attempts were not the first of their job. S3 can only be broken by these.
+    pub(super) further: usize,
+    /// How many witnessed attempts ran in the warm process of an earlier one.
+    pub(super) reused: usize,
+    pub(super) leader_changes: usize,
+    /// How many tokens were used at the same time on both sides of a network cut.
+    pub(super) raced: usize,
+    pub(super) faults: Vec<Span>,
+    /// How many writes were accepted in each second.
+    pub(super) writes: Vec<u32>,
+}
+
+/// A fault, in the time of its run.
+#[derive(Debug)]
+pub(super) struct Span {
+    pub(super) kind: String,
+    /// In seconds after the first record.
+    pub(super) from: f64,
+    pub(super) to: f64,
+    /// The longest time without an accepted write during the fault and shortly after it, in milliseconds.
+    pub(super) pause_ms: u64,
+    /// The time from the end of the fault to the next accepted write, in milliseconds. Absent if no write followed or
+    /// the fault did not end.
+    pub(super) back_ms: Option<u64>,
+    /// How many nodes the fault affected.
+    pub(super) nodes: usize,
+}
+
+impl Summary {
+    /// The summary of a run without a usable history.
+    pub fn without_evidence(seed: u64, why: &'static str) -> Self {
+        Self {
+            seed,
+            valid: false,
+            bad: vec![why],
+            violations: 0,
+            lost: 0,
+            promises: BTreeSet::new(),
+            ended: [0; 3],
+            jobs: 0,
+            further: 0,
+            reused: 0,
+            leader_changes: 0,
+            raced: 0,
+            faults: Vec::new(),
+            writes: Vec::new(),
+        }
+    }
+
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// Whether the verdict of the run was valid.
+    pub fn is_valid(&self) -> bool {
+        self.valid
+    }
+
+    /// The summary of a run that was judged.
+    pub fn of(evidence: &Evidence, reports: &Reports) -> Self {
+        let start = evidence.records().next().map_or(0, |(_, record)| record.t_ns);
+        let end = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
+        let mut ended = [0; 3];
+        for op in evidence.ops() {
+            let which = match op.outcome {
+                Outcome::Ok(_) => 0,
+                Outcome::Fail(_) => 1,
+                Outcome::Info => 2,
+            };
+            ended[which] += 1;
+        }
+        let mut acks: Vec<u64> = Vec::new();
+        // A job that was submitted twice counts once.
+        let mut jobs = BTreeSet::new();
+        for op in evidence.ops() {
+            if let (Request::Submit(_), Some(Reply::Submit(done)), Some(to_ns)) = (op.request, op.reply(), op.to_ns) {
+                acks.push(to_ns);
+                jobs.insert(done.job.as_str());
+            }
+        }
+        acks.sort_unstable();
+        let mut writes = vec![0; usize::try_from((end - start) / SECOND + 1).unwrap_or(0)];
+        for at in &acks {
+            if let Some(second) = usize::try_from((at - start) / SECOND).ok().and_then(|at| writes.get_mut(at)) {
+                *second += 1;
+            }
+        }
+        let seconds = |t_ns: u64| (t_ns.saturating_sub(start)) as f64 / SECOND as f64;
+        let span = |period: &timeline::FaultPeriod<'_>| {
+            let to = period.to_ns.unwrap_or(end);
+            let pause_ms = pause(&acks, period.from_ns, (to + AFTER_FAULT_WINDOW_NS).min(end)) / 1_000_000;
+            let healed = period.to_ns.and_then(|to| acks.get(acks.partition_point(|at| *at < to)).map(|at| at - to));
+            let back_ms = healed.map(|ns| ns / 1_000_000);
+            let (from, to) = (seconds(period.from_ns), seconds(to));
+            Span {
+                kind: period.fault.actual_kind().to_owned(),
+                from,
+                to,
+                pause_ms,
+                back_ms,
+                nodes: period.fault.nodes.len(),
+            }
+        };
+        let leaders = timeline::leaders(evidence);
+        let bad = |report: &&Report| report.verdict() != Verdict::Valid;
+        let violations = |reports: &mut dyn Iterator<Item = &Report>| {
+            reports.flat_map(|report| &report.findings).filter(|found| found.verdict == Verdict::Invalid).count()
+        };
+        let of_safety = |report: &&Report| report.promises.starts_with('S');
+        Self {
+            seed: evidence.run().seed,
+            valid: reports.verdict() == Verdict::Valid,
+            bad: reports.0.iter().filter(bad).map(|report| report.name).collect(),
+            violations: violations(&mut reports.0.iter().filter(of_safety)),
+            lost: violations(&mut reports.0.iter().filter(|report| report.name == "set")),
+            promises: reports.0.iter().flat_map(|report| report.judged_promises.clone()).collect(),
+            ended,
+            jobs: jobs.len(),
+            further: evidence.notes().filter(|(_, note)| is_further(note)).count(),
+            reused: evidence.notes().filter(|(_, note)| is_reuse(note)).count(),
+            leader_changes: leaders.windows(2).filter(|pair| pair[0].2 != pair[1].2).count(),
+            raced: token::raced_across_cuts(evidence),
+            faults: timeline::faults(evidence).0.iter().filter(|period| !period.missed).map(span).collect(),
+            writes,
+        }
+    }
+}
+
+/// Whether this is the start of an attempt that is not the first of its job.
+fn is_further(note: &Note) -> bool {
+    matches!(note, Note::Witness(Mark { mark: MarkKind::Start, attempt: 2.., .. }))
+}
+
+fn is_reuse(note: &Note) -> bool {
+    matches!(note, Note::Witness(Mark { mark: MarkKind::Start, is_reused: true, .. }))
+}
+
+/// The longest time without an accepted write between `from` and `to`.
+fn pause(acks: &[u64], from: u64, to: u64) -> u64 {
+    let first = acks.partition_point(|at| *at < from);
+    let last = acks.partition_point(|at| *at <= to);
+    let moments = [from].into_iter().chain(acks[first..last].iter().copied()).chain([to]);
+    moments.clone().zip(moments.skip(1)).map(|(before, after)| after - before).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_pause_counts_from_the_beginning_and_to_the_end() {
+        let acks = [5, 10, 40, 45, 100];
+        assert_eq!(pause(&acks, 8, 47), 30);
+        assert_eq!(pause(&acks, 12, 47), 28);
+        assert_eq!(pause(&acks, 41, 90), 45);
+        assert_eq!(pause(&[], 3, 9), 6);
+    }
+}
