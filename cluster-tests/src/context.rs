@@ -32,10 +32,10 @@ pub enum Pace {
     Slow,
 }
 
-/// How long a slow client pauses, in milliseconds: usually, and one time in [`LONG_RESTS`].
-const REST: [std::ops::Range<u64>; 2] = [0..200, 2_000..6_000];
-/// See [`REST`].
-const LONG_RESTS: u32 = 20;
+/// How long a slow client pauses, in milliseconds: usually, and one time in [`LONG_REST_ONE_IN`].
+const REST_MS: [std::ops::Range<u64>; 2] = [0..200, 2_000..6_000];
+/// See [`REST_MS`].
+const LONG_REST_ONE_IN: u32 = 20;
 
 /// A node, as clients know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,7 +176,7 @@ impl RunContext {
     ///
     /// # Panics
     /// Never: changing a list does not.
-    pub fn part(&self, minority: &[u64]) {
+    pub fn record_cut(&self, minority: &[u64]) {
         self.inner.minority.lock().expect("changing a list does not panic").extend(minority);
     }
 
@@ -184,7 +184,7 @@ impl RunContext {
     ///
     /// # Panics
     /// Never: changing a list does not.
-    pub fn join(&self, minority: &[u64]) {
+    pub fn record_heal(&self, minority: &[u64]) {
         self.inner.minority.lock().expect("changing a list does not panic").retain(|node| !minority.contains(node));
     }
 
@@ -355,7 +355,7 @@ impl RunContext {
     /// more.
     pub async fn rest(&self, rng: &mut SmallRng, pace: Pace) {
         if pace == Pace::Slow && !self.is_quiet() {
-            let rest = REST[usize::from(rng.random_ratio(1, LONG_RESTS))].clone();
+            let rest = REST_MS[usize::from(rng.random_ratio(1, LONG_REST_ONE_IN))].clone();
             tokio::time::sleep(Duration::from_millis(rng.random_range(rest))).await;
         }
     }

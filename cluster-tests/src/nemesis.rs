@@ -56,7 +56,7 @@ pub fn begin(world: &mut World, kind: &Kind, rng: &mut SmallRng) -> Option<Activ
     active.fault.kind = kind.name.to_owned();
     world.reserve(&active.nodes, &active.agents, true);
     if !active.fault.minority.is_empty() {
-        world.context.part(&active.fault.minority);
+        world.context.record_cut(&active.fault.minority);
     }
     Some(active)
 }
@@ -68,6 +68,6 @@ pub fn heal(world: &mut World, mut active: Active) {
     }
     world.reserve(&active.nodes, &active.agents, false);
     if !active.fault.minority.is_empty() {
-        world.context.join(&active.fault.minority);
+        world.context.record_heal(&active.fault.minority);
     }
 }

@@ -24,14 +24,14 @@ const MIN_FAILPOINT_INTERVAL_MS: u64 = 3_000;
 const FAULT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_500..=5_000;
 
 /// The promises that every run allows checkers to judge.
-const ALWAYS: &[&str] = &[
+const BASE_PROMISES: &[&str] = &[
     "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "S10", "S11", "S12", "S13", "S14", "S15", "S17", "S18",
     "S19", "S20", "L1", "L2", "L3", "L5",
 ];
 /// The same under lasting faults.
-const LASTING: &[&str] = &["S11", "S12", "S19", "L9"];
+const LASTING_PROMISES: &[&str] = &["S11", "S12", "S19", "L9"];
 /// Kinds of fault after which another node leads.
-const DEPOSING: &[&str] = &[
+const DEPOSING_KINDS: &[&str] = &[
     "isolate_leader",
     "unplug_leader",
     "kill_leader",
@@ -43,13 +43,13 @@ const DEPOSING: &[&str] = &[
     "halves",
 ];
 /// Kinds of fault that cut a node off in one direction.
-const ONE_WAY: &[&str] = &["leader_mute", "leader_deaf", "follower_mute", "follower_deaf"];
+const ONE_WAY_KINDS: &[&str] = &["leader_mute", "leader_deaf", "follower_mute", "follower_deaf"];
 /// Kinds of fault that leave some running nodes without a majority.
-const PARTING: &[&str] =
+const MINORITY_KINDS: &[&str] =
     &["isolate_leader", "isolate_follower", "halves", "all_cut", "kill_majority", "pause_majority"];
 /// The faults of [`Plan::jepsen`]. A lost answer shows a change that is applied twice only if other clients read and overwrite
 /// it before the retry, so there are many.
-const JEPSEN: &[&str] = &[
+const JEPSEN_KINDS: &[&str] = &[
     "isolate_leader",
     "halves",
     "majorities_ring",
@@ -67,7 +67,7 @@ const JEPSEN: &[&str] = &[
 /// The time from the first fault of [`Plan::jepsen`] to the end of its last one.
 const JEPSEN_DURATION_MS: u64 = 180_000;
 /// How many operations must succeed in a run without faults. Each second of the plan adds one.
-const OPERATIONS: usize = 50;
+const MIN_OPERATIONS: usize = 50;
 
 /// A planned fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,9 +110,9 @@ impl Plan {
         let mut steps = Vec::new();
         let mut at_ms = 0;
         let mut rounds: Vec<Vec<&Kind>> = Vec::new();
-        let (lasting, passing): (Vec<&Kind>, Vec<_>) = kinds.iter().partition(|kind| kind.class == Class::Lasting);
+        let (lasting, transient): (Vec<&Kind>, Vec<_>) = kinds.iter().partition(|kind| kind.class == Class::Lasting);
         let lasting = lasting.iter().map(|kind| kind.name.to_owned()).collect();
-        for kind in passing {
+        for kind in transient {
             let open = rounds.last_mut().filter(|round| round.len() < overlap && !kind.alone && !round[0].alone);
             match open {
                 Some(round) => round.push(kind),
@@ -163,13 +163,13 @@ impl Plan {
     /// If a kind of fault does not exist.
     pub fn jepsen(seed: u64) -> Self {
         let named = |name: &&str| nemesis::kinds().find(|kind| kind.name == *name).expect("the kind of fault exists");
-        let mut kinds: Vec<_> = JEPSEN.iter().map(named).collect();
+        let mut kinds: Vec<_> = JEPSEN_KINDS.iter().map(named).collect();
         kinds.shuffle(&mut SmallRng::seed_from_u64(seed));
         let mut plan = Self { without_disks: true, load: Load::Light, ..Self::of("jepsen", seed, 5, &kinds, 1) };
 
         // The time that the faults leave is shared evenly among the calm periods between them.
         let faulty_ms: u64 = plan.steps.iter().map(|step| step.for_ms).sum();
-        let calm_ms = (JEPSEN_DURATION_MS - faulty_ms) / (JEPSEN.len() as u64 - 1);
+        let calm_ms = (JEPSEN_DURATION_MS - faulty_ms) / (JEPSEN_KINDS.len() as u64 - 1);
         let mut at_ms = 0;
         for step in &mut plan.steps {
             step.at_ms = at_ms;
@@ -281,31 +281,34 @@ impl Plan {
 
     /// Whether a fault forces the other nodes to elect a new leader.
     pub fn changes_leader(&self) -> bool {
-        !self.lasting.is_empty() || self.steps.iter().any(|step| DEPOSING.contains(&step.kind.as_str()))
+        !self.lasting.is_empty() || self.steps.iter().any(|step| DEPOSING_KINDS.contains(&step.kind.as_str()))
     }
 
-    /// The promises that this plan allows checkers to judge beyond [`ALWAYS`].
-    fn extras(&self) -> impl Iterator<Item = &'static str> {
+    /// The promises that this plan allows checkers to judge beyond [`BASE_PROMISES`].
+    fn extra_promises(&self) -> impl Iterator<Item = &'static str> {
         let of = |class: Class| nemesis::kinds().filter(move |kind| kind.class == class);
         let has = |kind: &Kind| self.steps.iter().any(|step| step.kind == kind.name);
-        let parts = nemesis::kinds().any(|kind| PARTING.contains(&kind.name) && has(kind));
+        let parts = nemesis::kinds().any(|kind| MINORITY_KINDS.contains(&kind.name) && has(kind));
         let damages = of(Class::Damage).any(has);
         let dead = of(Class::Process).any(|kind| kind.name.starts_with("dead_") && has(kind));
-        let one_way = of(Class::Network).any(|kind| ONE_WAY.contains(&kind.name) && has(kind));
-        let extras = [(damages, "S16"), (dead, "L4"), (one_way, "L6"), (parts, "L7")];
-        extras.into_iter().filter_map(|(there, name)| there.then_some(name))
+        let one_way = of(Class::Network).any(|kind| ONE_WAY_KINDS.contains(&kind.name) && has(kind));
+        let extra_promises = [(damages, "S16"), (dead, "L4"), (one_way, "L6"), (parts, "L7")];
+        extra_promises.into_iter().filter_map(|(there, name)| there.then_some(name))
     }
 
     /// The promises that the run must allow checkers to judge.
     pub fn promises(&self) -> impl Iterator<Item = &'static str> {
         let is_lasting = !self.lasting.is_empty();
-        (if is_lasting { LASTING } else { ALWAYS }).iter().copied().chain(self.extras().filter(move |_| !is_lasting))
+        (if is_lasting { LASTING_PROMISES } else { BASE_PROMISES })
+            .iter()
+            .copied()
+            .chain(self.extra_promises().filter(move |_| !is_lasting))
     }
 
     /// How many operations must succeed at least.
     pub fn least_operations(&self) -> usize {
         let ends = self.steps.iter().map(|step| step.at_ms + step.for_ms).max().unwrap_or(0);
-        if self.lasting.is_empty() { OPERATIONS + usize::try_from(ends / 1_000).unwrap_or(0) } else { 0 }
+        if self.lasting.is_empty() { MIN_OPERATIONS + usize::try_from(ends / 1_000).unwrap_or(0) } else { 0 }
     }
 
     /// How many nodes may join during the run: at most one for each fault that changes the membership.
@@ -325,7 +328,8 @@ impl Plan {
         // Scenarios with the same seed get different faults.
         let salt = self.scenario.bytes().fold(0_u64, |salt, byte| salt.rotate_left(7) ^ u64::from(byte));
         let mut rng = SmallRng::seed_from_u64(self.seed ^ salt);
-        let fits = |kind: &&Kind| DEPOSING.contains(&kind.name) && (self.lasting.is_empty() || goes_with_lasting(kind));
+        let fits =
+            |kind: &&Kind| DEPOSING_KINDS.contains(&kind.name) && (self.lasting.is_empty() || goes_with_lasting(kind));
         let kind = nemesis::kinds().filter(fits).choose(&mut rng).expect("some kinds depose the leader");
         let at_ms = self.steps.iter().map(|step| step.at_ms + step.for_ms + CALM_PERIOD_MS).max().unwrap_or(0);
         let for_ms = rng.random_range(kind.lasts_ms.clone());
@@ -370,7 +374,7 @@ mod tests {
 
     #[test]
     fn random_plans_depose_the_leader_and_all_named_kinds_exist() {
-        let named = DEPOSING.iter().chain(PARTING).chain(ONE_WAY);
+        let named = DEPOSING_KINDS.iter().chain(MINORITY_KINDS).chain(ONE_WAY_KINDS);
         named.for_each(|name| assert!(nemesis::kinds().any(|kind| kind.name == *name), "{name}"));
         for seed in 0..100 {
             let plan = Plan::random(seed, 3, 6);

@@ -30,7 +30,7 @@ use crate::{
 pub use self::setup::Setup;
 
 /// The prefix of the names of runs' directories. The id of the test's process follows.
-const PREFIX: &str = "hodei-run";
+const DIRECTORY_PREFIX: &str = "hodei-run";
 /// The size of a node's disk: enough for a few segments of a log.
 const DISK_MIB: u64 = 256;
 /// How often nodes are asked until all of them answer.
@@ -42,7 +42,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node stays down after it has ended by itself, as in deploy/systemd.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// An address at which nobody listens.
-const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
 /// The cluster of a run and the machinery below it.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ pub struct World {
     /// How many faults keep each node down.
     held: Vec<u32>,
     /// Whether the clocks of nodes can be set.
-    clocks: bool,
+    has_clocks: bool,
     /// Whether faults make agents end. If not, an agent that ends is a violation.
     agents_may_end: bool,
     /// The agents are dead, and are started again when a job of theirs has ended without them.
@@ -73,7 +73,7 @@ pub struct World {
     /// damage.
     damaged: Vec<(usize, u64, String)>,
     /// How many files were damaged so far.
-    damages: usize,
+    damage_count: usize,
     /// The arguments with which each node is started.
     start_arguments: Vec<Vec<String>>,
     /// When each node that ended by itself may be started again.
@@ -92,8 +92,8 @@ impl World {
     /// If the process is not [`ready`](crate::run::ready()), or the nodes and agents do not start.
     pub async fn new(setup: &Setup) -> Self {
         let (nodes, agents) = (setup.nodes, setup.agents);
-        disk::sweep(PREFIX);
-        let prefix = format!("{PREFIX}-{}-", std::process::id());
+        disk::sweep(DIRECTORY_PREFIX);
+        let prefix = format!("{DIRECTORY_PREFIX}-{}-", std::process::id());
         let dir = tempfile::Builder::new().prefix(&prefix).tempdir().expect("a temporary directory");
         let mut net = Net::new();
         let hosts: Vec<Host> = (0..nodes).map(|_| net.host()).collect();
@@ -122,13 +122,13 @@ impl World {
             context,
             reserved: [vec![0; nodes], vec![0; agents]],
             held: vec![0; nodes],
-            clocks: setup.needs_clocks,
+            has_clocks: setup.needs_clocks,
             agents_may_end: setup.agents_may_end,
             agents_are_late: false,
             apart: None,
             ids: Vec::new(),
             damaged: Vec::new(),
-            damages: 0,
+            damage_count: 0,
             start_arguments: vec![vec!["run".to_owned()]; nodes],
             restart_at: vec![None; nodes],
             tokens,
@@ -143,7 +143,7 @@ impl World {
         for agent in &world.cluster.agents {
             history.note(DRIVER, &agent.worker, Note::Worker(agent.capacity));
         }
-        world.members();
+        world.note_members();
         world
     }
 
@@ -158,7 +158,7 @@ impl World {
     }
 
     /// Records which nodes must serve.
-    pub fn members(&self) {
+    pub fn note_members(&self) {
         self.context.history().note(DRIVER, "", Note::Cluster(Members { nodes: self.ids.clone() }));
     }
 
@@ -168,7 +168,7 @@ impl World {
             let node = &self.cluster.nodes[index];
             // The node may get a new id. Nobody knows the id until the node answers.
             let is_known = self.damaged.iter().all(|(damaged, ..)| *damaged != index);
-            let address = if is_known { node.address } else { NOWHERE };
+            let address = if is_known { node.address } else { UNREACHABLE_ADDRESS };
             NodeEndpoint { id: Some(*id), address, starts: node.starts() }
         };
         self.context.set_endpoints(self.ids.iter().enumerate().map(endpoint).collect());
@@ -176,9 +176,9 @@ impl World {
 
     /// Records that a file of a stopped node was damaged. Until the node's id is known again, only [`damaged::ask`]
     /// sends requests to the node.
-    pub fn damaged(&mut self, node: usize, file: &Path, how: &str, offset: u64) {
-        self.damages += 1;
-        let (key, id) = (format!("damage-{}", self.damages), self.ids[node]);
+    pub fn record_damage(&mut self, node: usize, file: &Path, how: &str, offset: u64) {
+        self.damage_count += 1;
+        let (key, id) = (format!("damage-{}", self.damage_count), self.ids[node]);
         self.damaged.push((node, id, key.clone()));
         self.update_endpoints();
         let damage = Damage { file: file.display().to_string(), how: how.to_owned(), offset };
@@ -206,7 +206,7 @@ impl World {
     }
 
     /// Nodes that run and that no fault affects.
-    pub fn free(&self) -> Vec<usize> {
+    pub fn free_nodes(&self) -> Vec<usize> {
         let is_free = |node: &usize| self.reserved[0][*node] == 0 && self.cluster.nodes[*node].is_started();
         (0..self.nodes.len()).filter(is_free).collect()
     }
@@ -232,7 +232,7 @@ impl World {
     }
 
     /// Kills a node with SIGKILL and keeps it down until [`World::release`].
-    pub fn hold(&mut self, node: usize) {
+    pub fn kill_and_hold(&mut self, node: usize) {
         self.held[node] += 1;
         self.cluster.nodes[node].kill();
     }
@@ -249,7 +249,7 @@ impl World {
 
     /// Whether the clocks of nodes can be set.
     pub fn has_clocks(&self) -> bool {
-        self.clocks
+        self.has_clocks
     }
 
     /// Sets a node's wall clock some seconds ahead.
@@ -266,7 +266,7 @@ impl World {
         of.address = SocketAddr::from((host.address(), of.address.port() + 1));
         self.update_endpoints();
         for index in 0..self.nodes.len() {
-            let others = self.others(index);
+            let others = self.other_addresses(index);
             match self.start_arguments[index][0].as_str() {
                 "join" => self.start_arguments[index][1] = others,
                 _ => self.start_arguments[index] = ["run", "--peer", &others].map(str::to_owned).to_vec(),
@@ -299,11 +299,12 @@ impl World {
             fs::remove_dir_all(&data).expect("a disk can be wiped");
         }
         let token = self.tokens.pop().expect("the plan says how many nodes join");
-        self.start_arguments[node] = ["join", &self.others(node), "--token", &token].map(str::to_owned).to_vec();
+        self.start_arguments[node] =
+            ["join", &self.other_addresses(node), "--token", &token].map(str::to_owned).to_vec();
     }
 
     /// The addresses of all nodes but one.
-    fn others(&self, than: usize) -> String {
+    fn other_addresses(&self, than: usize) -> String {
         let others = self.cluster.nodes.iter().enumerate().filter(|(index, _)| *index != than);
         others.map(|(_, node)| node.address.to_string()).collect::<Vec<_>>().join(",")
     }
@@ -350,14 +351,14 @@ impl World {
     /// data. If a node does not answer in time, this records a violation and returns `false`.
     #[must_use]
     pub async fn wait_for_nodes(&mut self) -> bool {
-        let by = Instant::now() + NODE_ID_TIMEOUT;
-        let mut asked: JoinSet<()> = self.damaged.iter().map(|(node, ..)| self.ask(*node, by)).collect();
+        let deadline = Instant::now() + NODE_ID_TIMEOUT;
+        let mut asked: JoinSet<()> = self.damaged.iter().map(|(node, ..)| self.ask_damaged(*node, deadline)).collect();
         let new_ids = loop {
             // A process that was told to end may have ended only now.
             self.supervise();
             // Asks all nodes at once, because each answer may take a while on a busy machine.
             let new_ids = join_all((0..self.nodes.len()).map(|index| self.id_of(index))).await;
-            if new_ids.iter().all(Option::is_some) || Instant::now() >= by {
+            if new_ids.iter().all(Option::is_some) || Instant::now() >= deadline {
                 break new_ids;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -366,18 +367,18 @@ impl World {
             self.ids.iter().zip(&new_ids).filter(|(_, new_id)| new_id.is_none()).map(|(id, _)| *id).collect();
         for (index, id) in new_ids.iter().enumerate().filter_map(|(index, id)| Some((index, (*id)?))) {
             self.ids[index] = id;
-            self.start_arguments[index] = ["run", "--peer", &self.others(index)].map(str::to_owned).to_vec();
+            self.start_arguments[index] = ["run", "--peer", &self.other_addresses(index)].map(str::to_owned).to_vec();
         }
         let known: Vec<_> = self.damaged.extract_if(.., |(node, ..)| new_ids[*node].is_some()).collect();
         // Other clients may use these nodes from now on, however long `damaged::ask` takes.
         self.update_endpoints();
-        self.members();
+        self.note_members();
         let answers = async {
             while let Some(answer) = asked.join_next().await {
                 answer.expect("asking does not panic");
             }
         };
-        let _ = tokio::time::timeout_at(by.into(), answers).await;
+        let _ = tokio::time::timeout_at(deadline.into(), answers).await;
         for (node, before, key) in known {
             // If the node still has its id, it has repaired the damage. If not, a new member has taken its place.
             let class = if self.ids[node] == before { DamageClass::Repaired } else { DamageClass::Quarantined };
@@ -391,9 +392,9 @@ impl World {
     }
 
     /// Asks a damaged node for its data, whatever its id is now.
-    fn ask(&self, node: usize, by: Instant) -> impl Future<Output = ()> + use<> {
+    fn ask_damaged(&self, node: usize, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let address = self.cluster.nodes[node].address;
-        damaged::ask(self.context.clone(), NodeEndpoint { id: None, address, starts: 0 }, by.into())
+        damaged::ask(self.context.clone(), NodeEndpoint { id: None, address, starts: 0 }, deadline.into())
     }
 
     /// The id with which a node answers.

@@ -2,14 +2,14 @@
 
 use std::ops::RangeInclusive;
 
-const BRIEF: RangeInclusive<u64> = 1_000..=8_000;
+const BRIEF_MS: RangeInclusive<u64> = 1_000..=8_000;
 /// A duration that is longer than the seven seconds after which attempts count as lost.
-const OUTLASTS_LEASES: RangeInclusive<u64> = 8_000..=11_000;
+const OUTLASTS_LEASES_MS: RangeInclusive<u64> = 8_000..=11_000;
 /// A duration that is longer than the minute for which nodes wait for the rest of a log, or keep an unreferenced
 /// bundle.
-const OUTLASTS_UPLOAD_TIMEOUTS: RangeInclusive<u64> = 62_000..=70_000;
+const OUTLASTS_UPLOAD_TIMEOUTS_MS: RangeInclusive<u64> = 62_000..=70_000;
 /// A duration that is longer than the time bound of L4.
-const LONG: RangeInclusive<u64> = 13_000..=16_000;
+const LONG_MS: RangeInclusive<u64> = 13_000..=16_000;
 
 #[derive(Debug)]
 pub struct Kind {
@@ -90,11 +90,11 @@ pub enum Action {
 }
 
 const fn kind(name: &'static str, target: Target, action: Action) -> Kind {
-    Kind { name, target, action, lasts_ms: BRIEF, weight: 2, is_alone: false }
+    Kind { name, target, action, lasts_ms: BRIEF_MS, weight: 2, is_alone: false }
 }
 
 const fn alone(name: &'static str, target: Target, action: Action) -> Kind {
-    Kind { lasts_ms: LONG, weight: 1, is_alone: true, ..kind(name, target, action) }
+    Kind { lasts_ms: LONG_MS, weight: 1, is_alone: true, ..kind(name, target, action) }
 }
 
 const fn erasing(name: &'static str, action: Action) -> Kind {
@@ -122,7 +122,7 @@ pub static KINDS: &[Kind] = &[
     Kind { weight: 8, ..kind("majorities_ring", Target::AllNodes, Action::Ring) },
     Kind { weight: 8, ..kind("bridge", Target::AllNodes, Action::Bridge) },
     Kind {
-        lasts_ms: OUTLASTS_UPLOAD_TIMEOUTS,
+        lasts_ms: OUTLASTS_UPLOAD_TIMEOUTS_MS,
         weight: 1,
         ..kind("follower_long_away", Target::Follower, Action::Isolate)
     },
@@ -137,12 +137,16 @@ pub static KINDS: &[Kind] = &[
     kind("clock_of_follower", Target::Follower, Action::StepClock),
     kind("clocks_apart", Target::AllNodes, Action::StepClock),
     Kind { lasts_ms: 0..=0, weight: 4, ..kind("clocks_corrected", Target::Nobody, Action::CorrectClocks) },
-    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agent_cut", Target::Agent, Action::Isolate) },
-    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agent_mute", Target::Agent, Action::Mute) },
-    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agent_deaf", Target::Agent, Action::Deafen) },
-    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agents_with_minority", Target::LeaderAndAgent, Action::Isolate) },
-    Kind { lasts_ms: OUTLASTS_LEASES, ..kind("agents_with_follower", Target::FollowerAndAgent, Action::Isolate) },
-    Kind { lasts_ms: OUTLASTS_UPLOAD_TIMEOUTS, weight: 1, ..kind("agent_long_away", Target::Agent, Action::Isolate) },
+    Kind { lasts_ms: OUTLASTS_LEASES_MS, ..kind("agent_cut", Target::Agent, Action::Isolate) },
+    Kind { lasts_ms: OUTLASTS_LEASES_MS, ..kind("agent_mute", Target::Agent, Action::Mute) },
+    Kind { lasts_ms: OUTLASTS_LEASES_MS, ..kind("agent_deaf", Target::Agent, Action::Deafen) },
+    Kind { lasts_ms: OUTLASTS_LEASES_MS, ..kind("agents_with_minority", Target::LeaderAndAgent, Action::Isolate) },
+    Kind { lasts_ms: OUTLASTS_LEASES_MS, ..kind("agents_with_follower", Target::FollowerAndAgent, Action::Isolate) },
+    Kind {
+        lasts_ms: OUTLASTS_UPLOAD_TIMEOUTS_MS,
+        weight: 1,
+        ..kind("agent_long_away", Target::Agent, Action::Isolate)
+    },
     kind("agent_and_leader_apart", Target::LeaderAndAgent, Action::Separate),
     kind("agent_and_follower_apart", Target::FollowerAndAgent, Action::Separate),
     erasing("wiped_disk", Action::Replace),

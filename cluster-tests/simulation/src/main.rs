@@ -29,7 +29,7 @@ use clap::Parser as _;
 use cluster_tests::check::Verdict;
 
 use crate::{
-    options::{Options, RACED_TOKENS_PREFIX, UNKNOWN},
+    options::{Options, RACED_TOKENS_PREFIX, UNKNOWN_EXIT_CODE},
     plan::Plan,
 };
 
@@ -45,7 +45,7 @@ fn main() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(match verdict {
         Verdict::Valid => 0,
         Verdict::Invalid => 1,
-        Verdict::Unknown => UNKNOWN,
+        Verdict::Unknown => UNKNOWN_EXIT_CODE,
     }))
 }
 

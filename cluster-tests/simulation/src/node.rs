@@ -33,7 +33,7 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What a node is started with.
 #[derive(Clone)]
-pub struct Start {
+pub struct StartOptions {
     pub machine: Machine,
     pub dir: PathBuf,
     /// Without them, a node with an empty disk founds the cluster.
@@ -53,12 +53,12 @@ pub struct Join {
 }
 
 /// Runs the node until it ends by itself.
-pub async fn run(start: Start) -> CommandResult {
+pub async fn run(start: StartOptions) -> CommandResult {
     let address = start.machine.address();
     let dir = DataDir::open(&start.dir)?;
     let identity = match dir.identity()? {
         Some(identity) => identity,
-        None => enter(&dir, &start).await?,
+        None => found_or_join(&dir, &start).await?,
     };
     let settings = Settings {
         data_dir: Some(start.dir),
@@ -84,7 +84,7 @@ pub async fn run(start: Start) -> CommandResult {
     app::serve_on(platform, node, Ready::Never, |_| axum::Router::new()).await
 }
 
-async fn enter(dir: &DataDir, start: &Start) -> Result<Identity, Failure> {
+async fn found_or_join(dir: &DataDir, start: &StartOptions) -> Result<Identity, Failure> {
     let Some(Join { servers, token }) = &start.join else { return prepare::found_cluster(dir) };
     let token: Token = token.parse().expect("it is a token");
     let address = start.machine.address().to_string();
@@ -105,12 +105,12 @@ async fn start_replica(
     }
     let entropy = Arc::new(SystemEntropy);
     let (log, _, steps) = LogStore::open_stepped(&RealFs, &config.dir.join("wal"), &config.storage.log, entropy)?;
-    tokio::spawn(keep_log(steps));
+    tokio::spawn(step_log(steps));
     hodei_raft::start_simulated(config, dialer, log).await
 }
 
 /// Does the work of the threads of the write-ahead log.
-async fn keep_log(mut steps: WalStepper<RealFs>) {
+async fn step_log(mut steps: WalStepper<RealFs>) {
     loop {
         if steps.write().expect("the disk works").is_some() {
             sleep(disk_delay()).await;

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The exit code if a history does not show whether a promise was kept.
-pub const UNKNOWN: u8 = 3;
+pub const UNKNOWN_EXIT_CODE: u8 = 3;
 /// Runs of real processes have too few such races for a release (`cluster-tests/system/reliability/counts.sh`).
 pub const RACED_TOKENS_PREFIX: &str = "count: tokens raced across a cut: ";
 

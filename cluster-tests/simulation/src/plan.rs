@@ -12,9 +12,9 @@ const CHAIN_FAULTS: RangeInclusive<usize> = 2..=3;
 /// The pause before each fault of a chain. It is short, so that a fault meets a cluster that still recovers from the last one.
 const PAUSE_MS: RangeInclusive<u64> = 0..=1_500;
 /// One run in so many begins with a fault that must be judged alone.
-const ALONE: u32 = 6;
+const ALONE_ONE_IN: u32 = 6;
 const RETENTION_MS: [u64; 4] = [1_000, 2_000, 5_000, 15_000];
-const STALLS: [u32; 3] = [1_000, 100, 15];
+const STALL_ONE_IN: [u32; 3] = [1_000, 100, 15];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Workload {
@@ -53,7 +53,7 @@ pub struct Plan {
     /// The longest time that a message takes without a fault.
     pub latency: Duration,
     /// One access to a disk in so many stalls, even without a fault.
-    pub stalls: u32,
+    pub stall_one_in: u32,
     /// The kinds of fault that were asked for, and so must happen.
     pub required: Vec<String>,
     /// The cluster has time to recover between two rounds.
@@ -78,7 +78,7 @@ impl Plan {
             retention_ms: RETENTION_MS.choose(&mut rng).copied().filter(|_| rng.random_ratio(2, 3) && is_batch),
             tick: Duration::from_millis(rng.random_range(2..=5)),
             latency: Duration::from_millis(rng.random_range(1..=15)),
-            stalls: *STALLS.choose(&mut rng).expect("there are rates"),
+            stall_one_in: *STALL_ONE_IN.choose(&mut rng).expect("there are rates"),
             required: kinds.iter().map(|kind| kind.name.to_owned()).collect(),
             rounds: Vec::new(),
         };
@@ -94,7 +94,7 @@ impl Plan {
             let kinds: Vec<_> = KINDS.iter().filter(|kind| kind.is_alone == is_alone && self.allows(kind)).collect();
             step(kinds.choose_weighted(rng, |kind| kind.weight).expect("there are kinds"), rng)
         };
-        let alone = rng.random_ratio(1, ALONE).then(|| vec![vec![choose(true, rng)]]);
+        let alone = rng.random_ratio(1, ALONE_ONE_IN).then(|| vec![vec![choose(true, rng)]]);
         let count = rng.random_range(CHAINS);
         let chain = |_| (0..rng.random_range(CHAIN_FAULTS)).map(|_| choose(false, rng)).collect();
         alone.into_iter().chain([(0..count).map(chain).collect()]).collect()

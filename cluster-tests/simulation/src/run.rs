@@ -48,7 +48,7 @@ pub fn run(plan: Plan, options: &Options) -> anyhow::Result<Outcome> {
 }
 
 fn simulate(plan: Plan, dir: &Path, options: &Options) -> anyhow::Result<Outcome> {
-    machine::install(plan.stalls);
+    machine::install(plan.stall_one_in);
     hodei_client::install_crypto();
     let mut sim = Builder::new()
         .simulation_duration(RUN_TIMEOUT)

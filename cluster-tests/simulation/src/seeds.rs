@@ -14,10 +14,10 @@ use nix::sys::{
     time::TimeValLike as _,
 };
 
-use crate::options::{Options, RACED_TOKENS_PREFIX, UNKNOWN};
+use crate::options::{Options, RACED_TOKENS_PREFIX, UNKNOWN_EXIT_CODE};
 
 /// A run whose verdict is unknown does not count, and the next seed replaces it. At most one run in so many may be such.
-const UNKNOWN_SHARE: u64 = 20;
+const UNKNOWN_ONE_IN: u64 = 20;
 /// How many lines are shown of a run that has ended without a verdict.
 const SHOWN_LINES: usize = 20;
 
@@ -36,7 +36,7 @@ pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
     let tally = || tally.lock().expect("counting does not panic");
     let next_seed = || {
         let mut tally = tally();
-        let is_over = tally.begun == count + tally.unknown.min(count / UNKNOWN_SHARE)
+        let is_over = tally.begun == count + tally.unknown.min(count / UNKNOWN_ONE_IN)
             || options.until_failure && !tally.failed.is_empty();
         tally.begun += u64::from(!is_over);
         (!is_over).then(|| options.seed + tally.begun - 1)
@@ -105,7 +105,7 @@ impl Tally {
         }
         match output.status.code() {
             Some(0) => self.valid += 1,
-            Some(code) if code == i32::from(UNKNOWN) => self.unknown += 1,
+            Some(code) if code == i32::from(UNKNOWN_EXIT_CODE) => self.unknown += 1,
             _ => self.failed.push(seed),
         }
     }

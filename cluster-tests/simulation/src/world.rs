@@ -34,7 +34,7 @@ use uuid::Uuid;
 
 use crate::{
     machine::{Machine, archive::Bucket},
-    node::{self, Join, Start},
+    node::{self, Join, StartOptions},
     plan::Plan,
     programs::{Programs, WITNESS},
 };
@@ -69,7 +69,7 @@ pub struct Node {
     /// Whether a fault makes it end.
     pub may_end: Cell<bool>,
     /// What its software was started with, while that runs.
-    running: RefCell<Option<Start>>,
+    running: RefCell<Option<StartOptions>>,
 }
 
 pub struct Agent {
@@ -147,7 +147,7 @@ impl World {
         let machine = Machine::Node(index);
         let servers = self.addresses().filter(|address| *address != machine.address().to_string()).collect();
         let node = &self.nodes[index];
-        node.running.replace(Some(Start {
+        node.running.replace(Some(StartOptions {
             machine,
             dir: self.dir_of(machine),
             join: self.node_token.borrow().clone().map(|token| Join { servers, token }),

@@ -37,8 +37,8 @@ impl Active {
     pub fn has_struck(&self) -> Option<bool> {
         self.undo.iter().find_map(|undo| match undo {
             Undo::Disarm { site, before, controls } => Some(controls.iter().any(|at| at.ended_at(site) > *before)),
-            Undo::Feed(group) => Some(group.is_empty()),
-            Undo::Abort(task) => Some(task.is_finished()),
+            Undo::LiftMemoryLimit(group) => Some(group.is_empty()),
+            Undo::AbortTask(task) => Some(task.is_finished()),
             _ => None,
         })
     }
@@ -50,7 +50,7 @@ impl Active {
 }
 
 /// The record of a fault of nodes. The kind of fault adds details.
-pub(super) fn of_nodes(world: &World, nodes: &[usize]) -> Fault {
+pub(super) fn fault_record(world: &World, nodes: &[usize]) -> Fault {
     Fault {
         kind: String::new(),
         phase: Phase::Begin,

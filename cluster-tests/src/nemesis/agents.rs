@@ -9,9 +9,9 @@ use nix::{
 use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 
 use super::{
-    active::{Active, of_nodes},
+    active::{Active, fault_record},
     kind::{Class, Kind},
-    targets::{agent, leader},
+    targets::{any_agent, leader},
     undo::Undo,
 };
 use crate::{
@@ -23,10 +23,10 @@ use crate::{
 
 /// Longer than the seven seconds after which attempts count as lost. Other workers then get the jobs while the first
 /// worker may still run them.
-const LEASES_END: RangeInclusive<u64> = 8_000..=11_000;
+const OUTLASTS_LEASES_MS: RangeInclusive<u64> = 8_000..=11_000;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Agents, nodes: 3, alone: false, lasts_ms: LEASES_END, begin }
+    Kind { name, class: Class::Agents, nodes: 3, alone: false, lasts_ms: OUTLASTS_LEASES_MS, begin }
 }
 
 pub(super) const KINDS: &[Kind] = &[
@@ -34,22 +34,22 @@ pub(super) const KINDS: &[Kind] = &[
     kind("agent_mute", |world, rng| cut(world, rng, [true, false])),
     kind("agent_deaf", |world, rng| cut(world, rng, [false, true])),
     kind("agent_killed", |world, rng| {
-        let agent = agent(world, rng)?;
+        let agent = any_agent(world, rng)?;
         world.cluster.agents[agent].kill();
-        Some(done(world, agent, Undo::StartAgent(agent)))
+        Some(agent_fault(world, agent, Undo::StartAgent(agent)))
     }),
     kind("agent_blinks", |world, rng| {
-        let agent = agent(world, rng)?;
+        let agent = any_agent(world, rng)?;
         world.cluster.agents[agent].kill();
         world.cluster.agents[agent].start();
-        let mut done = done(world, agent, Undo::StartAgent(agent));
-        done.undo.clear();
-        Some(done)
+        let mut active = agent_fault(world, agent, Undo::StartAgent(agent));
+        active.undo.clear();
+        Some(active)
     }),
     kind("agent_paused", |world, rng| {
         let agent = agent_of_long_job(world, rng)?;
         world.cluster.agents[agent].freeze();
-        Some(done(world, agent, Undo::ThawAgent(agent)))
+        Some(agent_fault(world, agent, Undo::ThawAgent(agent)))
     }),
     kind("agent_killed_with_watchdogs", |world, rng| {
         let agent = agent_of_long_job(world, rng)?;
@@ -60,40 +60,40 @@ pub(super) const KINDS: &[Kind] = &[
             let _ = kill(pid, Signal::SIGKILL);
         }
         world.cluster.agents[agent].kill();
-        Some(done(world, agent, Undo::StartAgent(agent)))
+        Some(agent_fault(world, agent, Undo::StartAgent(agent)))
     }),
     kind("machine_frozen", |world, rng| {
-        let agent = agent(world, rng)?;
-        let mut done = done(world, agent, Undo::ThawMachine(freeze_machine(world, agent)));
-        done.fault.effect = Effect::Freeze;
-        Some(done)
+        let agent = any_agent(world, rng)?;
+        let mut active = agent_fault(world, agent, Undo::ThawMachine(freeze_machine(world, agent)));
+        active.fault.effect = Effect::Freeze;
+        Some(active)
     }),
     kind("agents_with_minority", |world, rng| {
         // The agent reaches only a node that is cut off from the others.
-        let (leader, agent) = (leader(world)?, agent(world, rng)?);
+        let (leader, agent) = (leader(world)?, any_agent(world, rng)?);
         let others: Vec<usize> = (0..world.nodes.len()).filter(|&node| node != leader).collect();
-        let mut ways: Vec<Direction> = Vec::new();
+        let mut directions: Vec<Direction> = Vec::new();
         for &other in &others {
             for host in [&world.nodes[leader], &world.agents[agent]] {
-                ways.extend([host.to(&world.nodes[other]), world.nodes[other].to(host)]);
+                directions.extend([host.to(&world.nodes[other]), world.nodes[other].to(host)]);
             }
         }
-        let faults = world.net.add_faults(ways.into_iter().map(|way| (way, Link::CUT)).collect());
-        let mut fault = of_nodes(world, &[leader]);
+        let faults = world.net.add_faults(directions.into_iter().map(|direction| (direction, Link::CUT)).collect());
+        let mut fault = fault_record(world, &[leader]);
         fault.minority = world.ids(&[leader]);
         fault.workers = world.workers(&[agent]);
-        Some(Active { fault, nodes: vec![leader], agents: vec![agent], undo: vec![Undo::LinkFaults(faults)] })
+        Some(Active { fault, nodes: vec![leader], agents: vec![agent], undo: vec![Undo::RemoveLinkFaults(faults)] })
     }),
 ];
 
 /// The agent that runs the [`long_job`], or else any.
 fn agent_of_long_job(world: &World, rng: &mut SmallRng) -> Option<usize> {
     let runs_it = |agent: &usize| long_job::runs_on(&world.cluster.agents[*agent].worker);
-    world.free_agents().into_iter().find(runs_it).or_else(|| agent(world, rng))
+    world.free_agents().into_iter().find(runs_it).or_else(|| any_agent(world, rng))
 }
 
-fn done(world: &World, agent: usize, undo: Undo) -> Active {
-    let mut fault = of_nodes(world, &[]);
+fn agent_fault(world: &World, agent: usize, undo: Undo) -> Active {
+    let mut fault = fault_record(world, &[]);
     fault.workers = world.workers(&[agent]);
     Active { fault, nodes: Vec::new(), agents: vec![agent], undo: vec![undo] }
 }
@@ -102,24 +102,24 @@ fn done(world: &World, agent: usize, undo: Undo) -> Active {
 fn cut(world: &mut World, rng: &mut SmallRng, [mute, deaf]: [bool; 2]) -> Option<Active> {
     let agent = *world.free_agents().choose(rng)?;
     let host = &world.agents[agent];
-    let ways = world.nodes.iter().flat_map(|node| {
+    let directions = world.nodes.iter().flat_map(|node| {
         let says = mute.then(|| host.to(node));
         let hears = deaf.then(|| node.to(host));
         says.into_iter().chain(hears)
     });
-    let faults = world.net.add_faults(ways.map(|way| (way, Link::CUT)).collect());
-    Some(done(world, agent, Undo::LinkFaults(faults)))
+    let faults = world.net.add_faults(directions.map(|direction| (direction, Link::CUT)).collect());
+    Some(agent_fault(world, agent, Undo::RemoveLinkFaults(faults)))
 }
 
 /// Stops an agent, its watchdogs, their guardians and its jobs. Returns them, parents first, without the idle warm processes.
 fn freeze_machine(world: &World, agent: usize) -> Vec<Pid> {
-    let of = &world.cluster.agents[agent];
-    let variable = format!("HODEI_WORKER_ID={}", of.worker);
+    let machine = &world.cluster.agents[agent];
+    let variable = format!("HODEI_WORKER_ID={}", machine.worker);
     let mut all = crate::processes::with_variable(|found| found == variable.as_bytes());
     for name in ["hodei-watchdog", "hodei-guardian"] {
-        all.extend(crate::processes::named_within(name, &of.data));
+        all.extend(crate::processes::named_within(name, &machine.data));
     }
-    all.extend(of.pid());
+    all.extend(machine.pid());
     all.sort_unstable();
     all.dedup();
     all.retain(|pid| !crate::processes::is_frozen(pid.as_raw()));

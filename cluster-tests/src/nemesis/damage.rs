@@ -12,8 +12,8 @@ use rand::{
 };
 
 use super::{
-    active::{Active, of_nodes},
-    kind::{BRIEF, Class, Kind},
+    active::{Active, fault_record},
+    kind::{BRIEF_MS, Class, Kind},
     undo::Undo,
 };
 use crate::{
@@ -40,38 +40,38 @@ enum FileFilter {
 }
 
 /// The files that a node rewrites, besides the newest segment of the log: the log's mark and the stored state.
-const CHANGING: [&str; 2] = ["wal/mark", "db/db"];
+const REWRITTEN_FILES: [&str; 2] = ["wal/mark", "db/db"];
 /// How many files are tried.
-const TRIES: u32 = 20;
+const MAX_FILES_TRIED: u32 = 20;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Damage, nodes: 3, alone: true, lasts_ms: BRIEF, begin }
+    Kind { name, class: Class::Damage, nodes: 3, alone: true, lasts_ms: BRIEF_MS, begin }
 }
 
 /// A fault that lasts long enough for the node to rewrite the stored state, which it does every few seconds.
-const fn lasting(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
+const fn long(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { lasts_ms: 15_000..=18_000, ..kind(name, begin) }
 }
 
 pub(super) const KINDS: &[Kind] = &[
-    kind("flip_in_log", |world, rng| spoil(world, rng, DataPart::Log, How::Flip)),
-    kind("truncate_log", |world, rng| spoil(world, rng, DataPart::Log, How::Truncate)),
-    kind("zero_in_log", |world, rng| spoil(world, rng, DataPart::Log, How::Zero)),
-    lasting("stale_log", |world, rng| turn_back(world, rng, DataPart::Log)),
-    kind("flip_in_state", |world, rng| spoil(world, rng, DataPart::State, How::Flip)),
-    kind("truncate_state", |world, rng| spoil(world, rng, DataPart::State, How::Truncate)),
-    kind("zero_in_state", |world, rng| spoil(world, rng, DataPart::State, How::Zero)),
-    lasting("stale_state", |world, rng| turn_back(world, rng, DataPart::State)),
+    kind("flip_in_log", |world, rng| damage_file(world, rng, DataPart::Log, How::Flip)),
+    kind("truncate_log", |world, rng| damage_file(world, rng, DataPart::Log, How::Truncate)),
+    kind("zero_in_log", |world, rng| damage_file(world, rng, DataPart::Log, How::Zero)),
+    long("stale_log", |world, rng| roll_back_file(world, rng, DataPart::Log)),
+    kind("flip_in_state", |world, rng| damage_file(world, rng, DataPart::State, How::Flip)),
+    kind("truncate_state", |world, rng| damage_file(world, rng, DataPart::State, How::Truncate)),
+    kind("zero_in_state", |world, rng| damage_file(world, rng, DataPart::State, How::Zero)),
+    long("stale_state", |world, rng| roll_back_file(world, rng, DataPart::State)),
 ];
 
 /// A random node that no fault affects.
-fn anyone(world: &World, rng: &mut SmallRng) -> Option<usize> {
-    world.free().into_iter().choose(rng)
+fn any_node(world: &World, rng: &mut SmallRng) -> Option<usize> {
+    world.free_nodes().into_iter().choose(rng)
 }
 
 /// A random file of a node, as a path below its data directory.
-fn choose(data: &Path, rng: &mut SmallRng, of: DataPart, which: FileFilter) -> Option<PathBuf> {
-    let places: &[&str] = match (of, which) {
+fn choose_file(data: &Path, rng: &mut SmallRng, part: DataPart, eligible: FileFilter) -> Option<PathBuf> {
+    let places: &[&str] = match (part, eligible) {
         (DataPart::Log, _) => &["wal"],
         (DataPart::State, FileFilter::Any) => &["db", "snapshots"],
         (DataPart::State, FileFilter::Changing) => &["db"],
@@ -85,9 +85,11 @@ fn choose(data: &Path, rng: &mut SmallRng, of: DataPart, which: FileFilter) -> O
     };
     let mut files: Vec<(PathBuf, u32)> = files.filter_map(weighed).collect();
     files.sort();
-    if which == FileFilter::Changing {
+    if eligible == FileFilter::Changing {
         let newest = files.iter().map(|(path, _)| path.clone()).filter(|path| is_segment(path)).max();
-        files.retain(|(path, _)| Some(path) == newest.as_ref() || CHANGING.iter().any(|name| path.ends_with(name)));
+        files.retain(|(path, _)| {
+            Some(path) == newest.as_ref() || REWRITTEN_FILES.iter().any(|name| path.ends_with(name))
+        });
     }
     let (file, _) = files.choose_weighted(rng, |(_, weight)| *weight).ok()?;
     Some(file.strip_prefix(data).ok()?.to_owned())
@@ -98,36 +100,36 @@ fn is_segment(path: &Path) -> bool {
 }
 
 /// Kills a node and damages one of its files while it is down.
-fn spoil(world: &mut World, rng: &mut SmallRng, of: DataPart, how: How) -> Option<Active> {
-    let node = anyone(world, rng)?;
-    world.hold(node);
+fn damage_file(world: &mut World, rng: &mut SmallRng, part: DataPart, how: How) -> Option<Active> {
+    let node = any_node(world, rng)?;
+    world.kill_and_hold(node);
     let data = world.cluster.nodes[node].data.clone();
     // Some files have no bytes that could become zero, so try several.
-    let spoiled = (0..TRIES).find_map(|_| {
-        let file = choose(&data, rng, of, FileFilter::Any)?;
+    let damaged = (0..MAX_FILES_TRIED).find_map(|_| {
+        let file = choose_file(&data, rng, part, FileFilter::Any)?;
         Some((harm(&data.join(&file), how, rng).ok()?, file))
     });
-    let (offset, file) = spoiled.unwrap_or_else(|| panic!("no file below {} can be damaged", data.display()));
-    world.damaged(node, &file, how.name(), offset);
+    let (offset, file) = damaged.unwrap_or_else(|| panic!("no file below {} can be damaged", data.display()));
+    world.record_damage(node, &file, how.name(), offset);
     Some(Active {
-        fault: of_nodes(world, &[node]),
+        fault: fault_record(world, &[node]),
         nodes: vec![node],
         agents: Vec::new(),
-        undo: vec![Undo::Release(node)],
+        undo: vec![Undo::ReleaseNode(node)],
     })
 }
 
 /// Remembers the content of a file now, and restores it at the end of the fault. By then the node's other files are
 /// newer.
-fn turn_back(world: &mut World, rng: &mut SmallRng, of: DataPart) -> Option<Active> {
-    let node = anyone(world, rng)?;
+fn roll_back_file(world: &mut World, rng: &mut SmallRng, part: DataPart) -> Option<Active> {
+    let node = any_node(world, rng)?;
     let data = &world.cluster.nodes[node].data;
-    let file = choose(data, rng, of, FileFilter::Changing)?;
+    let file = choose_file(data, rng, part, FileFilter::Changing)?;
     let old = fs::read(data.join(&file)).ok()?;
     Some(Active {
-        fault: of_nodes(world, &[node]),
+        fault: fault_record(world, &[node]),
         nodes: vec![node],
         agents: Vec::new(),
-        undo: vec![Undo::TurnBack { node, file, old }],
+        undo: vec![Undo::RestoreStaleFile { node, file, old }],
     })
 }

@@ -30,22 +30,22 @@ pub(super) fn depose(world: &mut World) -> Undo {
     let nodes = (0..world.nodes.len()).map(|node| Node {
         id: world.ids(&[node])[0],
         pid: world.cluster.nodes[node].process().pid(),
-        out: world.nodes.iter().map(|other| world.nodes[node].to(other)).collect(),
-        back: world.nodes.iter().map(|other| other.to(&world.nodes[node])).collect(),
+        outgoing: world.nodes.iter().map(|other| world.nodes[node].to(other)).collect(),
+        incoming: world.nodes.iter().map(|other| other.to(&world.nodes[node])).collect(),
     });
     let (stop, stopped) = mpsc::channel::<()>();
-    let fault = Deposer { nodes: nodes.collect(), context: world.context.clone(), links: world.net.links(), stopped };
-    let run = move || while fault.once().is_ok() {};
+    let deposer = Deposer { nodes: nodes.collect(), context: world.context.clone(), links: world.net.links(), stopped };
+    let run = move || while deposer.depose_once().is_ok() {};
     let thread = thread::Builder::new().name("depose".to_owned()).spawn(run).expect("a thread can be made");
-    Undo::Flap(stop, Some(thread))
+    Undo::StopThread(stop, Some(thread))
 }
 
 struct Node {
     id: u64,
     pid: Pid,
     /// The links to the other nodes, and from them.
-    out: Vec<Direction>,
-    back: Vec<Direction>,
+    outgoing: Vec<Direction>,
+    incoming: Vec<Direction>,
 }
 
 struct Deposer {
@@ -67,12 +67,14 @@ impl Deposer {
     /// 3. All other nodes are stopped, and the links work again. The successor cannot commit anything without the old
     ///    leader, so it must truncate the old leader's log. If it could go on without the old leader, it would later
     ///    send a snapshot instead, and nothing would be truncated.
-    fn once(&self) -> Result<(), Stopped> {
+    fn depose_once(&self) -> Result<(), Stopped> {
         let Some(leader) = self.leader() else { return self.pause(POLL_INTERVAL) };
-        let cut = |ways: &[Direction]| self.links.add_faults(ways.iter().map(|&way| (way, Link::CUT)).collect());
-        let mute = cut(&leader.out);
+        let cut = |directions: &[Direction]| {
+            self.links.add_faults(directions.iter().map(|&direction| (direction, Link::CUT)).collect())
+        };
+        let mute = cut(&leader.outgoing);
         let answered = self.pause(IN_FLIGHT_DELAY);
-        let deaf = cut(&leader.back);
+        let deaf = cut(&leader.incoming);
         let successor = answered.and_then(|()| self.successor(leader.id));
         let idle: Vec<Pid> = match &successor {
             Ok(Some(new)) => {
@@ -84,16 +86,16 @@ impl Deposer {
         signal(&idle, Signal::SIGSTOP);
         self.links.remove_faults(deaf);
         self.links.remove_faults(mute);
-        let over = successor.and_then(|_| self.pause(DEPOSE_TIMEOUT));
+        let outcome = successor.and_then(|_| self.pause(DEPOSE_TIMEOUT));
         signal(&idle, Signal::SIGCONT);
-        over
+        outcome
     }
 
     /// Waits for another leader than `of`; `None` if there is none in time.
-    fn successor(&self, of: u64) -> Result<Option<&Node>, Stopped> {
+    fn successor(&self, old_leader: u64) -> Result<Option<&Node>, Stopped> {
         let since = Instant::now();
         while since.elapsed() < DEPOSE_TIMEOUT {
-            if let Some(new) = self.leader().filter(|leader| leader.id != of) {
+            if let Some(new) = self.leader().filter(|leader| leader.id != old_leader) {
                 return Ok(Some(new));
             }
             self.pause(POLL_INTERVAL)?;

@@ -43,7 +43,7 @@ impl Kind {
 pub const REINSTALL: &str = "reinstall";
 
 /// How long most faults last, in milliseconds.
-pub(super) const BRIEF: RangeInclusive<u64> = 5_000..=8_000;
+pub(super) const BRIEF_MS: RangeInclusive<u64> = 5_000..=8_000;
 
 /// The part of the cluster that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use rand::rngs::SmallRng;
 
 use super::{
-    active::{Active, of_nodes},
+    active::{Active, fault_record},
     kind::{Class, Kind},
     network,
     targets::{follower, leader},
@@ -24,28 +24,30 @@ const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option
 
 pub(super) const KINDS: &[Kind] = &[
     kind("far", |world, _| {
-        Some(lasting(network::bad(world, Link { delay: Duration::from_millis(150), ..Link::GOOD })))
+        Some(make_permanent(network::degrade_links(world, Link { delay: Duration::from_millis(150), ..Link::GOOD })))
     }),
-    kind("thin_links", |world, _| Some(lasting(network::bad(world, Link { bytes_per_s: 125_000, ..Link::GOOD })))),
+    kind("thin_links", |world, _| {
+        Some(make_permanent(network::degrade_links(world, Link { bytes_per_s: 125_000, ..Link::GOOD })))
+    }),
     kind("partial_partition", |world, rng| {
         let ends = [leader(world)?, follower(world, rng)?];
         world.apart = Some(ends);
-        Some(lasting(network::cut(world, ends.to_vec(), network::ways(world, &ends[..1], &ends[1..]))))
+        Some(make_permanent(network::cut(world, ends.to_vec(), network::directions(world, &ends[..1], &ends[1..]))))
     }),
     kind("slow_syncs", |world, _| {
-        let order = fs::File::create(world.dir().join(SYNC_DELAY_FILE)).ok()?;
-        order.set_len(SYNC_DELAY.as_micros().try_into().ok()?).ok()?;
-        Some(noted(world))
+        let delay_file = fs::File::create(world.dir().join(SYNC_DELAY_FILE)).ok()?;
+        delay_file.set_len(SYNC_DELAY.as_micros().try_into().ok()?).ok()?;
+        Some(record_only(world))
     }),
     // The nodes' configuration has it.
-    kind("little_space", |world, _| Some(noted(world))),
+    kind("little_space", |world, _| Some(record_only(world))),
 ];
 
-fn noted(world: &World) -> Active {
-    lasting(Active { fault: of_nodes(world, &[]), nodes: Vec::new(), agents: Vec::new(), undo: Vec::new() })
+fn record_only(world: &World) -> Active {
+    make_permanent(Active { fault: fault_record(world, &[]), nodes: Vec::new(), agents: Vec::new(), undo: Vec::new() })
 }
 
-fn lasting(mut active: Active) -> Active {
+fn make_permanent(mut active: Active) -> Active {
     active.nodes.clear();
     active.fault.nodes.clear();
     (active.fault.effect, active.fault.permanent) = (Effect::Lasting, true);

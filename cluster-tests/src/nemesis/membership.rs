@@ -6,9 +6,9 @@ use hodei_proto::v1::RemoveRequest;
 use rand::rngs::SmallRng;
 
 use super::{
-    active::{Active, of_nodes},
-    kind::{BRIEF, Class, Kind, REINSTALL},
-    targets::{everyone, follower, leader},
+    active::{Active, fault_record},
+    kind::{BRIEF_MS, Class, Kind, REINSTALL},
+    targets::{all_nodes, follower, leader},
     undo::Undo,
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Membership, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
+    Kind { name, class: Class::Membership, nodes: 3, alone: false, lasts_ms: BRIEF_MS, begin }
 }
 
 /// These faults happen alone. Two at once would take the disks of a majority, and a cluster of three nodes cannot
@@ -31,49 +31,49 @@ const fn alone(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Optio
 }
 
 pub(super) const KINDS: &[Kind] = &[
-    kind("address_of_leader", |world, _| Some(moved(world, &[leader(world)?]))),
-    kind("address_of_follower", |world, rng| Some(moved(world, &[follower(world, rng)?]))),
+    kind("address_of_leader", |world, _| Some(relocate(world, &[leader(world)?]))),
+    kind("address_of_follower", |world, rng| Some(relocate(world, &[follower(world, rng)?]))),
     kind("all_addresses", |world, _| {
-        let nodes = everyone(world)?;
-        Some(moved(world, &nodes))
+        let nodes = all_nodes(world)?;
+        Some(relocate(world, &nodes))
     }),
     alone("wiped_disk", |world, rng| {
         let node = follower(world, rng)?;
-        world.hold(node);
-        Some(gone(world, node))
+        world.kill_and_hold(node);
+        Some(remove_and_rejoin(world, node))
     }),
-    Kind { lasts_ms: 0..=0, ..alone(REINSTALL, reinstalled) },
+    Kind { lasts_ms: 0..=0, ..alone(REINSTALL, reinstall) },
     alone("removed_leader", |world, _| {
         let leader = leader(world)?;
         world.hold_down(leader);
-        Some(gone(world, leader))
+        Some(remove_and_rejoin(world, leader))
     }),
     alone("removed_follower", |world, rng| {
         let node = follower(world, rng)?;
         world.hold_down(node);
-        Some(gone(world, node))
+        Some(remove_and_rejoin(world, node))
     }),
 ];
 
 /// Wipes the oldest member, which joins again at its address. Nobody removes it.
-fn reinstalled(world: &mut World, _: &mut SmallRng) -> Option<Active> {
-    let node = everyone(world)?.into_iter().min_by_key(|&node| world.id(node))?;
-    world.hold(node);
-    let fault = of_nodes(world, &[node]);
+fn reinstall(world: &mut World, _: &mut SmallRng) -> Option<Active> {
+    let node = all_nodes(world)?.into_iter().min_by_key(|&node| world.id(node))?;
+    world.kill_and_hold(node);
+    let fault = fault_record(world, &[node]);
     Some(Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::JoinAnew(node)] })
 }
 
 /// Kills nodes and starts them again with other addresses.
-fn moved(world: &mut World, nodes: &[usize]) -> Active {
+fn relocate(world: &mut World, nodes: &[usize]) -> Active {
     nodes.iter().for_each(|&node| world.relocate(node));
     if nodes.len() == world.nodes.len() {
         world.relocate_agents();
     }
-    Active { fault: of_nodes(world, nodes), nodes: nodes.to_vec(), agents: Vec::new(), undo: Vec::new() }
+    Active { fault: fault_record(world, nodes), nodes: nodes.to_vec(), agents: Vec::new(), undo: Vec::new() }
 }
 
 /// Removes a node from the cluster. It joins again as a new node with an empty disk.
-fn gone(world: &World, node: usize) -> Active {
+fn remove_and_rejoin(world: &World, node: usize) -> Active {
     let (id, context) = (world.id(node), world.context.clone());
     let (proc, _) = context.process();
     tokio::spawn(async move {
@@ -83,7 +83,7 @@ fn gone(world: &World, node: usize) -> Active {
                 let mut client = context.client(endpoint, proc).cluster();
                 let asked = client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }));
                 let answer = within(asked).await.map(tonic::Response::into_inner);
-                open.answer(&answer, |done| (Reply::Revoke, done.position));
+                open.answer(&answer, |removed| (Reply::Revoke, removed.position));
                 // The node is removed now, or an earlier request has removed it.
                 match answer {
                     Ok(_) => return,
@@ -93,5 +93,10 @@ fn gone(world: &World, node: usize) -> Active {
             }
         }
     });
-    Active { fault: of_nodes(world, &[node]), nodes: vec![node], agents: Vec::new(), undo: vec![Undo::JoinAnew(node)] }
+    Active {
+        fault: fault_record(world, &[node]),
+        nodes: vec![node],
+        agents: Vec::new(),
+        undo: vec![Undo::JoinAnew(node)],
+    }
 }

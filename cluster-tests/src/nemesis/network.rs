@@ -5,9 +5,9 @@ use std::{ops::RangeInclusive, sync::mpsc, thread, time::Duration};
 use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
 use super::{
-    active::{Active, of_nodes},
-    kind::{BRIEF, Class, Kind},
-    targets::{everyone, follower, leader, majority},
+    active::{Active, fault_record},
+    kind::{BRIEF_MS, Class, Kind},
+    targets::{all_nodes, follower, leader, majority},
     undo::Undo,
 };
 use crate::{
@@ -22,11 +22,11 @@ const OUTAGES: usize = 32;
 const CLIENT_OUTAGE_MS: RangeInclusive<u64> = 700..=1_200;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Network, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
+    Kind { name, class: Class::Network, nodes: 3, alone: false, lasts_ms: BRIEF_MS, begin }
 }
 
 /// A fault that happens alone, and lasts as long as rule L6 needs to count leaders.
-const fn lasting(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
+const fn long_and_alone(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { alone: true, lasts_ms: 30_000..=31_000, ..kind(name, begin) }
 }
 
@@ -35,34 +35,38 @@ pub(super) const KINDS: &[Kind] = &[
     kind("isolate_follower", |world, rng| isolate(world, follower(world, rng)?)),
     kind("halves", halves),
     kind("all_cut", |world, _| {
-        let nodes = everyone(world)?;
-        let ways = ways(world, &nodes, &nodes);
-        let mut done = cut(world, nodes.clone(), ways);
-        done.fault.minority = world.ids(&nodes);
-        Some(done)
+        let nodes = all_nodes(world)?;
+        let directions = directions(world, &nodes, &nodes);
+        let mut active = cut(world, nodes.clone(), directions);
+        active.fault.minority = world.ids(&nodes);
+        Some(active)
     }),
     Kind { nodes: 5, ..kind("majorities_ring", ring) },
     Kind { nodes: 5, ..kind("bridge", bridge) },
-    lasting("leader_mute", |world, _| one_way(world, leader(world)?, true)),
-    lasting("leader_deaf", |world, _| one_way(world, leader(world)?, false)),
-    lasting("follower_mute", |world, rng| one_way(world, follower(world, rng)?, true)),
-    lasting("follower_deaf", |world, rng| one_way(world, follower(world, rng)?, false)),
+    long_and_alone("leader_mute", |world, _| one_way(world, leader(world)?, true)),
+    long_and_alone("leader_deaf", |world, _| one_way(world, leader(world)?, false)),
+    long_and_alone("follower_mute", |world, rng| one_way(world, follower(world, rng)?, true)),
+    long_and_alone("follower_deaf", |world, rng| one_way(world, follower(world, rng)?, false)),
     kind("leader_and_follower_apart", |world, rng| {
         let (leader, follower) = (leader(world)?, follower(world, rng)?);
-        let ways = ways(world, &[leader], &[follower]);
-        Some(cut(world, vec![leader, follower], ways))
+        let directions = directions(world, &[leader], &[follower]);
+        Some(cut(world, vec![leader, follower], directions))
     }),
     kind("flapping_leader", |world, rng| Some(flap(world, leader(world)?, rng))),
     kind("flapping_follower", |world, rng| Some(flap(world, follower(world, rng)?, rng))),
-    kind("loss", |world, rng| Some(bad(world, Link { loss: rng.random_range(20..200), ..Link::GOOD }))),
+    kind("loss", |world, rng| Some(degrade_links(world, Link { loss: rng.random_range(20..200), ..Link::GOOD }))),
     kind("delay", |world, rng| {
         let delay = Duration::from_millis(rng.random_range(5..80));
-        Some(bad(world, Link { delay, jitter: delay, ..Link::GOOD }))
+        Some(degrade_links(world, Link { delay, jitter: delay, ..Link::GOOD }))
     }),
-    kind("reorder", |world, rng| Some(bad(world, Link { overtaken: rng.random_range(50..400), ..Link::GOOD }))),
-    kind("duplicate", |world, rng| Some(bad(world, Link { duplicated: rng.random_range(50..500), ..Link::GOOD }))),
+    kind("reorder", |world, rng| {
+        Some(degrade_links(world, Link { overtaken: rng.random_range(50..400), ..Link::GOOD }))
+    }),
+    kind("duplicate", |world, rng| {
+        Some(degrade_links(world, Link { duplicated: rng.random_range(50..500), ..Link::GOOD }))
+    }),
     kind("slow_link", |world, rng| {
-        Some(bad(world, Link { bytes_per_s: rng.random_range(100_000..1_000_000), ..Link::GOOD }))
+        Some(degrade_links(world, Link { bytes_per_s: rng.random_range(100_000..1_000_000), ..Link::GOOD }))
     }),
     kind("jam_leader", |world, _| Some(jam(world, leader(world)?))),
     kind("jam_follower", |world, rng| Some(jam(world, follower(world, rng)?))),
@@ -75,7 +79,7 @@ pub(super) const KINDS: &[Kind] = &[
 ];
 
 /// The links between `these` and `those` nodes, in both directions. A node has no link to itself.
-pub(super) fn ways(world: &World, these: &[usize], those: &[usize]) -> Vec<Direction> {
+pub(super) fn directions(world: &World, these: &[usize], those: &[usize]) -> Vec<Direction> {
     let host = |node: usize| &world.nodes[node];
     let pairs = these.iter().flat_map(|&one| those.iter().map(move |&other| (one, other)));
     pairs
@@ -88,21 +92,21 @@ pub(super) fn others(world: &World, than: usize) -> Vec<usize> {
     (0..world.nodes.len()).filter(|&node| node != than).collect()
 }
 
-fn add_faults(world: &World, nodes: Vec<usize>, ways: Vec<Direction>, link: Link) -> Active {
-    let faults = world.net.add_faults(ways.into_iter().map(|way| (way, link)).collect());
-    let mut fault = of_nodes(world, &nodes);
+fn add_faults(world: &World, nodes: Vec<usize>, directions: Vec<Direction>, link: Link) -> Active {
+    let faults = world.net.add_faults(directions.into_iter().map(|direction| (direction, link)).collect());
+    let mut fault = fault_record(world, &nodes);
     fault.detail = format!("{link:?}");
-    Active { fault, nodes, agents: Vec::new(), undo: vec![Undo::LinkFaults(faults)] }
+    Active { fault, nodes, agents: Vec::new(), undo: vec![Undo::RemoveLinkFaults(faults)] }
 }
 
-pub(super) fn cut(world: &World, nodes: Vec<usize>, ways: Vec<Direction>) -> Active {
-    add_faults(world, nodes, ways, Link::CUT)
+pub(super) fn cut(world: &World, nodes: Vec<usize>, directions: Vec<Direction>) -> Active {
+    add_faults(world, nodes, directions, Link::CUT)
 }
 
 fn isolate(world: &World, node: usize) -> Option<Active> {
-    let mut done = cut(world, vec![node], ways(world, &[node], &others(world, node)));
-    done.fault.minority = world.ids(&[node]);
-    Some(done)
+    let mut active = cut(world, vec![node], directions(world, &[node], &others(world, node)));
+    active.fault.minority = world.ids(&[node]);
+    Some(active)
 }
 
 /// Separates a minority with the leader from a majority.
@@ -112,32 +116,32 @@ fn halves(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
     if let (Some(with), true) = (minority.first_mut(), world.leader().is_some()) {
         std::mem::swap(&mut majority[0], with);
     }
-    let mut done = cut(world, [majority.clone(), minority.clone()].concat(), ways(world, &majority, &minority));
-    done.fault.minority = world.ids(&minority);
-    Some(done)
+    let mut active = cut(world, [majority.clone(), minority.clone()].concat(), directions(world, &majority, &minority));
+    active.fault.minority = world.ids(&minority);
+    Some(active)
 }
 
 /// Each node reaches a majority, but no two nodes reach the same one.
 fn ring(world: &mut World, _: &mut SmallRng) -> Option<Active> {
-    let nodes = everyone(world)?;
+    let nodes = all_nodes(world)?;
     let count = nodes.len();
     let apart = |one: usize, other: usize| {
         let distance = (one + count - other) % count;
         distance.min(count - distance) > count / 4
     };
     let pairs = nodes.iter().flat_map(|&one| nodes.iter().map(move |&other| (one, other)));
-    let ways =
+    let directions =
         pairs.filter(|&(one, other)| apart(one, other)).map(|(one, other)| world.nodes[one].to(&world.nodes[other]));
-    let ways = ways.collect();
-    Some(cut(world, nodes, ways))
+    let directions = directions.collect();
+    Some(cut(world, nodes, directions))
 }
 
 /// Two halves that are connected only through one node, which reaches both.
 fn bridge(world: &mut World, _: &mut SmallRng) -> Option<Active> {
-    let nodes = everyone(world)?;
+    let nodes = all_nodes(world)?;
     let half = nodes.len() / 2;
-    let ways = ways(world, &nodes[..half], &nodes[half + 1..]);
-    Some(cut(world, nodes, ways))
+    let directions = directions(world, &nodes[..half], &nodes[half + 1..]);
+    Some(cut(world, nodes, directions))
 }
 
 fn one_way(world: &World, node: usize, mute: bool) -> Option<Active> {
@@ -145,46 +149,46 @@ fn one_way(world: &World, node: usize, mute: bool) -> Option<Active> {
         let (from, to) = if mute { (node, other) } else { (other, node) };
         world.nodes[from].to(&world.nodes[to])
     };
-    let ways = others(world, node).into_iter().map(to).collect();
-    let mut done = cut(world, vec![node], ways);
-    done.fault.effect = Effect::OneWay;
-    Some(done)
+    let directions = others(world, node).into_iter().map(to).collect();
+    let mut active = cut(world, vec![node], directions);
+    active.fault.effect = Effect::OneWay;
+    Some(active)
 }
 
 /// Makes all links between nodes bad.
-pub(super) fn bad(world: &World, link: Link) -> Active {
+pub(super) fn degrade_links(world: &World, link: Link) -> Active {
     let nodes: Vec<usize> = (0..world.nodes.len()).collect();
-    let mut done = add_faults(world, nodes.clone(), ways(world, &nodes, &nodes), link);
+    let mut active = add_faults(world, nodes.clone(), directions(world, &nodes, &nodes), link);
     // All nodes can still work, so other faults may affect them at the same time.
-    done.nodes.clear();
-    done
+    active.nodes.clear();
+    active
 }
 
 /// Holds back all messages to and from a node, and delivers them together at the end.
 fn jam(world: &World, node: usize) -> Active {
-    let ways = ways(world, &[node], &others(world, node));
-    add_faults(world, vec![node], ways, Link { jammed: true, ..Link::GOOD })
+    let directions = directions(world, &[node], &others(world, node));
+    add_faults(world, vec![node], directions, Link { jammed: true, ..Link::GOOD })
 }
 
 fn reset(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
-    let nodes = everyone(world)?;
+    let nodes = all_nodes(world)?;
     let one = *nodes.choose(rng)?;
     for other in others(world, one) {
         world.nodes[one].reset_connections(&world.nodes[other]);
     }
-    Some(Active { fault: of_nodes(world, &[one]), nodes: vec![one], agents: Vec::new(), undo: Vec::new() })
+    Some(Active { fault: fault_record(world, &[one]), nodes: vec![one], agents: Vec::new(), undo: Vec::new() })
 }
 
 fn unplug(world: &World, node: usize) -> Active {
     world.nodes[node].carrier(false);
-    let mut fault = of_nodes(world, &[node]);
+    let mut fault = fault_record(world, &[node]);
     fault.effect = Effect::Unplugged;
-    Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Carrier(node)] }
+    Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Replug(node)] }
 }
 
 /// One of the cuts of a fault that cuts links again and again.
 struct Outage {
-    ways: Vec<Direction>,
+    directions: Vec<Direction>,
     duration: Duration,
     /// Before the links are restored, the first host resets its connections to the second.
     reset: Option<[Host; 2]>,
@@ -194,8 +198,13 @@ struct Outage {
 
 /// Cuts the links of a node and restores them, again and again.
 fn flap(world: &World, node: usize, rng: &mut SmallRng) -> Active {
-    let ways = ways(world, &[node], &others(world, node));
-    let outage = |_| Outage { ways: ways.clone(), duration: moment(rng), reset: None, pause: moment(rng) };
+    let directions = directions(world, &[node], &others(world, node));
+    let outage = |_| Outage {
+        directions: directions.clone(),
+        duration: random_period(rng),
+        reset: None,
+        pause: random_period(rng),
+    };
     cut_repeatedly(world, vec![node], (0..OUTAGES).map(outage).collect())
 }
 
@@ -203,14 +212,14 @@ fn flap(world: &World, node: usize, rng: &mut SmallRng) -> Active {
 /// follower has forwarded, but its answers never arrive, so the follower and its clients retry.
 fn lose_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
     let (leader, follower) = (leader(world)?, follower(world, rng)?);
-    let outage = |_| lost_answers(&world.nodes[leader], &world.nodes[follower], moment(rng), moment(rng));
+    let outage = |_| lost_answers(&world.nodes[leader], &world.nodes[follower], random_period(rng), random_period(rng));
     Some(cut_repeatedly(world, vec![leader, follower], (0..OUTAGES).map(outage).collect()))
 }
 
 /// Drops a node's packets to the clients, and then resets their connections, for one node after the other. The cluster commits
 /// what the clients have sent, and they retry it at another node.
 fn lose_client_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
-    let nodes = everyone(world)?;
+    let nodes = all_nodes(world)?;
     let clients = world.net.here();
 
     // A client retries at the next node, so the outages go the other way round.
@@ -224,7 +233,7 @@ fn lose_client_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> 
 
 /// The caller resets the connections, because only its packets arrive.
 fn lost_answers(server: &Host, caller: &Host, duration: Duration, pause: Duration) -> Outage {
-    Outage { ways: vec![server.to(caller)], duration, reset: Some([caller.clone(), server.clone()]), pause }
+    Outage { directions: vec![server.to(caller)], duration, reset: Some([caller.clone(), server.clone()]), pause }
 }
 
 /// Starts a thread that goes through the outages until it is told to end.
@@ -234,7 +243,7 @@ fn cut_repeatedly(world: &World, nodes: Vec<usize>, outages: Vec<Outage>) -> Act
     let links = world.net.links();
     let flapping = move || {
         for outage in outages.iter().cycle() {
-            let faults = links.add_faults(outage.ways.iter().map(|&way| (way, Link::CUT)).collect());
+            let faults = links.add_faults(outage.directions.iter().map(|&direction| (direction, Link::CUT)).collect());
             let is_over = is_stopped_within(outage.duration);
             if let Some([host, peer]) = &outage.reset {
                 host.reset_connections(peer);
@@ -248,11 +257,11 @@ fn cut_repeatedly(world: &World, nodes: Vec<usize>, outages: Vec<Outage>) -> Act
     };
 
     let thread = thread::Builder::new().name("flap".to_owned()).spawn(flapping).ok();
-    let fault = of_nodes(world, &nodes);
-    Active { fault, nodes, agents: Vec::new(), undo: vec![Undo::Flap(stop, thread)] }
+    let fault = fault_record(world, &nodes);
+    Active { fault, nodes, agents: Vec::new(), undo: vec![Undo::StopThread(stop, thread)] }
 }
 
 /// A random duration of at most two seconds, for links that fail again and again.
-fn moment(rng: &mut SmallRng) -> Duration {
+fn random_period(rng: &mut SmallRng) -> Duration {
     Duration::from_millis(rng.random_range(100..2_000))
 }

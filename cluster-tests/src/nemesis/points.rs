@@ -9,10 +9,10 @@ use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use uuid::Uuid;
 
 use super::{
-    active::{Active, of_nodes},
+    active::{Active, fault_record},
     depose::depose,
     kind::{Class, Kind},
-    targets::{everyone, follower, leader},
+    targets::{all_nodes, follower, leader},
     undo::Undo,
 };
 use crate::{
@@ -26,10 +26,10 @@ use crate::{
 const FOLLOWER_STOP_DURATION: Duration = Duration::from_secs(5);
 
 /// How long a process may take to come to the place, in milliseconds.
-const PATIENCE: RangeInclusive<u64> = 30_000..=30_000;
+const FAILPOINT_TIMEOUT_MS: RangeInclusive<u64> = 30_000..=30_000;
 
 /// How often a job with a large script is submitted if that fails.
-const SCRIPTS: usize = 5;
+const MAX_SUBMISSIONS: usize = 5;
 
 /// Which process is to die.
 #[derive(Clone, Copy)]
@@ -67,14 +67,14 @@ enum Trigger {
 }
 
 macro_rules! point {
-    ($site:literal, $who:ident, $prompt:ident, $passages:literal) => {
+    ($site:literal, $victim:ident, $trigger:ident, $passages:literal) => {
         Kind {
             name: $site,
             class: Class::Points,
             nodes: 3,
             alone: true,
-            lasts_ms: PATIENCE,
-            begin: |world, rng| at(world, rng, $site, Victim::$who, Trigger::$prompt, $passages),
+            lasts_ms: FAILPOINT_TIMEOUT_MS,
+            begin: |world, rng| arm_failpoint(world, rng, $site, Victim::$victim, Trigger::$trigger, $passages),
         }
     };
 }
@@ -169,44 +169,44 @@ pub(super) const KINDS: &[Kind] = &[
     point!("guardian::before-end", Agent, WatchdogsDie, 0),
 ];
 
-fn at(
+fn arm_failpoint(
     world: &mut World,
     rng: &mut SmallRng,
     site: &'static str,
-    who: Victim,
-    prompt: Trigger,
-    most: u32,
+    victim: Victim,
+    trigger: Trigger,
+    max_passages: u32,
 ) -> Option<Active> {
     // Reserve all nodes, because the prompt may affect any of them.
-    let all = everyone(world)?;
+    let all = all_nodes(world)?;
     if world.cluster.nodes.iter_mut().any(|node| !node.is_started() || node.process().is_gone()) {
         // The node that died last is not back yet.
         return None;
     }
     let agents = world.free_agents();
-    let (nodes, of): (Vec<usize>, Vec<usize>) = match who {
+    let (nodes, armed_agents): (Vec<usize>, Vec<usize>) = match victim {
         Victim::Node => (vec![*all.choose(rng)?], Vec::new()),
         Victim::First => (all.clone(), Vec::new()),
         Victim::Agent => (Vec::new(), agents.clone()),
     };
-    let passages = rng.random_range(0..=most);
+    let passages = rng.random_range(0..=max_passages);
     let controls: Vec<Failpoints> = (nodes.iter().filter_map(|&node| world.cluster.nodes[node].failpoints.clone()))
-        .chain(of.iter().filter_map(|&agent| world.cluster.agents[agent].failpoints.clone()))
+        .chain(armed_agents.iter().filter_map(|&agent| world.cluster.agents[agent].failpoints.clone()))
         .collect();
     let before = controls.first()?.ended_at(site);
     controls.iter().for_each(|control| control.arm(site, passages));
     let mut undo: Vec<Undo> = agents.iter().map(|&agent| Undo::ReviveAgent(agent)).collect();
-    undo.extend(urge(world, rng, prompt)?);
+    undo.extend(apply_trigger(world, rng, trigger)?);
     undo.push(Undo::Disarm { site, before, controls });
-    let mut fault = of_nodes(world, &nodes);
+    let mut fault = fault_record(world, &nodes);
     fault.workers = world.workers(&agents);
     fault.detail = format!("at passage {}", passages + 1);
     Some(Active { fault, nodes: all, agents, undo })
 }
 
 /// Does what the prompt says. Returns how to undo that, if it has to be undone.
-fn urge(world: &mut World, rng: &mut SmallRng, prompt: Trigger) -> Option<Option<Undo>> {
-    match prompt {
+fn apply_trigger(world: &mut World, rng: &mut SmallRng, trigger: Trigger) -> Option<Option<Undo>> {
+    match trigger {
         Trigger::Nothing => {}
         Trigger::Election => {
             let leader = leader(world)?;
@@ -235,7 +235,7 @@ fn urge(world: &mut World, rng: &mut SmallRng, prompt: Trigger) -> Option<Option
                 }
             }
         }
-        Trigger::Scripts => scripts(world),
+        Trigger::Scripts => submit_large_scripts(world),
     }
     Some(None)
 }
@@ -249,7 +249,7 @@ fn lag(world: &mut World, node: usize) -> Option<Undo> {
         let _ = stopped.recv_timeout(FOLLOWER_STOP_DURATION);
         let _ = kill(pid, Signal::SIGCONT);
     };
-    Some(Undo::Flap(stop, thread::Builder::new().name("lag".to_owned()).spawn(wait).ok()))
+    Some(Undo::StopThread(stop, thread::Builder::new().name("lag".to_owned()).spawn(wait).ok()))
 }
 
 fn kill_agents(world: &mut World) {
@@ -257,7 +257,7 @@ fn kill_agents(world: &mut World) {
 }
 
 /// Submits a job to each node with a script that is too large for a row of the log.
-fn scripts(world: &World) {
+fn submit_large_scripts(world: &World) {
     let content = format!("# {}\ntrue\n", "x".repeat(16 << 10));
     let script = Script { interpreter: "/bin/sh".to_owned(), content };
     let command = Some(Command { kind: Some(command::Kind::Script(script)) });
@@ -266,7 +266,7 @@ fn scripts(world: &World) {
         let (context, spec) = (world.context.clone(), spec.clone());
         tokio::spawn(async move {
             // The first submissions may be lost with a node, or come before there is a leader.
-            for _ in 0..SCRIPTS {
+            for _ in 0..MAX_SUBMISSIONS {
                 let (proc, _) = context.process();
                 let id = Uuid::now_v7().to_string();
                 let queued = jobs::queue(&context, proc, endpoint, &id, None, spec.clone(), ("script", Some(0)));

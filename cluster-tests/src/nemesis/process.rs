@@ -8,9 +8,9 @@ use rand::rngs::SmallRng;
 use tokio::time::sleep;
 
 use super::{
-    active::{Active, of_nodes},
-    kind::{BRIEF, Class, Kind},
-    targets::{everyone, follower, leader, majority},
+    active::{Active, fault_record},
+    kind::{BRIEF_MS, Class, Kind},
+    targets::{all_nodes, follower, leader, majority},
     undo::Undo,
 };
 use crate::{
@@ -23,11 +23,11 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Process, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
+    Kind { name, class: Class::Process, nodes: 3, alone: false, lasts_ms: BRIEF_MS, begin }
 }
 
 /// A fault that happens alone, and lasts long enough to show how the other nodes go on.
-const fn dead(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
+const fn long_and_alone(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { alone: true, lasts_ms: 18_000..=22_000, ..kind(name, begin) }
 }
 
@@ -38,28 +38,28 @@ pub(super) const KINDS: &[Kind] = &[
         let (majority, rest) = majority(world, rng)?;
         Some(kill(world, &majority, &rest))
     }),
-    kind("kill_all", |world, _| Some(kill(world, &everyone(world)?, &[]))),
+    kind("kill_all", |world, _| Some(kill(world, &all_nodes(world)?, &[]))),
     kind("blink_leader", |world, _| Some(blink(world, leader(world)?))),
     kind("blink_all", |world, _| {
-        let nodes = everyone(world)?;
+        let nodes = all_nodes(world)?;
         nodes.iter().for_each(|&node| world.cluster.nodes[node].kill());
-        Some(Active { fault: of_nodes(world, &nodes), nodes, agents: Vec::new(), undo: Vec::new() })
+        Some(Active { fault: fault_record(world, &nodes), nodes, agents: Vec::new(), undo: Vec::new() })
     }),
-    dead("dead_leader", |world, _| Some(for_good(world, &[leader(world)?]))),
-    dead("dead_follower", |world, rng| Some(for_good(world, &[follower(world, rng)?]))),
+    long_and_alone("dead_leader", |world, _| Some(kill_permanently(world, &[leader(world)?]))),
+    long_and_alone("dead_follower", |world, rng| Some(kill_permanently(world, &[follower(world, rng)?]))),
     Kind {
         nodes: 5,
-        ..dead("dead_minority", |world, rng| {
+        ..long_and_alone("dead_minority", |world, rng| {
             let (majority, rest) = majority(world, rng)?;
             // The leader is the first node of the majority.
             let (_, rest) = rest.split_last().filter(|_| rest.len() + majority.len() > 4)?;
-            Some(for_good(world, &[&majority[..1], rest].concat()))
+            Some(kill_permanently(world, &[&majority[..1], rest].concat()))
         })
     },
     kind("stop_leader", |world, _| Some(stop(world, leader(world)?))),
     kind("stop_follower", |world, rng| Some(stop(world, follower(world, rng)?))),
     // This fault is over as soon as the last node is back.
-    Kind { alone: true, lasts_ms: 60_000..=60_000, ..kind("rolling_restart", rolling) },
+    Kind { alone: true, lasts_ms: 60_000..=60_000, ..kind("rolling_restart", rolling_restart) },
     kind("transfer_leader", transfer),
     kind("pause_leader", |world, _| Some(pause(world, &[leader(world)?], &[]))),
     kind("pause_follower", |world, rng| Some(pause(world, &[follower(world, rng)?], &[]))),
@@ -67,7 +67,7 @@ pub(super) const KINDS: &[Kind] = &[
         let (majority, rest) = majority(world, rng)?;
         Some(pause(world, &majority, &rest))
     }),
-    kind("pause_all", |world, _| Some(pause(world, &everyone(world)?, &[]))),
+    kind("pause_all", |world, _| Some(pause(world, &all_nodes(world)?, &[]))),
     kind("frozen_leader", |world, _| freeze(world, leader(world)?, "pause_leader")),
     kind("frozen_follower", |world, rng| freeze(world, follower(world, rng)?, "pause_follower")),
     kind("out_of_memory_leader", |world, _| starve(world, leader(world)?, "blink_leader")),
@@ -75,16 +75,16 @@ pub(super) const KINDS: &[Kind] = &[
 ];
 
 /// Kills nodes. They stay down until the fault is undone. The nodes in `alone` have no majority meanwhile.
-fn kill(world: &mut World, nodes: &[usize], alone: &[usize]) -> Active {
-    nodes.iter().for_each(|&node| world.hold(node));
-    let mut fault = of_nodes(world, nodes);
-    fault.minority = world.ids(alone);
-    let undo = nodes.iter().map(|&node| Undo::Release(node)).collect();
-    Active { fault, nodes: [nodes, alone].concat(), agents: Vec::new(), undo }
+fn kill(world: &mut World, nodes: &[usize], minority: &[usize]) -> Active {
+    nodes.iter().for_each(|&node| world.kill_and_hold(node));
+    let mut fault = fault_record(world, nodes);
+    fault.minority = world.ids(minority);
+    let undo = nodes.iter().map(|&node| Undo::ReleaseNode(node)).collect();
+    Active { fault, nodes: [nodes, minority].concat(), agents: Vec::new(), undo }
 }
 
 /// Kills nodes. The cluster must recover without them, so checkers do not wait for them.
-fn for_good(world: &mut World, nodes: &[usize]) -> Active {
+fn kill_permanently(world: &mut World, nodes: &[usize]) -> Active {
     let mut dead = kill(world, nodes, &[]);
     dead.fault.permanent = true;
     dead
@@ -93,20 +93,20 @@ fn for_good(world: &mut World, nodes: &[usize]) -> Active {
 /// Kills a node and starts it again at once.
 fn blink(world: &mut World, node: usize) -> Active {
     world.cluster.nodes[node].kill();
-    Active { fault: of_nodes(world, &[node]), nodes: vec![node], agents: Vec::new(), undo: Vec::new() }
+    Active { fault: fault_record(world, &[node]), nodes: vec![node], agents: Vec::new(), undo: Vec::new() }
 }
 
 /// Sends SIGTERM to a node. It stays down until the fault is undone.
 fn stop(world: &mut World, node: usize) -> Active {
     world.hold_down(node);
     world.cluster.nodes[node].process().signal(nix::sys::signal::Signal::SIGTERM);
-    let fault = of_nodes(world, &[node]);
-    Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Release(node)] }
+    let fault = fault_record(world, &[node]);
+    Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::ReleaseNode(node)] }
 }
 
 /// Restarts one node after the other with SIGTERM. Each time, waits until the node is back and reads the newest state.
-fn rolling(world: &mut World, _: &mut SmallRng) -> Option<Active> {
-    let nodes = everyone(world)?;
+fn rolling_restart(world: &mut World, _: &mut SmallRng) -> Option<Active> {
+    let nodes = all_nodes(world)?;
     let restarts: Vec<(Pid, usize)> = nodes.iter().filter_map(|&node| Some((process_of(world, node)?, node))).collect();
     let (context, before) = (world.context.clone(), world.context.endpoints());
     let restarting = tokio::spawn(async move {
@@ -120,8 +120,8 @@ fn rolling(world: &mut World, _: &mut SmallRng) -> Option<Active> {
             }
         }
     });
-    let undo = vec![Undo::Abort(restarting)];
-    Some(Active { fault: of_nodes(world, &nodes), nodes, agents: Vec::new(), undo })
+    let undo = vec![Undo::AbortTask(restarting)];
+    Some(Active { fault: fault_record(world, &nodes), nodes, agents: Vec::new(), undo })
 }
 
 async fn is_back(context: &RunContext, before: NodeEndpoint, node: usize) -> bool {
@@ -131,33 +131,33 @@ async fn is_back(context: &RunContext, before: NodeEndpoint, node: usize) -> boo
     endpoint.starts > before.starts && within(client.list_jobs(RunContext::ask(newest))).await.is_ok()
 }
 
-fn pause(world: &mut World, nodes: &[usize], alone: &[usize]) -> Active {
+fn pause(world: &mut World, nodes: &[usize], minority: &[usize]) -> Active {
     nodes.iter().for_each(|&node| world.cluster.nodes[node].freeze());
-    let mut fault = of_nodes(world, nodes);
-    fault.minority = world.ids(alone);
-    let undo = nodes.iter().map(|&node| Undo::Thaw(node)).collect();
-    Active { fault, nodes: [nodes, alone].concat(), agents: Vec::new(), undo }
+    let mut fault = fault_record(world, nodes);
+    fault.minority = world.ids(minority);
+    let undo = nodes.iter().map(|&node| Undo::ThawNode(node)).collect();
+    Active { fault, nodes: [nodes, minority].concat(), agents: Vec::new(), undo }
 }
 
 /// Like [`pause`], but with a control group of version 1, if this machine has them.
-fn freeze(world: &mut World, node: usize, or: &str) -> Option<Active> {
+fn freeze(world: &mut World, node: usize, fallback: &str) -> Option<Active> {
     if !Controller::Freezer.is_there() {
-        return Some(pause(world, &[node], &[]).instead(or));
+        return Some(pause(world, &[node], &[]).instead(fallback));
     }
     let process = process_of(world, node)?;
-    let fault = of_nodes(world, &[node]);
-    let undo = vec![Undo::LetGo(Group::frozen(process))];
+    let fault = fault_record(world, &[node]);
+    let undo = vec![Undo::LeaveGroup(Group::frozen(process))];
     Some(Active { fault, nodes: vec![node], agents: Vec::new(), undo })
 }
 
 /// Lets the kernel kill a node when it next needs memory. The node is started again at once.
-fn starve(world: &mut World, node: usize, or: &str) -> Option<Active> {
+fn starve(world: &mut World, node: usize, fallback: &str) -> Option<Active> {
     if !Controller::Memory.is_there() {
-        return Some(blink(world, node).instead(or));
+        return Some(blink(world, node).instead(fallback));
     }
     let process = process_of(world, node)?;
-    let fault = of_nodes(world, &[node]);
-    let undo = vec![Undo::Feed(Group::starved(process))];
+    let fault = fault_record(world, &[node]);
+    let undo = vec![Undo::LiftMemoryLimit(Group::starved(process))];
     Some(Active { fault, nodes: vec![node], agents: Vec::new(), undo })
 }
 
@@ -172,5 +172,5 @@ fn transfer(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let mut client = world.cluster.client(leader).cluster();
     // The leader may end before it answers. Only the effect matters.
     tokio::spawn(async move { within(client.transfer_leader(RunContext::ask(TransferLeaderRequest { to: 0 }))).await });
-    Some(Active { fault: of_nodes(world, &[leader]), nodes: vec![leader], agents: Vec::new(), undo: Vec::new() })
+    Some(Active { fault: fault_record(world, &[leader]), nodes: vec![leader], agents: Vec::new(), undo: Vec::new() })
 }

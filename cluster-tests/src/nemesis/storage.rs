@@ -9,32 +9,32 @@ use std::{
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 
 use super::{
-    active::{Active, of_nodes},
-    kind::{BRIEF, Class, Kind},
-    targets::{everyone, follower, leader, majority},
+    active::{Active, fault_record},
+    kind::{BRIEF_MS, Class, Kind},
+    targets::{all_nodes, follower, leader, majority},
     undo::Undo,
 };
 use crate::{disk, groups::Controller, world::World};
 
 /// How long a stuttering disk stands still, and how long it works in between, in milliseconds.
-const STUTTERS: std::ops::RangeInclusive<u64> = 50..=500;
+const STUTTER_PERIOD_MS: std::ops::RangeInclusive<u64> = 50..=500;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
-    Kind { name, class: Class::Storage, nodes: 3, alone: false, lasts_ms: BRIEF, begin }
+    Kind { name, class: Class::Storage, nodes: 3, alone: false, lasts_ms: BRIEF_MS, begin }
 }
 
 pub(super) const KINDS: &[Kind] = &[
-    kind("power_leader", |world, _| Some(power(world, &[leader(world)?], &[]))),
-    kind("power_follower", |world, rng| Some(power(world, &[follower(world, rng)?], &[]))),
+    kind("power_leader", |world, _| Some(cut_power(world, &[leader(world)?], &[]))),
+    kind("power_follower", |world, rng| Some(cut_power(world, &[follower(world, rng)?], &[]))),
     kind("power_majority", |world, rng| {
         let (majority, rest) = majority(world, rng)?;
-        Some(power(world, &majority, &rest))
+        Some(cut_power(world, &majority, &rest))
     }),
-    kind("power_all", |world, _| Some(power(world, &everyone(world)?, &[]))),
+    kind("power_all", |world, _| Some(cut_power(world, &all_nodes(world)?, &[]))),
     kind("full_leader", |world, _| fill(world, leader(world)?)),
     kind("full_follower", |world, rng| fill(world, follower(world, rng)?)),
-    kind("sync_fails_leader", |world, _| Some(exhaust(world, leader(world)?))),
-    kind("sync_fails_follower", |world, rng| Some(exhaust(world, follower(world, rng)?))),
+    kind("sync_fails_leader", |world, _| Some(fail_syncs(world, leader(world)?))),
+    kind("sync_fails_follower", |world, rng| Some(fail_syncs(world, follower(world, rng)?))),
     kind("slow_disk_leader", |world, rng| slow_down(world, leader(world)?, rng, "stuttering_disk_leader")),
     kind("slow_disk_follower", |world, rng| slow_down(world, follower(world, rng)?, rng, "stuttering_disk_follower")),
     kind("stuttering_disk_leader", |world, rng| stutter(world, leader(world)?, rng)),
@@ -46,52 +46,52 @@ pub(super) const KINDS: &[Kind] = &[
 ];
 
 /// Cuts the power of nodes and kills them. They stay down until the fault is undone.
-fn power(world: &mut World, nodes: &[usize], alone: &[usize]) -> Active {
+fn cut_power(world: &mut World, nodes: &[usize], minority: &[usize]) -> Active {
     // Cut the power of all disks first. Otherwise a node could write to its disk after it has noticed the end of
     // another one.
     nodes.iter().for_each(|&node| world.disks[node].cut_power());
-    nodes.iter().for_each(|&node| world.hold(node));
-    let mut fault = of_nodes(world, nodes);
-    fault.minority = world.ids(alone);
+    nodes.iter().for_each(|&node| world.kill_and_hold(node));
+    let mut fault = fault_record(world, nodes);
+    fault.minority = world.ids(minority);
     // Undone in reverse order: first the power, then the process.
-    let undo = nodes.iter().flat_map(|&node| [Undo::Release(node), Undo::Power(node)]).collect();
-    Active { fault, nodes: [nodes, alone].concat(), agents: Vec::new(), undo }
+    let undo = nodes.iter().flat_map(|&node| [Undo::ReleaseNode(node), Undo::RestorePower(node)]).collect();
+    Active { fault, nodes: [nodes, minority].concat(), agents: Vec::new(), undo }
 }
 
 /// Fills a node's disk to the last byte. The node may end, and cannot start again until there is space.
 fn fill(world: &mut World, node: usize) -> Option<Active> {
     let path = world.disks[node].path().join("filler");
     disk::fill(&path).ok()?;
-    let fault = of_nodes(world, &[node]);
-    Some(Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Empty(path)] })
+    let fault = fault_record(world, &[node]);
+    Some(Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::RemoveFiller(path)] })
 }
 
 /// Makes a node's file system read-only, as after an error that it has found in itself.
 fn read_only(world: &mut World, node: usize) -> Active {
     world.disks[node].find_error();
-    let fault = of_nodes(world, &[node]);
+    let fault = fault_record(world, &[node]);
     Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Remount(node)] }
 }
 
 /// Lets syncs fail while writes succeed. The node ends, and cannot start again until the fault is undone.
-fn exhaust(world: &mut World, node: usize) -> Active {
+fn fail_syncs(world: &mut World, node: usize) -> Active {
     world.disks[node].exhaust();
-    let fault = of_nodes(world, &[node]);
-    Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Replenish(node)] }
+    let fault = fault_record(world, &[node]);
+    Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::ReplenishDisk(node)] }
 }
 
 /// Lets only 10 to 40 writes a second reach the disk.
-fn slow_down(world: &mut World, node: usize, rng: &mut SmallRng, or: &str) -> Option<Active> {
+fn slow_down(world: &mut World, node: usize, rng: &mut SmallRng, fallback: &str) -> Option<Active> {
     if !Controller::Blkio.is_there() {
-        return Some(stutter(world, node, rng)?.instead(or));
+        return Some(stutter(world, node, rng)?.instead(fallback));
     }
     if !world.cluster.nodes[node].is_started() {
         return None;
     }
     let writes = rng.random_range(10..=40);
     let process = world.cluster.nodes[node].process().pid();
-    let undo = vec![Undo::LetGo(world.disks[node].slow_down(process, writes))];
-    let mut fault = of_nodes(world, &[node]);
+    let undo = vec![Undo::LeaveGroup(world.disks[node].slow_down(process, writes))];
+    let mut fault = fault_record(world, &[node]);
     fault.detail = format!("{writes} writes a second");
     Some(Active { fault, nodes: vec![node], agents: Vec::new(), undo })
 }
@@ -99,7 +99,7 @@ fn slow_down(world: &mut World, node: usize, rng: &mut SmallRng, or: &str) -> Op
 /// Freezes the disk. Writes wait and do not fail.
 fn stall(world: &mut World, node: usize) -> Active {
     let undo = vec![Undo::ThawDisk(disk::freeze(world.disks[node].path()))];
-    Active { fault: of_nodes(world, &[node]), nodes: vec![node], agents: Vec::new(), undo }
+    Active { fault: fault_record(world, &[node]), nodes: vec![node], agents: Vec::new(), undo }
 }
 
 /// Freezes the disk for short moments, again and again, like a disk that reorganizes itself.
@@ -107,21 +107,21 @@ fn stutter(world: &mut World, node: usize, rng: &mut SmallRng) -> Option<Active>
     let path = world.disks[node].path().to_owned();
     let mut rng = SmallRng::from_rng(rng);
     let (stop, stopped) = mpsc::channel::<()>();
-    let mut goes_on = move || {
-        let moment = Duration::from_millis(rng.random_range(STUTTERS));
+    let mut wait_unless_stopped = move || {
+        let moment = Duration::from_millis(rng.random_range(STUTTER_PERIOD_MS));
         stopped.recv_timeout(moment) == Err(RecvTimeoutError::Timeout)
     };
     let freeze = move || {
         loop {
             let frozen = disk::freeze(&path);
-            let on = goes_on();
+            let is_active = wait_unless_stopped();
             drop(frozen);
-            if !on || !goes_on() {
+            if !is_active || !wait_unless_stopped() {
                 return;
             }
         }
     };
     let thread = thread::Builder::new().name("stutter".to_owned()).spawn(freeze).ok()?;
-    let undo = vec![Undo::Flap(stop, Some(thread))];
-    Some(Active { fault: of_nodes(world, &[node]), nodes: vec![node], agents: Vec::new(), undo })
+    let undo = vec![Undo::StopThread(stop, Some(thread))];
+    Some(Active { fault: fault_record(world, &[node]), nodes: vec![node], agents: Vec::new(), undo })
 }

@@ -18,31 +18,31 @@ use crate::{
 #[derive(Debug)]
 pub(super) enum Undo {
     /// Remove the faults of links.
-    LinkFaults(u64),
+    RemoveLinkFaults(u64),
     /// End a thread that repeats a fault. The thread undoes the fault before it ends.
-    Flap(std::sync::mpsc::Sender<()>, Option<JoinHandle<()>>),
+    StopThread(std::sync::mpsc::Sender<()>, Option<JoinHandle<()>>),
     /// Connect a host to the network again.
-    Carrier(usize),
+    Replug(usize),
     /// Allow a node to be started again.
-    Release(usize),
+    ReleaseNode(usize),
     /// Continue a node's process with SIGCONT.
-    Thaw(usize),
+    ThawNode(usize),
     /// Restore the power of a node's disk.
-    Power(usize),
+    RestorePower(usize),
     /// Release a process from its control group.
-    LetGo(Group),
+    LeaveGroup(Group),
     /// Release a process from its control group, if the kernel has not killed it there.
-    Feed(Group),
+    LiftMemoryLimit(Group),
     /// Thaw a node's disk.
     ThawDisk(FreezeGuard),
     /// Remove the file that fills a disk.
-    Empty(PathBuf),
+    RemoveFiller(PathBuf),
     /// Kill a node and mount its disk again, with free space below it.
-    Replenish(usize),
+    ReplenishDisk(usize),
     /// End a node, erase its disk, and let it join as a new node.
     JoinAnew(usize),
     /// Set a node's clock right.
-    Clock(usize),
+    ResetClock(usize),
     /// Kill a node and mount its disk again.
     Remount(usize),
     /// Start an agent again.
@@ -52,11 +52,11 @@ pub(super) enum Undo {
     /// Continue the processes of an agent's machine with SIGCONT.
     ThawMachine(Vec<Pid>),
     /// Kill a node and replace one of its files by an older copy.
-    TurnBack { node: usize, file: PathBuf, old: Vec<u8> },
+    RestoreStaleFile { node: usize, file: PathBuf, old: Vec<u8> },
     /// Start an agent again if it was killed.
     ReviveAgent(usize),
     /// End a task that restarts nodes one after the other. The fault is over when the task has ended.
-    Abort(tokio::task::JoinHandle<()>),
+    AbortTask(tokio::task::JoinHandle<()>),
     /// Disarm a failpoint. `before` is the number of processes that had died there before the fault.
     Disarm { site: &'static str, before: usize, controls: Vec<Failpoints> },
 }
@@ -64,22 +64,22 @@ pub(super) enum Undo {
 impl Undo {
     pub(super) fn apply(self, world: &mut World) {
         match self {
-            Self::LinkFaults(faults) => world.net.remove_faults(faults),
-            Self::Flap(stop, thread) => {
+            Self::RemoveLinkFaults(faults) => world.net.remove_faults(faults),
+            Self::StopThread(stop, thread) => {
                 drop(stop);
                 if let Some(thread) = thread {
                     let _ = thread.join();
                 }
             }
-            Self::Carrier(node) => world.net.replug(&world.nodes[node]),
-            Self::Release(node) => world.release(node),
-            Self::Abort(task) => task.abort(),
-            Self::Thaw(node) => world.cluster.nodes[node].thaw(),
-            Self::Power(node) => world.disks[node].restore_power(),
-            Self::LetGo(group) | Self::Feed(group) => drop(group),
+            Self::Replug(node) => world.net.replug(&world.nodes[node]),
+            Self::ReleaseNode(node) => world.release(node),
+            Self::AbortTask(task) => task.abort(),
+            Self::ThawNode(node) => world.cluster.nodes[node].thaw(),
+            Self::RestorePower(node) => world.disks[node].restore_power(),
+            Self::LeaveGroup(group) | Self::LiftMemoryLimit(group) => drop(group),
             Self::ThawDisk(frozen) => drop(frozen),
-            Self::Empty(file) => disk::empty(&file),
-            Self::Replenish(node) => {
+            Self::RemoveFiller(file) => disk::empty(&file),
+            Self::ReplenishDisk(node) => {
                 world.cluster.nodes[node].kill();
                 world.disks[node].replenish();
             }
@@ -87,20 +87,20 @@ impl Undo {
                 world.join_anew(node);
                 world.release(node);
             }
-            Self::Clock(node) => world.set_clock(node, 0),
+            Self::ResetClock(node) => world.set_clock(node, 0),
             Self::Remount(node) => {
                 world.cluster.nodes[node].kill();
                 world.disks[node].restore_power();
             }
             Self::StartAgent(agent) => world.cluster.agents[agent].start(),
             Self::ThawAgent(agent) => world.cluster.agents[agent].thaw(),
-            Self::TurnBack { node, file, old } => {
+            Self::RestoreStaleFile { node, file, old } => {
                 world.cluster.nodes[node].kill();
                 let path = world.cluster.nodes[node].data.join(&file);
                 // If the file has not changed since, the old content is no older copy.
                 if std::fs::read(&path).ok().as_ref() != Some(&old) {
                     std::fs::write(path, old).unwrap_or_else(|e| panic!("{} cannot be written: {e}", file.display()));
-                    world.damaged(node, &file, "stale", 0);
+                    world.record_damage(node, &file, "stale", 0);
                 }
             }
             Self::ReviveAgent(agent) => {

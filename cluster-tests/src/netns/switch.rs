@@ -214,7 +214,7 @@ struct Forwarder {
 }
 
 /// How many frames a jammed link keeps.
-const KEPT: usize = 10_000;
+const MAX_JAMMED_FRAMES: usize = 10_000;
 /// How many frames of one port are read before the other ports get their turn.
 const TURN: usize = 64;
 /// The longest time that a frame may wait for a slow link.
@@ -309,7 +309,7 @@ impl Forwarder {
         }
         if link.jammed {
             let kept = self.jammed.entry(way).or_default();
-            if kept.len() < KEPT {
+            if kept.len() < MAX_JAMMED_FRAMES {
                 kept.push_back(frame.to_vec());
             }
             return;

@@ -29,9 +29,9 @@ pub fn count_lines(summaries: &[Summary]) -> Vec<String> {
         ("valid runs in a row", streak(summaries)),
         ("runs that were not valid", sum(|run| usize::from(!run.valid))),
         ("jobs under faults", sum(|run| run.jobs)),
-        ("further attempts witnessed", sum(|run| run.further)),
-        ("attempts in reused processes", sum(|run| run.reused)),
-        ("tokens raced across a cut", sum(|run| run.raced)),
+        ("further attempts witnessed", sum(|run| run.retried_attempts)),
+        ("attempts in reused processes", sum(|run| run.reused_processes)),
+        ("tokens raced across a cut", sum(|run| run.raced_tokens)),
         ("power cuts", cuts.map(|span| span.nodes).sum()),
         ("violations of S1-S20", sum(|run| run.violations)),
         ("acknowledged writes lost", sum(|run| run.lost)),
@@ -62,20 +62,20 @@ fn page(summaries: &[Summary]) -> String {
         summaries.len(),
         sum(|run| usize::from(!run.valid)),
         sum(|run| run.violations),
-        sum(|run| run.ended[0]),
-        sum(|run| run.ended[1]),
-        sum(|run| run.ended[2]),
+        sum(|run| run.outcomes[0]),
+        sum(|run| run.outcomes[1]),
+        sum(|run| run.outcomes[2]),
         sum(|run| run.jobs),
         sum(|run| run.leader_changes),
     );
     for run in summaries.iter().filter(|run| !run.valid) {
-        let _ = writeln!(page, "- seed {}: {}", run.seed, run.bad.join(", "));
+        let _ = writeln!(page, "- seed {}: {}", run.seed, run.failed_checkers.join(", "));
     }
     let mut kinds: BTreeMap<&str, [Vec<u64>; 2]> = BTreeMap::new();
     for span in summaries.iter().flat_map(|run| &run.faults) {
-        let [pauses, backs] = kinds.entry(&span.kind).or_default();
+        let [pauses, recoveries] = kinds.entry(&span.kind).or_default();
         pauses.push(span.pause_ms);
-        backs.extend(span.back_ms);
+        recoveries.extend(span.recovery_ms);
     }
     let count: usize = kinds.values().map(|[pauses, _]| pauses.len()).sum();
     let _ = write!(
@@ -92,8 +92,8 @@ fn page(summaries: &[Summary]) -> String {
             [times.get(times.len() / 2), times.last()].map(|ms| ms.map_or("-".to_owned(), u64::to_string));
         format!("{median} | {longest}")
     };
-    for (kind, [pauses, backs]) in kinds {
-        let _ = writeln!(page, "| {kind} | {} | {} | {} |", pauses.len(), row(pauses), row(backs));
+    for (kind, [pauses, recoveries]) in kinds {
+        let _ = writeln!(page, "| {kind} | {} | {} | {} |", pauses.len(), row(pauses), row(recoveries));
     }
     page.push_str("\n![accepted writes and faults over time](timeline.svg)\n");
     page
@@ -101,25 +101,31 @@ fn page(summaries: &[Summary]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::summary::Span, *};
+    use super::{super::summary::FaultSpan, *};
 
     #[test]
     fn a_page_and_a_picture_name_every_kind_and_every_bad_seed() {
-        let span =
-            |kind: &str| Span { kind: kind.to_owned(), from: 1.0, to: 2.5, pause_ms: 700, back_ms: Some(90), nodes: 2 };
+        let span = |kind: &str| FaultSpan {
+            kind: kind.to_owned(),
+            from: 1.0,
+            to: 2.5,
+            pause_ms: 700,
+            recovery_ms: Some(90),
+            nodes: 2,
+        };
         let run = |seed, valid| Summary {
             seed,
             valid,
-            bad: if valid { Vec::new() } else { vec!["set"] },
+            failed_checkers: if valid { Vec::new() } else { vec!["set"] },
             violations: usize::from(!valid),
             lost: 0,
             promises: BTreeSet::from(["S1", "L8"]),
-            ended: [10, 2, 1],
+            outcomes: [10, 2, 1],
             jobs: 7,
-            further: 1,
-            reused: 1,
+            retried_attempts: 1,
+            reused_processes: 1,
             leader_changes: 1,
-            raced: 1,
+            raced_tokens: 1,
             faults: vec![span("kill_leader"), span("halves"), span("power_all"), span("vote::after-save")],
             writes: vec![3, 0, 4],
         };

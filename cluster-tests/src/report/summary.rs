@@ -16,7 +16,7 @@ pub struct Summary {
     pub(super) seed: u64,
     pub(super) valid: bool,
     /// Checkers whose verdict was not valid.
-    pub(super) bad: Vec<&'static str>,
+    pub(super) failed_checkers: Vec<&'static str>,
     /// How often a safety promise (S1 to S20) was broken.
     pub(super) violations: usize,
     /// How often the checker `set` found a lost job, or one that should not exist.
@@ -24,24 +24,24 @@ pub struct Summary {
     /// Promises that the run allowed checkers to judge.
     pub(super) promises: BTreeSet<&'static str>,
     /// How many operations succeeded, certainly failed, and have an unknown outcome.
-    pub(super) ended: [usize; 3],
+    pub(super) outcomes: [usize; 3],
     /// How many jobs were accepted.
     pub(super) jobs: usize,
     /// How many witnessed attempts were not the first of their job. S3 can only be broken by these.
-    pub(super) further: usize,
+    pub(super) retried_attempts: usize,
     /// How many witnessed attempts ran in the warm process of an earlier one.
-    pub(super) reused: usize,
+    pub(super) reused_processes: usize,
     pub(super) leader_changes: usize,
     /// How many tokens were used at the same time on both sides of a network cut.
-    pub(super) raced: usize,
-    pub(super) faults: Vec<Span>,
+    pub(super) raced_tokens: usize,
+    pub(super) faults: Vec<FaultSpan>,
     /// How many writes were accepted in each second.
     pub(super) writes: Vec<u32>,
 }
 
 /// A fault, in the time of its run.
 #[derive(Debug)]
-pub(super) struct Span {
+pub(super) struct FaultSpan {
     pub(super) kind: String,
     /// In seconds after the first record.
     pub(super) from: f64,
@@ -50,7 +50,7 @@ pub(super) struct Span {
     pub(super) pause_ms: u64,
     /// The time from the end of the fault to the next accepted write, in milliseconds. Absent if no write followed or
     /// the fault did not end.
-    pub(super) back_ms: Option<u64>,
+    pub(super) recovery_ms: Option<u64>,
     /// How many nodes the fault affected.
     pub(super) nodes: usize,
 }
@@ -61,16 +61,16 @@ impl Summary {
         Self {
             seed,
             valid: false,
-            bad: vec![why],
+            failed_checkers: vec![why],
             violations: 0,
             lost: 0,
             promises: BTreeSet::new(),
-            ended: [0; 3],
+            outcomes: [0; 3],
             jobs: 0,
-            further: 0,
-            reused: 0,
+            retried_attempts: 0,
+            reused_processes: 0,
             leader_changes: 0,
-            raced: 0,
+            raced_tokens: 0,
             faults: Vec::new(),
             writes: Vec::new(),
         }
@@ -89,14 +89,14 @@ impl Summary {
     pub fn of(evidence: &Evidence, reports: &Reports) -> Self {
         let start = evidence.records().next().map_or(0, |(_, record)| record.t_ns);
         let end = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
-        let mut ended = [0; 3];
+        let mut outcomes = [0; 3];
         for op in evidence.ops() {
             let which = match op.outcome {
                 Outcome::Ok(_) => 0,
                 Outcome::Fail(_) => 1,
                 Outcome::Info => 2,
             };
-            ended[which] += 1;
+            outcomes[which] += 1;
         }
         let mut acks: Vec<u64> = Vec::new();
         // A job that was submitted twice counts once.
@@ -117,16 +117,16 @@ impl Summary {
         let seconds = |t_ns: u64| (t_ns.saturating_sub(start)) as f64 / SECOND as f64;
         let span = |period: &timeline::FaultPeriod<'_>| {
             let to = period.to_ns.unwrap_or(end);
-            let pause_ms = pause(&acks, period.from_ns, (to + AFTER_FAULT_WINDOW_NS).min(end)) / 1_000_000;
+            let pause_ms = longest_pause(&acks, period.from_ns, (to + AFTER_FAULT_WINDOW_NS).min(end)) / 1_000_000;
             let healed = period.to_ns.and_then(|to| acks.get(acks.partition_point(|at| *at < to)).map(|at| at - to));
-            let back_ms = healed.map(|ns| ns / 1_000_000);
+            let recovery_ms = healed.map(|ns| ns / 1_000_000);
             let (from, to) = (seconds(period.from_ns), seconds(to));
-            Span {
+            FaultSpan {
                 kind: period.fault.actual_kind().to_owned(),
                 from,
                 to,
                 pause_ms,
-                back_ms,
+                recovery_ms,
                 nodes: period.fault.nodes.len(),
             }
         };
@@ -139,16 +139,16 @@ impl Summary {
         Self {
             seed: evidence.run().seed,
             valid: reports.verdict() == Verdict::Valid,
-            bad: reports.0.iter().filter(bad).map(|report| report.name).collect(),
+            failed_checkers: reports.0.iter().filter(bad).map(|report| report.name).collect(),
             violations: violations(&mut reports.0.iter().filter(of_safety)),
             lost: violations(&mut reports.0.iter().filter(|report| report.name == "set")),
             promises: reports.0.iter().flat_map(|report| report.judged_promises.clone()).collect(),
-            ended,
+            outcomes,
             jobs: jobs.len(),
-            further: evidence.notes().filter(|(_, note)| is_further(note)).count(),
-            reused: evidence.notes().filter(|(_, note)| is_reuse(note)).count(),
+            retried_attempts: evidence.notes().filter(|(_, note)| is_retried_attempt(note)).count(),
+            reused_processes: evidence.notes().filter(|(_, note)| is_reuse(note)).count(),
             leader_changes: leaders.windows(2).filter(|pair| pair[0].2 != pair[1].2).count(),
-            raced: token::raced_across_cuts(evidence),
+            raced_tokens: token::raced_across_cuts(evidence),
             faults: timeline::faults(evidence).0.iter().filter(|period| !period.missed).map(span).collect(),
             writes,
         }
@@ -156,7 +156,7 @@ impl Summary {
 }
 
 /// Whether this is the start of an attempt that is not the first of its job.
-fn is_further(note: &Note) -> bool {
+fn is_retried_attempt(note: &Note) -> bool {
     matches!(note, Note::Witness(Mark { mark: MarkKind::Start, attempt: 2.., .. }))
 }
 
@@ -165,7 +165,7 @@ fn is_reuse(note: &Note) -> bool {
 }
 
 /// The longest time without an accepted write between `from` and `to`.
-fn pause(acks: &[u64], from: u64, to: u64) -> u64 {
+fn longest_pause(acks: &[u64], from: u64, to: u64) -> u64 {
     let first = acks.partition_point(|at| *at < from);
     let last = acks.partition_point(|at| *at <= to);
     let moments = [from].into_iter().chain(acks[first..last].iter().copied()).chain([to]);
@@ -179,9 +179,9 @@ mod tests {
     #[test]
     fn the_longest_pause_counts_from_the_beginning_and_to_the_end() {
         let acks = [5, 10, 40, 45, 100];
-        assert_eq!(pause(&acks, 8, 47), 30);
-        assert_eq!(pause(&acks, 12, 47), 28);
-        assert_eq!(pause(&acks, 41, 90), 45);
-        assert_eq!(pause(&[], 3, 9), 6);
+        assert_eq!(longest_pause(&acks, 8, 47), 30);
+        assert_eq!(longest_pause(&acks, 12, 47), 28);
+        assert_eq!(longest_pause(&acks, 41, 90), 45);
+        assert_eq!(longest_pause(&[], 3, 9), 6);
     }
 }

@@ -7,20 +7,20 @@ use super::summary::Summary;
 /// The width of the picture in pixels.
 const WIDTH: f64 = 1600.0;
 /// The height of each run's row in pixels.
-const ROW: f64 = 90.0;
+const ROW_HEIGHT: f64 = 90.0;
 
 /// Draws a row for each run, with accepted writes per second above and faults as bars below.
 pub(super) fn picture(summaries: &[Summary]) -> String {
     let longest = summaries.iter().map(|run| run.writes.len()).max().unwrap_or(1).max(1);
     let most = summaries.iter().flat_map(|run| &run.writes).copied().max().unwrap_or(1).max(1);
     let scale = WIDTH / longest as f64;
-    let height = ROW * summaries.len() as f64 + 10.0;
+    let height = ROW_HEIGHT * summaries.len() as f64 + 10.0;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{height}\" font-family=\"sans-serif\" \
          font-size=\"9\">\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
     );
     for (row, run) in summaries.iter().enumerate() {
-        let top = row as f64 * ROW + 10.0;
+        let top = row as f64 * ROW_HEIGHT + 10.0;
         let base = top + 50.0;
         let colour = if run.valid { "#336699" } else { "#cc0000" };
         let point = |(second, writes): (usize, &u32)| {
@@ -28,7 +28,7 @@ pub(super) fn picture(summaries: &[Summary]) -> String {
         };
         let line: Vec<String> = run.writes.iter().enumerate().map(point).collect();
         let _ = writeln!(svg, "<polyline fill=\"none\" stroke=\"{colour}\" points=\"{}\"/>", line.join(" "));
-        let verdict = if run.valid { String::new() } else { format!(": {}", run.bad.join(", ")) };
+        let verdict = if run.valid { String::new() } else { format!(": {}", run.failed_checkers.join(", ")) };
         let _ =
             writeln!(svg, "<text x=\"2\" y=\"{:.1}\" fill=\"{colour}\">seed {}{verdict}</text>", top + 6.0, run.seed);
         for (number, span) in run.faults.iter().enumerate() {

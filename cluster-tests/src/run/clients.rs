@@ -24,10 +24,10 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long all jobs may take to end after clients have begun the last one.
 const JOBS_END_TIMEOUT: Duration = Duration::from_secs(45);
 /// How often a node is asked for its list of jobs until it answers.
-const LISTS: u32 = 3;
+const LIST_ATTEMPTS: u32 = 3;
 pub(super) const CLIENT_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often each node must be polled after everything has ended.
-const POLLS: u32 = 5;
+const FINAL_POLLS: u32 = 5;
 /// How many clients submit jobs under the full load.
 const SUBMITTERS: usize = 3;
 /// The clients that follow all events.
@@ -35,8 +35,8 @@ const STREAMS: [Pace; 3] = [Pace::Steady, Pace::Steady, Pace::Slow];
 /// How many clients read the jobs that have ended.
 const END_READERS: usize = 8;
 /// How many logs are read again from each node.
-const LOGS: usize = 10;
-const LIGHT_LOAD_LOGS: usize = 2;
+const AUDITED_LOGS: usize = 10;
+const LIGHT_LOAD_AUDITED_LOGS: usize = 2;
 
 /// All clients but those of flows.
 #[derive(Debug)]
@@ -114,7 +114,7 @@ impl Clients {
             identities: Task::spawn("the client that removes agents", load.client(remover)),
             late: Task::spawn("the client that reports results too late", late::report(context.clone())),
             waiter: Task::spawn("the client that waits for jobs", waits::for_ends(context.clone())),
-            audited_logs: if load == Load::Full { LOGS } else { LIGHT_LOAD_LOGS },
+            audited_logs: if load == Load::Full { AUDITED_LOGS } else { LIGHT_LOAD_AUDITED_LOGS },
         }
     }
 
@@ -152,7 +152,7 @@ impl Clients {
         }
         // Nothing changes any more. Polls and streams must see this last state, too.
         context.reset_polls();
-        let has_seen_all = || context.was_polled(POLLS) && context.streams_agree(STREAMS.len());
+        let has_seen_all = || context.was_polled(FINAL_POLLS) && context.streams_agree(STREAMS.len());
         until(Instant::now() + SETTLE_TIMEOUT, has_seen_all).await;
         self.readers
     }
@@ -162,7 +162,7 @@ impl Clients {
 /// history says to take `run_ms`. Clients begin nothing new, and it waits until all nodes have the same state.
 pub async fn recover(context: &RunContext, back: impl Future<Output = ()>, run_ms: Option<u64>) -> Instant {
     let healed = Instant::now();
-    let by = healed + SETTLE_TIMEOUT;
+    let deadline = healed + SETTLE_TIMEOUT;
     context.reset_polls();
     let calm = async {
         sleep_until(healed + COOL_DOWN_PERIOD).await;
@@ -170,11 +170,12 @@ pub async fn recover(context: &RunContext, back: impl Future<Output = ()>, run_m
     };
     let served = async {
         back.await;
-        join_all(context.endpoints().into_iter().map(|endpoint| write_and_read(context, endpoint, run_ms, by))).await;
+        join_all(context.endpoints().into_iter().map(|endpoint| write_and_read(context, endpoint, run_ms, deadline)))
+            .await;
     };
     tokio::join!(calm, served);
     // Polls can find equal states only if no client changes the state. So nothing else is requested before.
-    until(by, || context.have_same_state()).await;
+    until(deadline, || context.have_same_state()).await;
     healed
 }
 
@@ -184,8 +185,8 @@ pub fn live_attempts(found: &BTreeMap<String, Job>) -> Vec<String> {
 }
 
 /// Waits until `holds` is true, but not longer than until `by`.
-async fn until(by: Instant, holds: impl Fn() -> bool) {
-    while Instant::now() < by && !holds() {
+async fn until(deadline: Instant, holds: impl Fn() -> bool) {
+    while Instant::now() < deadline && !holds() {
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -199,9 +200,9 @@ fn is_of_flow(job: &Job) -> bool {
 }
 
 /// Submits and reads a job at a node, and repeats this until both have succeeded.
-async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, run_ms: Option<u64>, by: Instant) {
+async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, run_ms: Option<u64>, deadline: Instant) {
     let (proc, _) = context.process();
-    while Instant::now() < by {
+    while Instant::now() < deadline {
         let id = Uuid::now_v7().to_string();
         let accepted = jobs::queue(context, proc, endpoint, &id, None, jobs::nothing(), ("true", run_ms)).await;
         if accepted.is_ok() && jobs::get(context, proc, endpoint, &id, false).await.is_ok() {
@@ -213,7 +214,7 @@ async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, run_ms: Op
 
 /// Waits until every job has ended, but not too long. Returns all jobs.
 pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
-    let by = Instant::now() + JOBS_END_TIMEOUT;
+    let deadline = Instant::now() + JOBS_END_TIMEOUT;
     let readers = [(); END_READERS].map(|()| context.process().0);
     let mut seen = BTreeMap::new();
     loop {
@@ -231,7 +232,7 @@ pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
             seen.extend(jobs.into_iter().map(|job| (job.id.clone(), job)));
             break;
         }
-        if seen.values().all(is_over) && !seen.is_empty() || Instant::now() > by {
+        if seen.values().all(is_over) && !seen.is_empty() || Instant::now() > deadline {
             return seen;
         }
         sleep(Duration::from_millis(100)).await;
@@ -247,7 +248,7 @@ async fn audit(
     logs: usize,
 ) {
     let (auditor, _) = context.process();
-    for _ in 0..LISTS {
+    for _ in 0..LIST_ATTEMPTS {
         if jobs::list(context, auditor, endpoint).await.is_ok() {
             break;
         }

@@ -64,7 +64,7 @@ pub(super) async fn drive(world: &mut World, steps: &[Step]) {
         let over: Vec<_> = active.extract_if(.., |timed| timed.is_over(now)).collect();
         for TimedFault { key, fault, .. } in over {
             let was_alone = nemesis::is_alone(&fault);
-            end(world, &key, fault);
+            heal_fault(world, &key, fault);
             // A node may have a new id now, which the next fault must know. If a node does not come back, the rest of
             // the plan makes no sense.
             if was_alone && !world.wait_for_nodes().await {
@@ -82,7 +82,7 @@ pub(super) async fn drive(world: &mut World, steps: &[Step]) {
                 return true;
             }
             let key = number.to_string();
-            let Some(fault) = begin(world, &key, step, active.is_empty()) else {
+            let Some(fault) = begin_fault(world, &key, step, active.is_empty()) else {
                 return now < at.max(busy_until) + FAULT_TARGET_TIMEOUT;
             };
             let duration = Duration::from_millis(step.for_ms);
@@ -97,7 +97,7 @@ pub(super) async fn drive(world: &mut World, steps: &[Step]) {
 /// Waits until `doctor` exits with 0, or warns only of the slowness that a busy machine causes. If it does not, this records a
 /// violation and returns `false`.
 async fn wait_for_doctor(world: &mut World) -> bool {
-    let by = Instant::now() + DOCTOR_TIMEOUT;
+    let deadline = Instant::now() + DOCTOR_TIMEOUT;
     loop {
         let doctor = world.cluster.cli().run(&["doctor", "--output", "json"]).await;
         let is_harmless = |found: &Value| {
@@ -106,7 +106,7 @@ async fn wait_for_doctor(world: &mut World) -> bool {
         if serde_json::from_slice::<Vec<Value>>(&doctor.stdout).is_ok_and(|found| found.iter().all(is_harmless)) {
             return true;
         }
-        if Instant::now() > by {
+        if Instant::now() > deadline {
             world.context.violation(format!("`doctor` has not exited with 0: {}{}", doctor.text(), doctor.stderr));
             return false;
         }
@@ -116,8 +116,8 @@ async fn wait_for_doctor(world: &mut World) -> bool {
 }
 
 /// Begins a fault and records that. `None` if it finds nothing to affect yet, or needs to be alone and is not.
-pub(super) fn begin(world: &mut World, key: &str, step: &Step, quiet: bool) -> Option<Active> {
-    let kind = nemesis::kinds().find(|kind| kind.name == step.kind).filter(|kind| quiet || !kind.alone)?;
+pub(super) fn begin_fault(world: &mut World, key: &str, step: &Step, is_only_fault: bool) -> Option<Active> {
+    let kind = nemesis::kinds().find(|kind| kind.name == step.kind).filter(|kind| is_only_fault || !kind.alone)?;
     // Beginning a fault may take a while, and it may have effects from the first moment on.
     let begun_ns = now_ns();
     let fault = nemesis::begin(world, kind, &mut SmallRng::seed_from_u64(step.seed))?;
@@ -126,7 +126,7 @@ pub(super) fn begin(world: &mut World, key: &str, step: &Step, quiet: bool) -> O
 }
 
 /// Heals a fault and records its end.
-pub(super) fn end(world: &mut World, key: &str, fault: Active) {
+pub(super) fn heal_fault(world: &mut World, key: &str, fault: Active) {
     let ended = fault.ended();
     nemesis::heal(world, fault);
     world.supervise();

@@ -12,50 +12,51 @@ use crate::{
 };
 
 /// The file with the records of clients and of the driver.
-const HISTORY: &str = "history.jsonl";
+const HISTORY_FILE: &str = "history.jsonl";
 /// The file with the plan.
-const PLAN: &str = "plan.json";
+const PLAN_FILE: &str = "plan.json";
 /// The extension of files of the history.
-const PART: &str = "jsonl";
+const HISTORY_EXTENSION: &str = "jsonl";
 /// The extension of files with the standard error of a process.
-const STDERR: &str = "err";
+const STDERR_EXTENSION: &str = "err";
 
 /// Writes everything about a run into one folder, and seals the history. Removes the files of an earlier run from the
 /// folder. Witnesses have written to the directory `marks`, and the standard error of processes is in the directory
 /// `stderr`.
 pub fn write(folder: &Path, plan: &Plan, history: &History, [marks, stderr]: [&Path; 2]) -> io::Result<()> {
     fs::create_dir_all(folder)?;
-    let old = [parts(folder, PART)?, parts(folder, STDERR)?].concat();
-    for old in old.into_iter().chain([folder.join(PLAN)]) {
+    let old =
+        [files_with_extension(folder, HISTORY_EXTENSION)?, files_with_extension(folder, STDERR_EXTENSION)?].concat();
+    for old in old.into_iter().chain([folder.join(PLAN_FILE)]) {
         match fs::remove_file(old) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
     }
-    fs::write(folder.join(PLAN), serde_json::to_vec_pretty(plan)?)?;
+    fs::write(folder.join(PLAN_FILE), serde_json::to_vec_pretty(plan)?)?;
     let mut files = BTreeMap::new();
-    for from in parts(stderr, STDERR)? {
+    for from in files_with_extension(stderr, STDERR_EXTENSION)? {
         let name = from.file_name().expect("a file has a name");
         fs::copy(&from, folder.join(name))?;
     }
-    for from in parts(marks, PART)? {
+    for from in files_with_extension(marks, HISTORY_EXTENSION)? {
         let Some(name) = from.file_name() else { continue };
         let lines = complete_lines(&from)?;
         fs::write(folder.join(name), &lines)?;
         files.insert(name.to_string_lossy().into_owned(), lines.iter().filter(|&&byte| byte == b'\n').count());
     }
     history.seal(|records| {
-        files.insert(HISTORY.to_owned(), records + 1);
+        files.insert(HISTORY_FILE.to_owned(), records + 1);
         (DRIVER, Note::Seal(Seal { files }))
     });
-    history.write(&folder.join(HISTORY))
+    history.write(&folder.join(HISTORY_FILE))
 }
 
 /// The history so far, with what witnesses have written to the directory `marks`.
 pub fn snapshot(history: &History, marks: &Path) -> io::Result<Evidence> {
     // The marks are read first, so that the history has the faults that explain them.
     let mut records = Vec::new();
-    for file in parts(marks, PART)? {
+    for file in files_with_extension(marks, HISTORY_EXTENSION)? {
         let lines = complete_lines(&file)?;
         for record in serde_json::Deserializer::from_slice(&lines).into_iter() {
             records.push(record?);
@@ -74,7 +75,7 @@ fn complete_lines(file: &Path) -> io::Result<Vec<u8>> {
     Ok(lines)
 }
 
-fn parts(folder: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+fn files_with_extension(folder: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path()));
     let is_part = |path: &PathBuf| path.extension().is_some_and(|its| its == extension);
     paths.filter(|path| path.as_ref().map_or(true, is_part)).collect()

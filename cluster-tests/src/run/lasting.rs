@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     clients::CLIENT_STOP_TIMEOUT,
-    driver::{POLL_INTERVAL, begin, drive, end},
+    driver::{POLL_INTERVAL, begin_fault, drive, heal_fault},
 };
 use crate::{
     context::task::Task,
@@ -48,7 +48,7 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     let is_down = |node: &usize| !world.cluster.nodes[*node].is_started();
     if world.nodes.len() == 3 && world.apart.is_some_and(|ends| !ends.iter().any(is_down)) {
         // The other two do not reach each other.
-        death.take().into_iter().for_each(|death| end(world, "kill_leader", death));
+        death.take().into_iter().for_each(|death| heal_fault(world, "kill_leader", death));
     }
     if !until(world, |_| flows.has_progressed(died_ns)).await {
         return;
@@ -65,14 +65,14 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     for poll in polls {
         poll.joined(&context, CLIENT_STOP_TIMEOUT).await;
     }
-    death.into_iter().for_each(|death| end(world, "kill_leader", death));
+    death.into_iter().for_each(|death| heal_fault(world, "kill_leader", death));
 }
 
 /// Begins a fault as soon as it finds something to affect.
 async fn start(world: &mut World, kind: &str, seed: u64) -> Option<Active> {
     let (step, mut active) = (Step { kind: kind.to_owned(), at_ms: 0, for_ms: 0, seed }, None);
     let has_begun = |world: &mut World| {
-        active = begin(world, kind, &step, true);
+        active = begin_fault(world, kind, &step, true);
         active.is_some()
     };
     until(world, has_begun).await;
@@ -81,9 +81,9 @@ async fn start(world: &mut World, kind: &str, seed: u64) -> Option<Active> {
 
 /// Returns whether the condition came true in time.
 async fn until(world: &mut World, mut holds: impl FnMut(&mut World) -> bool) -> bool {
-    let by = Instant::now() + PROGRESS_TIMEOUT;
+    let deadline = Instant::now() + PROGRESS_TIMEOUT;
     while !holds(world) {
-        if Instant::now() > by {
+        if Instant::now() > deadline {
             return false;
         }
         world.supervise();

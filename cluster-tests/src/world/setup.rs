@@ -6,7 +6,7 @@ use super::slow_syncs::with_slow_syncs;
 use crate::{Cli, Cluster, context::load::Load, disk::Disk, faketime, netns::Host};
 
 /// How many jobs an agent runs at once.
-const SLOTS: u64 = 4;
+const AGENT_SLOTS: u64 = 4;
 
 /// How the cluster of a run is built. A plan derives it from its faults.
 #[derive(Clone, Copy, Debug)]
@@ -39,10 +39,10 @@ pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Ho
     }
     let mut env = if setup.has_slow_syncs { with_slow_syncs(dir) } else { Vec::new() };
     env.push(("HODEI_CONFIG".to_owned(), configuration(setup, dir).await));
-    let orders = setup.needs_failpoints.then_some(dir);
+    let failpoints_dir = setup.needs_failpoints.then_some(dir);
     let mut cluster = Cluster::start_with(hosts.iter().enumerate(), |node, (index, host)| {
         node.at(host);
-        node.die_by(orders);
+        node.die_by(failpoints_dir);
         node.has_own_session = setup.load == Load::Light;
         if let Some(disk) = disks.get(index) {
             node.data = disk.path().join("data");
@@ -55,12 +55,12 @@ pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Ho
         node.env.extend(env.clone());
     })
     .await;
-    cluster.failpoints = orders.map(Path::to_owned);
+    cluster.failpoints = failpoints_dir.map(Path::to_owned);
     for (index, host) in agent_hosts.iter().enumerate() {
         // Each agent connects to another node first.
         let mut gateways: Vec<usize> = (0..hosts.len()).collect();
         gateways.rotate_left(index % hosts.len());
-        cluster.agent_at(Some(host), &gateways, &["--capacity", &SLOTS.to_string()]).await;
+        cluster.agent_at(Some(host), &gateways, &["--capacity", &AGENT_SLOTS.to_string()]).await;
     }
     // Faults hit the same agent again and again. The scheduler would set that agent aside, and the other one would get
     // all the work.

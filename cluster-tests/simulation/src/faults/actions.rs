@@ -32,12 +32,12 @@ pub(super) async fn inflict(world: &World, action: Action, targets: &[Machine], 
     let others = world.other_nodes(targets);
 
     match action {
-        Action::Kill | Action::KillForLong => down(world, &nodes, World::kill, period).await,
-        Action::Stop => down(world, &nodes, World::stop, period).await,
+        Action::Kill | Action::KillForLong => take_down(world, &nodes, World::kill, period).await,
+        Action::Stop => take_down(world, &nodes, World::stop, period).await,
         Action::Vanish => {
             let rest = others.into_iter().chain((0..world.plan.agents).map(Machine::Agent)).chain([Machine::Users]);
             let directions = both_ways(targets, &rest.collect::<Vec<_>>());
-            tokio::join!(cut(&directions, period), down(world, &nodes, World::kill, period));
+            tokio::join!(cut(&directions, period), take_down(world, &nodes, World::kill, period));
         }
         Action::Transfer => {
             let mut client = world.context.client(world.endpoint(nodes[0]), DRIVER).cluster();
@@ -84,7 +84,7 @@ async fn delay_messages(world: &World, period: Duration) {
 }
 
 /// Ends the nodes with `end`, and starts them again after `period`.
-async fn down(world: &World, nodes: &[usize], end: fn(&World, usize), period: Duration) {
+async fn take_down(world: &World, nodes: &[usize], end: fn(&World, usize), period: Duration) {
     for &node in nodes {
         end(world, node);
     }

@@ -111,7 +111,7 @@ impl Nemesis<'_> {
         let key = context.process().0.to_string();
 
         self.reserved.borrow_mut().extend(&affected);
-        context.part(&fault.minority);
+        context.record_cut(&fault.minority);
         context.history().note(DRIVER, &key, Note::Fault(fault.clone()));
         tracing::info!("{} begins: {targets:?}", kind.name);
 
@@ -120,7 +120,7 @@ impl Nemesis<'_> {
 
         tracing::info!("{} ends", kind.name);
         self.reserved.borrow_mut().retain(|machine| !affected.contains(machine));
-        context.join(&fault.minority);
+        context.record_heal(&fault.minority);
         context.history().note(DRIVER, &key, Note::Fault(Fault { phase: Phase::End, ..fault }));
     }
 

@@ -56,12 +56,12 @@ struct Running {
 }
 
 /// Counts an attempt as running, until it is dropped.
-struct Lock<'a> {
+struct RunningGuard<'a> {
     programs: &'a Programs,
     job: &'a str,
 }
 
-impl Drop for Lock<'_> {
+impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
         self.programs.running.borrow_mut().remove(self.job);
     }
@@ -104,9 +104,9 @@ impl Programs {
 
 impl Attempt {
     async fn run(self, offered: Capacity) {
-        let Some(lock) = self.lock(offered) else { return };
+        let Some(guard) = self.register(offered) else { return };
         let outputs = self.execute().await;
-        drop(lock);
+        drop(guard);
 
         let Some(packed) = outputs else { return self.process.exit(Outputs::None) };
         if packed.bundle.size <= SMALL_BYTES && self.process.run.takes_small_outputs {
@@ -118,7 +118,7 @@ impl Attempt {
         self.process.exit(Outputs::Uploaded(packed.bundle.digest));
     }
 
-    fn lock(&self, offered: Capacity) -> Option<Lock<'_>> {
+    fn register(&self, offered: Capacity) -> Option<RunningGuard<'_>> {
         let Self { programs, id: AttemptRef { job_id: job, attempt, .. }, worker, .. } = self;
         let mut running = programs.running.borrow_mut();
         if let Some(other) = running.get(job) {
@@ -139,7 +139,7 @@ impl Attempt {
         if exceeds(|it| it.slots) || exceeds(|it| it.cpu_millis) || exceeds(|it| it.memory_mb) {
             programs.context.violation(format!("S14: with job {job}, worker {worker} runs more than it has room for"));
         }
-        Some(Lock { programs, job })
+        Some(RunningGuard { programs, job })
     }
 
     /// Runs the job's program. Returns its outputs, if it has any.
