@@ -96,7 +96,8 @@ impl Cli {
     /// If there is no identity, or the file cannot be written.
     #[must_use]
     pub fn saved_as_default(mut self) -> Self {
-        let (servers, identity) = (take(&mut self.servers), self.identity.take().expect("the user has an identity"));
+        let servers = take(&mut self.servers);
+        let identity = self.identity.take().expect("the user has an identity");
         let config = self.dir.join("home/.config/hodei");
         let write = || {
             fs::create_dir_all(&config)?;

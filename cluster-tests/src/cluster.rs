@@ -231,7 +231,9 @@ impl Cluster {
         let row = self.wait_worker(&worker, |row| takes_jobs(row) && !row["gateway"].is_null()).await;
 
         let of = |what: &str| row["capacity"][what].as_u64().expect("the cluster knows the worker's capacity");
-        let (slots, cpu_millis, memory_mb) = (of("slots"), of("cpu_millis"), of("memory_mb"));
+        let slots = of("slots");
+        let cpu_millis = of("cpu_millis");
+        let memory_mb = of("memory_mb");
         self.agents[index].capacity = Capacity { slots, cpu_millis, memory_mb, reserved: false };
     }
 

@@ -15,7 +15,8 @@ const MAX_TRIES: u32 = 100;
 pub fn harm(path: &Path, how: How, rng: &mut SmallRng) -> io::Result<u64> {
     let whole = fs::read(path)?;
     for _ in 0..MAX_TRIES {
-        let (mut bytes, at) = (whole.clone(), rng.random_range(0..hodei_damage::written(&whole).max(1)));
+        let mut bytes = whole.clone();
+        let at = rng.random_range(0..hodei_damage::written(&whole).max(1));
         if !bytes.is_empty() {
             how.apply(&mut bytes, at, rng.random_range(0..8));
         }

@@ -138,7 +138,8 @@ impl Disk {
     pub fn restore_power(&self) {
         run(Command::new("umount").arg(&self.at));
         // The kernel may release the loop device later. Until then, `mount` would use it again, with the failed file system.
-        let (mut devices, by) = (Command::new("losetup"), Instant::now() + DETACH_TIMEOUT);
+        let mut devices = Command::new("losetup");
+        let by = Instant::now() + DETACH_TIMEOUT;
         devices.arg("--associated").arg(&self.image);
         while !devices.output().expect("losetup runs").stdout.is_empty() {
             assert!(Instant::now() < by, "{} is still in use", self.image.display());
@@ -241,7 +242,8 @@ pub fn sweep(prefix: &str) {
 pub fn fill(path: &Path) -> io::Result<()> {
     let mut filler = File::create(path)?;
     // Reserve space first, which is fast. The rest is written.
-    let (mut taken, mut piece) = (0, 1_i64 << 30);
+    let mut taken = 0;
+    let mut piece = 1_i64 << 30;
     while piece >= 1 << 16 {
         match fallocate(&filler, FallocateFlags::empty(), taken, piece) {
             Ok(()) => taken += piece,

@@ -104,7 +104,8 @@ impl DockerCluster {
 
     async fn serve(&mut self, node: usize, arguments: &[String]) {
         let mut command = self.command(self.failpoints);
-        let (dir, node) = (self.dir.path(), &mut self.nodes[node]);
+        let dir = self.dir.path();
+        let node = &mut self.nodes[node];
         command.args(arguments).arg("--data-dir").arg(&node.data);
         if let Some(address) = &node.listen_address {
             command.args(["--listen", address, "--http", "off"]);

@@ -120,7 +120,8 @@ impl Group {
 
     /// Permits at most `writes_per_second` writes to the disk `device`.
     pub fn slow(process: Pid, device: u64, writes_per_second: u32) -> Self {
-        let (major, minor) = (nix::sys::stat::major(device), nix::sys::stat::minor(device));
+        let major = nix::sys::stat::major(device);
+        let minor = nix::sys::stat::minor(device);
         let (file, key) = by_version(("blkio.throttle.write_iops_device", ""), ("io.max", "wiops="));
         let value = format!("{major}:{minor} {key}{writes_per_second}");
         Self::around(process, Controller::Blkio, (file, &value))
@@ -280,7 +281,8 @@ mod tests {
         let state = group.at.join(file);
         until("the group is frozen", || fs::read_to_string(&state).is_ok_and(|state| state.contains(frozen)));
 
-        let (before, others_before) = (count(), count_of(&others));
+        let before = count();
+        let others_before = count_of(&others);
         until("the process in the other group continues", || count_of(&others) > others_before + 10);
         assert_eq!(count(), before);
         drop(group);

@@ -195,7 +195,8 @@ impl OpenOperation<'_> {
     /// Records that the operation took effect.
     pub fn ok(self, reply: Reply, position: Option<Position>) {
         debug_assert_eq!(reply.name(), self.f, "the answer is of another kind than the request");
-        let (term, index) = (position.map(|at| at.term), position.map(|at| at.index));
+        let term = position.map(|at| at.term);
+        let index = position.map(|at| at.index);
         self.end(Body::Ok(reply), term, index);
     }
 

@@ -259,7 +259,8 @@ impl Host {
 
     fn add_neighbour(&self, other: &Self) {
         for subnet in SUBNETS {
-            let (address, hardware) = (other.address_in(subnet).to_string(), hardware(other.number));
+            let address = other.address_in(subnet).to_string();
+            let hardware = hardware(other.number);
             self.ip(&["neighbour", "replace", &address, "lladdr", &hardware, "nud", "permanent", "dev", DEVICE]);
         }
     }

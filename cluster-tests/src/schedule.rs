@@ -123,7 +123,8 @@ impl Plan {
             let mut end = at_ms;
             if round[0].class == Class::Points {
                 // Such a fault ends as soon as a process has died. The next one waits for that.
-                let (kind, for_ms) = (round[0].name.to_owned(), *round[0].lasts_ms.end());
+                let kind = round[0].name.to_owned();
+                let for_ms = *round[0].lasts_ms.end();
                 steps.push(Step { kind, at_ms, for_ms, seed: rng.random() });
                 at_ms += MIN_FAILPOINT_INTERVAL_MS;
                 continue;

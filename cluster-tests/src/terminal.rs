@@ -58,7 +58,8 @@ impl Terminal {
 
     /// Reads until the terminal has shown this text.
     pub async fn until(&mut self, text: &str) {
-        let (mut shown, mut buffer) = (String::new(), [0; 4096]);
+        let mut shown = String::new();
+        let mut buffer = [0; 4096];
         while !shown.contains(text) {
             let len = timeout(WAIT_TIMEOUT, self.master.read(&mut buffer)).await;
             let len = len.unwrap_or_else(|_| panic!("{text:?} does not come after {shown:?}"));

@@ -91,7 +91,8 @@ impl World {
     /// # Panics
     /// If the process is not [`ready`](crate::run::ready()), or the nodes and agents do not start.
     pub async fn new(setup: &Setup) -> Self {
-        let (nodes, agents) = (setup.nodes, setup.agents);
+        let nodes = setup.nodes;
+        let agents = setup.agents;
         disk::sweep(DIRECTORY_PREFIX);
         let prefix = format!("{DIRECTORY_PREFIX}-{}-", std::process::id());
         let dir = tempfile::Builder::new().prefix(&prefix).tempdir().expect("a temporary directory");
@@ -178,7 +179,8 @@ impl World {
     /// sends requests to the node.
     pub fn record_damage(&mut self, node: usize, file: &Path, how: &str, offset: u64) {
         self.damage_count += 1;
-        let (key, id) = (format!("damage-{}", self.damage_count), self.ids[node]);
+        let key = format!("damage-{}", self.damage_count);
+        let id = self.ids[node];
         self.damaged.push((node, id, key.clone()));
         self.update_endpoints();
         let damage = Damage { file: file.display().to_string(), how: how.to_owned(), offset };
@@ -260,7 +262,8 @@ impl World {
     /// Kills a node with SIGKILL and moves it to another address and port. All nodes are started with the current
     /// addresses from then on.
     pub fn relocate(&mut self, node: usize) {
-        let (of, host) = (&mut self.cluster.nodes[node], &self.nodes[node]);
+        let of = &mut self.cluster.nodes[node];
+        let host = &self.nodes[node];
         of.kill();
         self.net.readdress(host);
         of.address = SocketAddr::from((host.address(), of.address.port() + 1));

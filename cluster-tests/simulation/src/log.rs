@@ -26,7 +26,8 @@ pub fn start(context: &RunContext, filter: &str) {
     let errors = Errors(context.clone()).with_filter(filter_fn(is_error).with_max_level_hint(Level::ERROR));
     tracing_subscriber::registry().with(lines.with_filter(EnvFilter::new(filter))).with(errors).init();
 
-    let (usual, context) = (panic::take_hook(), context.clone());
+    let usual = panic::take_hook();
+    let context = context.clone();
     panic::set_hook(Box::new(move |panic| {
         context.violation(format!("{} {panic}", machine()));
         usual(panic);

@@ -32,7 +32,8 @@ struct Tally {
 }
 
 pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
-    let (program, tally) = (env::current_exe()?, Mutex::new(Tally::default()));
+    let program = env::current_exe()?;
+    let tally = Mutex::new(Tally::default());
     let tally = || tally.lock().expect("counting does not panic");
     let next_seed = || {
         let mut tally = tally();

@@ -239,7 +239,8 @@ impl World {
         let settings = ConfigureSchedulerRequest { set_aside_flaps: Some(0), ..Default::default() };
         within(SchedulerServiceClient::new(self.client(0).channel()).configure_scheduler(settings)).await?;
         for index in 0..self.plan.agents {
-            let (world, token) = (Rc::clone(self), agent_token.clone());
+            let world = Rc::clone(self);
+            let token = agent_token.clone();
             let software = move || Rc::clone(&world).run_agent(index, token.clone());
             self.order(move |sim| sim.host(Machine::Agent(index).ip(), software));
             let is_attached = || self.agents.borrow().get(index).is_some_and(|it| it.tally.borrow().gateway.is_some());

@@ -69,7 +69,8 @@ async fn run_and_report(cli: &Cli) -> anyhow::Result<ExitCode> {
     fs::create_dir_all(dir).with_context(in_dir)?;
     fs::write(dir.join(SETUP_FILE), serde_json::to_vec(&setup)?).with_context(in_dir)?;
 
-    let (plan, history) = (Plan::jepsen(cli.seed), history_path(dir, &setup));
+    let plan = Plan::jepsen(cli.seed);
+    let history = history_path(dir, &setup);
     match setup.simulated_because {
         None => run_real(&plan, &history).await?,
         Some(_) => run_simulated(&plan, &history).await?,

@@ -26,7 +26,8 @@ struct Cli {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let (mut summaries, mut verdicts) = (Vec::new(), Vec::new());
+    let mut summaries = Vec::new();
+    let mut verdicts = Vec::new();
     for history in &cli.histories {
         let evidence = match Evidence::read(history) {
             Ok(evidence) => evidence,

@@ -100,7 +100,8 @@ fn main() -> anyhow::Result<ExitCode> {
 /// Sends the result of one attempt to the agent, and waits for the next attempt. `None` if this warm process must exit.
 fn exchange(socket: RawFd, answer: &str) -> anyhow::Result<Option<NextAttempt>> {
     send(socket, answer.as_bytes(), MsgFlags::empty())?;
-    let (mut line, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut line = Vec::new();
+    let mut buffer = [0; 4096];
     while !line.ends_with(b"\n") {
         match recv(socket, &mut buffer, MsgFlags::empty())? {
             0 => return Ok(None),
@@ -182,7 +183,9 @@ impl Witness {
         // Only lines that were flushed are counted. So a beat tells how many lines the log must hold, even if the
         // attempt is killed before its end.
         let lines = matches!(mark, MarkKind::Beat | MarkKind::End).then_some(self.lines);
-        let (attempt, fence, worker) = (self.attempt, self.fence, self.worker.clone());
+        let attempt = self.attempt;
+        let fence = self.fence;
+        let worker = self.worker.clone();
         self.note(Note::Witness(Mark { mark, attempt, fence, worker, lines, is_reused: self.is_reused }))
     }
 

@@ -211,7 +211,8 @@ fn check_end_reported_promptly(
         };
         let Some(end) = observations.get(job).into_iter().flatten().find(is_end_seen_by_another) else { continue };
 
-        let (ended_ns, reported_ns) = (evidence.record(end.at).t_ns, evidence.record(at).t_ns);
+        let ended_ns = evidence.record(end.at).t_ns;
+        let reported_ns = evidence.record(at).t_ns;
         let deadline_ns = ended_ns + FAULT_FREE_REPORT_TIMEOUT_NS;
         if deadline_ns < reported_ns && !is_disturbed(ended_ns, reported_ns) {
             let lines = judge.lines(end.at, at);

@@ -34,7 +34,9 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         judge.unknown(format!("the run requires {name}, and there is no such checker"));
     }
 
-    let (mut ok, mut fail, mut info) = (0, 0, 0);
+    let mut ok = 0;
+    let mut fail = 0;
+    let mut info = 0;
     for op in evidence.ops() {
         match op.outcome {
             Outcome::Ok(_) => ok += 1,

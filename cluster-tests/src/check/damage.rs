@@ -85,7 +85,8 @@ impl InjectedDamage<'_> {
     }
 
     fn judge(&self, judge: &mut Judge<'_>, seen: &NodeObservations, at: RecordIndex, t_ns: u64, end: &DamageEnd) {
-        let (lines, what) = (judge.lines(self.at, at), self.what());
+        let lines = judge.lines(self.at, at);
+        let what = self.what();
         let wrong = match end.class {
             DamageClass::Silent => "went unnoticed".to_owned(),
             DamageClass::Exited if matches!(end.exit_code, None | Some(0)) => {

@@ -41,7 +41,8 @@ struct End {
 type Ends<'a> = BTreeMap<&'a str, Vec<End>>;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let (marks, ends) = (overlap::marks(evidence), ends(evidence));
+    let marks = overlap::marks(evidence);
+    let ends = ends(evidence);
     if check_assignments(evidence, judge, &marks) > 0 {
         judge.judged_promise("S3");
     }
@@ -91,11 +92,14 @@ fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMa
                 continue;
             }
             judged += 1;
-            let (line, attempt, fence) = (judge.line(at), mark.attempt, mark.fence);
+            let line = judge.line(at);
+            let attempt = mark.attempt;
+            let fence = mark.fence;
             let ran = format!("attempt {attempt} of job {job} ran at {:?} under fence {fence}", mark.worker);
             match scheduled.get(&(*job, attempt)) {
                 Some(received) if (received.event.at.0, &received.event.worker) != (fence, &mark.worker) => {
-                    let (first, to) = (judge.line(received.at), &received.event.worker);
+                    let first = judge.line(received.at);
+                    let to = &received.event.worker;
                     let text = format!("{ran}, and was scheduled to {to:?} at {}", received.event.at.0);
                     judge.invalid(format!("{first}, {line}: {text}"));
                 }
@@ -139,7 +143,8 @@ fn check_no_process_outlives(
         }
 
         for (attempt, (at, t_ns)) in late {
-            let (lines, late_ms) = (judge.lines(end, at), (t_ns - end_ns) / 1_000_000);
+            let lines = judge.lines(end, at);
+            let late_ms = (t_ns - end_ns) / 1_000_000;
             judge.invalid(format!("{lines}: attempt {attempt} of job {job} ran {late_ms} ms after the job had ended"));
         }
     }

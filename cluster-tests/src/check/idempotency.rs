@@ -97,7 +97,8 @@ fn check_refusal<'a>(
 ) {
     let refused = matches!(op.outcome, Outcome::Fail(failure) if failure.code == "payload_mismatch");
     if refused && !others.any(|(other, asked)| asked.payload != submit.payload && may_precede(other, op)) {
-        let (at, id) = (judge.answer_line(op), op.key);
+        let at = judge.answer_line(op);
+        let id = op.key;
         judge.invalid(format!("{at}: job {id} is refused for another payload, and nobody submitted another one"));
     }
 }

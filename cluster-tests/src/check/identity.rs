@@ -93,7 +93,9 @@ fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLo
     let mut drained: HashMap<&str, RecordIndex> = HashMap::new();
 
     for &ReceivedEvent { at, job, event } in log.events.values() {
-        let (worker, kind, line) = (event.worker.as_str(), event.kind.as_str(), judge.line(at));
+        let worker = event.worker.as_str();
+        let kind = event.kind.as_str();
+        let line = judge.line(at);
         let scheduled = kind == "job_scheduled";
         if let Some(since) = removed.get(worker).filter(|_| scheduled || kind.starts_with("worker_")) {
             let since = judge.line(*since);

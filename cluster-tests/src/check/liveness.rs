@@ -91,7 +91,8 @@ fn heals(faults: &[FaultPeriod<'_>]) -> Vec<(u64, u64)> {
     // At equal times, beginnings come first, so that back-to-back faults have no healing between them.
     edges.sort_unstable_by_key(|&(t_ns, change)| (t_ns, -change));
 
-    let (mut open, mut heals): (isize, Vec<(u64, u64)>) = (0, Vec::new());
+    let mut open: isize = 0;
+    let mut heals: Vec<(u64, u64)> = Vec::new();
     for (t_ns, change) in edges {
         open += change;
         if change < 0 && open == 0 {

@@ -109,7 +109,8 @@ fn check_real_time(judge: &mut Judge<'_>, ops: &[Op<'_>]) {
     let mut answered = answered.into_iter().peekable();
 
     // Among the operations answered so far: the one with the latest position, and the latest one that created a job.
-    let (mut seen, mut written): (Option<&Op<'_>>, Option<&Op<'_>>) = (None, None);
+    let mut seen: Option<&Op<'_>> = None;
+    let mut written: Option<&Op<'_>> = None;
     for op in ops {
         while let Some(earlier) = answered.next_if(|earlier| earlier.precedes(op)) {
             if seen.is_none_or(|seen| seen.position < earlier.position) {
@@ -137,7 +138,8 @@ fn creates_job(op: &Op<'_>) -> bool {
 fn report(judge: &mut Judge<'_>, earlier: &Op<'_>, op: &Op<'_>, how: &str) {
     let lines = judge.lines(earlier.last_record(), op.last_record());
     let position = |op: &Op<'_>| op.position.map_or_else(String::new, |(term, index)| format!("{term}.{index}"));
-    let (name, key) = (op.request.name(), op.key);
+    let name = op.request.name();
+    let key = op.key;
     let text = format!("{name} {key:?} was answered at {}, {how} {}", position(op), position(earlier));
     judge.invalid(format!("{lines}: {text}, which was answered before it was asked"));
 }

@@ -98,7 +98,8 @@ fn run_periods(evidence: &Evidence) -> HashMap<&str, Vec<RunPeriod>> {
                 && mark.mark != MarkKind::Refused
                 && !timeline::within(&wakes, &mark.worker, t_ns)
             {
-                (period.last, period.to_ns) = (at, t_ns);
+                period.last = at;
+                period.to_ns = t_ns;
             }
         }
         (job, periods.into_values().collect())

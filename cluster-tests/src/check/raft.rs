@@ -141,7 +141,8 @@ fn check_monotonicity(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut last: HashMap<u64, &PollRecord<'_>> = HashMap::new();
     for polled in polls {
         let Some(before) = last.insert(polled.node, polled) else { continue };
-        let (old, new) = (before.poll, polled.poll);
+        let old = before.poll;
+        let new = polled.poll;
         let is_same_process = old.start == new.start;
         let index = |id: Option<(u64, u64)>| id.map_or(0, |(_, index)| index);
         // A follower may know that an entry is committed shortly before its log has the entry.

@@ -96,7 +96,9 @@ fn check_seen_jobs(
         // A list that is requested now must have all jobs that were seen so far.
         let Some((list, listed_jobs, _)) = lists_by_request.get(&at) else { continue };
         for (job, seen_at) in first_seen.iter().filter(|(job, _)| !listed_jobs.contains(*job)) {
-            let (seen, answer, node) = (judge.line(*seen_at), judge.answer_line(list), node_name(list));
+            let seen = judge.line(*seen_at);
+            let answer = judge.answer_line(list);
+            let node = node_name(list);
             judge.invalid(format!("{seen}: job {job} was seen, and {answer}: {node} has forgotten it"));
         }
     }
@@ -106,7 +108,8 @@ fn check_seen_jobs(
 fn check_acknowledged_jobs(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
     let last_permitted_loss = last_permitted_loss(evidence);
     for (list, listed_jobs, len) in lists {
-        let (line, node) = (judge.answer_line(list), node_name(list));
+        let line = judge.answer_line(list);
+        let node = node_name(list);
         if listed_jobs.len() != *len {
             judge.invalid(format!("{line}: {node} lists a job twice"));
         }
@@ -184,7 +187,8 @@ fn check_refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, ops: &[Op<'
     for (job, cancel) in only_refused(&cancels) {
         let mut of_job = observations.get(job).into_iter().flatten();
         if let Some(seen) = of_job.find(|observation| observation.status.state == JobState::Cancelled) {
-            let (refusal, seen) = (judge.answer_line(cancel), judge.line(seen.at));
+            let refusal = judge.answer_line(cancel);
+            let seen = judge.line(seen.at);
             judge.invalid(format!("{refusal}: the cancel of job {job} failed, and {seen}: it is cancelled"));
         }
     }

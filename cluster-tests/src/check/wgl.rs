@@ -121,7 +121,8 @@ fn objects<'a, O>(
 impl<O: Display> Object<O> {
     /// Whether the search can judge the object. If not, the verdict is unknown.
     fn is_within_bounds(&self, judge: &mut Judge<'_>, name: &str) -> bool {
-        let (count, concurrent) = (self.ops.len(), concurrency(&self.ops));
+        let count = self.ops.len();
+        let concurrent = concurrency(&self.ops);
         let is_within = count <= MAX_OPERATIONS && concurrent <= MAX_CONCURRENT;
         if !is_within {
             let bounds = format!("{MAX_OPERATIONS} and {MAX_CONCURRENT} can be judged");
@@ -201,7 +202,8 @@ fn concurrency<O>(ops: &[Concurrent<O>]) -> usize {
     edges.extend(ops.iter().filter_map(|op| Some((op.to?, false))));
     // At equal times, beginnings come before ends.
     edges.sort_by_key(|&(t_ns, begins)| (t_ns, !begins));
-    let (mut open, mut most) = (0_usize, 0);
+    let mut open = 0_usize;
+    let mut most = 0;
     for (_, begins) in edges {
         open = if begins { open + 1 } else { open - 1 };
         most = most.max(open);

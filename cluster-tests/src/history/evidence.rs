@@ -130,7 +130,8 @@ impl Evidence {
     pub fn read(path: &Path) -> Result<Self, Malformed> {
         let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let paths = parts(path)?;
-        let (mut lines, mut counts) = (Vec::new(), BTreeMap::new());
+        let mut lines = Vec::new();
+        let mut counts = BTreeMap::new();
         for (file, path) in paths.iter().enumerate() {
             let of_file = read_file(path, file)?;
             counts.insert(name(path), of_file.len());
@@ -377,7 +378,8 @@ mod tests {
         let seal = r#"{"t_ns":9,"type":"note","f":"seal","val":{"files":{"history.jsonl":3,"w.jsonl":1}}}"#;
         let beat = r#"{"t_ns":5,"type":"note","f":"witness","key":"j","val":{"mark":"beat","attempt":1,"fence":1}}"#;
         let other = r#"{"t_ns":4,"type":"note","f":"cluster","val":{"nodes":[1]}}"#;
-        let (whole, w) = ([run, other, seal], ("w.jsonl", &[beat][..]));
+        let whole = [run, other, seal];
+        let w = ("w.jsonl", &[beat][..]);
         type File<'a> = (&'a str, &'a [&'a str]);
         let cases: [(&[&str], &[File<'_>], &str); 7] = [
             (&whole, &[w], ""),

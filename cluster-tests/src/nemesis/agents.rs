@@ -70,7 +70,8 @@ pub(super) const KINDS: &[Kind] = &[
     }),
     kind("agents_with_minority", |world, rng| {
         // The agent reaches only a node that is cut off from the others.
-        let (leader, agent) = (leader(world)?, any_agent(world, rng)?);
+        let leader = leader(world)?;
+        let agent = any_agent(world, rng)?;
         let others: Vec<usize> = (0..world.nodes.len()).filter(|&node| node != leader).collect();
         let mut directions: Vec<Direction> = Vec::new();
         for &other in &others {

@@ -79,7 +79,8 @@ fn choose_file(data: &Path, rng: &mut SmallRng, part: DataPart, eligible: FileFi
     let files = places.iter().flat_map(|place| fs::read_dir(data.join(place)).into_iter().flatten().flatten());
     // Leave out temporary files, which hold no data yet. Prefer large files, because they hold more data.
     let weighed = |entry: fs::DirEntry| {
-        let (path, meta) = (entry.path(), entry.metadata().ok()?);
+        let path = entry.path();
+        let meta = entry.metadata().ok()?;
         let counts = meta.is_file() && path.extension().is_none_or(|extension| extension != "tmp");
         Some((path, meta.len().checked_ilog2().filter(|_| counts)?))
     };

@@ -50,6 +50,7 @@ fn record_only(world: &World) -> Active {
 fn make_permanent(mut active: Active) -> Active {
     active.nodes.clear();
     active.fault.nodes.clear();
-    (active.fault.effect, active.fault.permanent) = (Effect::Lasting, true);
+    active.fault.effect = Effect::Lasting;
+    active.fault.permanent = true;
     active
 }

@@ -74,7 +74,8 @@ fn relocate(world: &mut World, nodes: &[usize]) -> Active {
 
 /// Removes a node from the cluster. It joins again as a new node with an empty disk.
 fn remove_and_rejoin(world: &World, node: usize) -> Active {
-    let (id, context) = (world.id(node), world.context.clone());
+    let id = world.id(node);
+    let context = world.context.clone();
     let (proc, _) = context.process();
     tokio::spawn(async move {
         while !context.is_quiet() {

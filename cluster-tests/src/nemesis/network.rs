@@ -48,7 +48,8 @@ pub(super) const KINDS: &[Kind] = &[
     long_and_alone("follower_mute", |world, rng| one_way(world, follower(world, rng)?, true)),
     long_and_alone("follower_deaf", |world, rng| one_way(world, follower(world, rng)?, false)),
     kind("leader_and_follower_apart", |world, rng| {
-        let (leader, follower) = (leader(world)?, follower(world, rng)?);
+        let leader = leader(world)?;
+        let follower = follower(world, rng)?;
         let directions = directions(world, &[leader], &[follower]);
         Some(cut(world, vec![leader, follower], directions))
     }),
@@ -211,7 +212,8 @@ fn flap(world: &World, node: usize, rng: &mut SmallRng) -> Active {
 /// Drops the leader's packets to a follower, and then resets their connections, again and again. The leader commits what the
 /// follower has forwarded, but its answers never arrive, so the follower and its clients retry.
 fn lose_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
-    let (leader, follower) = (leader(world)?, follower(world, rng)?);
+    let leader = leader(world)?;
+    let follower = follower(world, rng)?;
     let outage = |_| lost_answers(&world.nodes[leader], &world.nodes[follower], random_period(rng), random_period(rng));
     Some(cut_repeatedly(world, vec![leader, follower], (0..OUTAGES).map(outage).collect()))
 }

@@ -263,7 +263,8 @@ fn submit_large_scripts(world: &World) {
     let command = Some(Command { kind: Some(command::Kind::Script(script)) });
     let spec = patient(JobSpec { command, ..jobs::nothing() });
     for endpoint in world.context.endpoints() {
-        let (context, spec) = (world.context.clone(), spec.clone());
+        let context = world.context.clone();
+        let spec = spec.clone();
         tokio::spawn(async move {
             // The first submissions may be lost with a node, or come before there is a leader.
             for _ in 0..MAX_SUBMISSIONS {

@@ -108,7 +108,8 @@ fn stop(world: &mut World, node: usize) -> Active {
 fn rolling_restart(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let nodes = all_nodes(world)?;
     let restarts: Vec<(Pid, usize)> = nodes.iter().filter_map(|&node| Some((process_of(world, node)?, node))).collect();
-    let (context, before) = (world.context.clone(), world.context.endpoints());
+    let context = world.context.clone();
+    let before = world.context.endpoints();
     let restarting = tokio::spawn(async move {
         for (process, node) in restarts {
             // No other fault ends processes meanwhile. If the node has ended by itself, it has another process now.

@@ -88,7 +88,8 @@ impl<'a> Page<'a> {
         let status = self.status();
         let with_status = self.reports.0.iter().filter(|report| self.status_of(report) == status);
         let names: Vec<_> = with_status.map(|report| report.name).collect();
-        let (count, names) = (names.len(), names.join(", "));
+        let count = names.len();
+        let names = names.join(", ");
 
         match status {
             Status::Unjudged => ("Unknown", "No checker had anything to judge.".to_owned()),
@@ -106,7 +107,8 @@ impl<'a> Page<'a> {
     pub fn table(&self) -> String {
         let mut table = String::new();
         for report in &self.reports.0 {
-            let (verdict, unit) = (self.status_of(report).class_and_label().1, rules::of(report.name).unit);
+            let verdict = self.status_of(report).class_and_label().1;
+            let unit = rules::of(report.name).unit;
             let _ = writeln!(table, "{:<12} {verdict:<10} {:>7} {unit}", report.name, report.judged);
             for finding in worst_findings(report) {
                 let _ = writeln!(table, "    {finding}");
@@ -210,7 +212,8 @@ impl<'a> Page<'a> {
             self.counterexamples().len(),
         );
         for example in self.counterexamples() {
-            let (object, reason) = (escape(&example.object), escape(&example.reason));
+            let object = escape(&example.object);
+            let reason = escape(&example.reason);
             let _ = writeln!(html, "<h3>{object}</h3>\n<p>{reason}</p>\n{}", anomaly::plot(example, &self.time));
         }
         html

@@ -19,7 +19,8 @@ pub(super) fn plot(evidence: &Evidence, time: &TimeAxis<'_>) -> String {
 
     // The axis covers whole powers of ten, and at least 1 ms to 1 s.
     let exponents = || evidence.ops().filter_map(|op| exponent(&op));
-    let (lowest, highest) = (exponents().fold(0.0, f64::min).floor(), exponents().fold(3.0, f64::max).ceil());
+    let lowest = exponents().fold(0.0, f64::min).floor();
+    let highest = exponents().fold(3.0, f64::max).ceil();
     let y = |exponent: f64| BOTTOM - (exponent - lowest) / (highest - lowest) * (BOTTOM - TOP);
     for exponent in lowest as i32..=highest as i32 {
         let y = y(exponent.into());

@@ -40,7 +40,8 @@ pub(super) fn plot(evidence: &Evidence, time: &TimeAxis<'_>) -> String {
         svg.text([LEFT - 6.0, y], Anchor::End, INK, &format!("node {node}"));
 
         for stretch in stretches {
-            let (left, right) = (time.x(stretch.from_ns), time.x(stretch.to_ns));
+            let left = time.x(stretch.from_ns);
+            let right = time.x(stretch.to_ns);
             match stretch.state {
                 State::Follower => svg.rect([left, right], [y - 1.5, y + 1.5], FOLLOWER_COLOUR),
                 State::Leaderless => svg.rect([left, right], [y - 4.0, y + 4.0], LEADERLESS_COLOUR),

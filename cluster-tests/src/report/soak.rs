@@ -130,7 +130,8 @@ mod tests {
             writes: vec![3, 0, 4],
         };
         let runs = [run(1, true), run(2, false)];
-        let (page, picture) = (page(&runs), picture(&runs));
+        let page = page(&runs);
+        let picture = picture(&runs);
         assert!(page.contains("2 runs, 1 not valid; 1 violations. 20 operations ended well"), "{page}");
         assert!(page.contains("- seed 2: set") && page.contains("| kill_leader | 2 | 700 | 700 | 90 | 90 |"), "{page}");
         assert!(picture.contains("seed 2: set") && picture.matches("halves").count() == 2, "{picture}");

@@ -120,7 +120,8 @@ impl Summary {
             let pause_ms = longest_pause(&acks, period.from_ns, (to + AFTER_FAULT_WINDOW_NS).min(end)) / 1_000_000;
             let healed = period.to_ns.and_then(|to| acks.get(acks.partition_point(|at| *at < to)).map(|at| at - to));
             let recovery_ms = healed.map(|ns| ns / 1_000_000);
-            let (from, to) = (seconds(period.from_ns), seconds(to));
+            let from = seconds(period.from_ns);
+            let to = seconds(to);
             FaultSpan {
                 kind: period.fault.actual_kind().to_owned(),
                 from,

@@ -26,7 +26,8 @@ pub(super) enum Anchor {
 
 impl Svg {
     pub(super) fn rect(&mut self, [left, right]: [f64; 2], [top, bottom]: [f64; 2], fill: &str) {
-        let (width, height) = ((right - left).max(1.0), bottom - top);
+        let width = (right - left).max(1.0);
+        let height = bottom - top;
         let _ =
             writeln!(self.0, r#"<path d="M{left:.1} {top:.1}h{width:.1}v{height:.1}h-{width:.1}z" fill="{fill}"/>"#);
     }

@@ -87,7 +87,8 @@ impl<'a> TimeAxis<'a> {
         let mut svg = Svg::default();
         for period in &self.faults {
             let kind = period.fault.actual_kind();
-            let (left, right) = (self.x(period.from_ns), self.x(period.to_ns.unwrap_or(u64::MAX)));
+            let left = self.x(period.from_ns);
+            let right = self.x(period.to_ns.unwrap_or(u64::MAX));
             svg.rect([left, right], [TOP, bottom], Family::of(kind).colour_and_label().0);
             svg.text([left.midpoint(right) - 4.0, TOP - 7.0], Anchor::Slanted, INK, kind);
         }

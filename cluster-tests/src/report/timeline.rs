@@ -32,7 +32,8 @@ pub(super) fn picture(summaries: &[Summary]) -> String {
         let _ =
             writeln!(svg, "<text x=\"2\" y=\"{:.1}\" fill=\"{colour}\">seed {}{verdict}</text>", top + 6.0, run.seed);
         for (number, span) in run.faults.iter().enumerate() {
-            let (x, y) = (span.from * scale, base + 4.0 + (number % 3) as f64 * 10.0);
+            let x = span.from * scale;
+            let y = base + 4.0 + (number % 3) as f64 * 10.0;
             let width = ((span.to - span.from) * scale).max(1.0);
             let _ = writeln!(
                 svg,

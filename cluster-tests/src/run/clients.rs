@@ -255,7 +255,8 @@ async fn audit(
     }
     // First the jobs that ran more than once, and the newest first: those ran while there were faults.
     let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
-    let (again, once) = (over().filter(|job| job.attempt > 1), over().filter(|job| job.attempt <= 1));
+    let again = over().filter(|job| job.attempt > 1);
+    let once = over().filter(|job| job.attempt <= 1);
     for job in again.chain(once).take(logs) {
         witnessed::read_at(context, endpoint, &job.id, job.attempt).await;
     }

@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn a_folder_has_only_the_files_of_one_run() {
-        let (dir, plan) = (tempfile::tempdir().unwrap(), Plan::of("none", 1, 3, &[], 1));
+        let dir = tempfile::tempdir().unwrap();
+        let plan = Plan::of("none", 1, 3, &[], 1);
         let [folder, marks] = ["folder", "marks"].map(|name| dir.path().join(name));
         fs::write(dir.path().join("node1.1.err"), "ready\n").unwrap();
         fs::create_dir(&marks).unwrap();

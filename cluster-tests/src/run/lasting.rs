@@ -70,7 +70,8 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
 
 /// Begins a fault as soon as it finds something to affect.
 async fn start(world: &mut World, kind: &str, seed: u64) -> Option<Active> {
-    let (step, mut active) = (Step { kind: kind.to_owned(), at_ms: 0, for_ms: 0, seed }, None);
+    let step = Step { kind: kind.to_owned(), at_ms: 0, for_ms: 0, seed };
+    let mut active = None;
     let has_begun = |world: &mut World| {
         active = begin_fault(world, kind, &step, true);
         active.is_some()

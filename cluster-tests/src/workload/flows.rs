@@ -116,7 +116,8 @@ impl Flows {
         let flows = Self { context, cli, dir: dir.to_owned(), settings, known: Mutex::default() };
 
         let avoided = jobs::avoid_manual_agents();
-        let (attribute, operator) = (avoided.attribute, avoided.operator);
+        let attribute = avoided.attribute;
+        let operator = avoided.operator;
         let mut file = format!("defaults.constraints = [{{attribute = '{attribute}', operator = '{operator}'}}]\n");
         if !settings.has_lasting_faults {
             // The lease is shorter than the faults of agents, so that these lose attempts.

@@ -54,7 +54,8 @@ async fn party(context: &RunContext, name: &SharedName) {
         SharedName::Id(id) => (id, None, MAX_TRIES_WITH_SHARED_ID),
     };
     for _ in 0..max_tries {
-        let (endpoint, spec) = (context.any_node(&mut rng), patient(shell("true", &[payload])));
+        let endpoint = context.any_node(&mut rng);
+        let spec = patient(shell("true", &[payload]));
         let answered = jobs::queue(context, proc, endpoint, id, key, spec, (payload, Some(0))).await.is_ok();
         if answered && rng.random_bool(0.7) {
             return;

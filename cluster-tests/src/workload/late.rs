@@ -354,7 +354,8 @@ impl ManualAgent {
 
     fn heartbeat(&mut self, connection: &Connection) -> Result<(), Status> {
         self.sequence += 1;
-        let (session_id, attempts) = (self.session.clone(), self.held.clone());
+        let session_id = self.session.clone();
+        let attempts = self.held.clone();
         let sequence = self.sequence;
         connection.send(WorkerKind::Heartbeat(WorkerHeartbeat {
             session_id,
@@ -403,7 +404,8 @@ impl ManualAgent {
         exit_code: i32,
     ) -> Result<Option<String>, Status> {
         let reason = Reason { kind: "exited".to_owned(), exit_code: Some(exit_code), ..Reason::default() };
-        let (id, log) = (Some(attempt.clone()), Some(LogEnd::default()));
+        let id = Some(attempt.clone());
+        let log = Some(LogEnd::default());
         connection.send(WorkerKind::JobResult(JobResult {
             attempt: id.clone(),
             reason: Some(reason),

@@ -38,7 +38,8 @@ pub async fn submit(context: RunContext) {
 
 /// Submits a witnessed job. Returns its id if the submission was acknowledged.
 async fn submit_one(context: &RunContext, proc: u32, run_ms: u64, asked: Submit) -> Option<String> {
-    let (id, run) = (Uuid::now_v7().to_string(), run_ms.to_string());
+    let id = Uuid::now_v7().to_string();
+    let run = run_ms.to_string();
     let Witnesses { program, dir } = context.witnesses();
     let command = shell(program, &[dir, "--for-ms", &run, "--lines", "0"]);
     let limits = Some(asked.limit.clone()).filter(|limit| !limit.is_empty()).into_iter().collect();

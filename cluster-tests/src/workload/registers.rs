@@ -92,7 +92,8 @@ struct Round<'a> {
 impl Round<'_> {
     /// Writes and reads until the round is over. A read follows each write, so it shows what a late retry has done.
     async fn take_part(&self, index: usize) {
-        let (writer, reader) = (&self.connections[index], &self.connections[(index + 1) % CLIENTS]);
+        let writer = &self.connections[index];
+        let reader = &self.connections[(index + 1) % CLIENTS];
         let (proc, mut rng) = self.context.process();
         let mut operations = 0;
         let mut may_write = true;

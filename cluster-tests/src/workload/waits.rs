@@ -49,7 +49,8 @@ async fn watch(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id: &str
 
     while let Some(message) = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await.map_err(silent)?? {
         let Some(job) = &message.job else { continue };
-        let (view, position) = (jobs::view(job), message.position);
+        let view = jobs::view(job);
+        let position = message.position;
         let is_over = view.state.is_some_and(JobState::is_terminal);
         context.history().push(|t_ns| Record {
             node: endpoint.id,

@@ -226,7 +226,8 @@ impl Reader<'_> {
 
     /// Reads one stream. Returns whether it came to the end of the job, or of the attempt if `follow` is false.
     async fn follow(&mut self, endpoint: NodeEndpoint, follow: bool) -> Result<bool, Status> {
-        let (attempt, proc) = (self.current, self.proc);
+        let attempt = self.current;
+        let proc = self.proc;
         let sequence = self.attempt(attempt).0;
         self.begin(endpoint, attempt, sequence);
 

@@ -129,7 +129,8 @@ struct Connection {
 
 impl Connection {
     fn socket(stream: TcpStream) -> io::Result<Socket> {
-        let (local, peer) = (stream.local_addr()?.ip(), stream.peer_addr()?.ip());
+        let local = stream.local_addr()?.ip();
+        let peer = stream.peer_addr()?.ip();
         Ok(Box::new(Self { stream, local, peer, earlier_resets: resets(local, peer) }))
     }
 

@@ -82,7 +82,8 @@ impl Programs {
     }
 
     pub fn on(self: &Rc<Self>, worker: &str, offered: Capacity) -> Program {
-        let (programs, worker) = (Rc::clone(self), worker.to_owned());
+        let programs = Rc::clone(self);
+        let worker = worker.to_owned();
         Rc::new(move |process| {
             let id = process.run.attempt.clone().unwrap_or_default();
             let spec = process.run.spec.clone().unwrap_or_default();

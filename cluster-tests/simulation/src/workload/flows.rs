@@ -129,7 +129,8 @@ impl Flows {
         let (_, mut rng) = self.context.process();
         while !self.context.is_quiet() {
             let words = if rng.random() { INPUT_SIZES.len() } else { 1_000_000 };
-            let (word, asked_ns) = (rng.random_range(0..words), now_ns());
+            let word = rng.random_range(0..words);
+            let asked_ns = now_ns();
             let id = self.start(word).await;
             if self.has_gang && rng.random_ratio(1, CANCELLED_ONE_IN) {
                 RunContext::pause(&mut rng, FLOW_INTERVAL).await;
@@ -162,7 +163,8 @@ impl Flows {
         let tasks = tasks::NUMBERS.map(|number| task_id(array, number));
         let jobs = [job_of(id, "made"), job_of(id, "all")].into_iter().chain(tasks);
 
-        let (array, jobs) = (array.to_string(), jobs.map(|job| job.to_string()).collect());
+        let array = array.to_string();
+        let jobs = jobs.map(|job| job.to_string()).collect();
         self.note(id, Flow::Submitted { asked_ns, outputs: OUTPUTS.len(), is_kept: self.is_kept, array, jobs });
     }
 

@@ -76,7 +76,8 @@ fn slot_only_jobs<'a>(context: &Context<'a>) -> HashSet<&'a str> {
 
 /// The times (from, to) at which all workers were connected and had no free slot. Jobs have to wait then.
 pub(super) fn full_periods(context: &Context<'_>) -> Vec<(u64, u64)> {
-    let (mut full, mut since) = (Vec::new(), 0);
+    let mut full = Vec::new();
+    let mut since = 0;
     let queue = replay(context, |queue, _, clock| {
         if queue.is_full() {
             full.push((since, clock));
@@ -136,13 +137,15 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
     else {
         return;
     };
-    let (from, at) = (spare.max(*waits.max(free)), *at);
+    let from = spare.max(*waits.max(free));
+    let at = *at;
 
     // Counts only the time without faults: after the last fault has settled, and before the next one.
     let first_fault = context.faults.iter().map(|period| period.from_ns).filter(|t_ns| *t_ns >= from).min();
     let settled = context.faults.iter().filter(|period| period.from_ns < from);
     let settled = settled.map(|period| period.to_ns.unwrap_or(period.from_ns) + SETTLE_PERIOD_NS).max().unwrap_or(0);
-    let (from, to) = (from.max(settled), first_fault.unwrap_or(u64::MAX).min(now));
+    let from = from.max(settled);
+    let to = first_fault.unwrap_or(u64::MAX).min(now);
 
     if to.saturating_sub(from) > SECOND {
         let ms = (to - from) / 1_000_000;

@@ -100,7 +100,8 @@ fn readers<'a>(context: &Context<'a>) -> BTreeMap<(u32, &'a str), Reader> {
 fn leader_changes(context: &Context<'_>) -> Vec<u64> {
     let mut changes = Vec::new();
     for pair in timeline::leaders(context.evidence).windows(2) {
-        let ((.., previous), (t_ns, _, leader)) = (pair[0], pair[1]);
+        let (.., previous) = pair[0];
+        let (t_ns, _, leader) = pair[1];
         if leader != previous && !is_followed_by_fault(context, t_ns, leader) {
             changes.push(t_ns);
         }

@@ -93,7 +93,8 @@ fn check_jobs_end_between_faults(
         judge.judged(1);
         let ended = observations::first_end(observations, op.key);
         if ended.is_none_or(|observation| context.evidence.record(observation.at).t_ns > by(healed)) {
-            let (line, by) = (judge.line(op.invoked), by(healed));
+            let line = judge.line(op.invoked);
+            let by = by(healed);
             judge.invalid(format!("L2: {line}: job {} had not ended by {by}, and there was no fault", op.key));
         }
     }

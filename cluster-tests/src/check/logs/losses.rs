@@ -254,7 +254,8 @@ impl<'a> Losses<'a> {
     /// The reader must not get less than the witness had printed.
     fn check_witness(&self, attempt: AttemptId<'_>, record: &Record, end: &LogEnd, reader: &Reader) -> Option<Problem> {
         let &(printed, beat) = self.printed.get(&attempt)?;
-        let (seen, lost) = (reader.seen, reader.lost);
+        let seen = reader.seen;
+        let lost = reader.lost;
         let is_whole = end.complete && !end.lost && !reader.began_midway;
         if !is_whole || seen + lost >= printed || self.attempts.may_lose_lines(attempt, record.t_ns) {
             return None;

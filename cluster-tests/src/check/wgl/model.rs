@@ -70,7 +70,8 @@ impl Job {
     }
 
     fn of(bit: usize) -> Self {
-        let (place, cancel) = (bit / 2, bit % 2 == 1);
+        let place = bit / 2;
+        let cancel = bit % 2 == 1;
         let attempt = u32::try_from(place / STATES.len()).unwrap_or(MAX_ATTEMPT);
         Self { status: JobStatus { state: STATES[place % STATES.len()], attempt }, cancel }
     }

@@ -125,7 +125,9 @@ proptest! {
 /// ticks. Its request comes up to `spread` ticks earlier, and its answer up to `spread` ticks later.
 fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<JobStatus>) {
     let mut random = SmallRng::seed_from_u64(seed);
-    let (mut job, mut ops, mut past) = (None, Vec::new(), Vec::new());
+    let mut job = None;
+    let mut ops = Vec::new();
+    let mut past = Vec::new();
     for at in 1..=len {
         for _ in 0..random.random_range(0..3) {
             let next = moves(job);
@@ -144,8 +146,8 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
         };
         job = act(job, op).expect("the answer fits the job");
 
-        let (from, to) =
-            (at * 10 - random.random_range(0..spread).min(at * 10), at * 10 + random.random_range(0..spread));
+        let from = at * 10 - random.random_range(0..spread).min(at * 10);
+        let to = at * 10 + random.random_range(0..spread);
         // Some answers are lost. A read without an answer shows nothing, so it is left out.
         let lost = random.random_bool(0.05);
         match op {
@@ -172,7 +174,10 @@ fn a_possible_history_is_accepted() {
 
 #[test]
 fn a_stale_read_is_rejected_if_no_order_allows_it() {
-    let (mut stale, mut rejected, mut compared, mut kinds) = (0, 0, 0, BTreeSet::new());
+    let mut stale = 0;
+    let mut rejected = 0;
+    let mut compared = 0;
+    let mut kinds = BTreeSet::new();
     for seed in 0..1000 {
         let (mut ops, past) = generated(seed, 4 + seed % 6, 12);
         let mut random = SmallRng::seed_from_u64(seed);

@@ -112,7 +112,8 @@ impl Register {
     pub async fn write(&self, client: &Client, change: Change) -> Answer {
         match (self, change) {
             (Self::Timeout { job }, Change::Set(seconds)) => {
-                let (job, timeout_ms) = (Some(jobs::selector(job)), Some(seconds * 1_000));
+                let job = Some(jobs::selector(job));
+                let timeout_ms = Some(seconds * 1_000);
                 let request = UpdateJobRequest { job, timeout_ms, ..UpdateJobRequest::default() };
                 Ok((seconds, client.write(&request).await?.position))
             }
