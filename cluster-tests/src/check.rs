@@ -107,7 +107,7 @@ impl Display for Verdict {
 /// A reason why a history is not valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// `Unknown` or `Invalid`.
+    /// The verdict of a finding is `Unknown` or `Invalid`.
     pub verdict: Verdict,
     /// What is wrong, and the lines of the history that show it.
     pub text: String,
@@ -129,7 +129,7 @@ pub struct Report {
     pub promises: &'static str,
     /// How many things were judged. Each checker counts things of its own kind.
     pub judged: usize,
-    /// In the order in which the checker found them.
+    /// The findings, in the order in which the checker found them.
     pub findings: Vec<Finding>,
     /// Statistics about the history, in one line.
     pub remark: String,
@@ -210,7 +210,7 @@ impl Judge<'_> {
 /// A function that judges a history, and its promises.
 #[derive(Clone, Copy, Debug)]
 pub struct Checker {
-    /// The name of its module.
+    /// The checker's name, which is that of its module.
     pub name: &'static str,
     /// The promises that it judges, separated by spaces.
     pub promises: &'static str,

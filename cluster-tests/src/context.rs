@@ -26,27 +26,28 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How fast a client reads a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// As fast as messages arrive.
+    /// The client reads messages as fast as they arrive.
     Steady,
     /// The client pauses before each message, sometimes for so long that the node cannot send any more.
     Slow,
 }
 
-/// How long a slow client pauses, in milliseconds: usually, and one time in [`LONG_REST_ONE_IN`].
+/// The ranges of the usual and of the long pause of a slow client.
 const REST_MS: [std::ops::Range<u64>; 2] = [0..200, 2_000..6_000];
-/// See [`REST_MS`].
+/// One pause in this many is a long one.
 const LONG_REST_ONE_IN: u32 = 20;
 
 /// A node, as clients know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeEndpoint {
-    /// Its Raft id. Absent while a damaged node may be about to get a new one.
+    /// The node's Raft id. Absent while a damaged node may be about to get a new one.
     pub id: Option<u64>,
     pub address: SocketAddr,
+    /// How often the node has been started.
     pub starts: u32,
 }
 
-/// The program of witnessed jobs, and the directory to which it writes.
+/// The program that witnessed jobs run, and the directory in which it records when they run.
 #[derive(Clone, Debug, Default)]
 pub struct Witnesses {
     pub program: String,
@@ -64,7 +65,7 @@ struct NodePolls {
     state: (u64, String),
 }
 
-/// See the module. All clones share the same data.
+/// The state that the clients of a run share. All clones refer to the same data.
 #[derive(Clone, Debug)]
 pub struct RunContext {
     inner: Arc<Inner>,
@@ -128,7 +129,7 @@ impl RunContext {
         &self.inner.history
     }
 
-    /// Records a violation: something that went wrong and that no checker can see.
+    /// Records a failure that the checkers could not derive from the rest of the history.
     pub fn violation(&self, what: String) {
         self.history().note(DRIVER, "", Note::Violation(Violation { what }));
     }
@@ -162,7 +163,7 @@ impl RunContext {
         *self.endpoints().choose(rng).expect("there are nodes")
     }
 
-    /// A random node other than `than`, for a client that had no success there.
+    /// A random node other than `than`, for a client that retries after a failure there.
     ///
     /// # Panics
     /// If there is no other node.
@@ -173,25 +174,16 @@ impl RunContext {
     }
 
     /// Notes that a fault has cut these nodes off from the majority.
-    ///
-    /// # Panics
-    /// Never: changing a list does not.
     pub fn record_cut(&self, minority: &[u64]) {
         self.inner.minority.lock().expect("changing a list does not panic").extend(minority);
     }
 
     /// Notes that these nodes are no longer cut off.
-    ///
-    /// # Panics
-    /// Never: changing a list does not.
     pub fn record_heal(&self, minority: &[u64]) {
         self.inner.minority.lock().expect("changing a list does not panic").retain(|node| !minority.contains(node));
     }
 
     /// The nodes on both sides of a network cut. `None` if there is no cut.
-    ///
-    /// # Panics
-    /// Never: changing a list does not.
     pub fn cut_sides(&self) -> Option<[Vec<NodeEndpoint>; 2]> {
         let minority = self.inner.minority.lock().expect("changing a list does not panic").clone();
         let (these, those): (Vec<_>, Vec<_>) =
@@ -247,40 +239,28 @@ impl RunContext {
     }
 
     /// Notes that a job was accepted.
-    ///
-    /// # Panics
-    /// Never: replacing a name does not.
     pub fn record_accepted(&self, job: &str) {
         *self.inner.accepted.lock().expect("replacing a name does not panic") = Some(job.to_owned());
     }
 
     /// The job that was accepted last.
-    ///
-    /// # Panics
-    /// Never: replacing a name does not.
     pub fn last_accepted(&self) -> Option<String> {
         self.inner.accepted.lock().expect("replacing a name does not panic").clone()
     }
 
     /// Notes the position that a stream of all events has reached.
-    ///
-    /// # Panics
-    /// Never: comparing positions does not.
     pub fn record_stream_position(&self, stream: u32, position: EventPosition) {
         self.inner.stream_positions.lock().expect("comparing positions does not panic").insert(stream, position);
     }
 
     /// Whether this number of streams have all reached the same position.
-    ///
-    /// # Panics
-    /// Never: comparing positions does not.
     pub fn streams_agree(&self, streams: usize) -> bool {
         let stream_positions = self.inner.stream_positions.lock().expect("comparing positions does not panic");
         stream_positions.len() == streams
             && stream_positions.values().all(|position| stream_positions.values().next() == Some(position))
     }
 
-    /// A client for a node. Up to 16 connections to each node are shared; `lane` chooses one of them.
+    /// A client for a node. Clients share up to 16 connections to each node, and `lane` chooses one of them.
     ///
     /// # Panics
     /// If the identity cannot be used.
@@ -310,7 +290,7 @@ impl RunContext {
         Client::without_identity(endpoint.address, &self.inner.identity).expect("there is a CA to trust")
     }
 
-    /// A new process number for the history, and random numbers for that process.
+    /// Allocates a process number for the history, and a random generator that is seeded for that process.
     pub fn process(&self) -> (u32, SmallRng) {
         let proc = self.inner.processes.fetch_add(1, Ordering::Relaxed);
         (proc, SmallRng::seed_from_u64(self.inner.seed ^ (u64::from(proc) << 32)))
@@ -344,15 +324,15 @@ impl RunContext {
         self.inner.cancelled.load(Ordering::Relaxed)
     }
 
-    /// A request with the usual deadline. Use [`within`], too, because a stopped node does not enforce deadlines.
+    /// Wraps a message in a request with the usual deadline. Wait for the answer with [`within`], because a paused node
+    /// does not enforce deadlines.
     pub fn ask<T>(message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         request.set_timeout(REQUEST_TIMEOUT);
         request
     }
 
-    /// Pauses a slow client before it reads the next message. When clients begin nothing new, none of them is slow any
-    /// more.
+    /// Pauses a slow client before it reads the next message. Once the run is quiet, no client pauses.
     pub async fn rest(&self, rng: &mut SmallRng, pace: Pace) {
         if pace == Pace::Slow && !self.is_quiet() {
             let rest = REST_MS[usize::from(rng.random_ratio(1, LONG_REST_ONE_IN))].clone();

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The library. It makes a process see another time than that of the kernel.
+/// The path of libfaketime, which shifts the time that a process sees.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
 /// Checks whether the library is installed.
@@ -16,14 +16,14 @@ pub(crate) fn ready() -> Result<(), String> {
     }
 }
 
-/// The environment for a process that uses the clock in this file, which may change at any time.
+/// The environment for a process that reads its clock offset from this file, which may change at any time.
 pub(crate) fn faked(clock: &Path) -> Vec<(String, String)> {
     let clock = clock.display().to_string();
     environment(&[("FAKETIME_TIMESTAMP_FILE", &clock), ("FAKETIME_NO_CACHE", "1")])
 }
 
-/// The environment for a process whose clock is always the same number of seconds ahead. It costs less than a file, which
-/// the process reads whenever it needs the time.
+/// The environment for a process whose clock has a fixed offset. This is faster than a file, which the process reads
+/// whenever it needs the time.
 pub(crate) fn ahead(seconds: i64) -> Vec<(String, String)> {
     environment(&[("FAKETIME", &format!("{seconds:+}"))])
 }

@@ -15,6 +15,18 @@
 //! A run records what happens in a [`history`]. The checkers in [`check`] judge it. They are pure functions from
 //! records to verdicts, so `recheck` can judge the files of a run again.
 //!
+//! A run is built in layers. A module imports none above it, and a test rejects import cycles:
+//!
+//! | module | role |
+//! | --- | --- |
+//! | [`run`], [`report`] | carry out a plan, and present its verdict |
+//! | [`schedule`], [`check`] | plan faults from a seed; judge a history |
+//! | [`nemesis`] | begins and heals faults in the world |
+//! | [`world`] | a cluster on its own hosts, disks and clocks, whose processes are supervised |
+//! | [`workload`] | clients that record their requests |
+//! | [`context`] | what the clients of a run share |
+//! | [`history`], [`cluster`], [`netns`], [`disk`] | records, processes, the network and disks |
+//!
 //! There are no mocks and no nodes inside the test process. Tests use only the product's command line, its protocol,
 //! and the layout of its data directories. The crate `hodei-simulation` uses the same clients and checkers on simulated nodes.
 

@@ -10,7 +10,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// Below Linux's ephemeral range (32768 to 60999).
+/// The port of every node. It is below Linux's ephemeral range (32768 to 60999), so no client takes it.
 const PORT: u16 = 7651;
 
 /// How many addresses a process has. The last byte counts them.

@@ -61,7 +61,7 @@ pub struct Net {
 pub struct Host {
     namespace: Arc<OwnedFd>,
     number: u8,
-    /// The index of its address in [`SUBNETS`].
+    /// The index of the host's current subnet in [`SUBNETS`].
     subnet: Arc<AtomicU8>,
 }
 
@@ -344,6 +344,7 @@ mod tests {
             );
             stream.write_all(&received.len().to_be_bytes()).unwrap();
         });
+
         let to = SocketAddr::from((to.address(), PORT + 1));
         on(from, move || {
             let sent: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
@@ -387,12 +388,14 @@ mod tests {
         let [at_b, at_c] = [&b, &c].map(|host| SocketAddr::from((host.address(), PORT)));
         let [b_hears, c_hears] =
             [(&b, at_b), (&c, at_c)].map(|(host, at)| on(host, move || UdpSocket::bind(at).unwrap()));
+
         let hear_at = |socket: &UdpSocket, within: Duration| {
             socket.set_read_timeout(Some(within)).unwrap();
             let mut heard = [0; 16];
             socket.recv(&mut heard).ok().map(|len| String::from_utf8_lossy(&heard[..len]).into_owned())
         };
         let hear = |within: Duration| hear_at(&b_hears, within);
+
         // The switch handles the packets of a host in order. So when the second packet has arrived, the first one has
         // been handled.
         let say = |what: &'static str| {
@@ -402,12 +405,16 @@ mod tests {
             });
             assert_eq!(hear_at(&c_hears, DELIVERY_TIMEOUT).as_deref(), Some(what));
         };
+
+        // A jam holds frames back, and delivers them in order at its end.
         let jam = net.add_faults(vec![(a.to(&b), Link { jammed: true, ..Link::GOOD })]);
         say("one");
         say("two");
         assert_eq!(hear(CUT_LINK_TIMEOUT), None);
         net.remove_faults(jam);
         assert_eq!([hear(DELIVERY_TIMEOUT), hear(DELIVERY_TIMEOUT)].map(Option::unwrap), ["one", "two"]);
+
+        // A link stays cut until the last of two overlapping faults is removed.
         let [first, second] = [0, 0].map(|_| net.add_faults(vec![(a.to(&b), Link::CUT)]));
         net.remove_faults(first);
         say("three");

@@ -73,17 +73,22 @@ pub async fn run(plan: &Plan, keep: Option<&Path>) -> RunResult {
 pub async fn run_in(mut world: World, plan: &Plan, keep: Option<&Path>) -> RunResult {
     let context = world.context.clone();
     context.history().note(DRIVER, "", Note::Run(describe(plan)));
+
     if let Err(words) = caught(run_plan(&mut world, plan)).await {
         context.violation(format!("the run panicked: {words}"));
     }
     inspect::check_processes(&mut world);
-    // If the run panicked, some clients may still be running.
+
+    // Stop the clients that a panic may have left running.
     context.quieten();
     context.end();
+
+    // Keep the directory until there is a verdict, in case a checker panics.
     world.keep(true);
     let folder = keep.map_or_else(|| world.dir().join("run"), Path::to_path_buf);
     folder::write(&folder, plan, context.history(), [Path::new(&context.witnesses().dir), world.cluster.dir()])
         .expect("the folder of the run can be written");
+
     let evidence =
         Evidence::read(&folder).unwrap_or_else(|e| panic!("the folder that was written has no valid history: {e}"));
     let reports = check::check_all(&evidence);
@@ -134,6 +139,7 @@ async fn run_plan(world: &mut World, plan: &Plan) {
     if !plan.lasting.is_empty() {
         return lasting::run_plan(world, plan, &flows).await;
     }
+
     let mut clients = Clients::with_load(&world.context, plan.load);
     if plan.needs_long_job() {
         clients.add_long_job();
@@ -142,6 +148,7 @@ async fn run_plan(world: &mut World, plan: &Plan) {
         Task::spawn("the submitter of flows", flows.clone().submit()),
         Task::spawn("the operator", flows.clone().operate()),
     ];
+
     warm_up(world).await;
     drive(world, &plan.steps).await;
     settle(world, plan, clients, flow_clients, &flows).await;
@@ -150,8 +157,8 @@ async fn run_plan(world: &mut World, plan: &Plan) {
     }
 }
 
-/// Waits until clients are busy and an inventory shows running jobs. If none ever does, the checker `residue` reports
-/// that.
+/// Waits for the warm-up period, and until an inventory shows running jobs. If no inventory ever does, the checker
+/// `residue` reports that.
 async fn warm_up(world: &World) {
     let begun = Instant::now();
     let mut has_inventory = false;
@@ -198,19 +205,24 @@ fn describe(plan: &Plan) -> Run {
     }
 }
 
-/// After the last fault: waits until the cluster has settled, and looks at everything.
+/// Waits until the cluster has recovered from the last fault, and records its final state for the checkers.
 async fn settle(world: &mut World, plan: &Plan, mut clients: Clients, flow_clients: [Task<()>; 2], flows: &Flows) {
     let context = world.context.clone();
-    // A node that did not come back is asked, too, because its answers are evidence.
+
+    // Clients also send requests to a node that did not come back, because its answers are evidence.
     let healed = clients::recover(&context, world.wait_for_nodes().map(drop), Some(0)).await;
     clients.stop_submitters().await;
     for client in flow_clients {
         client.joined(&context, flows::STOP_TIMEOUT).await;
     }
+
+    // Let all jobs end, and record those that the schedule and the arrays created.
     flows.pause_schedule().await;
     let found = clients::jobs_end(&context).await;
     flows.record_scheduled().await;
     flows.record_remaining_tasks().await;
+
+    // Read the results once more, and record what is left on the machine.
     if !plan.has_archive() {
         flows.audit().await;
     }

@@ -28,7 +28,7 @@ const BASE_PROMISES: &[&str] = &[
     "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "S10", "S11", "S12", "S13", "S14", "S15", "S17", "S18",
     "S19", "S20", "L1", "L2", "L3", "L5",
 ];
-/// The same under lasting faults.
+/// The promises that a run under lasting faults allows checkers to judge.
 const LASTING_PROMISES: &[&str] = &["S11", "S12", "S19", "L9"];
 /// Kinds of fault after which another node leads.
 const DEPOSING_KINDS: &[&str] = &[
@@ -47,8 +47,8 @@ const ONE_WAY_KINDS: &[&str] = &["leader_mute", "leader_deaf", "follower_mute", 
 /// Kinds of fault that leave some running nodes without a majority.
 const MINORITY_KINDS: &[&str] =
     &["isolate_leader", "isolate_follower", "halves", "all_cut", "kill_majority", "pause_majority"];
-/// The faults of [`Plan::jepsen`]. A lost answer shows a change that is applied twice only if other clients read and overwrite
-/// it before the retry, so there are many.
+/// The faults of [`Plan::jepsen`]. `lost_client_answers` occurs three times, because it exposes a change that is
+/// applied twice only if other clients read and overwrite the value before the retry.
 const JEPSEN_KINDS: &[&str] = &[
     "isolate_leader",
     "halves",
@@ -73,10 +73,10 @@ const MIN_OPERATIONS: usize = 50;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     pub kind: String,
-    /// When it begins, in milliseconds after the warm-up.
+    /// The start of the fault, in milliseconds after the warm-up.
     pub at_ms: u64,
     pub for_ms: u64,
-    /// The seed of its random choices, such as that of a node.
+    /// The seed of the fault's random choices, such as its target.
     pub seed: u64,
 }
 
@@ -106,47 +106,18 @@ impl Plan {
     /// alone has a round of its own. Every second seed has small logs, because a run is otherwise too short for a
     /// snapshot.
     pub fn of(scenario: &str, seed: u64, nodes: usize, kinds: &[&'static Kind], overlap: usize) -> Self {
-        let mut rng = SmallRng::seed_from_u64(seed);
-        let mut steps = Vec::new();
-        let mut at_ms = 0;
-        let mut rounds: Vec<Vec<&Kind>> = Vec::new();
         let (lasting, transient): (Vec<&Kind>, Vec<_>) = kinds.iter().partition(|kind| kind.class == Class::Lasting);
-        let lasting = lasting.iter().map(|kind| kind.name.to_owned()).collect();
-        for kind in transient {
-            let open = rounds.last_mut().filter(|round| round.len() < overlap && !kind.alone && !round[0].alone);
-            match open {
-                Some(round) => round.push(kind),
-                None => rounds.push(vec![kind]),
-            }
-        }
-        for round in rounds {
-            let mut end = at_ms;
-            if round[0].class == Class::Points {
-                // Such a fault ends as soon as a process has died. The next one waits for that.
-                let kind = round[0].name.to_owned();
-                let for_ms = *round[0].lasts_ms.end();
-                steps.push(Step { kind, at_ms, for_ms, seed: rng.random() });
-                at_ms += MIN_FAILPOINT_INTERVAL_MS;
-                continue;
-            }
-            for kind in round {
-                let for_ms = rng.random_range(kind.lasts_ms.clone());
-                steps.push(Step { kind: kind.name.to_owned(), at_ms, for_ms, seed: rng.random() });
-                end = end.max(at_ms + for_ms);
-                at_ms += rng.random_range(FAULT_INTERVAL_MS);
-            }
-            at_ms = end + CALM_PERIOD_MS;
-        }
-        let small_logs = seed.is_multiple_of(2) || kinds.iter().any(|kind| kind.class == Class::Points);
+        let steps = schedule_rounds(group_into_rounds(transient, overlap), &mut SmallRng::seed_from_u64(seed));
+
         Self {
             scenario: scenario.to_owned(),
             seed,
             nodes,
             agents: 2,
-            small_logs,
+            small_logs: seed.is_multiple_of(2) || kinds.iter().any(|kind| kind.class == Class::Points),
             without_disks: false,
             load: Load::Full,
-            lasting,
+            lasting: lasting.iter().map(|kind| kind.name.to_owned()).collect(),
             steps,
         }
     }
@@ -168,7 +139,7 @@ impl Plan {
         kinds.shuffle(&mut SmallRng::seed_from_u64(seed));
         let mut plan = Self { without_disks: true, load: Load::Light, ..Self::of("jepsen", seed, 5, &kinds, 1) };
 
-        // The time that the faults leave is shared evenly among the calm periods between them.
+        // Divide the remaining time evenly among the calm periods between the faults.
         let faulty_ms: u64 = plan.steps.iter().map(|step| step.for_ms).sum();
         let calm_ms = (JEPSEN_DURATION_MS - faulty_ms) / (JEPSEN_KINDS.len() as u64 - 1);
         let mut at_ms = 0;
@@ -190,9 +161,11 @@ impl Plan {
                 self.nodes, self.agents
             ));
         }
+
         if self.needs_clocks() && self.has_lasting("slow_syncs") {
             return Err("slow_syncs cannot be combined with a fault of clocks".to_owned());
         }
+
         for name in self.steps.iter().map(|step| &step.kind).chain(&self.lasting) {
             let kind = nemesis::kinds().find(|kind| kind.name == name.as_str());
             let kind = kind.ok_or_else(|| format!("there is no kind of fault {name:?}: see --list"))?;
@@ -241,7 +214,8 @@ impl Plan {
         self.has_lasting("little_space")
     }
 
-    /// Whether the nodes have an archive. It would hide the loss of a second copy, so most runs that may take a disk away have none.
+    /// Whether the nodes have an archive. An archive would hide the loss of a replica, so most runs that may erase a
+    /// disk have none.
     pub fn has_archive(&self) -> bool {
         let takes_disk = |kind: &Kind| matches!(kind.class, Class::Membership | Class::Damage);
         let may_lose_disk =
@@ -264,7 +238,7 @@ impl Plan {
         self.small_logs || self.has_points()
     }
 
-    /// Whether a fault looks for the [`long_job`](crate::workload::long_job).
+    /// Whether a fault targets the agent that runs the [`long_job`](crate::workload::long_job).
     pub fn needs_long_job(&self) -> bool {
         self.steps.iter().any(|step| matches!(step.kind.as_str(), "agent_paused" | "agent_killed_with_watchdogs"))
     }
@@ -306,7 +280,7 @@ impl Plan {
             .chain(self.extra_promises().filter(move |_| !is_lasting))
     }
 
-    /// How many operations must succeed at least.
+    /// The minimum number of operations that must succeed in this run.
     pub fn least_operations(&self) -> usize {
         let ends = self.steps.iter().map(|step| step.at_ms + step.for_ms).max().unwrap_or(0);
         if self.lasting.is_empty() { MIN_OPERATIONS + usize::try_from(ends / 1_000).unwrap_or(0) } else { 0 }
@@ -319,14 +293,13 @@ impl Plan {
         self.steps.iter().filter(|step| joins(step)).count()
     }
 
-    /// Adds a last fault after which another node leads. It has no other fault beside it. A run without a new leader
-    /// proves little.
+    /// Appends a fault that deposes the leader, after all other faults. A run without a change of leader proves little.
     ///
     /// # Panics
     /// If no kind of fault deposes the leader.
     #[must_use]
     pub fn deposing(mut self) -> Self {
-        // Scenarios with the same seed get different faults.
+        // Salt the seed with the scenario, so that scenarios with the same seed get different faults.
         let salt = self.scenario.bytes().fold(0_u64, |salt, byte| salt.rotate_left(7) ^ u64::from(byte));
         let mut rng = SmallRng::seed_from_u64(self.seed ^ salt);
         let fits =
@@ -348,6 +321,7 @@ impl Plan {
             true => goes_with_lasting(kind),
             false => !matches!(kind.class, Class::Points | Class::Lasting) && kind.name != nemesis::REINSTALL,
         };
+
         let fitting: Vec<&'static Kind> = nemesis::kinds().filter(|kind| kind.nodes <= nodes && suits(kind)).collect();
         let choices = |number| fitting.iter().copied().filter(move |kind| number > 1 || kind.class == Class::Agents);
         let mut kinds: Vec<_> = (1..faults).filter_map(|number| choices(number).choose(&mut rng)).collect();
@@ -356,7 +330,46 @@ impl Plan {
     }
 }
 
-/// Whether a run under lasting faults can have this one, too. Its workload cannot judge a fault that must be alone.
+/// Groups consecutive kinds into rounds of up to `overlap`. A kind that must be alone gets a round of its own.
+fn group_into_rounds(kinds: Vec<&Kind>, overlap: usize) -> Vec<Vec<&Kind>> {
+    let mut rounds: Vec<Vec<&Kind>> = Vec::new();
+    for kind in kinds {
+        let open = rounds.last_mut().filter(|round| round.len() < overlap && !kind.alone && !round[0].alone);
+        match open {
+            Some(round) => round.push(kind),
+            None => rounds.push(vec![kind]),
+        }
+    }
+    rounds
+}
+
+/// Chooses the start and the duration of each fault. The faults of a round overlap, and a calm period follows them.
+fn schedule_rounds(rounds: Vec<Vec<&Kind>>, rng: &mut SmallRng) -> Vec<Step> {
+    let mut steps = Vec::new();
+    let mut at_ms = 0;
+    for round in rounds {
+        // A failpoint fault ends as soon as a process has died, and the driver delays the next fault until then.
+        if round[0].class == Class::Points {
+            let for_ms = *round[0].lasts_ms.end();
+            steps.push(Step { kind: round[0].name.to_owned(), at_ms, for_ms, seed: rng.random() });
+            at_ms += MIN_FAILPOINT_INTERVAL_MS;
+            continue;
+        }
+
+        let mut end_ms = at_ms;
+        for kind in round {
+            let for_ms = rng.random_range(kind.lasts_ms.clone());
+            steps.push(Step { kind: kind.name.to_owned(), at_ms, for_ms, seed: rng.random() });
+            end_ms = end_ms.max(at_ms + for_ms);
+            at_ms += rng.random_range(FAULT_INTERVAL_MS);
+        }
+        at_ms = end_ms + CALM_PERIOD_MS;
+    }
+    steps
+}
+
+/// Whether a run under lasting faults may have this kind, too. Its workload cannot judge a fault that must happen
+/// alone.
 fn goes_with_lasting(kind: &Kind) -> bool {
     matches!(kind.class, Class::Network | Class::Process | Class::Storage | Class::Agents) && !kind.alone
 }

@@ -26,11 +26,11 @@ pub struct Witness {
 /// A line of the file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mark {
-    /// `START`, `BEAT`, `END` or `OVERLAP`.
+    /// The kind of mark: `START`, `BEAT`, `END` or `OVERLAP`.
     pub what: String,
     pub attempt: u32,
     pub fence: u64,
-    /// Seconds since the epoch.
+    /// The time of the mark, in seconds since the epoch.
     pub at: f64,
 }
 

@@ -1,8 +1,8 @@
 //! Clients that use a cluster while tests cause faults.
 //!
 //! Each module is one kind of client in a whole [run](crate::run): a loop that records its requests and their answers.
-//! The loops end when the run is *quiet*, which it becomes shortly after its last fault. [`Submitters`](crate::submitters::Submitters) are for tests
-//! that only check that no job is lost.
+//! The loops end when the run is *quiet*, which it becomes shortly after its last fault. Tests that only check that no
+//! job is lost use [`submitters`](crate::submitters) instead.
 //!
 //! | modules | what their clients do |
 //! | --- | --- |
@@ -17,10 +17,11 @@
 //!
 //! A new workload
 //!
-//! 1. writes a [`Run`](crate::history::Run) note: its scenario, its seed, the checkers that must have something to judge, and the required
-//!    number of operations and kinds of fault;
+//! 1. writes a [`Run`](crate::history::Run) note: its scenario, its seed, the checkers that must have something to
+//!    judge, and the required number of operations and kinds of fault;
 //! 2. records each operation and its answer, with one open operation for each process at a time;
-//! 3. ends with a [`Members`](crate::history::Members) note that says which nodes should serve, and with a list of jobs from each of them.
+//! 3. ends with a [`Members`](crate::history::Members) note that says which nodes should serve, and with a list of
+//!    jobs from each of them.
 
 pub mod damaged;
 pub mod events;

@@ -1,5 +1,6 @@
-//! The nodes and agents of a run, as faults act on them. Each has a host of its own, and each node a disk of its own
-//! unless the plan has none.
+//! The nodes and agents of a run, as faults act on them. Each has a host of its own, and each node has a disk of its
+//! own unless the [`Setup`] has none. The [`World`] restarts processes as an init system does, and tells clients the
+//! current addresses and ids. It knows nothing of plans or kinds of fault.
 
 mod setup;
 pub(crate) mod slow_syncs;
@@ -37,52 +38,64 @@ const DISK_MIB: u64 = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long nodes may take to answer with their ids.
 const NODE_ID_TIMEOUT: Duration = Duration::from_secs(30);
-/// For a handshake and one `Status`, which itself waits for the node's peers.
+/// The time for a handshake and one `Status` request, which itself waits for the peers of the node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node stays down after it has ended by itself, as in deploy/systemd.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// An address at which nobody listens.
+/// An address at which nothing listens.
 const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-/// The cluster of a run and the machinery below it.
+/// The cluster of a run, with its hosts, disks and clocks. Methods take nodes and agents by index.
 #[derive(Debug)]
 pub struct World {
     // Fields are dropped in this order: processes first, then their disks, then the network.
     pub cluster: Cluster,
-    /// Empty if the plan has no disks.
+    /// The disk of each node. Empty if the run has no disks.
     pub disks: Vec<Disk>,
     pub net: Net,
+    /// The host of each node.
     pub nodes: Vec<Host>,
+    /// The host of each agent.
     pub agents: Vec<Host>,
     pub context: RunContext,
-    /// How many faults affect each node, and each agent. Other faults choose others.
-    reserved: [Vec<u32>; 2],
+    /// How many faults have reserved each node. A new fault chooses only unreserved nodes.
+    node_reservations: Vec<u32>,
+    /// How many faults have reserved each agent.
+    agent_reservations: Vec<u32>,
     /// How many faults keep each node down.
     held: Vec<u32>,
     /// Whether the clocks of nodes can be set.
     has_clocks: bool,
     /// Whether faults make agents end. If not, an agent that ends is a violation.
     agents_may_end: bool,
-    /// The agents are dead, and are started again when a job of theirs has ended without them.
+    /// Whether a fault keeps the agents down until one of their jobs has ended without them.
     pub agents_are_late: bool,
     /// Two nodes that a lasting fault keeps apart.
     pub apart: Option<[usize; 2]>,
     /// The Raft id of each node.
     ids: Vec<u64>,
-    /// Nodes with damaged files that have not yet shown their ids again: index, id before the damage, and key of the
-    /// damage.
-    damaged: Vec<(usize, u64, String)>,
+    /// The damaged nodes that have not answered since the damage.
+    damaged: Vec<DamagedNode>,
     /// How many files were damaged so far.
     damage_count: usize,
     /// The arguments with which each node is started.
     start_arguments: Vec<Vec<String>>,
     /// When each node that ended by itself may be started again.
     restart_at: Vec<Option<Instant>>,
-    /// Tokens for nodes that join later. They are made in advance, because there may be no majority later.
+    /// The tokens for nodes that join later. They are created in advance, because there may be no majority later.
     tokens: Vec<String>,
-    /// Nodes that were wiped and replaced: id, and certificate of the CA, own certificate and key.
+    /// The id of each wiped node, with its CA certificate, its own certificate and its key.
     pub removed: Vec<(u64, [String; 3])>,
     dir: TempDir,
+}
+
+/// A node whose files were damaged. It may come back with a new id.
+#[derive(Debug)]
+struct DamagedNode {
+    index: usize,
+    old_id: u64,
+    /// The key of the damage in the history.
+    key: String,
 }
 
 impl World {
@@ -93,9 +106,13 @@ impl World {
     pub async fn new(setup: &Setup) -> Self {
         let nodes = setup.nodes;
         let agents = setup.agents;
+
+        // Remove what killed runs have left, and create the directory of this run.
         disk::sweep(DIRECTORY_PREFIX);
         let prefix = format!("{DIRECTORY_PREFIX}-{}-", std::process::id());
         let dir = tempfile::Builder::new().prefix(&prefix).tempdir().expect("a temporary directory");
+
+        // Create the hosts and the disks, and start the cluster on them.
         let mut net = Net::new();
         let hosts: Vec<Host> = (0..nodes).map(|_| net.host()).collect();
         let agent_hosts: Vec<Host> = (0..agents).map(|_| net.host()).collect();
@@ -106,14 +123,17 @@ impl World {
         for _ in 0..setup.joins {
             tokens.push(cluster.token("node").await);
         }
+
+        // Prepare what the clients share.
         let marks = dir.path().join("marks");
         fs::create_dir(&marks).expect("a directory can be made");
-        // Keeps a copy of the identity, because the first node's disk may lose its power or be wiped.
+        // Copy the administrator's identity, because the first node's disk may lose its power or be wiped.
         cluster.keep_admin(&dir.path().join("admin"));
         let offered = cluster.agents.first().map(|agent| agent.capacity).unwrap_or_default();
         let program = binaries::locate("witness").display().to_string();
         let witnesses = Witnesses { program, dir: marks.display().to_string() };
         let context = RunContext::new(setup.seed, cluster.admin(), witnesses, offered);
+
         let mut world = Self {
             cluster,
             disks,
@@ -121,7 +141,8 @@ impl World {
             nodes: hosts,
             agents: agent_hosts,
             context,
-            reserved: [vec![0; nodes], vec![0; agents]],
+            node_reservations: vec![0; nodes],
+            agent_reservations: vec![0; agents],
             held: vec![0; nodes],
             has_clocks: setup.needs_clocks,
             agents_may_end: setup.agents_may_end,
@@ -136,6 +157,8 @@ impl World {
             removed: Vec::new(),
             dir,
         };
+
+        // Record the members and the workers for the checkers.
         for index in 0..nodes {
             world.ids.push(world.cluster.id_of(index).await);
         }
@@ -167,8 +190,8 @@ impl World {
     fn update_endpoints(&self) {
         let endpoint = |(index, id): (usize, &u64)| {
             let node = &self.cluster.nodes[index];
-            // The node may get a new id. Nobody knows the id until the node answers.
-            let is_known = self.damaged.iter().all(|(damaged, ..)| *damaged != index);
+            // Hide a damaged node from clients until it answers, because it may come back with a new id.
+            let is_known = self.damaged.iter().all(|damaged| damaged.index != index);
             let address = if is_known { node.address } else { UNREACHABLE_ADDRESS };
             NodeEndpoint { id: Some(*id), address, starts: node.starts() }
         };
@@ -181,7 +204,7 @@ impl World {
         self.damage_count += 1;
         let key = format!("damage-{}", self.damage_count);
         let id = self.ids[node];
-        self.damaged.push((node, id, key.clone()));
+        self.damaged.push(DamagedNode { index: node, old_id: id, key: key.clone() });
         self.update_endpoints();
         let damage = Damage { file: file.display().to_string(), how: how.to_owned(), offset };
         let note = Body::Note(Note::Damage(damage));
@@ -209,28 +232,38 @@ impl World {
 
     /// Nodes that run and that no fault affects.
     pub fn free_nodes(&self) -> Vec<usize> {
-        let is_free = |node: &usize| self.reserved[0][*node] == 0 && self.cluster.nodes[*node].is_started();
+        let is_free = |node: &usize| self.node_reservations[*node] == 0 && self.cluster.nodes[*node].is_started();
         (0..self.nodes.len()).filter(is_free).collect()
     }
 
     /// Agents that no fault affects.
     pub fn free_agents(&self) -> Vec<usize> {
-        (0..self.agents.len()).filter(|&agent| self.reserved[1][agent] == 0).collect()
+        (0..self.agents.len()).filter(|&agent| self.agent_reservations[agent] == 0).collect()
     }
 
     pub fn majority(&self) -> usize {
         self.nodes.len() / 2 + 1
     }
 
-    /// Notes that a fault begins to affect these nodes and agents, or no longer affects them.
-    pub fn reserve(&mut self, nodes: &[usize], agents: &[usize], reserve: bool) {
-        for (which, counts) in [nodes, agents].into_iter().zip(&mut self.reserved) {
-            for &index in which {
-                counts[index] = if reserve { counts[index] + 1 } else { counts[index] - 1 };
-            }
+    /// Reserves nodes and agents for a fault, so that no other fault chooses them.
+    pub fn reserve(&mut self, nodes: &[usize], agents: &[usize]) {
+        self.change_reservations(nodes, agents, |count| count + 1);
+    }
+
+    /// Undoes a call of [`World::reserve`].
+    pub fn unreserve(&mut self, nodes: &[usize], agents: &[usize]) {
+        self.change_reservations(nodes, agents, |count| count - 1);
+    }
+
+    fn change_reservations(&mut self, nodes: &[usize], agents: &[usize], change: fn(u32) -> u32) {
+        for &node in nodes {
+            self.node_reservations[node] = change(self.node_reservations[node]);
+            // A node that a fault has stopped restarts without a delay.
+            self.restart_at[node] = None;
         }
-        // A node that a fault has stopped is started at once when the fault ends.
-        nodes.iter().for_each(|&node| self.restart_at[node] = None);
+        for &agent in agents {
+            self.agent_reservations[agent] = change(self.agent_reservations[agent]);
+        }
     }
 
     /// Kills a node with SIGKILL and keeps it down until [`World::release`].
@@ -315,6 +348,11 @@ impl World {
     /// Starts all nodes and agents that have ended and may run, as an init system does. Reports those that ended by
     /// themselves.
     pub fn supervise(&mut self) {
+        self.supervise_nodes();
+        self.supervise_agents();
+    }
+
+    fn supervise_nodes(&mut self) {
         let mut changed = false;
         for (index, node) in self.cluster.nodes.iter_mut().enumerate() {
             if node.is_started() && node.process().is_gone() {
@@ -324,6 +362,7 @@ impl World {
                 }
                 node.kill();
             }
+
             let is_resting = self.restart_at[index].is_some_and(|until| Instant::now() < until);
             if !node.is_started() && self.held[index] == 0 && !is_resting {
                 let arguments: Vec<&str> = self.start_arguments[index].iter().map(String::as_str).collect();
@@ -331,13 +370,18 @@ impl World {
                 changed = true;
             }
         }
+
         if changed {
             self.update_endpoints();
         }
+    }
+
+    fn supervise_agents(&mut self) {
         if self.agents_are_late && self.cluster.agents.iter().any(Agent::has_left) {
             self.agents_are_late = false;
             self.cluster.agents.iter_mut().filter(|agent| agent.pid().is_none()).for_each(Agent::start);
         }
+
         for agent in self.cluster.agents.iter_mut().filter(|agent| agent.pid().is_some()) {
             if agent.process().is_gone() {
                 if !self.agents_may_end {
@@ -355,38 +399,33 @@ impl World {
     #[must_use]
     pub async fn wait_for_nodes(&mut self) -> bool {
         let deadline = Instant::now() + NODE_ID_TIMEOUT;
-        let mut asked: JoinSet<()> = self.damaged.iter().map(|(node, ..)| self.ask_damaged(*node, deadline)).collect();
-        let new_ids = loop {
-            // A process that was told to end may have ended only now.
-            self.supervise();
-            // Asks all nodes at once, because each answer may take a while on a busy machine.
-            let new_ids = join_all((0..self.nodes.len()).map(|index| self.id_of(index))).await;
-            if new_ids.iter().all(Option::is_some) || Instant::now() >= deadline {
-                break new_ids;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        };
-        let silent: Vec<u64> =
-            self.ids.iter().zip(&new_ids).filter(|(_, new_id)| new_id.is_none()).map(|(id, _)| *id).collect();
-        for (index, id) in new_ids.iter().enumerate().filter_map(|(index, id)| Some((index, (*id)?))) {
+        let mut probes: JoinSet<()> = self.damaged.iter().map(|node| self.ask_damaged(node.index, deadline)).collect();
+        let new_ids = self.poll_ids(deadline).await;
+
+        // Adopt the id of each node that has answered. It is a member now, so it no longer starts with `join`.
+        let mut silent = Vec::new();
+        for (index, new_id) in new_ids.iter().enumerate() {
+            let Some(id) = *new_id else {
+                silent.push(self.ids[index]);
+                continue;
+            };
             self.ids[index] = id;
             self.start_arguments[index] = ["run", "--peer", &self.other_addresses(index)].map(str::to_owned).to_vec();
         }
-        let known: Vec<_> = self.damaged.extract_if(.., |(node, ..)| new_ids[*node].is_some()).collect();
-        // Other clients may use these nodes from now on, however long `damaged::ask` takes.
+
+        // Give the damaged nodes that have answered back to the clients, before waiting for their probes.
+        let recovered: Vec<_> = self.damaged.extract_if(.., |node| new_ids[node.index].is_some()).collect();
         self.update_endpoints();
         self.note_members();
         let answers = async {
-            while let Some(answer) = asked.join_next().await {
+            while let Some(answer) = probes.join_next().await {
                 answer.expect("asking does not panic");
             }
         };
         let _ = tokio::time::timeout_at(deadline.into(), answers).await;
-        for (node, before, key) in known {
-            // If the node still has its id, it has repaired the damage. If not, a new member has taken its place.
-            let class = if self.ids[node] == before { DamageClass::Repaired } else { DamageClass::Quarantined };
-            let end = DamageEnd { class, exit_code: None, code: String::new() };
-            self.context.history().note(DRIVER, &key, Note::DamageEnd(end));
+
+        for node in &recovered {
+            self.record_damage_end(node);
         }
         if !silent.is_empty() {
             self.context.violation(format!("nodes {silent:?} do not answer within {NODE_ID_TIMEOUT:?}"));
@@ -394,7 +433,29 @@ impl World {
         silent.is_empty()
     }
 
-    /// Asks a damaged node for its data, whatever its id is now.
+    /// Asks all nodes for their ids, until all answer or the deadline has passed.
+    async fn poll_ids(&mut self, deadline: Instant) -> Vec<Option<u64>> {
+        loop {
+            // A node that got SIGTERM may have exited only now, and must be restarted.
+            self.supervise();
+            // Ask all nodes at once, because each answer may take a while on a busy machine.
+            let ids = join_all((0..self.nodes.len()).map(|index| self.id_of(index))).await;
+            if ids.iter().all(Option::is_some) || Instant::now() >= deadline {
+                return ids;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Records how a node has dealt with its damage. If it still has its id, it has repaired the damage. Otherwise a new
+    /// member has taken its place.
+    fn record_damage_end(&self, node: &DamagedNode) {
+        let class = if self.ids[node.index] == node.old_id { DamageClass::Repaired } else { DamageClass::Quarantined };
+        let end = DamageEnd { class, exit_code: None, code: String::new() };
+        self.context.history().note(DRIVER, &node.key, Note::DamageEnd(end));
+    }
+
+    /// Probes a damaged node for its data, whatever its id is now.
     fn ask_damaged(&self, node: usize, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let address = self.cluster.nodes[node].address;
         damaged::ask(self.context.clone(), NodeEndpoint { id: None, address, starts: 0 }, deadline.into())

@@ -17,7 +17,7 @@ use tonic::{Status, transport::Channel};
 pub const SMALL_BYTES: u64 = 64 << 10;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Contents by path.
+/// The content of each file, by its path.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
 #[derive(Clone)]
@@ -32,16 +32,19 @@ pub fn pack(name: &str, content: Vec<u8>) -> Packed {
     Packed { bundle: files::bundle(&files::bundle_info_from_summary(summary)), bytes: bytes.into() }
 }
 
-/// `attempt`: whose outputs these are.
+/// Uploads a bundle. `attempt` is the attempt that produced it, or `None` for the input of a user.
 pub async fn upload(channel: Channel, packed: &Packed, attempt: Option<AttemptRef>) -> Result<(), Status> {
     let Packed { bundle, bytes } = packed.clone();
     let data = if bundle.size <= SMALL_BYTES { bytes.clone() } else { Bytes::new() };
     let first = UploadRequest { bundle: Some(bundle), attempt, data, ..UploadRequest::default() };
+
+    // The rest of the bundle is sent only if the node asks for it, from the offset that the node names.
     let (ask, asked) = oneshot::channel::<u64>();
     let rest = stream::once(asked).filter_map(move |offset| {
         let data = offset.ok().map(|offset| bytes.slice(offset as usize..)).filter(|data| !data.is_empty());
         async move { Some(UploadRequest { data: data?, ..UploadRequest::default() }) }
     });
+
     in_time(async {
         let mut answers = FileServiceClient::new(channel).upload(stream::iter([first]).chain(rest)).await?.into_inner();
         let mut ask = Some(ask);
@@ -57,12 +60,13 @@ pub async fn upload(channel: Channel, packed: &Packed, attempt: Option<AttemptRe
     .await
 }
 
-/// The outputs of a job, or the inputs of an attempt.
+/// Downloads the outputs of a job, or the inputs of an attempt.
 pub async fn download(channel: Channel, of: Of) -> Result<Files, Status> {
     let attempt = if let Of::Attempt(attempt) = &of { Some(attempt.clone()) } else { None };
     let request = ListBundlesRequest {
         files: Some(FileSelector { of: Some(of), inputs: attempt.is_some(), ..FileSelector::default() }),
     };
+
     in_time(async {
         let mut client = FileServiceClient::new(channel);
         let mut pages = client.list_bundles(request).await?.into_inner();
@@ -70,6 +74,7 @@ pub async fn download(channel: Channel, of: Of) -> Result<Files, Status> {
         while let Some(page) = pages.message().await? {
             listed.extend(page.bundles);
         }
+
         let mut files = Files::new();
         for PlacedBundle { bundle, job_id, folder, .. } in listed {
             let range = BundleRange { digest: bundle.unwrap_or_default().digest, job_id, offset: 0, length: 0 };

@@ -8,7 +8,7 @@ const OUTLASTS_LEASES_MS: RangeInclusive<u64> = 8_000..=11_000;
 /// A duration that is longer than the minute for which nodes wait for the rest of a log, or keep an unreferenced
 /// bundle.
 const OUTLASTS_UPLOAD_TIMEOUTS_MS: RangeInclusive<u64> = 62_000..=70_000;
-/// A duration that is longer than the time bound of L4.
+/// A duration that is longer than the deadline of L4, by which a majority must schedule jobs without the dead nodes.
 const LONG_MS: RangeInclusive<u64> = 13_000..=16_000;
 
 #[derive(Debug)]
@@ -34,6 +34,7 @@ impl Kind {
     }
 }
 
+/// The machines that a fault affects and reserves.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
     Leader,
@@ -53,6 +54,7 @@ pub enum Target {
     Nobody,
 }
 
+/// What a fault does to its targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Kill,

@@ -16,7 +16,7 @@ use tracing_subscriber::{
 
 use crate::machine::{Machine, clock::UPTIME};
 
-/// `filter` is as `RUST_LOG`.
+/// Installs the logger and the panic hook. `filter` has the syntax of `RUST_LOG`.
 pub fn start(context: &RunContext, filter: &str) {
     let time: fn(&mut Writer<'_>) -> fmt::Result = |to| {
         let ms = now_ns() / 1_000_000 - UPTIME;
@@ -46,7 +46,7 @@ struct Errors(RunContext);
 
 impl<S: Subscriber> Layer<S> for Errors {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        // A layer's filter lets an event through whose arguments make a span.
+        // Check the level again: the layer's filter lets an event through if evaluating its arguments creates a span.
         if !is_error(event.metadata()) {
             return;
         }

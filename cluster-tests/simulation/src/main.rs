@@ -3,11 +3,11 @@
 //! A [`node`] is the product from `startup::app::serve_on` down: Raft, authentication, handlers, gateways, the leader's loops, logs,
 //! bundles and the archiver. Only its [`machine`] is simulated. The agents are those of `hodei-fleet`, and run [`programs`]. The
 //! clients of the [`workload`] record a history while the [`faults`] of the [`plan`] happen, and the checkers of `cluster-tests`
-//! judge it. Time moves only when everybody waits, so every bound on time counts.
+//! judge it. Time advances only when all tasks wait, so a busy machine excuses no missed deadline.
 //!
 //! The same seed gives the same history. Each [`run`] needs a process of its own, so this program starts itself for each seed.
 //!
-//! Left to the real processes: the agent's own code, sled, the HTTP API, providers, backups, disks that fail and power cuts.
+//! Only the runs of real processes cover the agent's own code, sled, the HTTP API, providers, backups, disks that fail and power cuts.
 
 mod faults;
 mod files;

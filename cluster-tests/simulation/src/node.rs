@@ -28,7 +28,7 @@ use tokio::{sync::Notify, time::sleep};
 use crate::machine::{Machine, archive::Bucket, disk_delay, network::Port};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often the write-ahead log is asked for records.
+/// How often an idle write-ahead log is checked for records to write.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What a node is started with.
@@ -36,13 +36,13 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub struct StartOptions {
     pub machine: Machine,
     pub dir: PathBuf,
-    /// Without them, a node with an empty disk founds the cluster.
+    /// How the node joins the cluster. If this is `None`, a node with an empty disk founds the cluster.
     pub join: Option<Join>,
     pub archive: Option<Arc<Bucket>>,
-    /// Whether it takes a snapshot every few seconds.
+    /// Whether the node takes a snapshot every few seconds.
     pub has_small_log: bool,
     pub has_little_space: bool,
-    /// Stands for SIGTERM.
+    /// Notifying this stops the node, as SIGTERM does.
     pub stop: Arc<Notify>,
 }
 
@@ -60,6 +60,7 @@ pub async fn run(start: StartOptions) -> CommandResult {
         Some(identity) => identity,
         None => found_or_join(&dir, &start).await?,
     };
+
     let settings = Settings {
         data_dir: Some(start.dir),
         listen: Some(address.to_string()),
@@ -72,6 +73,8 @@ pub async fn run(start: StartOptions) -> CommandResult {
         ..Settings::default()
     };
     let (config, _) = Config::load(settings, None)?;
+
+    // Replace the node's ports, replica, archive and signals with simulated ones.
     let port = Port::bind(address).await.map_err(|error| Failure::other(error.to_string()))?;
     let bucket = start.archive.unwrap_or_default();
     let platform = Platform {
@@ -80,6 +83,7 @@ pub async fn run(start: StartOptions) -> CommandResult {
         open_archive: Box::new(move |place| Ok(Store::with_backend(bucket.clone(), place))),
         listen_for_stop: Box::new(move || Ok(start.stop.notified_owned().boxed())),
     };
+
     let node = PreparedNode { config, dir, identity, reach: AdvertisedAddress::At(address.to_string()) };
     app::serve_on(platform, node, Ready::Never, |_| axum::Router::new()).await
 }
@@ -96,13 +100,14 @@ async fn start_replica(
     dialer: Arc<dyn Dialer>,
     has_small_log: bool,
 ) -> Result<Handle, StartError> {
-    // A segment is filled with zeros when it is made.
+    // Use small segments, because each new one is filled with zeros.
     config.storage.log.wal.segment_bytes = 256 << 10;
     if has_small_log {
         config.storage.snapshot_log_bytes = 16 << 10;
         config.storage.keep_entries = 20;
         config.storage.purge_batch = 4;
     }
+
     let entropy = Arc::new(SystemEntropy);
     let (log, _, steps) = LogStore::open_stepped(&RealFs, &config.dir.join("wal"), &config.storage.log, entropy)?;
     tokio::spawn(step_log(steps));

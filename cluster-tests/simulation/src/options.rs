@@ -12,7 +12,8 @@ use crate::{
 
 /// The exit code if a history does not show whether a promise was kept.
 pub const UNKNOWN_EXIT_CODE: u8 = 3;
-/// Runs of real processes have too few such races for a release (`cluster-tests/system/reliability/counts.sh`).
+/// The start of the output line that counts token races. A release needs more of them than the runs of real processes
+/// provide (`cluster-tests/system/reliability/counts.sh`).
 pub const RACED_TOKENS_PREFIX: &str = "count: tokens raced across a cut: ";
 
 /// Simulates whole clusters under faults, and judges what happened

@@ -11,9 +11,11 @@ const CHAINS: RangeInclusive<usize> = 1..=2;
 const CHAIN_FAULTS: RangeInclusive<usize> = 2..=3;
 /// The pause before each fault of a chain. It is short, so that a fault meets a cluster that still recovers from the last one.
 const PAUSE_MS: RangeInclusive<u64> = 0..=1_500;
-/// One run in so many begins with a fault that must be judged alone.
+/// One run in this many begins with a fault that must be judged alone.
 const ALONE_ONE_IN: u32 = 6;
+/// The retention ages from which a seed chooses.
 const RETENTION_MS: [u64; 4] = [1_000, 2_000, 5_000, 15_000];
+/// The rates of disk stalls from which a seed chooses: see [`Plan::stall_one_in`].
 const STALL_ONE_IN: [u32; 3] = [1_000, 100, 15];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -52,21 +54,23 @@ pub struct Plan {
     pub tick: Duration,
     /// The longest time that a message takes without a fault.
     pub latency: Duration,
-    /// One access to a disk in so many stalls, even without a fault.
+    /// One disk access in this many stalls, even without a fault.
     pub stall_one_in: u32,
     /// The kinds of fault that were asked for, and so must happen.
     pub required: Vec<String>,
-    /// The cluster has time to recover between two rounds.
+    /// The rounds of faults. The cluster has time to recover between two rounds.
     pub rounds: Vec<Round>,
 }
 
 impl Plan {
-    /// `workload` and `kinds` replace what the seed would choose. These faults are one chain.
+    /// Draws a plan from the seed. `workload` and `kinds` override its choices, and the `kinds` then form one chain.
+    /// The order of the draws must not change, or old seeds would give other runs.
     pub fn new(seed: u64, workload: Option<Workload>, kinds: &[&'static Kind]) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let chosen = if rng.random_ratio(1, 3) { Workload::Jobs } else { Workload::Batch };
         let workload = workload.unwrap_or(chosen);
         let is_batch = workload == Workload::Batch;
+
         let mut plan = Self {
             seed,
             workload,
@@ -82,6 +86,7 @@ impl Plan {
             required: kinds.iter().map(|kind| kind.name.to_owned()).collect(),
             rounds: Vec::new(),
         };
+
         plan.rounds = match kinds {
             [] => plan.random_rounds(&mut rng),
             _ => vec![vec![kinds.iter().map(|kind| step(kind, &mut rng)).collect()]],
@@ -100,6 +105,7 @@ impl Plan {
         alone.into_iter().chain([(0..count).map(chain).collect()]).collect()
     }
 
+    /// Whether this kind of fault can be injected and judged under this plan.
     fn allows(&self, kind: &Kind) -> bool {
         match kind.action {
             Action::ArchiveDown => self.has_archive,
@@ -111,7 +117,7 @@ impl Plan {
         }
     }
 
-    /// Whether only their owners' requests may make the outputs of jobs unreadable.
+    /// Whether outputs must stay readable until their owner removes them.
     pub fn keeps_outputs(&self) -> bool {
         self.has_archive || self.retention_ms.is_none() && !self.has_little_space
     }

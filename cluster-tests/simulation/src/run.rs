@@ -20,7 +20,7 @@ use crate::{
     world::World,
 };
 
-/// A run that takes longer has hung.
+/// The simulated time after which a run counts as hung.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often `--until-violation` checks the history, in simulated time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,9 +35,9 @@ pub struct Outcome {
     pub raced_tokens: usize,
 }
 
-/// The process must not have run anything else.
+/// Simulates a plan. Call it only once in a process, because it replaces the clocks and the randomness of the process.
 pub fn run(plan: Plan, options: &Options) -> anyhow::Result<Outcome> {
-    // In memory, syncs cost nothing, and directories are listed in the same order on every machine.
+    // Prefer tmpfs: its syncs cost nothing, and it lists directories in the same order on every machine.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
     entropy::seed(plan.seed);
     thread::scope(|scope| {
@@ -59,6 +59,7 @@ fn simulate(plan: Plan, dir: &Path, options: &Options) -> anyhow::Result<Outcome
         .rng_seed(plan.seed)
         .enable_random_order()
         .build();
+
     let world = World::new(plan, dir, &mut sim);
     let context = &world.context;
     log::start(context, options.log.as_deref().unwrap_or("off"));
@@ -69,7 +70,9 @@ fn simulate(plan: Plan, dir: &Path, options: &Options) -> anyhow::Result<Outcome
         context.violation(why.to_string());
         None
     });
-    // Tokio's threads wait ten real seconds for further work, so they are still there.
+
+    // A further thread would break determinism. Tokio keeps idle threads for ten real seconds, so any such thread still
+    // exists.
     if fs::read_dir("/proc/self/task")?.count() > 2 {
         context.violation("a node has started a thread: use hodei_common::blocking".to_owned());
     }
@@ -81,7 +84,7 @@ fn simulate(plan: Plan, dir: &Path, options: &Options) -> anyhow::Result<Outcome
     let reports =
         early_violation.unwrap_or_else(|| check::check_with(&evidence, workload::checkers(world.plan.workload)));
     let simulated = sim.elapsed();
-    // Its tasks expect to be dropped within a step.
+    // Leak the simulation, because its tasks may only be dropped within a step.
     std::mem::forget(sim);
     Ok(Outcome { reports, trace: trace(&evidence), simulated, raced_tokens: token::raced_across_cuts(&evidence) })
 }
@@ -93,7 +96,7 @@ async fn drive(world: Rc<World>) -> turmoil::Result {
     Ok(())
 }
 
-/// Returns the report of `checker` if that has stopped the run early.
+/// Steps the simulation until the workload ends. Returns the report of `checker` if that has stopped the run early.
 fn step_to_end(sim: &mut Sim<'static>, world: &World, checker: Option<&Checker>) -> turmoil::Result<Option<Reports>> {
     let suits_workload = |name| workload::checkers(world.plan.workload).any(|other| other.name == name);
     let checker = checker.filter(|checker| checker.can_judge_early() && suits_workload(checker.name));

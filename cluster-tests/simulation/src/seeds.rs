@@ -2,6 +2,7 @@
 
 use std::{
     env,
+    path::Path,
     process::{Command, Output},
     sync::Mutex,
     thread,
@@ -16,9 +17,10 @@ use nix::sys::{
 
 use crate::options::{Options, RACED_TOKENS_PREFIX, UNKNOWN_EXIT_CODE};
 
-/// A run whose verdict is unknown does not count, and the next seed replaces it. At most one run in so many may be such.
+/// A run with an unknown verdict does not count, and the next seed replaces it. At most one run in this many is
+/// replaced.
 const UNKNOWN_ONE_IN: u64 = 20;
-/// How many lines are shown of a run that has ended without a verdict.
+/// How many lines of stderr are shown for a run that has exited without a verdict.
 const SHOWN_LINES: usize = 20;
 
 #[derive(Default)]
@@ -31,50 +33,41 @@ struct Tally {
     raced_tokens: u64,
 }
 
+/// Runs seeds in parallel until `count` of them have a verdict.
 pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
     let program = env::current_exe()?;
     let tally = Mutex::new(Tally::default());
     let tally = || tally.lock().expect("counting does not panic");
-    let next_seed = || {
-        let mut tally = tally();
-        let is_over = tally.begun == count + tally.unknown.min(count / UNKNOWN_ONE_IN)
-            || options.until_failure && !tally.failed.is_empty();
-        tally.begun += u64::from(!is_over);
-        (!is_over).then(|| options.seed + tally.begun - 1)
-    };
+
+    // Each worker runs one seed after the other, and holds the lock only between them.
+    let next_seed = || tally().next_seed(options, count);
     let work = || -> anyhow::Result<()> {
         while let Some(seed) = next_seed() {
             let arguments = arguments(options, seed);
             let output = Command::new(&program).args(&arguments).output()?;
             tally().add(seed, &output);
             if !output.status.success() {
-                let bugs = env::var("FAILPOINTS").map(|bugs| format!("FAILPOINTS='{bugs}' ")).unwrap_or_default();
-                println!(
-                    "  repeat it: {bugs}{} {} --log hodei=info --history history.jsonl",
-                    program.display(),
-                    arguments.join(" ")
-                );
+                print_repeat_command(&program, &arguments);
             }
         }
         Ok(())
     };
+
     let jobs = options.jobs.map_or_else(|| thread::available_parallelism().map(usize::from), Ok)?;
     thread::scope(|scope| {
         let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     })?;
-    let Tally { valid, unknown, failed, simulated_ms, raced_tokens, .. } = &*tally();
-    let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
-    let cpu_ms = (usage.user_time() + usage.system_time()).num_milliseconds().max(1);
-    let speed = *simulated_ms as f64 / cpu_ms as f64;
-    println!("{valid} runs are valid, {unknown} unknown; invalid seeds: {failed:?}");
-    println!("{} simulated seconds, {speed:.1} for each second of CPU time", simulated_ms / 1_000);
-    println!("count: simulated clusters: {valid}\n{RACED_TOKENS_PREFIX}{raced_tokens}");
-    Ok(match failed.is_empty() {
-        false => Verdict::Invalid,
-        true if *valid < count => Verdict::Unknown,
-        true => Verdict::Valid,
-    })
+
+    let tally = tally();
+    tally.print_totals()?;
+    Ok(tally.verdict(count))
+}
+
+fn print_repeat_command(program: &Path, arguments: &[String]) {
+    let bugs = env::var("FAILPOINTS").map(|bugs| format!("FAILPOINTS='{bugs}' ")).unwrap_or_default();
+    let arguments = arguments.join(" ");
+    println!("  repeat it: {bugs}{} {arguments} --log hodei=info --history history.jsonl", program.display());
 }
 
 fn arguments(options: &Options, seed: u64) -> Vec<String> {
@@ -86,7 +79,39 @@ fn arguments(options: &Options, seed: u64) -> Vec<String> {
 }
 
 impl Tally {
-    /// Prints the run's last line, and its findings.
+    /// Claims the next seed. Returns `None` if enough runs have begun, or if a failure ends the series.
+    fn next_seed(&mut self, options: &Options, count: u64) -> Option<u64> {
+        let replacements = self.unknown.min(count / UNKNOWN_ONE_IN);
+        if self.begun == count + replacements || options.until_failure && !self.failed.is_empty() {
+            return None;
+        }
+        self.begun += 1;
+        Some(options.seed + self.begun - 1)
+    }
+
+    fn verdict(&self, count: u64) -> Verdict {
+        if !self.failed.is_empty() {
+            Verdict::Invalid
+        } else if self.valid < count {
+            Verdict::Unknown
+        } else {
+            Verdict::Valid
+        }
+    }
+
+    fn print_totals(&self) -> anyhow::Result<()> {
+        let Self { valid, unknown, failed, simulated_ms, raced_tokens, .. } = self;
+        let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
+        let cpu_ms = (usage.user_time() + usage.system_time()).num_milliseconds().max(1);
+        let speed = *simulated_ms as f64 / cpu_ms as f64;
+
+        println!("{valid} runs are valid, {unknown} unknown; invalid seeds: {failed:?}");
+        println!("{} simulated seconds, {speed:.1} for each second of CPU time", simulated_ms / 1_000);
+        println!("count: simulated clusters: {valid}\n{RACED_TOKENS_PREFIX}{raced_tokens}");
+        Ok(())
+    }
+
+    /// Counts a finished run, and prints its last line and its findings.
     fn add(&mut self, seed: u64, output: &Output) {
         let printed = String::from_utf8_lossy(&output.stdout);
         let summary = printed.lines().next_back().filter(|line| line.starts_with("seed "));
@@ -104,6 +129,7 @@ impl Tally {
             let skipped = complaints.lines().count().saturating_sub(SHOWN_LINES);
             complaints.lines().skip(skipped).for_each(|line| println!("  {line}"));
         }
+
         match output.status.code() {
             Some(0) => self.valid += 1,
             Some(code) if code == i32::from(UNKNOWN_EXIT_CODE) => self.unknown += 1,

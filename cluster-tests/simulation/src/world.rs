@@ -47,6 +47,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const TOKEN_TTL_MS: u64 = 86_400_000;
 
+/// An action that the main loop applies to the simulation after the current step.
 pub type Order = Box<dyn FnOnce(&mut Sim<'static>)>;
 
 pub struct World {
@@ -63,12 +64,12 @@ pub struct World {
 
 #[derive(Default)]
 pub struct Node {
-    /// Its Raft id, which changes when it joins again.
+    /// The node's Raft id, which changes when it joins again.
     pub id: Cell<u64>,
     starts: Cell<u32>,
-    /// Whether a fault makes it end.
+    /// Whether a fault has told the node to exit. Any other exit is a violation.
     pub may_end: Cell<bool>,
-    /// What its software was started with, while that runs.
+    /// The options of the running node. `None` while the node is down.
     running: RefCell<Option<StartOptions>>,
 }
 
@@ -162,13 +163,13 @@ impl World {
         self.order(move |sim| sim.bounce(machine.ip()));
     }
 
-    /// As SIGKILL does. What the node has written stays.
+    /// Kills a node, as SIGKILL does. What it has written stays on its disk.
     pub fn kill(&self, index: usize) {
         self.nodes[index].running.take();
         self.order(move |sim| sim.crash(Machine::Node(index).ip()));
     }
 
-    /// As SIGTERM does.
+    /// Asks a node to shut down, as SIGTERM does.
     pub fn stop(&self, index: usize) {
         self.nodes[index].may_end.set(true);
         self.nodes[index].running.borrow().iter().for_each(|start| start.stop.notify_one());
@@ -223,9 +224,11 @@ impl World {
     pub async fn found(self: &Rc<Self>) -> anyhow::Result<()> {
         self.start(0);
         self.learn_id(0).await;
-        // The first node's disk may be erased.
+        // Move the administrator's identity off the first node, whose disk may be erased.
         fs::rename(self.dir_of(Machine::Node(0)).join("admin"), self.dir.join("admin"))?;
         self.wait_for_voters(1).await?;
+
+        // Let the other nodes join.
         let node_token = self.token(Role::Node, "node").await?;
         self.node_token.replace(Some(node_token));
         for index in 1..self.nodes.len() {
@@ -235,9 +238,12 @@ impl World {
         let agent_token = self.token(Role::Agent, "agent").await?;
         self.wait_for_voters(self.nodes.len()).await?;
         self.note_members();
-        // Faults hit the same agent again and again. The scheduler would set that agent aside.
+
+        // Faults hit the same agent again and again. By default the scheduler would set that agent aside.
         let settings = ConfigureSchedulerRequest { set_aside_flaps: Some(0), ..Default::default() };
         within(SchedulerServiceClient::new(self.client(0).channel()).configure_scheduler(settings)).await?;
+
+        // Start the agents one after the other.
         for index in 0..self.plan.agents {
             let world = Rc::clone(self);
             let token = agent_token.clone();
@@ -277,13 +283,15 @@ impl World {
         let machine = Machine::Agent(index);
         machine.boot();
         let mut servers: Vec<_> = self.addresses().collect();
-        // Each agent begins at another node.
+        // Each agent connects to a different node first.
         servers.rotate_left(index % self.nodes.len());
+
         let id = Uuid::now_v7().to_string();
         let enrolling = hodei_agent::link::enroll::enroll(&self.dir_of(machine), &token, &servers, &id).await;
         let worker =
             enrolling.and_then(|identity| Worker::new(index, identity, &servers, u32::try_from(SLOTS).expect("few")));
         let worker = worker.map_err(|exit| format!("{machine}: {exit:?}"))?.running(self.programs.on(&id, OFFERED));
+
         self.context.history().note(DRIVER, &id, Note::Worker(OFFERED));
         self.agents.borrow_mut().push(Agent { worker: id, tally: worker.tally() });
         worker.run(Rc::new(Semaphore::new(1))).await;

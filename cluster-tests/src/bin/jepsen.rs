@@ -45,7 +45,7 @@ struct Cli {
 async fn main() -> ExitCode {
     let cli = Cli::parse();
 
-    // A dropped run ends its processes.
+    // On a signal, the run is dropped, which kills its processes.
     let result = tokio::select! {
         biased;
         signal = interrupted() => Err(anyhow!("interrupted by {signal}")),

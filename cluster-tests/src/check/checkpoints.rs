@@ -33,6 +33,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut jobs: BTreeMap<&str, Job> = BTreeMap::new();
     let mut rejected = 0;
 
+    // Replay the notes of each job. Saves and reads are judged against what was written before.
     for (at, note) in evidence.notes() {
         let Note::Training(step) = note else { continue };
         let job = jobs.entry(&evidence.record(at).key).or_default();

@@ -24,7 +24,7 @@ pub struct Subscription<'a> {
     pub after: EventPosition,
     /// The stream has delivered all matching events up to this position.
     pub through: EventPosition,
-    /// In the order of their arrival.
+    /// The events, in the order of their arrival.
     pub events: Vec<ReceivedEvent<'a>>,
     /// The last progress message of the stream, and the position up to which the stream claims to be complete.
     progress: Option<(RecordIndex, EventPosition)>,

@@ -92,10 +92,13 @@ fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMa
                 continue;
             }
             judged += 1;
+
             let line = judge.line(at);
             let attempt = mark.attempt;
             let fence = mark.fence;
             let ran = format!("attempt {attempt} of job {job} ran at {:?} under fence {fence}", mark.worker);
+
+            // The mark must name the worker and the fence of the event that scheduled the attempt.
             match scheduled.get(&(*job, attempt)) {
                 Some(received) if (received.event.at.0, &received.event.worker) != (fence, &mark.worker) => {
                     let first = judge.line(received.at);

@@ -38,6 +38,8 @@ pub(super) fn jobs(evidence: &Evidence) -> impl Iterator<Item = (&String, &[Stri
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut pipelines: BTreeMap<&str, Pipeline<'_>> = BTreeMap::new();
+
+    // Compare each read with the output that its flow must have.
     for (at, note) in evidence.notes() {
         let Note::Flow(step) = note else { continue };
         let record = evidence.record(at);
@@ -64,6 +66,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
                     Found::Removed | Found::Error(_) => {}
                 }
 
+                // Track which outputs the final audit has read, and when the pipeline was first read whole.
                 if *is_last {
                     pipeline.audited.insert(output);
                 } else if pipeline.exact.len() == pipeline.outputs {
@@ -73,6 +76,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
+    // A pipeline that the final audit has not read whole proves nothing.
     for (id, pipeline) in pipelines.iter().filter(|(_, pipeline)| pipeline.audited.len() < pipeline.outputs) {
         judge.unknown(format!("S19: {}: pipeline {id} was not read whole at the end", judge.line(pipeline.submitted)));
     }

@@ -34,11 +34,11 @@ use super::{
 use crate::history::{Effect, Evidence, Op, Reply, Request, Submit};
 
 pub(super) const SECOND: u64 = 1_000_000_000;
-/// The bound of L1.
+/// L1: the time within which a majority must have a leader.
 const ELECTION_TIMEOUT_NS: u64 = 3 * SECOND;
-/// The bound of L2, L3 and L4.
+/// L2, L3 and L4: the time within which the cluster must serve and run jobs again.
 const SETTLE_TIMEOUT_NS: u64 = 10 * SECOND;
-/// The bound of L6.
+/// L6: the window in which changes of leader are counted during a one-way cut.
 const ONE_WAY_WINDOW_NS: u64 = 30 * SECOND;
 
 /// The history, and facts that several of the checks need.

@@ -7,8 +7,8 @@
 //! reader gets     lines 12 to 19 of stdout     <- two lines are missing, without a gap record
 //! ```
 //!
-//! Witnessed jobs print seeded lines ([`seeded`](crate::history::seeded)), which are numbered in each of the two output streams. Readers record
-//! what they get as ranges of such lines. The checker verifies that
+//! Witnessed jobs print [seeded lines](crate::history::seeded), which are numbered in each of the two output streams.
+//! Readers record what they get as ranges of such lines. The checker verifies that
 //!
 //! - the sequence numbers that a reader gets are consecutive, except that one gap record may replace several;
 //! - the line numbers of each stream are consecutive, except for as many lines as gap records report;
@@ -67,7 +67,7 @@ struct Replay<'a> {
     evidence: &'a Evidence,
     printed: HashMap<AttemptId<'a>, (u64, RecordIndex)>,
     losses: Losses<'a>,
-    /// By the process that reads, and the attempt.
+    /// The state of each reader, by its process and the attempt that it reads.
     readers: BTreeMap<(u32, AttemptId<'a>), Reader>,
     contents: HashMap<AttemptId<'a>, Contents>,
     nodes_with_complete_log: BTreeSet<u64>,
@@ -169,7 +169,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// The reader begins or resumes the log.
+    /// Checks the position from which the reader begins or resumes the log.
     fn from(&mut self, at: RecordIndex, sequence: u64) -> Option<Problem> {
         let sequence = sequence.max(1);
         let Some(before) = self.last.replace(at) else {
@@ -182,12 +182,13 @@ impl Reader {
             .then(|| Problem { before, text: format!("asks for {sequence} after {}", self.next - 1) })
     }
 
-    /// The reader gets a part of the log.
+    /// Checks that a part continues the log where the reader stands, and advances the reader.
     fn part(&mut self, at: RecordIndex, part: &LogPart) -> Option<Problem> {
         let before = self.last.replace(at).unwrap_or(at);
         let next = self.next.max(1);
         let sequence = part.sequence;
         let skipped = sequence.saturating_sub(next);
+
         if sequence < next {
             return problem(before, format!("sequence {sequence} again"));
         }
@@ -203,11 +204,14 @@ impl Reader {
                 }
                 self.lines(before, *stream, *first, *count)
             }
+
+            // A count of 0 means that the number of lost lines is unknown, which only the end of a log may have.
             Part::Gap { lost: 0 } => {
                 self.next = sequence + 1;
                 self.has_uncounted_gap = true;
                 (skipped > 0).then(|| Problem { before, text: "a gap without a count hides sequences".to_owned() })
             }
+
             Part::Gap { lost } => {
                 self.next = sequence + 1;
                 self.lost = self.lost.saturating_add(*lost);
@@ -242,7 +246,7 @@ impl Reader {
         None
     }
 
-    /// The reader is told that the log ends here.
+    /// Checks the position at which the reader is told that the log ends.
     fn end(&mut self, at: RecordIndex, end: &LogEnd, printed: Option<(u64, RecordIndex)>) -> Option<Problem> {
         let before = self.last.replace(at).unwrap_or(at);
         self.ended = true;

@@ -70,6 +70,8 @@ fn replay(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, task_a
 
     for received in log.events.values() {
         let ReceivedEvent { at, job, event } = *received;
+
+        // Tasks have no events, so each attempt of a task counts as ended right after its assignment.
         while let Some(attempt) = task_attempts.next_if(|attempt| attempt.fence < event.at.0) {
             workers.entry(&attempt.worker).or_default().ended += 1;
         }

@@ -69,6 +69,8 @@ fn check_job(judge: &mut Judge<'_>, job: &str, marks: &Marks<'_>, machines: &Mac
 
     for &(at, t_ns, mark) in marks {
         let attempt = mark.attempt;
+
+        // An attempt must write no mark after a later attempt has started.
         let superseded_by = latest.filter(|(.., latest)| attempt < latest.attempt);
         if let Some((start, start_ns, later)) = superseded_by
             && machines.shows_overlap(mark, t_ns)
@@ -91,6 +93,8 @@ fn check_job(judge: &mut Judge<'_>, job: &str, marks: &Marks<'_>, machines: &Mac
             MarkKind::End => {
                 open.remove(&attempt);
             }
+
+            // The lock may be taken only if another attempt can still hold it.
             MarkKind::Refused => {
                 let holder =
                     open.values().find(|other| other.attempt != attempt && machines.may_hold(&other.worker, t_ns));

@@ -15,7 +15,7 @@ pub struct FaultPeriod<'a> {
     pub at: RecordIndex,
     pub fault: &'a Fault,
     pub from_ns: u64,
-    /// Absent if the fault did not end.
+    /// The end of the fault. Absent if it did not end.
     pub to_ns: Option<u64>,
     /// Whether the fault had no effect, such as a failpoint that no process reached.
     pub missed: bool,

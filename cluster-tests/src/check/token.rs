@@ -126,7 +126,7 @@ impl Clocks {
             let wrong: BTreeSet<u64> = active().flat_map(|jump| jump.fault.nodes.iter().copied()).collect();
             let to_ns = active().map(|jump| end(jump)).max().unwrap_or(u64::MAX);
 
-            // So many wrong clocks can move the lower median of a majority.
+            // The lower median of a majority moves only if `enough` of its clocks are wrong.
             let majority = timeline::members_at(evidence, at_ns).unwrap_or_default().len() / 2 + 1;
             let enough = majority - (majority - 1) / 2;
             (wrong.len() >= enough).then_some((at_ns.saturating_sub(MAX_CLOCK_LAG_NS), to_ns))

@@ -6,7 +6,7 @@ use crate::history::JobState::{self, Cancelled, Failed, Pending, Running, Schedu
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct JobStatus {
     pub state: JobState,
-    /// 0 before the first attempt.
+    /// The number of the current attempt, or 0 before the first one.
     pub attempt: u32,
 }
 

@@ -24,16 +24,16 @@ pub struct Node {
     /// The address at which the node listens, and which it advertises.
     pub address: SocketAddr,
     pub data: PathBuf,
-    /// The directory for its output.
+    /// The directory for the process's stdout and stderr.
     pub(super) dir: PathBuf,
     pub(super) name: String,
-    /// The host on which it runs; `None`: loopback.
+    /// The host of the node, or `None` for loopback.
     pub(super) host: Option<Host>,
     pub env: Vec<(String, String)>,
     pub failpoints: Option<Failpoints>,
     /// The directory with its binary. `None`: this build's.
     pub binaries: Option<PathBuf>,
-    /// See [`proc::start_session`].
+    /// Whether the node runs in a session of its own: see [`proc::start_session`].
     pub has_own_session: bool,
     pub(super) starts: u32,
     pub(super) process: Option<Proc>,
@@ -48,7 +48,7 @@ pub struct Agent {
     /// The capacity that the agent has registered.
     pub capacity: Capacity,
     pub(super) name: String,
-    /// The host on which it runs; `None`: loopback.
+    /// The host of the agent, or `None` for loopback.
     pub(super) host: Option<Host>,
     pub(super) starts: u32,
     pub(super) flags: Vec<String>,

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The pauses of all clients must stay below the time that they have to stop.
+/// The factor by which a light load stretches a client's pauses. They must stay shorter than the client's stop timeout.
 const CLIENT_SLOWDOWN: u32 = 3;
-/// Each poll makes a node ask all its peers, so polls cost the most in a large cluster.
+/// The factor for pollers. It is larger, because each poll makes a node ask all its peers.
 const POLL_SLOWDOWN: u32 = 5;
 
 tokio::task_local! {
@@ -20,7 +20,8 @@ tokio::task_local! {
 pub enum Load {
     #[default]
     Full,
-    /// For five nodes without optimization on a busy machine. Clients ask less, and each node has its own share of CPU time.
+    /// Clients send fewer requests, and each node has its own share of CPU time. Five unoptimized nodes need this on a
+    /// busy machine.
     Light,
 }
 
@@ -38,7 +39,7 @@ impl Load {
     }
 }
 
-/// The length of a pause for the calling client.
+/// Stretches a pause by the factor of the calling task.
 pub(crate) fn stretched(pause: Duration) -> Duration {
     pause * SLOWDOWN.try_with(|factor| *factor).unwrap_or(1)
 }

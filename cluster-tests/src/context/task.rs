@@ -7,7 +7,7 @@ use tokio::{task::JoinHandle, time::timeout};
 
 use super::RunContext;
 
-/// A client that runs in a task of its own. Dropping this ends the task.
+/// A client that runs in a task of its own. Dropping the `Task` aborts the client.
 #[derive(Debug)]
 pub struct Task<T> {
     /// The name of the client in violations.
@@ -31,7 +31,7 @@ impl<T: Send + 'static> Task<T> {
         end.inspect_err(|error| context.violation(format!("{} panicked: {error}", self.name))).ok()
     }
 
-    /// The same, but a client that does not end in time is a violation, too.
+    /// Like [`Task::end`], but also records a violation if the client does not end in time.
     pub async fn joined(mut self, context: &RunContext, limit: Duration) -> Option<T> {
         let end = self.end(context, limit).await;
         if !self.is_over {
@@ -52,7 +52,7 @@ impl<T> Drop for Task<T> {
 /// # Errors
 /// If it panics.
 pub async fn caught<T>(future: impl Future<Output = T>) -> Result<T, String> {
-    // After a panic, everything unfinished is dropped, and shared state is behind locks, which the panic poisons.
+    // This is unwind safe: a panic drops everything unfinished, and poisons the locks of shared state.
     AssertUnwindSafe(future).catch_unwind().await.map_err(|panic| message(&*panic))
 }
 

@@ -29,7 +29,7 @@ pub struct Evidence {
 struct Line {
     /// An index into `Evidence::files`.
     file: usize,
-    /// Counts from 1.
+    /// The line number, from 1.
     number: usize,
     record: Record,
 }

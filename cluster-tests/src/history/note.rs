@@ -146,7 +146,7 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Effect {
-    /// None of the others.
+    /// The fault has no effect that checkers treat specially.
     #[default]
     Other,
     /// Whole machines are frozen, with the jobs on them (`workers`).
@@ -173,7 +173,7 @@ impl Effect {
 pub struct Damage {
     /// The path below the node's data directory.
     pub file: String,
-    /// `flip`, `truncate`, `zero` or `stale`.
+    /// The kind of damage: `flip`, `truncate`, `zero` or `stale`.
     pub how: String,
     /// The offset of the damage in the file.
     #[serde(default)]
@@ -255,7 +255,7 @@ pub struct Subscribe {
 pub struct Event {
     /// The event's position in the log of events.
     pub at: EventPosition,
-    /// `job_submitted`, `worker_drained` …
+    /// The kind of event, such as `job_submitted` or `worker_drained`.
     pub kind: String,
     /// The number of the job's attempt; 0 if the event is about no attempt.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -341,7 +341,7 @@ pub struct LogPart {
 pub enum Part {
     /// Consecutive seeded lines with correct checksums (see `check::logs::seeded`).
     Lines {
-        /// 1 for stdout, 2 for stderr.
+        /// The output stream: 1 for stdout, 2 for stderr.
         stream: u32,
         /// The number of the first line. Each stream counts from 0.
         first: u64,
@@ -446,7 +446,7 @@ pub struct Inventory {
 pub struct InventoryItem {
     /// `process`, `directory`, `watchdog`, `guardian`, `cgroup` or `container`.
     pub what: String,
-    /// Its process id or name.
+    /// The item's process id or name.
     pub id: String,
     /// The attempt (`job/attempt`) that it belongs to. Empty if that is unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]

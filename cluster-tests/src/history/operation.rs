@@ -146,7 +146,7 @@ pub struct SubmitReply {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JobView {
-    /// Absent if there is no such job.
+    /// The job's state. Absent if there is no such job.
     #[serde(default)]
     pub state: Option<JobState>,
     /// The number of the newest attempt; 0 before the first one.
@@ -171,7 +171,7 @@ pub struct CancelAccepted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttemptView {
-    /// Counts from 1.
+    /// The number of the attempt, from 1.
     pub number: u32,
     /// The log index of the entry that assigned the attempt.
     pub fence: u64,
@@ -241,7 +241,7 @@ pub struct Enroll {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EnrollReply {
-    /// `role/id`.
+    /// The identity that was issued, as `role/id`.
     pub identity: String,
 }
 
@@ -249,7 +249,7 @@ pub struct EnrollReply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Call {
-    /// `Service/Method`.
+    /// The name of the RPC, as `Service/Method`.
     pub rpc: String,
 }
 

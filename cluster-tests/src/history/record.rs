@@ -26,7 +26,7 @@ pub struct Record {
     pub node: Option<u64>,
     /// The term of the log position that the answer names.
     pub term: Option<u64>,
-    /// The index of that position.
+    /// The index of the log position in the answer.
     pub index: Option<u64>,
 }
 

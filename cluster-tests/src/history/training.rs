@@ -23,7 +23,7 @@ pub enum Training {
 #[serde(deny_unknown_fields)]
 pub struct Version {
     pub attempt: u32,
-    /// Counts from 1 in each attempt.
+    /// The number of the checkpoint within its attempt, from 1.
     pub step: u32,
 }
 

@@ -10,13 +10,15 @@ use crate::{
 #[derive(Debug)]
 pub struct Active {
     pub(super) fault: Fault,
+    /// The nodes that this fault has reserved, by index.
     pub(super) nodes: Vec<usize>,
+    /// The agents that this fault has reserved, by index.
     pub(super) agents: Vec<usize>,
     pub(super) undo: Vec<Undo>,
 }
 
 impl Active {
-    /// The nodes that it leaves without a majority.
+    /// The nodes that this fault leaves without a majority.
     pub fn minority(&self) -> &[u64] {
         &self.fault.minority
     }
@@ -32,8 +34,8 @@ impl Active {
         Fault { phase: Phase::End, missed: self.has_struck() == Some(false), ..self.fault.clone() }
     }
 
-    /// Whether the fault has had its effect, such as a process that has died. `None` if the fault simply lasts for its
-    /// time.
+    /// Whether the event that ends this fault has happened, such as the death of a process at a failpoint. `None` if
+    /// the fault simply lasts for its planned time.
     pub fn has_struck(&self) -> Option<bool> {
         self.undo.iter().find_map(|undo| match undo {
             Undo::Disarm { site, before, controls } => Some(controls.iter().any(|at| at.ended_at(site) > *before)),
@@ -49,7 +51,7 @@ impl Active {
     }
 }
 
-/// The record of a fault of nodes. The kind of fault adds details.
+/// A history record for a fault of these nodes. The caller fills in the details.
 pub(super) fn fault_record(world: &World, nodes: &[usize]) -> Fault {
     Fault {
         kind: String::new(),

@@ -11,6 +11,7 @@ use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 use super::{
     active::{Active, fault_record},
     kind::{Class, Kind},
+    network::Traffic,
     targets::{any_agent, leader},
     undo::Undo,
 };
@@ -21,8 +22,8 @@ use crate::{
     world::World,
 };
 
-/// Longer than the seven seconds after which attempts count as lost. Other workers then get the jobs while the first
-/// worker may still run them.
+/// The duration of these faults exceeds the seven seconds after which attempts count as lost. Other workers then get
+/// the jobs while the first worker may still run them.
 const OUTLASTS_LEASES_MS: RangeInclusive<u64> = 8_000..=11_000;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
@@ -30,9 +31,9 @@ const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option
 }
 
 pub(super) const KINDS: &[Kind] = &[
-    kind("agent_cut", |world, rng| cut(world, rng, [true, true])),
-    kind("agent_mute", |world, rng| cut(world, rng, [true, false])),
-    kind("agent_deaf", |world, rng| cut(world, rng, [false, true])),
+    kind("agent_cut", |world, rng| cut(world, rng, Traffic::Both)),
+    kind("agent_mute", |world, rng| cut(world, rng, Traffic::Outgoing)),
+    kind("agent_deaf", |world, rng| cut(world, rng, Traffic::Incoming)),
     kind("agent_killed", |world, rng| {
         let agent = any_agent(world, rng)?;
         world.cluster.agents[agent].kill();
@@ -54,7 +55,8 @@ pub(super) const KINDS: &[Kind] = &[
     kind("agent_killed_with_watchdogs", |world, rng| {
         let agent = agent_of_long_job(world, rng)?;
         let data = world.cluster.agents[agent].data.clone();
-        // Only the guardians must be left to end the jobs. An agent that sees a watchdog die does that itself.
+        // Freeze the agent first, so that only the guardians are left to kill the jobs. An agent that sees a watchdog
+        // die would kill them itself.
         world.cluster.agents[agent].freeze();
         for pid in crate::processes::named_within("hodei-watchdog", &data) {
             let _ = kill(pid, Signal::SIGKILL);
@@ -72,6 +74,7 @@ pub(super) const KINDS: &[Kind] = &[
         // The agent reaches only a node that is cut off from the others.
         let leader = leader(world)?;
         let agent = any_agent(world, rng)?;
+
         let others: Vec<usize> = (0..world.nodes.len()).filter(|&node| node != leader).collect();
         let mut directions: Vec<Direction> = Vec::new();
         for &other in &others {
@@ -80,6 +83,7 @@ pub(super) const KINDS: &[Kind] = &[
             }
         }
         let faults = world.net.add_faults(directions.into_iter().map(|direction| (direction, Link::CUT)).collect());
+
         let mut fault = fault_record(world, &[leader]);
         fault.minority = world.ids(&[leader]);
         fault.workers = world.workers(&[agent]);
@@ -87,7 +91,7 @@ pub(super) const KINDS: &[Kind] = &[
     }),
 ];
 
-/// The agent that runs the [`long_job`], or else any.
+/// The free agent that runs the [`long_job`], or else a random free one.
 fn agent_of_long_job(world: &World, rng: &mut SmallRng) -> Option<usize> {
     let runs_it = |agent: &usize| long_job::runs_on(&world.cluster.agents[*agent].worker);
     world.free_agents().into_iter().find(runs_it).or_else(|| any_agent(world, rng))
@@ -99,20 +103,21 @@ fn agent_fault(world: &World, agent: usize, undo: Undo) -> Active {
     Active { fault, nodes: Vec::new(), agents: vec![agent], undo: vec![undo] }
 }
 
-/// Cuts an agent off from all nodes: the messages that it sends, those that it receives, or both.
-fn cut(world: &mut World, rng: &mut SmallRng, [mute, deaf]: [bool; 2]) -> Option<Active> {
+/// Cuts the links between an agent and all nodes.
+fn cut(world: &mut World, rng: &mut SmallRng, blocked: Traffic) -> Option<Active> {
     let agent = *world.free_agents().choose(rng)?;
     let host = &world.agents[agent];
     let directions = world.nodes.iter().flat_map(|node| {
-        let says = mute.then(|| host.to(node));
-        let hears = deaf.then(|| node.to(host));
-        says.into_iter().chain(hears)
+        let outgoing = (blocked != Traffic::Incoming).then(|| host.to(node));
+        let incoming = (blocked != Traffic::Outgoing).then(|| node.to(host));
+        outgoing.into_iter().chain(incoming)
     });
     let faults = world.net.add_faults(directions.map(|direction| (direction, Link::CUT)).collect());
     Some(agent_fault(world, agent, Undo::RemoveLinkFaults(faults)))
 }
 
-/// Stops an agent, its watchdogs, their guardians and its jobs. Returns them, parents first, without the idle warm processes.
+/// Sends SIGSTOP to an agent, its watchdogs, their guardians and its jobs. Returns their pids, parents first. Idle warm
+/// processes are already frozen, and are left out.
 fn freeze_machine(world: &World, agent: usize) -> Vec<Pid> {
     let machine = &world.cluster.agents[agent];
     let variable = format!("HODEI_WORKER_ID={}", machine.worker);
@@ -124,7 +129,7 @@ fn freeze_machine(world: &World, agent: usize) -> Vec<Pid> {
     all.sort_unstable();
     all.dedup();
     all.retain(|pid| !crate::processes::is_frozen(pid.as_raw()));
-    // Children first, so that no parent sees a stopped child.
+    // Stop children first, so that no parent sees a stopped child.
     for pid in all.iter().rev() {
         let _ = kill(*pid, Signal::SIGSTOP);
     }

@@ -22,7 +22,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("clocks_apart", |world, rng| {
         let nodes = all_nodes(world)?;
         let mut active = step_clocks(world, &nodes, 1, rng)?;
-        // Each node gets another time.
+        // Give each node a different offset.
         for &node in &nodes {
             let seconds = rng.random_range(-3_600..=3_600);
             world.set_clock(node, seconds);
@@ -32,6 +32,7 @@ pub(super) const KINDS: &[Kind] = &[
     }),
 ];
 
+/// Steps the clocks of these nodes by one random amount: ahead if `sign` is 1, and back if it is -1.
 fn step_clocks(world: &mut World, nodes: &[usize], sign: i64, rng: &mut SmallRng) -> Option<Active> {
     let seconds = sign * rng.random_range(60..=3_600);
     if !world.has_clocks() {

@@ -30,10 +30,10 @@ enum DataPart {
     State,
 }
 
-/// Which files of that part may be chosen.
+/// Which files of a [`DataPart`] may be damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileFilter {
-    /// Any.
+    /// All files.
     Any,
     /// Files that the node rewrites while it runs. An older copy of any other file would be identical.
     Changing,
@@ -41,7 +41,7 @@ enum FileFilter {
 
 /// The files that a node rewrites, besides the newest segment of the log: the log's mark and the stored state.
 const REWRITTEN_FILES: [&str; 2] = ["wal/mark", "db/db"];
-/// How many files are tried.
+/// How many files are tried until one can be damaged.
 const MAX_FILES_TRIED: u32 = 20;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
@@ -76,6 +76,7 @@ fn choose_file(data: &Path, rng: &mut SmallRng, part: DataPart, eligible: FileFi
         (DataPart::State, FileFilter::Any) => &["db", "snapshots"],
         (DataPart::State, FileFilter::Changing) => &["db"],
     };
+
     let files = places.iter().flat_map(|place| fs::read_dir(data.join(place)).into_iter().flatten().flatten());
     // Leave out temporary files, which hold no data yet. Prefer large files, because they hold more data.
     let weighed = |entry: fs::DirEntry| {
@@ -86,12 +87,14 @@ fn choose_file(data: &Path, rng: &mut SmallRng, part: DataPart, eligible: FileFi
     };
     let mut files: Vec<(PathBuf, u32)> = files.filter_map(weighed).collect();
     files.sort();
+
     if eligible == FileFilter::Changing {
         let newest = files.iter().map(|(path, _)| path.clone()).filter(|path| is_segment(path)).max();
         files.retain(|(path, _)| {
             Some(path) == newest.as_ref() || REWRITTEN_FILES.iter().any(|name| path.ends_with(name))
         });
     }
+
     let (file, _) = files.choose_weighted(rng, |(_, weight)| *weight).ok()?;
     Some(file.strip_prefix(data).ok()?.to_owned())
 }
@@ -105,12 +108,14 @@ fn damage_file(world: &mut World, rng: &mut SmallRng, part: DataPart, how: How) 
     let node = any_node(world, rng)?;
     world.kill_and_hold(node);
     let data = world.cluster.nodes[node].data.clone();
+
     // Some files have no bytes that could become zero, so try several.
     let damaged = (0..MAX_FILES_TRIED).find_map(|_| {
         let file = choose_file(&data, rng, part, FileFilter::Any)?;
         Some((harm(&data.join(&file), how, rng).ok()?, file))
     });
     let (offset, file) = damaged.unwrap_or_else(|| panic!("no file below {} can be damaged", data.display()));
+
     world.record_damage(node, &file, how.name(), offset);
     Some(Active {
         fault: fault_record(world, &[node]),
@@ -120,8 +125,7 @@ fn damage_file(world: &mut World, rng: &mut SmallRng, part: DataPart, how: How) 
     })
 }
 
-/// Remembers the content of a file now, and restores it at the end of the fault. By then the node's other files are
-/// newer.
+/// Saves the content of a file now, and writes it back when the fault ends. By then the node's other files are newer.
 fn roll_back_file(world: &mut World, rng: &mut SmallRng, part: DataPart) -> Option<Active> {
     let node = any_node(world, rng)?;
     let data = &world.cluster.nodes[node].data;

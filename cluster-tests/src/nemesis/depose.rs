@@ -20,9 +20,9 @@ use crate::{
 
 /// How long messages that were sent before the cut may take to be answered.
 const IN_FLIGHT_DELAY: Duration = Duration::from_millis(200);
-/// How long a leader stays cut off at most, and how long its successor then has to replace its entries.
+/// The longest time for which a leader is cut off. Its successor then has the same time to replace its entries.
 const DEPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two looks for a successor.
+/// How often the deposer checks for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Deposes one leader after the other until the fault is undone.
@@ -43,8 +43,9 @@ pub(super) fn depose(world: &mut World) -> Undo {
 struct Node {
     id: u64,
     pid: Pid,
-    /// The links to the other nodes, and from them.
+    /// The links to the other nodes.
     outgoing: Vec<Direction>,
+    /// The links from the other nodes.
     incoming: Vec<Direction>,
 }
 
@@ -55,7 +56,7 @@ struct Deposer {
     stopped: mpsc::Receiver<()>,
 }
 
-/// The fault was undone.
+/// The error of a wait that ended because the fault was healed.
 struct Stopped;
 
 impl Deposer {
@@ -72,10 +73,13 @@ impl Deposer {
         let cut = |directions: &[Direction]| {
             self.links.add_faults(directions.iter().map(|&direction| (direction, Link::CUT)).collect())
         };
+
         let mute = cut(&leader.outgoing);
         let answered = self.pause(IN_FLIGHT_DELAY);
+
         let deaf = cut(&leader.incoming);
         let successor = answered.and_then(|()| self.successor(leader.id));
+
         let idle: Vec<Pid> = match &successor {
             Ok(Some(new)) => {
                 let is_idle = |node: &&Node| ![leader.id, new.id].contains(&node.id);
@@ -91,7 +95,7 @@ impl Deposer {
         outcome
     }
 
-    /// Waits for another leader than `of`; `None` if there is none in time.
+    /// Waits for a leader other than `old_leader`. Returns `None` if none is elected in time.
     fn successor(&self, old_leader: u64) -> Result<Option<&Node>, Stopped> {
         let since = Instant::now();
         while since.elapsed() < DEPOSE_TIMEOUT {
@@ -118,7 +122,7 @@ impl Deposer {
 
 fn signal(pids: &[Pid], signal: Signal) {
     for pid in pids {
-        // The process may have ended.
+        // The process may have exited, so an error is ignored.
         let _ = kill(*pid, signal);
     }
 }

@@ -8,15 +8,17 @@ use super::active::Active;
 use crate::world::World;
 
 pub struct Kind {
-    /// The name in histories and schedules.
+    /// The name of this kind in histories and plans.
     pub name: &'static str,
-    /// The part of the cluster that it affects.
+    /// The part of the cluster that this kind affects.
     pub class: Class,
-    /// The smallest number of nodes with which it works.
+    /// The smallest cluster in which this kind works.
     pub nodes: usize,
     /// Whether no other fault may happen at the same time, because its effect is judged by itself.
     pub alone: bool,
+    /// The range from which a plan chooses the duration of the fault.
     pub lasts_ms: RangeInclusive<u64>,
+    /// Injects the fault. Returns `None` if no suitable target is free.
     pub(super) begin: fn(&mut World, &mut SmallRng) -> Option<Active>,
 }
 
@@ -39,7 +41,8 @@ impl Kind {
     }
 }
 
-/// The fault that wipes a node as soon as `doctor` exits with 0. Other faults may leave findings for good, so samples leave it out.
+/// The fault that wipes a node as soon as `doctor` exits with 0. Random plans leave it out, because `doctor` may never
+/// exit with 0 after other faults.
 pub const REINSTALL: &str = "reinstall";
 
 /// How long most faults last, in milliseconds.
@@ -48,22 +51,22 @@ pub(super) const BRIEF_MS: RangeInclusive<u64> = 5_000..=8_000;
 /// The part of the cluster that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
-    /// Links between hosts.
+    /// The network links between hosts.
     Network,
-    /// Processes of nodes.
+    /// The processes of nodes.
     Process,
-    /// Disks of nodes.
+    /// The disks of nodes.
     Storage,
-    /// Agents.
+    /// The agents, their jobs and their links.
     Agents,
-    /// Clocks of nodes.
+    /// The wall clocks of nodes.
     Clock,
     /// The members of the cluster, and their addresses.
     Membership,
-    /// Files of nodes.
+    /// The files in the data directories of nodes.
     Damage,
-    /// Processes, which die at named places in their code.
+    /// Any process, which dies at a failpoint: a named place in its code.
     Points,
-    /// All nodes, for the whole run.
+    /// All nodes, with a fault that is never healed.
     Lasting,
 }

@@ -39,14 +39,16 @@ pub(super) const KINDS: &[Kind] = &[
         delay_file.set_len(SYNC_DELAY.as_micros().try_into().ok()?).ok()?;
         Some(record_only(world))
     }),
-    // The nodes' configuration has it.
+    // The nodes start with little space, so this fault only needs a record.
     kind("little_space", |world, _| Some(record_only(world))),
 ];
 
+/// A lasting fault that has nothing to undo.
 fn record_only(world: &World) -> Active {
     make_permanent(Active { fault: fault_record(world, &[]), nodes: Vec::new(), agents: Vec::new(), undo: Vec::new() })
 }
 
+/// Marks a fault as lasting, and frees its nodes for other faults.
 fn make_permanent(mut active: Active) -> Active {
     active.nodes.clear();
     active.fault.nodes.clear();

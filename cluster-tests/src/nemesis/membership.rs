@@ -24,7 +24,7 @@ const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option
     Kind { name, class: Class::Membership, nodes: 3, alone: false, lasts_ms: BRIEF_MS, begin }
 }
 
-/// These faults happen alone. Two at once would take the disks of a majority, and a cluster of three nodes cannot
+/// A fault that happens alone. Two at once would erase the disks of a majority, and a cluster of three nodes cannot
 /// recover from that.
 const fn alone(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { alone: true, ..kind(name, begin) }
@@ -55,7 +55,7 @@ pub(super) const KINDS: &[Kind] = &[
     }),
 ];
 
-/// Wipes the oldest member, which joins again at its address. Nobody removes it.
+/// Wipes the oldest member, which joins again at its address without having been removed.
 fn reinstall(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let node = all_nodes(world)?.into_iter().min_by_key(|&node| world.id(node))?;
     world.kill_and_hold(node);
@@ -72,11 +72,13 @@ fn relocate(world: &mut World, nodes: &[usize]) -> Active {
     Active { fault: fault_record(world, nodes), nodes: nodes.to_vec(), agents: Vec::new(), undo: Vec::new() }
 }
 
-/// Removes a node from the cluster. It joins again as a new node with an empty disk.
+/// Asks the other nodes to remove a node, until one confirms it. When the fault ends, the node joins again with an
+/// empty disk.
 fn remove_and_rejoin(world: &World, node: usize) -> Active {
     let id = world.id(node);
     let context = world.context.clone();
     let (proc, _) = context.process();
+
     tokio::spawn(async move {
         while !context.is_quiet() {
             for endpoint in context.endpoints().into_iter().filter(|endpoint| endpoint.id != Some(id)) {
@@ -85,7 +87,8 @@ fn remove_and_rejoin(world: &World, node: usize) -> Active {
                 let asked = client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }));
                 let answer = within(asked).await.map(tonic::Response::into_inner);
                 open.answer(&answer, |removed| (Reply::Revoke, removed.position));
-                // The node is removed now, or an earlier request has removed it.
+
+                // `NotFound` means that an earlier request has removed the node.
                 match answer {
                     Ok(_) => return,
                     Err(status) if status.code() == tonic::Code::NotFound => return,
@@ -94,6 +97,7 @@ fn remove_and_rejoin(world: &World, node: usize) -> Active {
             }
         }
     });
+
     Active {
         fault: fault_record(world, &[node]),
         nodes: vec![node],

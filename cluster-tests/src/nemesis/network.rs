@@ -16,10 +16,18 @@ use crate::{
     world::World,
 };
 
-/// How many outages a repeated fault plans. It then begins again with the first.
+/// How many outages a repeating fault plans. After the last one, it starts again with the first.
 const OUTAGES: usize = 32;
-/// Long enough for other clients to read and overwrite a change whose answer is lost.
+/// An outage of client links lasts long enough for other clients to read and overwrite a change whose answer is lost.
 const CLIENT_OUTAGE_MS: RangeInclusive<u64> = 700..=1_200;
+
+/// The messages of a host that a cut blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Traffic {
+    Outgoing,
+    Incoming,
+    Both,
+}
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { name, class: Class::Network, nodes: 3, alone: false, lasts_ms: BRIEF_MS, begin }
@@ -43,10 +51,10 @@ pub(super) const KINDS: &[Kind] = &[
     }),
     Kind { nodes: 5, ..kind("majorities_ring", ring) },
     Kind { nodes: 5, ..kind("bridge", bridge) },
-    long_and_alone("leader_mute", |world, _| one_way(world, leader(world)?, true)),
-    long_and_alone("leader_deaf", |world, _| one_way(world, leader(world)?, false)),
-    long_and_alone("follower_mute", |world, rng| one_way(world, follower(world, rng)?, true)),
-    long_and_alone("follower_deaf", |world, rng| one_way(world, follower(world, rng)?, false)),
+    long_and_alone("leader_mute", |world, _| one_way(world, leader(world)?, Traffic::Outgoing)),
+    long_and_alone("leader_deaf", |world, _| one_way(world, leader(world)?, Traffic::Incoming)),
+    long_and_alone("follower_mute", |world, rng| one_way(world, follower(world, rng)?, Traffic::Outgoing)),
+    long_and_alone("follower_deaf", |world, rng| one_way(world, follower(world, rng)?, Traffic::Incoming)),
     kind("leader_and_follower_apart", |world, rng| {
         let leader = leader(world)?;
         let follower = follower(world, rng)?;
@@ -73,7 +81,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("jam_follower", |world, rng| Some(jam(world, follower(world, rng)?))),
     kind("reset_connections", reset),
     kind("lost_answers", lose_answers),
-    // Alone, because L7 requires that clients hear the errors of a node without a majority.
+    // This fault happens alone, because L7 requires that clients receive the errors of a node without a majority.
     Kind { alone: true, lasts_ms: 14_000..=15_000, ..kind("lost_client_answers", lose_client_answers) },
     kind("unplug_leader", |world, _| Some(unplug(world, leader(world)?))),
     kind("unplug_follower", |world, rng| Some(unplug(world, follower(world, rng)?))),
@@ -122,7 +130,7 @@ fn halves(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
     Some(active)
 }
 
-/// Each node reaches a majority, but no two nodes reach the same one.
+/// Arranges the nodes in a ring: each node reaches a majority, but no two nodes reach the same majority.
 fn ring(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let nodes = all_nodes(world)?;
     let count = nodes.len();
@@ -137,7 +145,7 @@ fn ring(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     Some(cut(world, nodes, directions))
 }
 
-/// Two halves that are connected only through one node, which reaches both.
+/// Splits the nodes into two halves that are connected only through one node.
 fn bridge(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let nodes = all_nodes(world)?;
     let half = nodes.len() / 2;
@@ -145,18 +153,19 @@ fn bridge(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     Some(cut(world, nodes, directions))
 }
 
-fn one_way(world: &World, node: usize, mute: bool) -> Option<Active> {
-    let to = |other: usize| {
-        let (from, to) = if mute { (node, other) } else { (other, node) };
+/// Cuts a node off from the other nodes in one direction. `blocked` is `Outgoing` or `Incoming`.
+fn one_way(world: &World, node: usize, blocked: Traffic) -> Option<Active> {
+    let direction = |other: usize| {
+        let (from, to) = if blocked == Traffic::Outgoing { (node, other) } else { (other, node) };
         world.nodes[from].to(&world.nodes[to])
     };
-    let directions = others(world, node).into_iter().map(to).collect();
+    let directions = others(world, node).into_iter().map(direction).collect();
     let mut active = cut(world, vec![node], directions);
     active.fault.effect = Effect::OneWay;
     Some(active)
 }
 
-/// Makes all links between nodes bad.
+/// Gives all links between nodes these properties, such as loss or delay.
 pub(super) fn degrade_links(world: &World, link: Link) -> Active {
     let nodes: Vec<usize> = (0..world.nodes.len()).collect();
     let mut active = add_faults(world, nodes.clone(), directions(world, &nodes, &nodes), link);
@@ -224,7 +233,8 @@ fn lose_client_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> 
     let nodes = all_nodes(world)?;
     let clients = world.net.here();
 
-    // A client retries at the next node, so the outages go the other way round.
+    // A client retries at the next node. The outages visit the nodes in reverse order, so that the retry finds a
+    // working link.
     let outage = |node: &usize| {
         let duration = Duration::from_millis(rng.random_range(CLIENT_OUTAGE_MS));
         lost_answers(&world.nodes[*node], &clients, duration, Duration::ZERO)
@@ -233,12 +243,13 @@ fn lose_client_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> 
     Some(cut_repeatedly(world, nodes, outages))
 }
 
-/// The caller resets the connections, because only its packets arrive.
+/// An outage that drops the answers of `server`. The caller resets the connections, because only its packets still
+/// arrive.
 fn lost_answers(server: &Host, caller: &Host, duration: Duration, pause: Duration) -> Outage {
     Outage { directions: vec![server.to(caller)], duration, reset: Some([caller.clone(), server.clone()]), pause }
 }
 
-/// Starts a thread that goes through the outages until it is told to end.
+/// Starts a thread that repeats the outages until the fault is healed.
 fn cut_repeatedly(world: &World, nodes: Vec<usize>, outages: Vec<Outage>) -> Active {
     let (stop, stopped) = mpsc::channel::<()>();
     let is_stopped_within = move |time| stopped.recv_timeout(time) != Err(mpsc::RecvTimeoutError::Timeout);

@@ -1,5 +1,5 @@
-//! Kills processes at named places in their code. The fault is over as soon as a process has died there. The process is
-//! then started again. If no process comes to the place in time, the fault does not count.
+//! Kills processes at failpoints, which are named places in their code. The fault is over as soon as a process has died
+//! there, and the process is restarted. If no process reaches the failpoint in time, the fault does not count.
 
 use std::{ops::RangeInclusive, sync::mpsc, thread, time::Duration};
 
@@ -25,24 +25,24 @@ use crate::{
 /// How long a follower is stopped, so that the other nodes purge entries that it does not have yet.
 const FOLLOWER_STOP_DURATION: Duration = Duration::from_secs(5);
 
-/// How long a process may take to come to the place, in milliseconds.
+/// How long a process may take to reach the failpoint.
 const FAILPOINT_TIMEOUT_MS: RangeInclusive<u64> = 30_000..=30_000;
 
-/// How often a job with a large script is submitted if that fails.
+/// How many times a job with a large script is submitted until a node accepts it.
 const MAX_SUBMISSIONS: usize = 5;
 
-/// Which process is to die.
+/// The process in which a failpoint is armed.
 #[derive(Clone, Copy)]
 enum Victim {
     /// A random node.
     Node,
-    /// The first node that comes to the place.
+    /// Whichever node reaches the failpoint first.
     First,
-    /// The first process that comes to the place, among agents and the processes that belong to them.
+    /// Whichever agent, watchdog or guardian reaches the failpoint first.
     Agent,
 }
 
-/// What is done so that a process comes to the place. Requests of clients may not be enough.
+/// An action that makes a process reach the failpoint, if the requests of clients are not enough.
 #[derive(Clone, Copy)]
 enum Trigger {
     Nothing,
@@ -50,13 +50,13 @@ enum Trigger {
     Election,
     /// Kill a follower and start it again at once.
     Blink,
-    /// Stop a follower until entries that it does not have are purged.
+    /// Pause a follower until the leader has purged entries that the follower lacks.
     Lag,
-    /// Depose the leader while clients write to it, as the fault `depose` does.
+    /// Depose the leader while clients write to it: see [`depose`].
     Depose,
     /// Kill the agents and start them again at once.
     AgentsBlink,
-    /// Kill the agents, and start them again only after a process has died at the place.
+    /// Kill the agents, and restart them only after a process has died at the failpoint.
     AgentsPause,
     /// Kill the agents, and start them again once a job has ended without them.
     AgentsLate,
@@ -79,7 +79,8 @@ macro_rules! point {
     };
 }
 
-/// The last column: how often a process may pass the place before it dies there, at most.
+/// Each row has the failpoint, the victim, the trigger, and the most times that a process passes the failpoint before
+/// it dies there.
 pub(super) const KINDS: &[Kind] = &[
     point!("wal::before-write", Node, Nothing, 50),
     point!("wal::before-fsync", Node, Nothing, 50),
@@ -169,6 +170,7 @@ pub(super) const KINDS: &[Kind] = &[
     point!("guardian::before-end", Agent, WatchdogsDie, 0),
 ];
 
+/// Arms a failpoint in the victims, and carries out the trigger.
 fn arm_failpoint(
     world: &mut World,
     rng: &mut SmallRng,
@@ -177,34 +179,39 @@ fn arm_failpoint(
     trigger: Trigger,
     max_passages: u32,
 ) -> Option<Active> {
-    // Reserve all nodes, because the prompt may affect any of them.
+    // Reserve all nodes, because the trigger may affect any of them.
     let all = all_nodes(world)?;
     if world.cluster.nodes.iter_mut().any(|node| !node.is_started() || node.process().is_gone()) {
         // The node that died last is not back yet.
         return None;
     }
+
     let agents = world.free_agents();
     let (nodes, armed_agents): (Vec<usize>, Vec<usize>) = match victim {
         Victim::Node => (vec![*all.choose(rng)?], Vec::new()),
         Victim::First => (all.clone(), Vec::new()),
         Victim::Agent => (Vec::new(), agents.clone()),
     };
+
+    // The victim passes the failpoint a random number of times before it dies.
     let passages = rng.random_range(0..=max_passages);
     let controls: Vec<Failpoints> = (nodes.iter().filter_map(|&node| world.cluster.nodes[node].failpoints.clone()))
         .chain(armed_agents.iter().filter_map(|&agent| world.cluster.agents[agent].failpoints.clone()))
         .collect();
     let before = controls.first()?.ended_at(site);
     controls.iter().for_each(|control| control.arm(site, passages));
+
     let mut undo: Vec<Undo> = agents.iter().map(|&agent| Undo::ReviveAgent(agent)).collect();
     undo.extend(apply_trigger(world, rng, trigger)?);
     undo.push(Undo::Disarm { site, before, controls });
+
     let mut fault = fault_record(world, &nodes);
     fault.workers = world.workers(&agents);
     fault.detail = format!("at passage {}", passages + 1);
     Some(Active { fault, nodes: all, agents, undo })
 }
 
-/// Does what the prompt says. Returns how to undo that, if it has to be undone.
+/// Carries out a trigger. Returns `None` if it finds no target, and otherwise the step that undoes it, if any.
 fn apply_trigger(world: &mut World, rng: &mut SmallRng, trigger: Trigger) -> Option<Option<Undo>> {
     match trigger {
         Trigger::Nothing => {}
@@ -217,8 +224,10 @@ fn apply_trigger(world: &mut World, rng: &mut SmallRng, trigger: Trigger) -> Opt
             world.cluster.nodes[node].kill();
             world.supervise();
         }
+
         Trigger::Depose => return Some(Some(depose(world))),
         Trigger::Lag => return Some(lag(world, follower(world, rng)?)),
+
         Trigger::AgentsBlink => {
             kill_agents(world);
             world.cluster.agents.iter_mut().for_each(Agent::start);
@@ -235,12 +244,13 @@ fn apply_trigger(world: &mut World, rng: &mut SmallRng, trigger: Trigger) -> Opt
                 }
             }
         }
+
         Trigger::Scripts => submit_large_scripts(world),
     }
     Some(None)
 }
 
-/// Stops a node for a while. It continues in time, whether or not a process dies.
+/// Pauses a node for [`FOLLOWER_STOP_DURATION`], whether or not a process dies meanwhile.
 fn lag(world: &mut World, node: usize) -> Option<Undo> {
     let pid = world.cluster.nodes[node].process().pid();
     kill(pid, Signal::SIGSTOP).ok()?;
@@ -256,7 +266,7 @@ fn kill_agents(world: &mut World) {
     world.cluster.agents.iter_mut().for_each(Agent::kill);
 }
 
-/// Submits a job to each node with a script that is too large for a row of the log.
+/// Submits a job to each node, with a script that is too large to be stored in a log entry.
 fn submit_large_scripts(world: &World) {
     let content = format!("# {}\ntrue\n", "x".repeat(16 << 10));
     let script = Script { interpreter: "/bin/sh".to_owned(), content };

@@ -26,7 +26,7 @@ const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option
     Kind { name, class: Class::Process, nodes: 3, alone: false, lasts_ms: BRIEF_MS, begin }
 }
 
-/// A fault that happens alone, and lasts long enough to show how the other nodes go on.
+/// A fault that happens alone, and lasts long enough to show that the other nodes continue.
 const fn long_and_alone(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { alone: true, lasts_ms: 18_000..=22_000, ..kind(name, begin) }
 }
@@ -74,7 +74,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("out_of_memory_follower", |world, rng| starve(world, follower(world, rng)?, "blink_follower")),
 ];
 
-/// Kills nodes. They stay down until the fault is undone. The nodes in `alone` have no majority meanwhile.
+/// Kills nodes, and keeps them down until the fault is healed. `minority` lists the survivors if they have no majority.
 fn kill(world: &mut World, nodes: &[usize], minority: &[usize]) -> Active {
     nodes.iter().for_each(|&node| world.kill_and_hold(node));
     let mut fault = fault_record(world, nodes);
@@ -104,7 +104,7 @@ fn stop(world: &mut World, node: usize) -> Active {
     Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::ReleaseNode(node)] }
 }
 
-/// Restarts one node after the other with SIGTERM. Each time, waits until the node is back and reads the newest state.
+/// Restarts one node after the other with SIGTERM. Each node must serve a linearizable read before the next one stops.
 fn rolling_restart(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let nodes = all_nodes(world)?;
     let restarts: Vec<(Pid, usize)> = nodes.iter().filter_map(|&node| Some((process_of(world, node)?, node))).collect();
@@ -112,7 +112,7 @@ fn rolling_restart(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let before = world.context.endpoints();
     let restarting = tokio::spawn(async move {
         for (process, node) in restarts {
-            // No other fault ends processes meanwhile. If the node has ended by itself, it has another process now.
+            // No other fault kills processes meanwhile. But if the node has crashed and restarted, this pid is stale.
             if context.endpoints()[node].starts == before[node].starts {
                 let _ = nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGTERM);
             }
@@ -125,6 +125,7 @@ fn rolling_restart(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     Some(Active { fault: fault_record(world, &nodes), nodes, agents: Vec::new(), undo })
 }
 
+/// Whether a node has restarted since `before`, and serves a read.
 async fn is_back(context: &RunContext, before: NodeEndpoint, node: usize) -> bool {
     let endpoint = context.endpoints()[node];
     let mut client = context.client(endpoint, 0).jobs();
@@ -140,7 +141,8 @@ fn pause(world: &mut World, nodes: &[usize], minority: &[usize]) -> Active {
     Active { fault, nodes: [nodes, minority].concat(), agents: Vec::new(), undo }
 }
 
-/// Like [`pause`], but with a control group of version 1, if this machine has them.
+/// Pauses a node with the freezer of cgroup v1. If this machine has none, it uses SIGSTOP and records the kind
+/// `fallback`.
 fn freeze(world: &mut World, node: usize, fallback: &str) -> Option<Active> {
     if !Controller::Freezer.is_there() {
         return Some(pause(world, &[node], &[]).instead(fallback));
@@ -171,7 +173,7 @@ fn process_of(world: &mut World, node: usize) -> Option<Pid> {
 fn transfer(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let leader = leader(world)?;
     let mut client = world.cluster.client(leader).cluster();
-    // The leader may end before it answers. Only the effect matters.
+    // Ignore the answer, because the leader may exit before it sends one.
     tokio::spawn(async move { within(client.transfer_leader(RunContext::ask(TransferLeaderRequest { to: 0 }))).await });
     Some(Active { fault: fault_record(world, &[leader]), nodes: vec![leader], agents: Vec::new(), undo: Vec::new() })
 }

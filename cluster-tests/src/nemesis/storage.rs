@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{disk, groups::Controller, world::World};
 
-/// How long a stuttering disk stands still, and how long it works in between, in milliseconds.
+/// The duration of each freeze of a stuttering disk, and of each pause between two freezes.
 const STUTTER_PERIOD_MS: std::ops::RangeInclusive<u64> = 50..=500;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
@@ -47,13 +47,13 @@ pub(super) const KINDS: &[Kind] = &[
 
 /// Cuts the power of nodes and kills them. They stay down until the fault is undone.
 fn cut_power(world: &mut World, nodes: &[usize], minority: &[usize]) -> Active {
-    // Cut the power of all disks first. Otherwise a node could write to its disk after it has noticed the end of
-    // another one.
+    // Cut the power of all disks first. Otherwise a node could still write to its disk after it has noticed that a peer
+    // died.
     nodes.iter().for_each(|&node| world.disks[node].cut_power());
     nodes.iter().for_each(|&node| world.kill_and_hold(node));
     let mut fault = fault_record(world, nodes);
     fault.minority = world.ids(minority);
-    // Undone in reverse order: first the power, then the process.
+    // The steps are undone in reverse order, so the power returns before the process starts.
     let undo = nodes.iter().flat_map(|&node| [Undo::ReleaseNode(node), Undo::RestorePower(node)]).collect();
     Active { fault, nodes: [nodes, minority].concat(), agents: Vec::new(), undo }
 }
@@ -66,21 +66,21 @@ fn fill(world: &mut World, node: usize) -> Option<Active> {
     Some(Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::RemoveFiller(path)] })
 }
 
-/// Makes a node's file system read-only, as after an error that it has found in itself.
+/// Makes a node's file system read-only, as ext4 does when it detects corruption.
 fn read_only(world: &mut World, node: usize) -> Active {
     world.disks[node].find_error();
     let fault = fault_record(world, &[node]);
     Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::Remount(node)] }
 }
 
-/// Lets syncs fail while writes succeed. The node ends, and cannot start again until the fault is undone.
+/// Makes syncs fail while writes succeed. The node exits, and cannot start again until the fault is healed.
 fn fail_syncs(world: &mut World, node: usize) -> Active {
     world.disks[node].exhaust();
     let fault = fault_record(world, &[node]);
     Active { fault, nodes: vec![node], agents: Vec::new(), undo: vec![Undo::ReplenishDisk(node)] }
 }
 
-/// Lets only 10 to 40 writes a second reach the disk.
+/// Throttles the disk to between 10 and 40 writes a second. Without the controller `blkio`, the disk stutters instead.
 fn slow_down(world: &mut World, node: usize, rng: &mut SmallRng, fallback: &str) -> Option<Active> {
     if !Controller::Blkio.is_there() {
         return Some(stutter(world, node, rng)?.instead(fallback));
@@ -96,21 +96,23 @@ fn slow_down(world: &mut World, node: usize, rng: &mut SmallRng, fallback: &str)
     Some(Active { fault, nodes: vec![node], agents: Vec::new(), undo })
 }
 
-/// Freezes the disk. Writes wait and do not fail.
+/// Freezes the disk, so that writes block instead of failing.
 fn stall(world: &mut World, node: usize) -> Active {
     let undo = vec![Undo::ThawDisk(disk::freeze(world.disks[node].path()))];
     Active { fault: fault_record(world, &[node]), nodes: vec![node], agents: Vec::new(), undo }
 }
 
-/// Freezes the disk for short moments, again and again, like a disk that reorganizes itself.
+/// Freezes the disk briefly, again and again, like an SSD that collects garbage.
 fn stutter(world: &mut World, node: usize, rng: &mut SmallRng) -> Option<Active> {
     let path = world.disks[node].path().to_owned();
+
     let mut rng = SmallRng::from_rng(rng);
     let (stop, stopped) = mpsc::channel::<()>();
     let mut wait_unless_stopped = move || {
         let moment = Duration::from_millis(rng.random_range(STUTTER_PERIOD_MS));
         stopped.recv_timeout(moment) == Err(RecvTimeoutError::Timeout)
     };
+
     let freeze = move || {
         loop {
             let frozen = disk::freeze(&path);
@@ -121,6 +123,7 @@ fn stutter(world: &mut World, node: usize, rng: &mut SmallRng) -> Option<Active>
             }
         }
     };
+
     let thread = thread::Builder::new().name("stutter".to_owned()).spawn(freeze).ok()?;
     let undo = vec![Undo::StopThread(stop, Some(thread))];
     Some(Active { fault: fault_record(world, &[node]), nodes: vec![node], agents: Vec::new(), undo })

@@ -14,12 +14,12 @@ use crate::{
     world::World,
 };
 
-/// How a part of a fault is undone.
+/// One step of healing a fault. A `usize` is the index of a node or an agent.
 #[derive(Debug)]
 pub(super) enum Undo {
-    /// Remove the faults of links.
+    /// Remove the link faults that have this id.
     RemoveLinkFaults(u64),
-    /// End a thread that repeats a fault. The thread undoes the fault before it ends.
+    /// Stop a thread that repeats a fault. The thread undoes the fault before it exits.
     StopThread(std::sync::mpsc::Sender<()>, Option<JoinHandle<()>>),
     /// Connect a host to the network again.
     Replug(usize),
@@ -29,19 +29,19 @@ pub(super) enum Undo {
     ThawNode(usize),
     /// Restore the power of a node's disk.
     RestorePower(usize),
-    /// Release a process from its control group.
+    /// Move a process out of the cgroup that freezes or throttles it.
     LeaveGroup(Group),
-    /// Release a process from its control group, if the kernel has not killed it there.
+    /// Move a process out of the cgroup that limits its memory, unless the kernel has killed it.
     LiftMemoryLimit(Group),
     /// Thaw a node's disk.
     ThawDisk(FreezeGuard),
     /// Remove the file that fills a disk.
     RemoveFiller(PathBuf),
-    /// Kill a node and mount its disk again, with free space below it.
+    /// Kill a node, free the storage that backs its disk, and mount the disk again.
     ReplenishDisk(usize),
-    /// End a node, erase its disk, and let it join as a new node.
+    /// Kill a node, erase its disk, and let it join as a new member.
     JoinAnew(usize),
-    /// Set a node's clock right.
+    /// Reset a node's wall clock to the real time.
     ResetClock(usize),
     /// Kill a node and mount its disk again.
     Remount(usize),
@@ -55,7 +55,7 @@ pub(super) enum Undo {
     RestoreStaleFile { node: usize, file: PathBuf, old: Vec<u8> },
     /// Start an agent again if it was killed.
     ReviveAgent(usize),
-    /// End a task that restarts nodes one after the other. The fault is over when the task has ended.
+    /// Abort the task of a rolling restart.
     AbortTask(tokio::task::JoinHandle<()>),
     /// Disarm a failpoint. `before` is the number of processes that had died there before the fault.
     Disarm { site: &'static str, before: usize, controls: Vec<Failpoints> },
@@ -72,9 +72,11 @@ impl Undo {
                 }
             }
             Self::Replug(node) => world.net.replug(&world.nodes[node]),
+
             Self::ReleaseNode(node) => world.release(node),
             Self::AbortTask(task) => task.abort(),
             Self::ThawNode(node) => world.cluster.nodes[node].thaw(),
+
             Self::RestorePower(node) => world.disks[node].restore_power(),
             Self::LeaveGroup(group) | Self::LiftMemoryLimit(group) => drop(group),
             Self::ThawDisk(frozen) => drop(frozen),
@@ -83,6 +85,7 @@ impl Undo {
                 world.cluster.nodes[node].kill();
                 world.disks[node].replenish();
             }
+
             Self::JoinAnew(node) => {
                 world.join_anew(node);
                 world.release(node);
@@ -92,17 +95,20 @@ impl Undo {
                 world.cluster.nodes[node].kill();
                 world.disks[node].restore_power();
             }
+
             Self::StartAgent(agent) => world.cluster.agents[agent].start(),
             Self::ThawAgent(agent) => world.cluster.agents[agent].thaw(),
+
             Self::RestoreStaleFile { node, file, old } => {
                 world.cluster.nodes[node].kill();
                 let path = world.cluster.nodes[node].data.join(&file);
-                // If the file has not changed since, the old content is no older copy.
+                // An unchanged file is not stale, so no damage is recorded for it.
                 if std::fs::read(&path).ok().as_ref() != Some(&old) {
                     std::fs::write(path, old).unwrap_or_else(|e| panic!("{} cannot be written: {e}", file.display()));
                     world.record_damage(node, &file, "stale", 0);
                 }
             }
+
             Self::ReviveAgent(agent) => {
                 world.agents_are_late = false;
                 let agent = &mut world.cluster.agents[agent];

@@ -38,9 +38,9 @@ pub struct Link {
     pub duplicated: u16,
     /// The probability that a frame is delayed by up to 20 ms, so that later frames overtake it.
     pub overtaken: u16,
-    /// The delay of each frame …
+    /// The minimum delay of each frame.
     pub delay: Duration,
-    /// … and the largest random addition to it.
+    /// The largest random addition to the delay.
     pub jitter: Duration,
     /// How many bytes pass in a second; 0: no limit. Frames that would have to wait for more than a second are dropped.
     pub bytes_per_s: u64,
@@ -58,7 +58,7 @@ impl Link {
         jitter: Duration::ZERO,
         bytes_per_s: 0,
     };
-    /// See [`Link::cut`].
+    /// A link that drops all frames.
     pub const CUT: Self = Self { cut: true, ..Self::GOOD };
 
     /// Combines two faults. The worse value of each field counts.
@@ -268,15 +268,18 @@ impl Forwarder {
                 send(ports, next.to, &next.frame);
             }
         }
+
         let until = self.waiting.peek().map(|Reverse(next)| next.due.saturating_duration_since(at));
         // Round up. Otherwise the loop would spin during the last millisecond.
         let timeout = until.map_or(PollTimeout::NONE, |until| {
             PollTimeout::try_from(until + Duration::from_micros(999)).unwrap_or(PollTimeout::MAX)
         });
+
         let numbers: Vec<u8> = ports.keys().copied().collect();
         let mut fds = vec![PollFd::new(self.woken.as_fd(), PollFlags::POLLIN)];
         fds.extend(numbers.iter().map(|number| PollFd::new(ports[number].as_fd(), PollFlags::POLLIN)));
         let _ = poll(&mut fds, timeout);
+
         let has = |fd: &PollFd<'_>| fd.revents().is_some_and(|events| events.contains(PollFlags::POLLIN));
         let readable = numbers.iter().zip(&fds[1..]).filter(|(_, fd)| has(fd)).map(|(number, _)| *number).collect();
         if has(&fds[0]) {
@@ -314,10 +317,14 @@ impl Forwarder {
             }
             return;
         }
+
+        // The frame is due after the rate limit, the delay and the jitter.
         let at = Instant::now();
         let Some(passed) = self.through(way, link, frame.len(), at) else { return };
         let jitter = u64::try_from(link.jitter.as_micros()).unwrap_or(u64::MAX);
         let mut due = passed + link.delay + Duration::from_micros(self.rng.random_range(0..=jitter));
+
+        // Frames keep their order, unless this one is chosen to be overtaken.
         if self.chance(link.overtaken) {
             due += Duration::from_micros(self.rng.random_range(1_000..=20_000));
         } else {
@@ -325,6 +332,7 @@ impl Forwarder {
             due = due.max(*last);
             *last = due;
         }
+
         let copies = 1 + usize::from(self.chance(link.duplicated));
         for _ in 0..copies {
             if due <= at {
@@ -374,7 +382,7 @@ fn send(ports: &HashMap<u8, Arc<File>>, to: u8, frame: &[u8]) {
 }
 
 nix::ioctl_write_ptr_bad!(
-    /// `TUNSETIFF`.
+    /// The ioctl `TUNSETIFF`, which attaches a file to a TAP device.
     set_device,
     nix::request_code_write!(b'T', 202, size_of::<libc::c_int>()),
     libc::ifreq
@@ -393,7 +401,7 @@ pub(super) fn tap(name: &str) -> io::Result<File> {
 fn attach(tun: &File, name: &str) -> io::Result<()> {
     // SAFETY: `ifreq` is plain old data, for which all zeros are a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    // The last byte must stay zero.
+    // The name must leave room for its terminating zero byte.
     if name.len() >= request.ifr_name.len() {
         return Err(io::Error::from(ErrorKind::InvalidInput));
     }

@@ -119,6 +119,7 @@ async fn end_jobs(cluster: &Cluster, user: &Cli) -> String {
     for job in jobs.iter().chain([&once, &cancelled]) {
         cluster.wait_job(job, "ended", ended).await;
     }
+
     let again = cli.ok(&["-o", "quiet", "job", "retry", &jobs[1]]).await;
     cluster.wait_job(&again, "ended", ended).await;
     once

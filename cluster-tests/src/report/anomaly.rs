@@ -49,8 +49,8 @@ pub(super) fn plot(example: &Counterexample, time: &TimeAxis<'_>) -> String {
     svg.finish([width, bottom + 36.0], &example.reason)
 }
 
-/// The left and right edge of each operation. A bar is as wide as its label, or wider. That of an operation with an unknown
-/// outcome ends with its label, because its client goes on.
+/// The left and right edge of each operation's bar. A bar is at least as wide as its label. If the outcome is unknown,
+/// the bar ends with its label, because the client continues with other operations.
 pub(super) fn bars(ops: &[&Operation]) -> Vec<[f64; 2]> {
     // At equal times, requests come first: such operations count as concurrent.
     let events = |(index, op): (usize, &&Operation)| {

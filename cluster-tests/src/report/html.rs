@@ -29,7 +29,7 @@ const PICTURE_FILES: [&str; 3] = ["latency.svg", "leader.svg", "anomaly.svg"];
 /// How many counterexamples are drawn, and how many findings of each checker are listed.
 const MAX_EXAMPLES: usize = 5;
 
-/// How a run was started, as far as its history does not say so.
+/// The options of a run that its history does not record.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Setup {
     /// The deliberate bug that was enabled.

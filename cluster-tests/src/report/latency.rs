@@ -9,7 +9,7 @@ use super::{
 use crate::history::{Evidence, Op, Outcome};
 
 const BOTTOM: f64 = TOP + 280.0;
-/// Dots are placed on a grid of so many pixels, and drawn once for each place. That bounds the size of the picture.
+/// Dots snap to a grid with this spacing, and each cell is drawn once. That bounds the size of the picture.
 const GRID_PIXELS: f64 = 2.0;
 /// The label and colour of each outcome, as Jepsen has them. Later ones cover earlier ones.
 const SERIES: [(&str, &str); 3] = [("ok", "#4d94d6"), ("fail", "#d6246e"), ("info", "#e08600")];
@@ -42,7 +42,7 @@ pub(super) fn plot(evidence: &Evidence, time: &TimeAxis<'_>) -> String {
     svg.finish([WIDTH, BOTTOM + 68.0], "The latency of each operation over time, by outcome, with faults as bands")
 }
 
-/// An index into [`SERIES`].
+/// The index of an operation's outcome in [`SERIES`].
 fn series(op: &Op<'_>) -> usize {
     match op.outcome {
         Outcome::Ok(_) => 0,

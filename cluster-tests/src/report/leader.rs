@@ -1,4 +1,4 @@
-//! Plots what each node has said of itself over time: that it leads, follows, or knows no leader.
+//! Plots the role that each node has reported over time: leader, follower, or without a leader.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::{
 use crate::{check::timeline, history::Evidence};
 
 const LANE_HEIGHT: f64 = 28.0;
-/// If a node has answered no poll for longer, its lane has a gap.
+/// The longest time between two polls of a node that leaves no gap in its lane.
 const MAX_POLL_GAP_NS: u64 = 3 * SECOND;
 const LEADER_COLOUR: &str = "#1f5fa8";
 const FOLLOWER_COLOUR: &str = "#8c959f";
@@ -22,7 +22,7 @@ pub(super) enum State {
     Leaderless,
 }
 
-/// A time in which all polls of a node have shown the same state.
+/// A period in which all polls of a node have shown the same state.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Stretch {
     pub(super) state: State,

@@ -20,10 +20,12 @@ pub fn count_lines(summaries: &[Summary]) -> Vec<String> {
     let class = |name: &str| nemesis::kinds().find(|kind| kind.name == name).map(|kind| kind.class);
     let sum = |of: fn(&Summary) -> usize| summaries.iter().map(of).sum::<usize>();
     let cuts = summaries.iter().flat_map(|run| &run.faults).filter(|span| span.kind.starts_with("power_"));
+
     let of_kinds = kinds(summaries).into_iter().map(|kind| match class(kind) {
         Some(Class::Points) => format!("count: failpoints: {kind}"),
         _ => format!("count: kinds of fault: {kind}"),
     });
+
     let counts = [
         ("runs under faults", summaries.len()),
         ("valid runs in a row", streak(summaries)),
@@ -36,6 +38,7 @@ pub fn count_lines(summaries: &[Summary]) -> Vec<String> {
         ("violations of S1-S20", sum(|run| run.violations)),
         ("acknowledged writes lost", sum(|run| run.lost)),
     ];
+
     let promises: BTreeSet<&str> = summaries.iter().flat_map(|run| run.promises.iter().copied()).collect();
     let promises =
         promises.into_iter().filter(|name| *name != "run").map(|name| format!("count: promises judged: {name}"));
@@ -71,12 +74,21 @@ fn page(summaries: &[Summary]) -> String {
     for run in summaries.iter().filter(|run| !run.valid) {
         let _ = writeln!(page, "- seed {}: {}", run.seed, run.failed_checkers.join(", "));
     }
+
+    write_fault_table(&mut page, summaries);
+    page.push_str("\n![accepted writes and faults over time](timeline.svg)\n");
+    page
+}
+
+/// Appends a row for each kind of fault: how long it stopped writes, and how soon they resumed.
+fn write_fault_table(page: &mut String, summaries: &[Summary]) {
     let mut kinds: BTreeMap<&str, [Vec<u64>; 2]> = BTreeMap::new();
     for span in summaries.iter().flat_map(|run| &run.faults) {
         let [pauses, recoveries] = kinds.entry(&span.kind).or_default();
         pauses.push(span.pause_ms);
         recoveries.extend(span.recovery_ms);
     }
+
     let count: usize = kinds.values().map(|[pauses, _]| pauses.len()).sum();
     let _ = write!(
         page,
@@ -86,6 +98,7 @@ fn page(summaries: &[Summary]) -> String {
          | --- | ---: | ---: | ---: | ---: | ---: |\n",
         kinds.len(),
     );
+
     let row = |mut times: Vec<u64>| {
         times.sort_unstable();
         let [median, longest] =
@@ -95,8 +108,6 @@ fn page(summaries: &[Summary]) -> String {
     for (kind, [pauses, recoveries]) in kinds {
         let _ = writeln!(page, "| {kind} | {} | {} | {} |", pauses.len(), row(pauses), row(recoveries));
     }
-    page.push_str("\n![accepted writes and faults over time](timeline.svg)\n");
-    page
 }
 
 #[cfg(test)]
@@ -113,6 +124,7 @@ mod tests {
             recovery_ms: Some(90),
             nodes: 2,
         };
+
         let run = |seed, valid| Summary {
             seed,
             valid,
@@ -129,18 +141,21 @@ mod tests {
             faults: vec![span("kill_leader"), span("halves"), span("power_all"), span("vote::after-save")],
             writes: vec![3, 0, 4],
         };
+
         let runs = [run(1, true), run(2, false)];
         let page = page(&runs);
         let picture = picture(&runs);
         assert!(page.contains("2 runs, 1 not valid; 1 violations. 20 operations ended well"), "{page}");
         assert!(page.contains("- seed 2: set") && page.contains("| kill_leader | 2 | 700 | 700 | 90 | 90 |"), "{page}");
         assert!(picture.contains("seed 2: set") && picture.matches("halves").count() == 2, "{picture}");
+
         let lines = count_lines(&runs);
         let lost = || Summary::without_evidence(3, "run");
         assert_eq!(
             [streak(&[]), streak(&[lost()]), streak(&[run(1, true), run(2, true), lost(), run(4, true)])],
             [0, 0, 2]
         );
+
         let wanted = [
             "valid runs in a row: 1",
             "kinds of fault: halves",

@@ -39,12 +39,13 @@ pub struct Summary {
     pub(super) writes: Vec<u32>,
 }
 
-/// A fault, in the time of its run.
+/// A fault's period within its run, and its effect on writes.
 #[derive(Debug)]
 pub(super) struct FaultSpan {
     pub(super) kind: String,
-    /// In seconds after the first record.
+    /// The start of the fault, in seconds after the first record.
     pub(super) from: f64,
+    /// The end of the fault, in seconds after the first record.
     pub(super) to: f64,
     /// The longest time without an accepted write during the fault and shortly after it, in milliseconds.
     pub(super) pause_ms: u64,
@@ -87,73 +88,92 @@ impl Summary {
 
     /// The summary of a run that was judged.
     pub fn of(evidence: &Evidence, reports: &Reports) -> Self {
+        let (acks, jobs) = accepted_submissions(evidence);
         let start = evidence.records().next().map_or(0, |(_, record)| record.t_ns);
         let end = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
-        let mut outcomes = [0; 3];
-        for op in evidence.ops() {
-            let which = match op.outcome {
-                Outcome::Ok(_) => 0,
-                Outcome::Fail(_) => 1,
-                Outcome::Info => 2,
-            };
-            outcomes[which] += 1;
-        }
-        let mut acks: Vec<u64> = Vec::new();
-        // A job that was submitted twice counts once.
-        let mut jobs = BTreeSet::new();
-        for op in evidence.ops() {
-            if let (Request::Submit(_), Some(Reply::Submit(done)), Some(to_ns)) = (op.request, op.reply(), op.to_ns) {
-                acks.push(to_ns);
-                jobs.insert(done.job.as_str());
-            }
-        }
-        acks.sort_unstable();
-        let mut writes = vec![0; usize::try_from((end - start) / SECOND + 1).unwrap_or(0)];
-        for at in &acks {
-            if let Some(second) = usize::try_from((at - start) / SECOND).ok().and_then(|at| writes.get_mut(at)) {
-                *second += 1;
-            }
-        }
-        let seconds = |t_ns: u64| (t_ns.saturating_sub(start)) as f64 / SECOND as f64;
-        let span = |period: &timeline::FaultPeriod<'_>| {
-            let to = period.to_ns.unwrap_or(end);
-            let pause_ms = longest_pause(&acks, period.from_ns, (to + AFTER_FAULT_WINDOW_NS).min(end)) / 1_000_000;
-            let healed = period.to_ns.and_then(|to| acks.get(acks.partition_point(|at| *at < to)).map(|at| at - to));
-            let recovery_ms = healed.map(|ns| ns / 1_000_000);
-            let from = seconds(period.from_ns);
-            let to = seconds(to);
-            FaultSpan {
-                kind: period.fault.actual_kind().to_owned(),
-                from,
-                to,
-                pause_ms,
-                recovery_ms,
-                nodes: period.fault.nodes.len(),
-            }
-        };
-        let leaders = timeline::leaders(evidence);
-        let bad = |report: &&Report| report.verdict() != Verdict::Valid;
-        let violations = |reports: &mut dyn Iterator<Item = &Report>| {
-            reports.flat_map(|report| &report.findings).filter(|found| found.verdict == Verdict::Invalid).count()
-        };
-        let of_safety = |report: &&Report| report.promises.starts_with('S');
+        let periods = timeline::faults(evidence).0;
+        let injected = periods.iter().filter(|period| !period.missed);
+        let failed = reports.0.iter().filter(|report| report.verdict() != Verdict::Valid);
+
         Self {
             seed: evidence.run().seed,
             valid: reports.verdict() == Verdict::Valid,
-            failed_checkers: reports.0.iter().filter(bad).map(|report| report.name).collect(),
-            violations: violations(&mut reports.0.iter().filter(of_safety)),
-            lost: violations(&mut reports.0.iter().filter(|report| report.name == "set")),
+            failed_checkers: failed.map(|report| report.name).collect(),
+            violations: count_violations(reports, |report| report.promises.starts_with('S')),
+            lost: count_violations(reports, |report| report.name == "set"),
             promises: reports.0.iter().flat_map(|report| report.judged_promises.clone()).collect(),
-            outcomes,
-            jobs: jobs.len(),
+            outcomes: count_outcomes(evidence),
+            jobs,
             retried_attempts: evidence.notes().filter(|(_, note)| is_retried_attempt(note)).count(),
             reused_processes: evidence.notes().filter(|(_, note)| is_reuse(note)).count(),
-            leader_changes: leaders.windows(2).filter(|pair| pair[0].2 != pair[1].2).count(),
+            leader_changes: timeline::leaders(evidence).windows(2).filter(|pair| pair[0].2 != pair[1].2).count(),
             raced_tokens: token::raced_across_cuts(evidence),
-            faults: timeline::faults(evidence).0.iter().filter(|period| !period.missed).map(span).collect(),
-            writes,
+            faults: injected.map(|period| FaultSpan::of(period, &acks, start, end)).collect(),
+            writes: writes_per_second(&acks, start, end),
         }
     }
+}
+
+impl FaultSpan {
+    /// Measures a fault against the sorted times of accepted writes, in a run from `start` to `end`.
+    fn of(period: &timeline::FaultPeriod<'_>, acks: &[u64], start: u64, end: u64) -> Self {
+        let seconds = |t_ns: u64| t_ns.saturating_sub(start) as f64 / SECOND as f64;
+        let to_ns = period.to_ns.unwrap_or(end);
+        let pause_ns = longest_pause(acks, period.from_ns, (to_ns + AFTER_FAULT_WINDOW_NS).min(end));
+        let recovery_ns = period.to_ns.and_then(|to| acks.get(acks.partition_point(|at| *at < to)).map(|at| at - to));
+
+        Self {
+            kind: period.fault.actual_kind().to_owned(),
+            from: seconds(period.from_ns),
+            to: seconds(to_ns),
+            pause_ms: pause_ns / 1_000_000,
+            recovery_ms: recovery_ns.map(|ns| ns / 1_000_000),
+            nodes: period.fault.nodes.len(),
+        }
+    }
+}
+
+/// The sorted times at which submissions were acknowledged, and the number of distinct jobs among them.
+fn accepted_submissions(evidence: &Evidence) -> (Vec<u64>, usize) {
+    let mut acks = Vec::new();
+    let mut jobs = BTreeSet::new();
+    for op in evidence.ops() {
+        if let (Request::Submit(_), Some(Reply::Submit(done)), Some(to_ns)) = (op.request, op.reply(), op.to_ns) {
+            acks.push(to_ns);
+            jobs.insert(done.job.as_str());
+        }
+    }
+    acks.sort_unstable();
+    (acks, jobs.len())
+}
+
+fn writes_per_second(acks: &[u64], start: u64, end: u64) -> Vec<u32> {
+    let mut writes = vec![0; usize::try_from((end - start) / SECOND + 1).unwrap_or(0)];
+    for at in acks {
+        if let Some(count) = usize::try_from((at - start) / SECOND).ok().and_then(|second| writes.get_mut(second)) {
+            *count += 1;
+        }
+    }
+    writes
+}
+
+fn count_outcomes(evidence: &Evidence) -> [usize; 3] {
+    let mut counts = [0; 3];
+    for op in evidence.ops() {
+        let index = match op.outcome {
+            Outcome::Ok(_) => 0,
+            Outcome::Fail(_) => 1,
+            Outcome::Info => 2,
+        };
+        counts[index] += 1;
+    }
+    counts
+}
+
+/// The number of invalid findings in the reports that `is_counted` accepts.
+fn count_violations(reports: &Reports, is_counted: fn(&Report) -> bool) -> usize {
+    let findings = reports.0.iter().filter(|report| is_counted(report)).flat_map(|report| &report.findings);
+    findings.filter(|finding| finding.verdict == Verdict::Invalid).count()
 }
 
 /// Whether this is the start of an attempt that is not the first of its job.

@@ -12,15 +12,15 @@ const CHARACTER_WIDTH: f64 = 6.8;
 #[derive(Default)]
 pub(super) struct Svg(String);
 
-/// Which point of a text is at its position.
+/// How a text is aligned with its position.
 #[derive(Clone, Copy)]
 pub(super) enum Anchor {
     Start,
     Middle,
     End,
-    /// The start, and the text rises to the right.
+    /// The text starts at the position, and rises to the right.
     Slanted,
-    /// The middle, and the text runs upwards.
+    /// The text is centred on the position, and runs upwards.
     Upright,
 }
 
@@ -36,14 +36,14 @@ impl Svg {
         let _ = writeln!(self.0, r#"<path d="M{x1:.1} {y1:.1}L{x2:.1} {y2:.1}" stroke="{colour}"/>"#);
     }
 
-    /// All dots are one path, which takes a few bytes for each.
+    /// Draws dots as one path, which takes only a few bytes for each dot.
     pub(super) fn dots(&mut self, centres: impl IntoIterator<Item = [i32; 2]>, diameter: f64, colour: &str) {
         let path: String = centres.into_iter().map(|[x, y]| format!("M{x} {y}h0")).collect();
         let style = format!(r#"stroke="{colour}" stroke-width="{diameter}" stroke-linecap="round""#);
         let _ = writeln!(self.0, r#"<path d="{path}" {style}/>"#);
     }
 
-    /// `y` is the middle of the line of text.
+    /// Draws a line of text, vertically centred on `y`.
     pub(super) fn text(&mut self, [x, y]: [f64; 2], anchor: Anchor, colour: &str, text: &str) {
         let placement = match anchor {
             Anchor::Start => String::new(),
@@ -56,7 +56,7 @@ impl Svg {
         let _ = writeln!(self.0, r#"<text x="{x:.1}" y="{y:.1}" dy="4" fill="{colour}"{placement}>{text}</text>"#);
     }
 
-    /// A row of coloured squares, each with its label.
+    /// Draws a row of coloured squares, each with its label.
     pub(super) fn legend<'a>(&mut self, [mut x, y]: [f64; 2], entries: impl IntoIterator<Item = (&'a str, String)>) {
         for (colour, label) in entries {
             self.rect([x, x + 11.0], [y - 5.5, y + 5.5], colour);
@@ -80,7 +80,7 @@ pub(super) fn text_width(text: &str) -> f64 {
     text.chars().count() as f64 * CHARACTER_WIDTH
 }
 
-/// For text and quoted attributes, in SVG and HTML.
+/// Escapes text and quoted attributes, for SVG and HTML.
 pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

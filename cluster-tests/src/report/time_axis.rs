@@ -17,7 +17,7 @@ pub(super) const LEFT: f64 = 70.0;
 pub(super) const RIGHT: f64 = 970.0;
 /// The top of the data. The names of the faults stand above it.
 pub(super) const TOP: f64 = 85.0;
-/// The seconds between two ticks. The first that gives at most [`MAX_TICKS`] is used.
+/// The candidate intervals between ticks. The shortest one that gives at most [`MAX_TICKS`] ticks is used.
 const TICK_SECONDS: [u64; 7] = [1, 5, 10, 20, 60, 300, 3_600];
 const MAX_TICKS: u64 = 15;
 
@@ -72,7 +72,7 @@ impl<'a> TimeAxis<'a> {
         self.faults.len()
     }
 
-    /// The time since the first record.
+    /// The seconds from the first record to `t_ns`.
     pub(super) fn seconds(&self, t_ns: u64) -> f64 {
         t_ns.saturating_sub(self.start_ns) as f64 / SECOND as f64
     }

@@ -15,22 +15,29 @@ pub(super) fn picture(summaries: &[Summary]) -> String {
     let most = summaries.iter().flat_map(|run| &run.writes).copied().max().unwrap_or(1).max(1);
     let scale = WIDTH / longest as f64;
     let height = ROW_HEIGHT * summaries.len() as f64 + 10.0;
+
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{height}\" font-family=\"sans-serif\" \
          font-size=\"9\">\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
     );
+
     for (row, run) in summaries.iter().enumerate() {
         let top = row as f64 * ROW_HEIGHT + 10.0;
         let base = top + 50.0;
         let colour = if run.valid { "#336699" } else { "#cc0000" };
+
+        // Plot the accepted writes per second.
         let point = |(second, writes): (usize, &u32)| {
             format!("{:.1},{:.1}", second as f64 * scale, base - f64::from(*writes) / f64::from(most) * 45.0)
         };
         let line: Vec<String> = run.writes.iter().enumerate().map(point).collect();
         let _ = writeln!(svg, "<polyline fill=\"none\" stroke=\"{colour}\" points=\"{}\"/>", line.join(" "));
+
         let verdict = if run.valid { String::new() } else { format!(": {}", run.failed_checkers.join(", ")) };
         let _ =
             writeln!(svg, "<text x=\"2\" y=\"{:.1}\" fill=\"{colour}\">seed {}{verdict}</text>", top + 6.0, run.seed);
+
+        // Draw the faults in three lanes, so that those of a round do not cover each other.
         for (number, span) in run.faults.iter().enumerate() {
             let x = span.from * scale;
             let y = base + 4.0 + (number % 3) as f64 * 10.0;
@@ -44,6 +51,7 @@ pub(super) fn picture(summaries: &[Summary]) -> String {
             );
         }
     }
+
     svg.push_str("</svg>\n");
     svg
 }

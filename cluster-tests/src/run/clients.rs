@@ -17,28 +17,28 @@ use crate::{
     },
 };
 
-/// How long clients go on as before after faults are healed.
+/// How long clients keep up their load after the last fault is healed.
 const COOL_DOWN_PERIOD: Duration = Duration::from_secs(2);
 /// How long all nodes may take to have the same state and to serve a new write and a new read.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long all jobs may take to end after clients have begun the last one.
 const JOBS_END_TIMEOUT: Duration = Duration::from_secs(45);
-/// How often a node is asked for its list of jobs until it answers.
+/// How many times the audit tries to list the jobs of a node.
 const LIST_ATTEMPTS: u32 = 3;
 pub(super) const CLIENT_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often each node must be polled after everything has ended.
 const FINAL_POLLS: u32 = 5;
 /// How many clients submit jobs under the full load.
 const SUBMITTERS: usize = 3;
-/// The clients that follow all events.
+/// The pace of each client that subscribes to all events.
 const STREAMS: [Pace; 3] = [Pace::Steady, Pace::Steady, Pace::Slow];
 /// How many clients read the jobs that have ended.
 const END_READERS: usize = 8;
-/// How many logs are read again from each node.
+/// How many logs the audit reads from each node.
 const AUDITED_LOGS: usize = 10;
 const LIGHT_LOAD_AUDITED_LOGS: usize = 2;
 
-/// All clients but those of flows.
+/// All clients of a run, except those of flows.
 #[derive(Debug)]
 pub struct Clients {
     readers: Readers,
@@ -59,7 +59,7 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Polls each node.
+    /// Starts a poller for each node.
     pub fn polling(context: &RunContext) -> Self {
         Self::with_load(context, Load::Full)
     }
@@ -69,7 +69,7 @@ impl Readers {
         Self { context: context.clone(), tasks: (0..context.endpoints().len()).map(poll).collect() }
     }
 
-    /// Ends the run.
+    /// Tells all clients to end, and waits for the readers.
     pub async fn stop(self) {
         self.context.end();
         for task in self.tasks {
@@ -90,7 +90,8 @@ impl Clients {
             Task::spawn(format!("reader {index} of events"), events::follow(context.clone(), index, pace, kinds))
         }));
 
-        // Registers and races across cuts need their pace to meet a fault, so no load slows them.
+        // The load does not slow the clients of registers or the races across cuts, because they would then miss the
+        // faults.
         let trainer = training::run(context.clone(), Uuid::now_v7().to_string(), training::spec(context));
         let submitter = |index| Task::spawn(format!("submitter {index}"), load.client(jobs::submit(context.clone())));
         let mut submitters: Vec<_> = (0..if load == Load::Full { SUBMITTERS } else { 1 }).map(submitter).collect();
@@ -136,21 +137,27 @@ impl Clients {
         removed_nodes: &[(u64, [String; 3])],
     ) -> Readers {
         let context = &self.readers.context;
+
+        // Wait for the remaining clients.
         let witnessed = self.witnessed.joined(context, witnessed::READERS_END_TIMEOUT + CLIENT_STOP_TIMEOUT).await;
         let witnessed = witnessed.unwrap_or_default();
         self.late.joined(context, late::LAST_ROUNDS_TIMEOUT).await;
         self.waiter.joined(context, CLIENT_STOP_TIMEOUT).await;
         let mut removed = self.identities.joined(context, CLIENT_STOP_TIMEOUT).await.unwrap_or_default();
-        // Before this time, a node need not be able to deliver all logs.
+
+        // Nodes have until this time to deliver all logs again.
         sleep_until(healed + SETTLE_TIMEOUT).await;
         let audit_node = |endpoint| audit(context, endpoint, found, &witnessed, self.audited_logs);
         join_all(context.endpoints().into_iter().map(audit_node)).await;
+
+        // Every removed identity must still be rejected.
         let (auditor, _) = context.process();
         identities::try_again(context, auditor, &mut removed).await;
         for (id, identity) in removed_nodes {
             identities::try_as_node(context, auditor, *id, identity).await;
         }
-        // Nothing changes any more. Polls and streams must see this last state, too.
+
+        // The state is final now. Wait until the polls and the event streams have seen it.
         context.reset_polls();
         let has_seen_all = || context.was_polled(FINAL_POLLS) && context.streams_agree(STREAMS.len());
         until(Instant::now() + SETTLE_TIMEOUT, has_seen_all).await;
@@ -158,12 +165,14 @@ impl Clients {
     }
 }
 
-/// Call this when the last fault is healed; it returns that time. Once the nodes are `back`, it submits a job at each, which the
-/// history says to take `run_ms`. Clients begin nothing new, and it waits until all nodes have the same state.
+/// Lets the cluster recover after the last fault, and returns the time of the call. Once `back` completes, each node
+/// must accept and return a job, whose duration the history records as `run_ms`. Meanwhile the run becomes quiet.
+/// Finally, this waits until all nodes have the same state.
 pub async fn recover(context: &RunContext, back: impl Future<Output = ()>, run_ms: Option<u64>) -> Instant {
     let healed = Instant::now();
     let deadline = healed + SETTLE_TIMEOUT;
     context.reset_polls();
+
     let calm = async {
         sleep_until(healed + COOL_DOWN_PERIOD).await;
         context.quieten();
@@ -174,7 +183,8 @@ pub async fn recover(context: &RunContext, back: impl Future<Output = ()>, run_m
             .await;
     };
     tokio::join!(calm, served);
-    // Polls can find equal states only if no client changes the state. So nothing else is requested before.
+
+    // Wait for equal states before any further request, because polls find them only while no client writes.
     until(deadline, || context.have_same_state()).await;
     healed
 }
@@ -184,7 +194,7 @@ pub fn live_attempts(found: &BTreeMap<String, Job>) -> Vec<String> {
     found.values().filter(|job| !is_over(job)).map(|job| format!("{}/{}", job.id, job.attempt)).collect()
 }
 
-/// Waits until `holds` is true, but not longer than until `by`.
+/// Waits until `holds` is true or the deadline has passed.
 async fn until(deadline: Instant, holds: impl Fn() -> bool) {
     while Instant::now() < deadline && !holds() {
         sleep(POLL_INTERVAL).await;
@@ -212,15 +222,17 @@ async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, run_ms: Op
     }
 }
 
-/// Waits until every job has ended, but not too long. Returns all jobs.
+/// Waits until every job has ended, for at most `JOBS_END_TIMEOUT`. Returns all jobs.
 pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
     let deadline = Instant::now() + JOBS_END_TIMEOUT;
     let readers = [(); END_READERS].map(|()| context.process().0);
     let mut seen = BTreeMap::new();
+
     loop {
         for endpoint in context.endpoints() {
             let Ok((jobs, _)) = jobs::pages(&context.new_client(endpoint)).await else { continue };
-            // Reads each job once when it is first seen to have ended, so that the history shows when that was.
+
+            // Read each job when it is first seen to have ended, so that the history bounds the time of its end.
             let is_new = |job: &&Job| is_over(job) && !is_of_flow(job) && !seen.get(&job.id).is_some_and(is_over);
             let ended: Vec<_> = jobs.iter().filter(is_new).collect();
             let read = async |(first, proc): (usize, u32)| {
@@ -229,9 +241,11 @@ pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
                 }
             };
             join_all(readers.into_iter().enumerate().map(read)).await;
+
             seen.extend(jobs.into_iter().map(|job| (job.id.clone(), job)));
             break;
         }
+
         if seen.values().all(is_over) && !seen.is_empty() || Instant::now() > deadline {
             return seen;
         }
@@ -239,7 +253,7 @@ pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
     }
 }
 
-/// Asks a node which jobs there are, and reads some logs whole from it.
+/// Lists the jobs of a node, and reads some complete logs from it.
 async fn audit(
     context: &RunContext,
     endpoint: NodeEndpoint,
@@ -253,7 +267,8 @@ async fn audit(
             break;
         }
     }
-    // First the jobs that ran more than once, and the newest first: those ran while there were faults.
+
+    // Prefer jobs that were retried, and newer jobs, because those ran during the faults.
     let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
     let again = over().filter(|job| job.attempt > 1);
     let once = over().filter(|job| job.attempt <= 1);

@@ -14,11 +14,11 @@ use crate::{
     world::World,
 };
 
-/// How often the driver looks for something to do.
+/// How often the driver checks its faults and processes.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a fault waits until there is a node or an agent that it can affect.
 const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
-/// How much longer a fault lasts at most while a node of its minority starts. With slow syncs, a start takes 10 s.
+/// The longest extension of a fault while a node of its minority starts. With slow syncs, a start takes 10 s.
 const MAX_FAULT_EXTENSION: Duration = Duration::from_secs(20);
 /// How long a reinstallation waits for `doctor`.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,8 +33,8 @@ struct TimedFault {
 }
 
 impl TimedFault {
-    /// L7 judges the answers of the minority, so the fault's duration counts only once those nodes listen, and the
-    /// requests that clients sent before have timed out.
+    /// Extends the fault while a node of its minority starts. L7 judges the answers of those nodes, so the duration
+    /// counts only once they listen and earlier requests have timed out.
     fn extend_while_minority_starts(&mut self, world: &World, now: Instant) {
         if self.fault.minority().iter().any(|node| world.context.is_starting(*node)) {
             self.extension = (now - self.begun + context::REQUEST_TIMEOUT).min(MAX_FAULT_EXTENSION);
@@ -49,49 +49,65 @@ impl TimedFault {
 /// Begins and heals each fault at its time. A fault that finds nothing to affect yet waits for other faults to end.
 pub(super) async fn drive(world: &mut World, steps: &[Step]) {
     let begun = Instant::now();
+    let start_of = |step: &Step| begun + Duration::from_millis(step.at_ms);
     let mut active: Vec<TimedFault> = Vec::new();
-    let mut busy_until = begun;
+    let mut last_fault_at = begun;
     let mut waiting: Vec<(usize, &Step)> = steps.iter().enumerate().collect();
+
     while !waiting.is_empty() || !active.is_empty() {
         let now = Instant::now();
         if !active.is_empty() {
-            busy_until = now;
+            last_fault_at = now;
         }
 
-        for timed in &mut active {
-            timed.extend_while_minority_starts(world, now);
-        }
-        let over: Vec<_> = active.extract_if(.., |timed| timed.is_over(now)).collect();
-        for TimedFault { key, fault, .. } in over {
-            let was_alone = nemesis::is_alone(&fault);
-            heal_fault(world, &key, fault);
-            // A node may have a new id now, which the next fault must know. If a node does not come back, the rest of
-            // the plan makes no sense.
-            if was_alone && !world.wait_for_nodes().await {
-                waiting.clear();
-            }
-        }
-        let is_due = |step: &Step| step.kind == nemesis::REINSTALL && begun + Duration::from_millis(step.at_ms) <= now;
-        let may_wipe = active.is_empty() && waiting.iter().any(|(_, step)| is_due(step));
-        if may_wipe && !wait_for_doctor(world).await {
+        // If a node does not come back, the rest of the plan is abandoned.
+        if !heal_due_faults(world, &mut active, now).await {
             waiting.clear();
         }
+
+        // A reinstallation erases a disk, so `doctor` must first find the cluster healthy.
+        let is_reinstall_due = waiting.iter().any(|(_, step)| step.kind == nemesis::REINSTALL && start_of(step) <= now);
+        if active.is_empty() && is_reinstall_due && !wait_for_doctor(world).await {
+            waiting.clear();
+        }
+
+        // Begin the faults that are due. A fault without a target keeps waiting, until its timeout.
         waiting.retain(|(number, step)| {
-            let at = begun + Duration::from_millis(step.at_ms);
-            if now < at || active.iter().any(|timed| nemesis::is_alone(&timed.fault)) {
+            let start = start_of(step);
+            if now < start || active.iter().any(|timed| nemesis::is_alone(&timed.fault)) {
                 return true;
             }
             let key = number.to_string();
             let Some(fault) = begin_fault(world, &key, step, active.is_empty()) else {
-                return now < at.max(busy_until) + FAULT_TARGET_TIMEOUT;
+                return now < start.max(last_fault_at) + FAULT_TARGET_TIMEOUT;
             };
             let duration = Duration::from_millis(step.for_ms);
             active.push(TimedFault { key, fault, begun: now, duration, extension: Duration::ZERO });
             false
         });
+
         world.supervise();
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Heals the faults whose time is over. Returns `false` if a node does not come back afterwards.
+async fn heal_due_faults(world: &mut World, active: &mut Vec<TimedFault>, now: Instant) -> bool {
+    for timed in active.iter_mut() {
+        timed.extend_while_minority_starts(world, now);
+    }
+
+    let due: Vec<_> = active.extract_if(.., |timed| timed.is_over(now)).collect();
+    let mut are_nodes_back = true;
+    for TimedFault { key, fault, .. } in due {
+        let was_alone = nemesis::is_alone(&fault);
+        heal_fault(world, &key, fault);
+        // Such a fault may give a node a new id, which the next fault must know.
+        if was_alone {
+            are_nodes_back &= world.wait_for_nodes().await;
+        }
+    }
+    are_nodes_back
 }
 
 /// Waits until `doctor` exits with 0, or warns only of the slowness that a busy machine causes. If it does not, this records a
@@ -115,10 +131,11 @@ async fn wait_for_doctor(world: &mut World) -> bool {
     }
 }
 
-/// Begins a fault and records that. `None` if it finds nothing to affect yet, or needs to be alone and is not.
+/// Begins a fault and records it. Returns `None` if it has no target yet, or must happen alone while another fault is
+/// active.
 pub(super) fn begin_fault(world: &mut World, key: &str, step: &Step, is_only_fault: bool) -> Option<Active> {
     let kind = nemesis::kinds().find(|kind| kind.name == step.kind).filter(|kind| is_only_fault || !kind.alone)?;
-    // Beginning a fault may take a while, and it may have effects from the first moment on.
+    // Take the time first, because a fault may have effects before it is fully injected.
     let begun_ns = now_ns();
     let fault = nemesis::begin(world, kind, &mut SmallRng::seed_from_u64(step.seed))?;
     world.context.history().extend([Record::new(begun_ns, DRIVER, key, Body::Note(Note::Fault(fault.begun())))]);

@@ -33,18 +33,22 @@ pub fn write(folder: &Path, plan: &Plan, history: &History, [marks, stderr]: [&P
             _ => {}
         }
     }
+
     fs::write(folder.join(PLAN_FILE), serde_json::to_vec_pretty(plan)?)?;
-    let mut files = BTreeMap::new();
     for from in files_with_extension(stderr, STDERR_EXTENSION)? {
         let name = from.file_name().expect("a file has a name");
         fs::copy(&from, folder.join(name))?;
     }
+
+    let mut files = BTreeMap::new();
     for from in files_with_extension(marks, HISTORY_EXTENSION)? {
         let Some(name) = from.file_name() else { continue };
         let lines = complete_lines(&from)?;
         fs::write(folder.join(name), &lines)?;
         files.insert(name.to_string_lossy().into_owned(), lines.iter().filter(|&&byte| byte == b'\n').count());
     }
+
+    // The seal counts the lines of each file, its own line included.
     history.seal(|records| {
         files.insert(HISTORY_FILE.to_owned(), records + 1);
         (DRIVER, Note::Seal(Seal { files }))
@@ -68,7 +72,7 @@ pub fn snapshot(history: &History, marks: &Path) -> io::Result<Evidence> {
     Evidence::of(records).map_err(io::Error::other)
 }
 
-/// A witness may still be writing, so an unfinished line is left out.
+/// Reads a file up to its last newline, because a witness may still be writing.
 fn complete_lines(file: &Path) -> io::Result<Vec<u8>> {
     let mut lines = fs::read(file)?;
     lines.truncate(lines.iter().rposition(|&byte| byte == b'\n').map_or(0, |last| last + 1));
@@ -107,7 +111,7 @@ mod tests {
         }
         assert!(!folder.join("a.jsonl").exists() && folder.join("b.jsonl").exists());
         assert!(folder.join("node1.1.err").exists());
-        // A missing file is noticed.
+        // The seal reveals a missing file.
         fs::remove_file(folder.join("b.jsonl")).unwrap();
         assert!(Evidence::read(&folder).is_err());
     }

@@ -12,12 +12,13 @@ use crate::{
 /// At the end of the run, records a violation for each node that has ended by itself, and for each panic. Panics in
 /// sled are permitted, because sled panics if its disk fails.
 pub(super) fn check_processes(world: &mut World) {
-    let ids = world.ids(&Vec::from_iter(0..world.nodes.len()));
+    let ids = (0..world.nodes.len()).map(|node| world.id(node)).collect::<Vec<_>>();
     let gone = |(node, id): (&mut Node, u64)| (node.is_started() && node.process().is_gone()).then_some(id);
     let gone: Vec<u64> = world.cluster.nodes.iter_mut().zip(ids).filter_map(gone).collect();
     if !gone.is_empty() {
         world.context.violation(format!("nodes {gone:?} have ended by themselves at the end"));
     }
+
     let files = fs::read_dir(world.cluster.dir()).into_iter().flatten().flatten().map(|entry| entry.path());
     for file in files.filter(|path| path.extension().is_some_and(|of| of == "err")) {
         let stderr = fs::read(&file).unwrap_or_default();
@@ -45,7 +46,7 @@ pub(super) fn record_inventory(world: &World, jobs: &BTreeSet<&str>, live: Vec<S
     world.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live, busy: false }));
 }
 
-/// Records what running attempts have on this machine, if things of each kind are found. Returns whether they are.
+/// Records the resources of running attempts, if at least one of each kind is found. Returns whether it did.
 pub(super) fn record_busy_inventory(world: &World) -> bool {
     let found = inventory::of_running(&world.cluster.agents);
     let has = |what: &&str| found.iter().any(|found| found.what == **what);

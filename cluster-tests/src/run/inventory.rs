@@ -1,17 +1,17 @@
-//! Finds what attempts have on this machine: processes, watchdogs, guardians, directories and control groups.
+//! Finds the resources of attempts on this machine: processes, watchdogs, guardians, directories and cgroups.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
 use crate::{cluster::Agent, history::InventoryItem, processes};
 
-/// Everything of attempts that ran on these agents, and the control groups of the jobs that `is_ours` accepts.
+/// The resources of attempts on these agents, and the cgroups of the jobs that `is_ours` accepts.
 pub(super) fn of(agents: &[Agent], is_ours: impl Fn(&str) -> bool) -> Vec<InventoryItem> {
     let mut all = of_agents(agents);
     all.extend(groups(is_ours));
     all
 }
 
-/// Everything of attempts that run on these agents, and the control groups of their jobs.
+/// The resources of attempts on these agents, and the cgroups of their jobs.
 pub(super) fn of_running(agents: &[Agent]) -> Vec<InventoryItem> {
     let mut all = of_agents(agents);
     let jobs: BTreeSet<String> =
@@ -92,8 +92,8 @@ fn owner(pid: i32, agents: &[Agent]) -> Option<String> {
     (variable("HODEI_WARM_FD").is_none() || !processes::is_frozen(pid)).then_some(owner)
 }
 
-/// The names of attempts' directories. An agent removes a directory when the cluster knows everything about the
-/// attempt.
+/// The names of the attempts' directories. An agent removes a directory once the cluster has the attempt's result and
+/// log.
 fn attempts_below(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten();
     entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect()

@@ -21,16 +21,19 @@ use crate::{
     world::World,
 };
 
-/// How long a flow may take, or a fault to find a leader.
+/// How long a flow may take, and how long a fault may wait for a leader.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const SUBMITTERS: usize = 2;
 
-/// Ends early if flows stand still. The checker reports that, and each further step would only wait for its deadline.
+/// Runs the plan. It returns early if flows make no progress: the checker reports that, and each further step would
+/// only time out.
 pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>) {
     let context = world.context.clone();
     let polls: Vec<_> = (0..plan.nodes).map(|node| Task::spawn("a poll", polls::poll(context.clone(), node))).collect();
     let burst_bytes = if plan.has_little_space() && !plan.has_lasting("thin_links") { printer::BURST_BYTES } else { 0 };
     printer::start(&world.cluster, burst_bytes).await;
+
+    // Begin the lasting faults, and wait for a first complete flow.
     for kind in &plan.lasting {
         start(world, kind, plan.seed).await;
     }
@@ -40,19 +43,26 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     if !until(world, |_| flows.has_progressed(begun_ns)).await {
         return;
     }
+
+    // Add the transient faults.
     let probes: Vec<_> = probes::start(&context).collect();
     drive(world, &plan.steps).await;
 
+    // Kill the leader, and wait for another complete flow.
     let mut death = start(world, "kill_leader", plan.seed).await;
     let died_ns = now_ns();
     let is_down = |node: &usize| !world.cluster.nodes[*node].is_started();
     if world.nodes.len() == 3 && world.apart.is_some_and(|ends| !ends.iter().any(is_down)) {
-        // The other two do not reach each other.
-        death.take().into_iter().for_each(|death| heal_fault(world, "kill_leader", death));
+        // The two survivors cannot reach each other, so they need the killed node for a majority.
+        if let Some(death) = death.take() {
+            heal_fault(world, "kill_leader", death);
+        }
     }
     if !until(world, |_| flows.has_progressed(died_ns)).await {
         return;
     }
+
+    // Stop the clients, and read all flows once more.
     operator.joined(&context, PROGRESS_TIMEOUT).await;
     context.quieten();
     for client in submitters.into_iter().chain(probes) {
@@ -61,11 +71,14 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     flows.pause_schedule().await;
     flows.record_scheduled().await;
     flows.audit().await;
+
     context.end();
     for poll in polls {
         poll.joined(&context, CLIENT_STOP_TIMEOUT).await;
     }
-    death.into_iter().for_each(|death| heal_fault(world, "kill_leader", death));
+    if let Some(death) = death {
+        heal_fault(world, "kill_leader", death);
+    }
 }
 
 /// Begins a fault as soon as it finds something to affect.
@@ -80,7 +93,7 @@ async fn start(world: &mut World, kind: &str, seed: u64) -> Option<Active> {
     active
 }
 
-/// Returns whether the condition came true in time.
+/// Supervises the processes until the condition holds. Returns `false` after a timeout.
 async fn until(world: &mut World, mut holds: impl FnMut(&mut World) -> bool) -> bool {
     let deadline = Instant::now() + PROGRESS_TIMEOUT;
     while !holds(world) {

@@ -1,4 +1,4 @@
-//! Checks whether this machine has everything that a run needs. If it does not, a run would fail without a fault of the
+//! Checks that this machine has everything that a run needs, so that a missing tool is not mistaken for a bug in the
 //! product.
 
 use std::env;
@@ -10,15 +10,16 @@ use crate::{binaries, faketime, schedule::Plan};
 const NETWORK_PROGRAMS: &[&str] = &["ip", "ss"];
 const DISK_PROGRAMS: &[&str] = &["mkfs.ext4", "mount", "umount"];
 
-/// Checks whether this machine can run a plan. For a plan without disks, the root of a user namespace is root enough.
+/// Checks whether this machine can run a plan. A plan without disks needs root only in a user namespace.
 ///
 /// # Errors
-/// What is missing.
+/// A message that names what is missing.
 pub fn ready(plan: &Plan) -> Result<(), String> {
     plan.check()?;
     if !geteuid().is_root() {
         return Err("making networks and disks needs root".to_owned());
     }
+
     for name in ["hodei-node", "hodei-agent", "witness"] {
         binaries::find(name)?;
     }
@@ -30,6 +31,7 @@ pub fn ready(plan: &Plan) -> Result<(), String> {
     if plan.needs_clocks() {
         faketime::ready()?;
     }
+
     let path = env::var_os("PATH").unwrap_or_default();
     let is_there = |program: &&str| env::split_paths(&path).any(|dir| dir.join(program).is_file());
     let disk_programs = if plan.without_disks { &[] } else { DISK_PROGRAMS };

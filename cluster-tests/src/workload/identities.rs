@@ -238,6 +238,8 @@ impl Agent {
                 let wish = UnregisterWorkerRequest { session_id, ..UnregisterWorkerRequest::default() };
                 within(client.unregister_worker(RunContext::ask(wish))).await.map(|done| done.into_inner().position)
             }
+
+            // An enrollment uses the token instead of the identity.
             AgentRequest::Enroll | AgentRequest::EnrollAnew => {
                 let mut request = self.party.request(&self.token);
                 if matches!(wanted, AgentRequest::EnrollAnew) {

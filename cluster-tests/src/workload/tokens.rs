@@ -152,6 +152,7 @@ pub async fn race_across_cuts(context: RunContext) {
 
     while !context.is_quiet() {
         match (context.cut_sides(), kept.pop()) {
+            // During a cut, one party on each side uses the same token.
             (Some(sides), Some(token)) => {
                 let parties = [Party::new(&mut rng), Party::new(&mut rng)];
                 let mut enrolments = Vec::new();
@@ -162,6 +163,8 @@ pub async fn race_across_cuts(context: RunContext) {
                 join_all(enrolments).await;
             }
             (Some(_), None) => {}
+
+            // Without a cut, stock up on tokens for the next one.
             (None, token) => {
                 kept.extend(token);
                 if kept.len() < SAVED_TOKENS {

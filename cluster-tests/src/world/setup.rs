@@ -37,9 +37,11 @@ pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Ho
     if clocks {
         faketime::ready().unwrap_or_else(|why| panic!("{why}"));
     }
+
     let mut env = if setup.has_slow_syncs { with_slow_syncs(dir) } else { Vec::new() };
     env.push(("HODEI_CONFIG".to_owned(), configuration(setup, dir).await));
     let failpoints_dir = setup.needs_failpoints.then_some(dir);
+
     let mut cluster = Cluster::start_with(hosts.iter().enumerate(), |node, (index, host)| {
         node.at(host);
         node.die_by(failpoints_dir);
@@ -55,6 +57,7 @@ pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Ho
         node.env.extend(env.clone());
     })
     .await;
+
     cluster.failpoints = failpoints_dir.map(Path::to_owned);
     for (index, host) in agent_hosts.iter().enumerate() {
         // Each agent connects to another node first.
@@ -62,8 +65,9 @@ pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Ho
         gateways.rotate_left(index % hosts.len());
         cluster.agent_at(Some(host), &gateways, &["--capacity", &AGENT_SLOTS.to_string()]).await;
     }
-    // Faults hit the same agent again and again. The scheduler would set that agent aside, and the other one would get
-    // all the work.
+
+    // Faults hit the same agent again and again. By default the scheduler would set that agent aside, and give all work
+    // to the other one.
     cluster.cli().ok(&["scheduler", "set", "--set-aside-flaps", "0"]).await;
     cluster
 }

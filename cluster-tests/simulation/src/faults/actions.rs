@@ -32,6 +32,7 @@ pub(super) async fn inflict(world: &World, action: Action, targets: &[Machine], 
     let others = world.other_nodes(targets);
 
     match action {
+        // Faults of processes.
         Action::Kill | Action::KillForLong => take_down(world, &nodes, World::kill, period).await,
         Action::Stop => take_down(world, &nodes, World::stop, period).await,
         Action::Vanish => {
@@ -43,6 +44,8 @@ pub(super) async fn inflict(world: &World, action: Action, targets: &[Machine], 
             let mut client = world.context.client(world.endpoint(nodes[0]), DRIVER).cluster();
             let _ = within(client.transfer_leader(RunContext::ask(TransferLeaderRequest { to: 0 }))).await;
         }
+
+        // Faults of the network.
         Action::Isolate => cut(&both_ways(targets, &others), period).await,
         Action::Mute => cut(&one_way(targets, &others), period).await,
         Action::Deafen => cut(&one_way(&others, targets), period).await,
@@ -54,6 +57,8 @@ pub(super) async fn inflict(world: &World, action: Action, targets: &[Machine], 
         }
         Action::Bridge => cut(&both_ways(&targets[..2], &targets[3..]), period).await,
         Action::Delay => delay_messages(world, period).await,
+
+        // Faults of disks and clocks.
         Action::SlowDisk => slow_disks(targets, period).await,
         Action::StepClock => step_clocks(targets, period).await,
         Action::CorrectClocks => {
@@ -62,6 +67,8 @@ pub(super) async fn inflict(world: &World, action: Action, targets: &[Machine], 
                 node.change(|condition| condition.skew_ms += ms);
             }
         }
+
+        // Faults that lose a disk or the archive.
         Action::Replace | Action::Reinstall => {
             if timeout(REPLACE_TIMEOUT, replace(world, nodes[0], action, period)).await.is_err() {
                 world.context.violation(format!("{} is not replaced within {REPLACE_TIMEOUT:?}", targets[0]));
@@ -94,6 +101,7 @@ async fn take_down(world: &World, nodes: &[usize], end: fn(&World, usize), perio
     }
 }
 
+/// Wipes a node, and lets it join again after `period`. For [`Action::Replace`], its old id is removed first.
 async fn replace(world: &World, node: usize, action: Action, period: Duration) {
     let id = world.nodes[node].id.get();
     world.wipe(node);
@@ -159,7 +167,8 @@ async fn cut(directions: &[Direction], period: Duration) {
     network::mend(directions);
 }
 
-/// The leader commits what the follower has forwarded, but its answers never arrive, so the follower and its clients retry.
+/// Drops the leader's messages to a follower and resets their connections, again and again. The leader commits what the
+/// follower has forwarded, but its answers never arrive, so the follower and its clients retry.
 async fn lose_answers(leader: Machine, follower: Machine, period: Duration) {
     let end = Instant::now() + period;
     let next_change = || end.min(Instant::now() + Duration::from_millis(rand::rng().random_range(FLAP_PERIOD_MS)));

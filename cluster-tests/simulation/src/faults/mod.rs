@@ -33,6 +33,7 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(5);
 /// The time without faults between two rounds. It is longer than every time bound of the promises.
 const CALM_PERIOD: Duration = Duration::from_secs(12);
+/// How long a fault waits for a free target before it is skipped.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 const DOCTOR_INTERVAL: Duration = Duration::from_millis(300);
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(25);
@@ -51,7 +52,7 @@ pub async fn drive(world: &World) {
 struct Nemesis<'a> {
     world: &'a World,
     reserved: RefCell<BTreeSet<Machine>>,
-    /// How many disks were erased.
+    /// How many disks have been erased in this run.
     erased: Cell<u32>,
 }
 
@@ -115,6 +116,7 @@ impl Nemesis<'_> {
         context.history().note(DRIVER, &key, Note::Fault(fault.clone()));
         tracing::info!("{} begins: {targets:?}", kind.name);
 
+        // Separated workers still reach other nodes, so they keep their leases.
         let cut_off = if kind.action == Action::Separate { &[] } else { &fault.workers[..] };
         tokio::join!(actions::inflict(self.world, kind.action, &targets, lasts), self.check_leases_end(cut_off));
 
@@ -135,6 +137,7 @@ impl Nemesis<'_> {
         }
     }
 
+    /// Chooses unreserved machines for a target. Returns `None` if there are not enough.
     fn choose(&self, target: Target) -> Option<Vec<Machine>> {
         let is_free = |machine: &Machine| !self.reserved.borrow().contains(machine);
         let leads = |node: &Machine| self.id(*node) == self.world.context.leader();
@@ -144,12 +147,14 @@ impl Nemesis<'_> {
         let mut agents: Vec<_> = (0..self.world.plan.agents).filter(|it| is_free(&Machine::Agent(*it))).collect();
         agents.shuffle(&mut rand::rng());
 
+        // Prefer an agent that is connected to the node.
         let with_agent = |node: Machine| {
             let gateway = Some(node.address().to_string());
             let is_there = |agent: &&usize| self.world.agents.borrow()[**agent].tally.borrow().gateway == gateway;
             Some(vec![node, Machine::Agent(*agents.iter().find(is_there).or(agents.first())?)])
         };
 
+        // A fault that needs the leader and several followers waits until all nodes are free.
         let count = self.world.nodes.len();
         let leader_and = |further: usize| {
             let all_are_free = followers.len() + 1 == count;
@@ -185,6 +190,7 @@ impl Nemesis<'_> {
         if let Machine::Node(index) = machine { Some(self.world.nodes[index].id.get()) } else { None }
     }
 
+    /// The record that begins a fault in the history.
     fn describe(&self, kind: &Kind, targets: &[Machine], minority: &[Machine]) -> Fault {
         let ids = |machines: &[Machine]| machines.iter().filter_map(|machine| self.id(*machine)).collect::<Vec<_>>();
         let worker = |machine: &Machine| match machine {

@@ -22,7 +22,7 @@ const MAX_STALL_MS: u64 = 150;
 pub enum Machine {
     Node(usize),
     Agent(usize),
-    /// Runs the clients and the faults.
+    /// The machine that runs the clients and the faults.
     Users,
 }
 

@@ -90,7 +90,7 @@ pub fn connect(address: &str) -> Connecting<'_> {
     })
 }
 
-/// The port of a node.
+/// The listening socket of a node.
 pub struct Port {
     listener: TcpListener,
     ip: IpAddr,

@@ -17,7 +17,7 @@ use tokio::{runtime::Handle, time::sleep};
 
 use super::host::disk_delay;
 
-/// The same stack size as tokio's blocking threads have.
+/// The stack size of a coroutine, which is that of tokio's blocking threads.
 const STACK_BYTES: usize = 2 << 20;
 
 thread_local! {
@@ -30,7 +30,7 @@ pub struct Coroutines;
 
 impl Threads for Coroutines {
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) {
-        // Without a runtime, the machine is crashing.
+        // There is no runtime while the machine crashes, and the work is then dropped.
         let Ok(runtime) = Handle::try_current() else { return };
         let delay = disk_delay();
         runtime.spawn(async move {

@@ -45,7 +45,7 @@ pub struct Programs {
     running: RefCell<BTreeMap<String, Running>>,
     /// The ranks that have started in each round of a gang. The key is the gang's array and the round's fence.
     rounds: RefCell<BTreeMap<(String, u64), BTreeSet<String>>>,
-    /// The saves of checkpoints, which outlive their attempts.
+    /// The tasks that save checkpoints. They outlive their attempts.
     saves: RefCell<JoinSet<()>>,
 }
 
@@ -119,6 +119,7 @@ impl Attempt {
         self.process.exit(Outputs::Uploaded(packed.bundle.digest));
     }
 
+    /// Counts the attempt as running, and checks S3 and S14. Returns `None` if another attempt of the job still runs.
     fn register(&self, offered: Capacity) -> Option<RunningGuard<'_>> {
         let Self { programs, id: AttemptRef { job_id: job, attempt, .. }, worker, .. } = self;
         let mut running = programs.running.borrow_mut();
@@ -222,7 +223,7 @@ impl Attempt {
         self.spec.env.get(name).map_or("", String::as_str)
     }
 
-    /// Repeats a transfer at the worker's node until it succeeds.
+    /// Retries a transfer through the worker's current node until it succeeds.
     async fn retry_transfer<T>(&self, transfer: impl AsyncFn(Channel) -> Result<T, Status>) -> T {
         loop {
             let gateway = self.process.gateway.borrow().clone();

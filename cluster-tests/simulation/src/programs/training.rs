@@ -55,7 +55,7 @@ impl Attempt {
     }
 }
 
-/// A checkpoint that is uploaded, and not yet recorded.
+/// A request to record a checkpoint that has been uploaded.
 struct Save {
     context: RunContext,
     gateway: Gateway,

@@ -100,7 +100,7 @@ pub struct Flows {
 }
 
 impl Flows {
-    /// Stores the secret.
+    /// Stores the secret that all flows use.
     pub async fn prepare(context: &RunContext, plan: &Plan) -> Arc<Self> {
         let secret =
             &PutSecretRequest { id: Uuid::now_v7().to_string(), name: "token".to_owned(), value: SECRET.into() };
@@ -138,6 +138,7 @@ impl Flows {
                 continue;
             }
 
+            // Read each output once, which waits for the flow to finish.
             self.note_submission(&id, asked_ns);
             for output in OUTPUTS {
                 while self.read(&id, word, output, false).await.is_err() {
@@ -288,8 +289,8 @@ impl Flows {
 
         let found = match content {
             Ok(content) => Found::Content(content),
-            // The node says that the output is gone for good. That is right only if its job was removed, so ask for the
-            // job. Otherwise the error is recorded as wrong content.
+            // The node says that the output is gone for good, which is allowed only if its job was removed. So ask for
+            // the job, and record the error as wrong content if the job was not removed.
             Err(status) if matches!(status.code(), Code::NotFound | Code::DataLoss) => {
                 match end_state(&client, selector).await {
                     Ok(_) if self.is_kept && is_removed(&status) => Found::Removed,

@@ -1,4 +1,4 @@
-//! What the users do during a run, and what they look at after its faults.
+//! The clients of a simulated run, and the final reads after its faults.
 
 mod backfill;
 pub mod flows;
@@ -32,7 +32,7 @@ const FLOW_USERS: usize = 3;
 
 /// The checkers that can judge the history of this workload.
 pub fn checkers(workload: Workload) -> impl Iterator<Item = &'static Checker> {
-    // All other checkers require that no job is removed.
+    // These checkers tolerate retention. All others require that no job is removed.
     let with_retention = ["order", "raft", "hash", "flows", "checkpoints", "liveness", "coverage"];
     CHECKERS.iter().filter(move |checker| workload == Workload::Jobs || with_retention.contains(&checker.name))
 }

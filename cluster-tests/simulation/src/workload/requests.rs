@@ -31,7 +31,7 @@ where
     }
 }
 
-/// Whether a node says that the job or the pipeline is not there any more.
+/// Whether this error says that the job or the pipeline was removed.
 pub(super) fn is_removed(status: &Status) -> bool {
     status.code() == tonic::Code::NotFound && status.message().contains("removed")
 }

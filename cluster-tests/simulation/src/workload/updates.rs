@@ -42,6 +42,7 @@ async fn update_one(context: &RunContext) {
     let selector = JobSelector { text: id.clone() };
     let is_acknowledged = update(context, &selector).await;
 
+    // Poll the job until it has ended.
     loop {
         let request = GetJobRequest { job: Some(selector.clone()), brief: true, ..Default::default() };
         match within(any_client(context).jobs().get_job(RunContext::ask(request))).await {
@@ -58,6 +59,7 @@ async fn update_one(context: &RunContext) {
             Err(_) => {}
         }
 
+        // Without the update, the job would run for an hour.
         if !is_acknowledged {
             let cancel = CancelJobRequest { job: Some(selector.clone()), reason: String::new() };
             let _ = within(any_client(context).jobs().cancel_job(RunContext::ask(cancel))).await;
@@ -66,7 +68,8 @@ async fn update_one(context: &RunContext) {
     }
 }
 
-/// Repeats the update until it is answered. Returns false if a fault has delayed it beyond the new timeout.
+/// Retries the update until it is answered. Returns `false` if it was rejected, as it is if a fault delays it beyond
+/// the new timeout.
 async fn update(context: &RunContext, job: &JobSelector) -> bool {
     let request = UpdateJobRequest {
         job: Some(job.clone()),

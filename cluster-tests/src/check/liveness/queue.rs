@@ -159,6 +159,8 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
 impl<'a> Queue<'a> {
     fn apply(&mut self, job: &'a str, event: &'a Event) {
         let worker = event.worker.as_str();
+
+        // The end of a job releases the arrays that depend on it.
         if event.kind == "job_ended" {
             self.arrays.remove(job);
             for (dependency, _) in self.arrays.values_mut() {
@@ -175,6 +177,8 @@ impl<'a> Queue<'a> {
                 self.waiting.remove(job);
                 self.held.entry(worker).or_default().remove(&(job, event.attempt));
             }
+
+            // The other events change which workers can take jobs.
             "worker_set_aside" => {
                 self.set_aside.insert(worker);
             }

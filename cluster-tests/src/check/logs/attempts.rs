@@ -27,10 +27,10 @@ const RECOVERY_TIMEOUT_NS: u64 = 10_000_000_000;
 
 /// Where and when an attempt ran.
 struct Lifetime<'a> {
-    /// Empty if unknown.
+    /// The worker of the attempt. Empty if it is unknown.
     worker: &'a str,
     from_ns: u64,
-    /// Absent if the end was not observed.
+    /// The end of the attempt. Absent if it was not observed.
     to_ns: Option<u64>,
 }
 
@@ -258,12 +258,13 @@ fn lifetimes<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> HashMap<AttemptI
 
 impl<'a> EventFacts<'a> {
     fn of(evidence: &Evidence, log: &EventLog<'a>) -> Self {
+        // Missing events prove something only if the log of events is complete from its beginning.
         let [((0, 0), _)] = log.covered()[..] else { return Self::default() };
-        let over = evidence.end_ns();
+        let end_ns = evidence.end_ns();
         let registered: BTreeSet<(&str, u64)> =
             log.events.values().map(|received| received.event).filter_map(registered).collect();
 
-        let mut facts = Self { by_ns: over.checked_sub(MAX_STREAM_LAG_NS), ..Self::default() };
+        let mut facts = Self { by_ns: end_ns.checked_sub(MAX_STREAM_LAG_NS), ..Self::default() };
         for received in log.events.values() {
             let attempt = (received.job, received.event.attempt);
             match received.event.kind.as_str() {

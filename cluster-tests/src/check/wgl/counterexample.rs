@@ -15,7 +15,7 @@ use crate::history::Evidence;
 /// An object that is not linearizable.
 #[derive(Debug)]
 pub struct Counterexample {
-    /// Such as `register limit/a`.
+    /// The object's name, such as `register limit/a`.
     pub object: String,
     /// Those that were requested before the culprit was answered, in the order of their requests.
     pub operations: Vec<Operation>,
@@ -27,14 +27,14 @@ pub struct Counterexample {
 pub struct Operation {
     pub client: u32,
     pub from_ns: u64,
-    /// `None` if the outcome is unknown.
+    /// The time of the answer. `None` if the outcome is unknown.
     pub to_ns: Option<u64>,
-    /// What it did, such as `read as 1`.
+    /// What the operation did, such as `read as 1`.
     pub text: String,
     pub role: Role,
 }
 
-/// The part that an operation has in the reason.
+/// The role of an operation in the explanation of a counterexample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Culprit,

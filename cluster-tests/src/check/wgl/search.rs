@@ -16,7 +16,7 @@ pub trait Model {
 
 #[derive(Clone, Debug)]
 pub struct Concurrent<O> {
-    /// When it was requested.
+    /// The time of the request.
     pub from: u64,
     /// When it was answered. `None` if the outcome is unknown: the operation may take effect at any time after its
     /// request, or never.
@@ -26,9 +26,9 @@ pub struct Concurrent<O> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SearchResult {
-    /// There is an order.
+    /// The operations are linearizable.
     Yes,
-    /// There is no order.
+    /// The operations are not linearizable.
     No {
         /// The operations that could come next after the longest order that the search found. The model rejected each
         /// of them.

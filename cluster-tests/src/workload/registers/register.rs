@@ -164,37 +164,45 @@ impl Register {
         }
     }
 
+    /// Reads the value of the register, and the log position of the answer. An object that does not exist has the value
+    /// 0.
     pub async fn read(&self, client: &Client) -> Answer {
         match self {
             Self::Timeout { job } => {
                 let (spec, position) = read_spec(client, job).await?;
                 Ok((spec.timeout_ms / 1_000, position))
             }
+
             Self::Secret { name } => {
                 let answer = client.read(&ListSecretsRequest {}).await?;
                 let secret = answer.secrets.iter().find(|secret| secret.name == *name);
                 Ok((secret.map_or(0, |secret| secret.version), answer.position))
             }
+
             Self::Limit { name } => {
                 let answer = client.read(&ListLimitsRequest {}).await?;
                 let limit = answer.limits.iter().find(|limit| limit.name == *name);
                 Ok((limit.and_then(|limit| limit.running).map_or(0, u64::from), answer.position))
             }
+
             Self::Member { team, user } => {
                 let answer = client.read(&ListTeamsRequest {}).await?;
                 let mut members =
                     answer.teams.iter().filter(|listed| listed.name == *team).flat_map(|team| &team.members);
                 Ok((members.any(|member| member.id == *user).into(), answer.position))
             }
+
             Self::Priority { job } => {
                 let (spec, position) = read_spec(client, job).await?;
                 Ok((spec.priority.cast_unsigned().into(), position))
             }
+
             Self::Template { name } => {
                 let answer = client.read(&ListTemplatesRequest {}).await?;
                 let template = answer.templates.iter().find(|template| template.name == *name);
                 Ok((template.map_or(0, |template| template.version.into()), answer.position))
             }
+
             Self::Paused { schedule } => {
                 let answer = client.read(&GetScheduleRequest { name: schedule.clone() }).await?;
                 Ok((answer.schedule.is_some_and(|schedule| schedule.paused).into(), answer.position))
