@@ -3,6 +3,7 @@
 mod cancel;
 mod create;
 mod get;
+mod holds;
 mod list;
 mod remove;
 mod retry;

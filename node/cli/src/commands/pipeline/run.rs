@@ -24,6 +24,7 @@ use super::{
     cancel::note_rollbacks,
     check_flags,
     get::{job_counts, reason_cell},
+    holds,
 };
 use crate::{
     Global,
@@ -307,6 +308,7 @@ async fn follow(
         tokio::select! {
             result = follow_output(client, id, started.jobs) => result,
             never = progress::show(progress_text) => match never {},
+            never = holds::report(client, id), if global.output != Format::Quiet => match never {},
             never = report_if_waiting(client, id), if global.output != Format::Quiet => match never {},
         }
     };

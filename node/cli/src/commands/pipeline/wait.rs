@@ -7,7 +7,7 @@ use hodei_proto::v1::GetPipelineResponse;
 use tokio::time::timeout;
 
 use super::{
-    pipeline_help,
+    holds, pipeline_help,
     run::{all_jobs, finish, get_summary, wait_for_end},
 };
 use crate::{
@@ -37,7 +37,13 @@ impl Args {
         self.fetch.check(true)?;
         let client = global.client()?;
 
-        let ended = timeout(self.timeout.unwrap_or(Duration::MAX), wait_for_end(&client, &self.pipeline)).await;
+        let waiting = async {
+            tokio::select! {
+                ended = wait_for_end(&client, &self.pipeline) => ended,
+                never = holds::report(&client, &self.pipeline), if global.output != Format::Quiet => match never {},
+            }
+        };
+        let ended = timeout(self.timeout.unwrap_or(Duration::MAX), waiting).await;
         let timed_out = |_| Failure::new(TIMED_OUT, "timeout", format!("pipeline {} has not ended", self.pipeline));
         let id = ended.map_err(timed_out)??;
 
