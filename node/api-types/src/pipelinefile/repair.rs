@@ -9,7 +9,7 @@ use super::{
     Plan, PlannedJob, RunWhen,
     file::field_error,
     graph,
-    retry::{JobHistory, Verdict, with_ancestor},
+    retry::{JobHistory, Verdict, with_ancestor, with_descendant},
 };
 use crate::jobfile::JobFileError;
 
@@ -23,9 +23,30 @@ pub struct Repair<'a> {
     pub from: &'a [String],
     /// The plan of the previous run, if the retry has another file. See [`Plan::check_same_shape`].
     pub previous_plan: Option<&'a Plan>,
+    pub has_new_uploads: bool,
 }
 
 impl Repair<'_> {
+    /// An approval covers the file and the uploads of its run. If the retry changes them, each approval before a job
+    /// that runs again is repeated. An approval is a job with `hold` that a user has marked.
+    pub(super) fn repeat_approvals(
+        &self,
+        jobs: &[PlannedJob],
+        verdicts: &mut [Verdict],
+        is_marked: impl Fn(usize) -> bool,
+    ) {
+        if self.previous_plan.is_none() && !self.has_new_uploads {
+            return;
+        }
+
+        let precedes_rerun = with_descendant(jobs, &graph::order(jobs), |at| verdicts[at] != Verdict::Keep);
+        for (at, job) in jobs.iter().enumerate() {
+            if job.is_held && precedes_rerun[at] && is_marked(at) {
+                verdicts[at] = Verdict::Repeat;
+            }
+        }
+    }
+
     /// Computes for each job whether it is named in `from`, or descends from such a job.
     pub(super) fn chosen(&self, jobs: &[PlannedJob]) -> Result<Vec<bool>, JobFileError> {
         let selects = |name: &str, job: &PlannedJob| {

@@ -80,7 +80,7 @@ pub(super) fn with_ancestor(
 }
 
 /// Computes for each job whether any of its descendants satisfies `predicate`.
-fn with_descendant(jobs: &[PlannedJob], order: &[usize], predicate: impl Fn(usize) -> bool) -> Vec<bool> {
+pub(super) fn with_descendant(jobs: &[PlannedJob], order: &[usize], predicate: impl Fn(usize) -> bool) -> Vec<bool> {
     let mut has_descendant = vec![false; jobs.len()];
     let mut wildcard_job_matches = false;
 

@@ -161,6 +161,9 @@ impl Run {
             };
         }
 
+        let is_marked = |at: usize| latest_run(state, of, &plan.jobs[at].name).and_then(Job::mark).is_some();
+        repair.repeat_approvals(&plan.jobs, &mut verdicts, is_marked);
+
         let uses_values = uses_values(&plan);
         if uses_values && repair.previous_plan.is_some() {
             add_earlier_values(state, of, &mut source);
@@ -223,10 +226,8 @@ impl Run {
     /// Marks the run as a retry of the pipeline `of`. It treats rollbacks the same way as that pipeline, and holds each
     /// job whose latest run has ended on hold.
     fn into_retry_of(mut self, state: &State, of: PipelineId) -> Self {
-        let runs: Vec<_> = state.pipeline(of).into_iter().flat_map(|run| state.runs_until(run)).collect();
         for job in &mut self.plan.jobs {
-            let latest = runs.iter().find_map(|run| state.job(planned_job_id(run.id, &job.name)));
-            job.is_held |= latest.is_some_and(|latest| state.has_ended_on_hold(latest));
+            job.is_held |= latest_run(state, of, &job.name).is_some_and(|latest| state.has_ended_on_hold(latest));
         }
 
         let has_rollback_rules = state.pipeline(of).is_some_and(Pipeline::has_rollback_rules);
@@ -335,6 +336,11 @@ impl Run {
             has_earlier_work: job.undone().any(|at| has_bit(&self.source.started, at)),
         })
     }
+}
+
+/// The job of this name in the pipeline `of`. If that run has kept the job's result, the job of an earlier run.
+fn latest_run<'a>(state: &'a State, of: PipelineId, name: &str) -> Option<&'a Job> {
+    state.runs_until(state.pipeline(of)?).find_map(|run| state.job(planned_job_id(run.id, name)))
 }
 
 /// The names of the handlers that ran and may have undone something, but have no `undoes` key.

@@ -72,13 +72,13 @@ impl Case {
     }
 
     fn retry_from(&mut self, job: &str) -> &mut Self {
-        self.repair(Repair { from: &[job.to_owned()], previous_plan: None })
+        self.repair(Repair { from: &[job.to_owned()], ..Repair::default() })
     }
 
     fn retry_with(&mut self, jobs: &str) -> &mut Self {
         let previous = std::mem::replace(&mut self.plan, plan_of(jobs));
         self.plan.check_same_shape(&previous).unwrap();
-        self.repair(Repair { from: &[], previous_plan: Some(&previous) })
+        self.repair(Repair { previous_plan: Some(&previous), ..Repair::default() })
     }
 
     fn repair(&mut self, repair: Repair<'_>) -> &mut Self {
@@ -355,6 +355,27 @@ fn a_job_that_the_file_holds_waits_in_every_run() {
     assert_eq!(case.finish(&[]), "deploy");
 
     assert_eq!(case.retry_all().finish(&[]), "build");
+}
+
+#[test]
+fn a_retry_with_other_files_needs_a_new_approval() {
+    let jobs = "build = {}\napproval = {depends_on = 'build', hold = true}\ndeploy.depends_on = 'approval'";
+    let approved = || {
+        let mut case = Case::new(jobs);
+        case.finish(&[]);
+        case.cluster.mark(case.job("approval"), Mark::Succeeded);
+        assert_eq!(case.finish(&["deploy"]), "build deploy");
+        case
+    };
+    assert_eq!(approved().repair(Repair { has_new_uploads: true, ..Repair::default() }).finish(&[]), "");
+
+    // A plain retry keeps the approval.
+    let mut case = approved();
+    assert_eq!(case.retry().finish(&["deploy"]), "deploy");
+
+    assert_eq!(case.retry_with(&format!("{jobs}\ndeploy.run = 'changed'")).finish(&[]), "");
+    case.cluster.mark(case.job("approval"), Mark::Succeeded);
+    assert_eq!(case.finish(&[]), "deploy");
 }
 
 #[test]

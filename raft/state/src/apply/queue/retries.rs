@@ -8,8 +8,9 @@ use crate::{
         checkpoint::Resume,
         dependencies::{ANCESTRY_LEVEL, Dependencies, DependencyState},
         ids::{Caller, JobId},
-        job::{Job, JobState},
+        job::{Job, JobState, Reason},
         limit::QueueOptions,
+        mark::MARK_LEVEL,
         outcome::{Outcome, Refusal},
         pipeline::JobOptions,
         schedule::TRACKING_LEVEL,
@@ -79,8 +80,7 @@ impl State {
         // Rebuild the original's submission, and check it as if it were new.
         let mut retry = self.submission(old).ok_or(Refusal::UnknownJob { job: original })?;
         retry.job.spec = new_spec.cloned().unwrap_or(retry.job.spec);
-        // A retry must not overrule a user who has marked the job instead of releasing it.
-        retry.hold = old.mark().is_some() && self.has_ended_on_hold(old);
+        retry.hold = self.is_retry_held(old);
         let owner = self.owner_of_retry(context, original);
         check(owner == context.caller || !self.is_revoked(owner), "job", "a job whose owner is not revoked")?;
         let job = Job { owner, retry_of: Some(Box::new(original)), ..self.pending_job(context, id, old.digest) };
@@ -131,6 +131,14 @@ impl State {
             self.reopen_run(id.0);
         }
         Ok(Outcome::Submitted { job: id, existing: false })
+    }
+
+    /// Whether the retry of `old` is held, because `old` was marked or skipped before anybody released it. The retry
+    /// of a job that a user has cancelled is never held: released programs rely on that.
+    fn is_retry_held(&self, old: &Job) -> bool {
+        let is_marked_or_skipped =
+            matches!(old.reason.as_deref(), Some(Reason::Marked { .. } | Reason::Skipped { .. }));
+        self.feature_level() >= MARK_LEVEL && is_marked_or_skipped && self.has_ended_on_hold(old)
     }
 
     /// The dependencies of a retry: the newest retry of each upstream job of the old job.

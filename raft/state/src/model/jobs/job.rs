@@ -90,7 +90,7 @@ impl Job {
     }
 
     /// The result that a user has given the job, if it was marked.
-    pub(crate) fn mark(&self) -> Option<Mark> {
+    pub fn mark(&self) -> Option<Mark> {
         match self.reason.as_deref()? {
             Reason::Marked { mark, .. } => Some(*mark),
             _ => None,

@@ -128,7 +128,11 @@ impl Pipelines {
         let run = if request.all {
             Run::retry_all(state, old.id, plan, source)
         } else {
-            let repair = Repair { from: &request.from_jobs, previous_plan: previous_plan.as_ref() };
+            let repair = Repair {
+                from: &request.from_jobs,
+                previous_plan: previous_plan.as_ref(),
+                has_new_uploads: changes.has_new_uploads,
+            };
             Run::retry(state, old.id, plan, source, repair)
         };
         let mut run = run.map_err(bad_file)?;
