@@ -80,7 +80,7 @@ use crate::{
     timing,
 };
 
-/// A time bound that is missed by less than this may be the fault of a busy machine.
+/// If a deadline is missed by less than this duration, the cause may be a busy machine and not a bug.
 const MAX_DELAY_NS: u64 = 10_000_000_000;
 
 /// The result of a check, from good to bad.
@@ -116,7 +116,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Whether a test of real processes passes in spite of it.
+    /// Whether a test of real processes may ignore this finding: it is only a small delay, and timing is not enforced.
     pub fn is_excused(&self) -> bool {
         self.is_delay && !timing::is_enforced()
     }
@@ -127,13 +127,13 @@ pub struct Report {
     pub name: &'static str,
     /// The promises that the checker judges.
     pub promises: &'static str,
-    /// How many things were judged. Each checker counts things of its own kind.
+    /// How many items the checker examined. The unit depends on the checker: submissions, polls, events and so on.
     pub judged: usize,
     /// The findings, in the order in which the checker found them.
     pub findings: Vec<Finding>,
     /// Statistics about the history, in one line.
     pub remark: String,
-    /// The promises of the checker for which the history had something to judge.
+    /// The subset of `promises` that this history exercised.
     pub judged_promises: Vec<&'static str>,
 }
 
@@ -174,7 +174,8 @@ impl Judge<'_> {
         self.findings.push(Finding { verdict: Verdict::Unknown, text: text.into(), is_delay: false });
     }
 
-    /// Makes the verdict unknown if the run names `promise` and the history lacks something that is needed to judge it.
+    /// Reports that the history lacks evidence for `promise`. If the run must test that promise, the verdict becomes
+    /// unknown.
     fn missing(&mut self, promise: &str, what: &str) {
         if self.evidence.run().promises.iter().any(|name| name == promise) {
             self.unknown(format!("{promise}: {what}"));
@@ -185,8 +186,8 @@ impl Judge<'_> {
         self.remark = text.into();
     }
 
-    /// Records that the history had something to judge for this promise. If a checker never calls this, all its
-    /// promises count as judged as soon as it has judged anything.
+    /// Records that the history exercised this promise. A checker need not call this: by default, all its promises count
+    /// as exercised once it has examined one item.
     fn judged_promise(&mut self, name: &'static str) {
         self.judged_promises.push(name);
     }
@@ -212,7 +213,7 @@ impl Judge<'_> {
 pub struct Checker {
     /// The checker's name, which is that of its module.
     pub name: &'static str,
-    /// The promises that it judges, separated by spaces.
+    /// The promises that the checker judges, separated by spaces.
     pub promises: &'static str,
     check: fn(&Evidence, &mut Judge<'_>),
 }
@@ -276,9 +277,11 @@ pub fn check_all(evidence: &Evidence) -> Reports {
     check_with(evidence, CHECKERS)
 }
 
-/// Like [`check_all`], with some of the checkers.
+/// Like [`check_all`], but runs only the given checkers.
 pub fn check_with<'a>(evidence: &Evidence, checkers: impl IntoIterator<Item = &'a Checker>) -> Reports {
     let mut reports = Reports(checkers.into_iter().map(|checker| checker.check(evidence)).collect());
+
+    // The checker `coverage` reports each promise that the run must test and that no checker has judged.
     let judged: BTreeSet<&str> = reports.0.iter().flat_map(|report| report.judged_promises.iter().copied()).collect();
     let missing = evidence.run().promises.iter().filter(|promise| !judged.contains(promise.as_str()));
     let missing = missing.map(|promise| format!("the history has nothing to judge {promise} by"));

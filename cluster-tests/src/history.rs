@@ -111,7 +111,7 @@ impl History {
         }
     }
 
-    /// Adds the record that `record` makes from the current time.
+    /// Calls `record` with the current time, and appends the result unless the history is sealed.
     ///
     /// # Panics
     /// If another client panicked while adding a record.
@@ -209,8 +209,8 @@ impl OpenOperation<'_> {
         self.end(if not_done { Body::Fail(failure) } else { Body::Info(failure) }, None, None);
     }
 
-    /// Records the result of all tries of the product's client. Its exit code tells whether the operation certainly took
-    /// no effect.
+    /// Records that the product's client has failed after all its retries. The failure's exit code tells whether the
+    /// operation certainly took no effect.
     pub fn gave_up(self, failure: hodei_client::failure::Failure) {
         let is_unknown = failure.exit == hodei_client::failure::code::UNKNOWN;
         let failure = Failure { f: self.f.to_owned(), code: failure.code, message: failure.message };

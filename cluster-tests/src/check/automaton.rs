@@ -23,11 +23,11 @@ use super::{
 };
 use crate::history::{Body, Evidence, JobState, Note, Op, RecordIndex, Reply, Request};
 
-/// How long after a job's end a waiting client must have been told, even under faults. The client may have to try
-/// several nodes.
+/// How soon a waiting client must learn that its job has ended, even under faults. The client may have to try several
+/// nodes.
 const END_REPORT_TIMEOUT_NS: u64 = 10_000_000_000;
-/// How soon a waiting client must be told if there are no faults. This is shorter than the client's idle timeout, so a
-/// stream that misses the end is noticed.
+/// How soon a waiting client must learn that its job has ended, if there are no faults. This is shorter than the
+/// client's idle timeout, so a reconnect cannot hide a stream that omits the job's end.
 const FAULT_FREE_REPORT_TIMEOUT_NS: u64 = 3_000_000_000;
 /// A job's end counts as free of faults if the last fault ended at least this long before it. By then, all open streams
 /// are on working nodes.
@@ -35,7 +35,7 @@ const FAULT_FREE_PERIOD_NS: u64 = 8_000_000_000;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut observations = observations::observations(evidence);
-    // An array has no attempts of its own.
+    // Skip arrays: they have no attempts of their own, so the state machine of jobs does not apply.
     let arrays: HashSet<&str> = flows::jobs(evidence).map(|(array, _)| array.as_str()).collect();
     observations.retain(|job, _| !arrays.contains(job));
 
@@ -107,6 +107,7 @@ fn check_real_time_order(evidence: &Evidence, judge: &mut Judge<'_>) {
         let mut furthest: Option<&(Op<'_>, JobStatus)> = None;
 
         for (op, status) in &reads {
+            // Find the most advanced status among the reads that returned before this read was sent.
             while let Some(earlier) = answered.next_if(|(earlier, _)| earlier.precedes(op)) {
                 if furthest.is_none_or(|(_, status)| status.progress() < earlier.1.progress()) {
                     furthest = Some(earlier);
@@ -206,6 +207,7 @@ fn check_end_reported_promptly(
     };
 
     for (&(proc, job), &(at, _)) in finished {
+        // The deadline counts from the first time that another client saw the job in a terminal state.
         let is_end_seen_by_another = |observation: &&Observation| {
             observation.status.state.is_terminal() && evidence.record(observation.at).proc != proc
         };
@@ -223,7 +225,7 @@ fn check_end_reported_promptly(
     }
 }
 
-/// No client still waits for a job that ended long before the history does.
+/// Reports clients that still wait at the end of the history, although their job ended long before.
 fn check_end_reported_at_all(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
@@ -277,10 +279,13 @@ fn check_accepted_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observatio
         let observations = observations.get(op.key).into_iter().flatten();
         for observation in observations {
             let Observation { at, status, position, asked_ns } = *observation;
+
+            // Order the observation and the cancel by log index if both have one, and otherwise by real time.
             let later = match (position, op.position) {
                 (Some((index, _)), Some((_, committed))) => index > committed,
                 _ => op.to_ns.is_some_and(|to| asked_ns.is_some_and(|asked| to < asked)),
             };
+
             let why = match status.state {
                 // Only a job that has not ended can be cancelled. So any other end is wrong, whenever it was observed.
                 JobState::Succeeded | JobState::Failed | JobState::Timeout => "ended otherwise",

@@ -33,7 +33,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut jobs: BTreeMap<&str, Job> = BTreeMap::new();
     let mut rejected = 0;
 
-    // Replay the notes of each job. Saves and reads are judged against what was written before.
+    // Replay the notes in order. A checkpoint that is saved, restored or read must have been written earlier.
     for (at, note) in evidence.notes() {
         let Note::Training(step) = note else { continue };
         let job = jobs.entry(&evidence.record(at).key).or_default();
@@ -55,6 +55,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
+    // Resumes are checked last, because a checkpoint that an attempt has missed may be recorded after the resume.
     for job in jobs.values() {
         job.check_resumes(judge);
     }

@@ -27,6 +27,8 @@ const FAULT_GRACE_PERIOD_NS: u64 = 2_000_000_000;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let run = evidence.run();
+
+    // The run must have a plan, and the checkers that the plan requires must exist.
     if !evidence.notes().any(|(_, note)| matches!(note, Note::Run(_))) {
         judge.unknown("the history does not say what its run was planned to do");
     }
@@ -34,6 +36,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         judge.unknown(format!("the run requires {name}, and there is no such checker"));
     }
 
+    // Enough operations must have succeeded.
     let mut ok = 0;
     let mut fail = 0;
     let mut info = 0;
@@ -51,6 +54,8 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
 
     let (faults, unmatched) = timeline::faults(evidence);
     check_node_exits(evidence, judge, &faults);
+
+    // Each fault must begin once, and must end unless it is permanent.
     for at in unmatched {
         judge.unknown(format!("{}: a fault begins twice, or ends without a beginning", judge.line(at)));
     }
@@ -58,6 +63,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         judge.unknown(format!("{}: {} was never healed", judge.line(period.at), period.fault.kind));
     }
 
+    // Report the failures that the driver noticed during the run.
     for (at, note) in evidence.notes() {
         if let Note::Violation(violation) = note {
             judge.invalid(format!("{}: {}", judge.line(at), violation.what));
@@ -69,7 +75,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     judge.remark(format!("ok {ok}, fail {fail}, info {info}; {changes} changes of leader; faults: {kinds}"));
 }
 
-/// Reports each node that was restarted although no fault of that time may end nodes.
+/// Reports each node that restarted without a fault that explains the restart.
 fn check_node_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultPeriod<'_>]) {
     // A failpoint (`area::what`) can end any node: the first one that reaches it.
     let affects =
@@ -77,10 +83,13 @@ fn check_node_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultP
 
     let mut last: HashMap<u64, PollRecord<'_>> = HashMap::new();
     for polled in timeline::polls(evidence) {
-        let Some(before) = last.insert(polled.node, polled).filter(|last| last.poll.start != polled.poll.start) else {
+        // A node has restarted if two consecutive polls show different start counts.
+        let Some(before) = last.insert(polled.node, polled) else { continue };
+        if before.poll.start == polled.poll.start {
             continue;
-        };
+        }
 
+        // The restart is expected if a fault that can kill the node was active between the two polls.
         let is_recent = |period: &FaultPeriod<'_>| {
             period.from_ns <= polled.t_ns
                 && period.to_ns.is_none_or(|to_ns| to_ns + FAULT_GRACE_PERIOD_NS >= before.t_ns)

@@ -28,6 +28,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut open: HashMap<&str, InjectedDamage<'_>> = HashMap::new();
     let mut counts = [0_usize; 4];
 
+    // Pair each damage with the note that records the node's reaction, and judge that reaction.
     for (at, note) in evidence.notes() {
         let record = evidence.record(at);
         match note {
@@ -47,6 +48,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
+    // A damage without a recorded reaction is a violation.
     let mut open: Vec<_> = open.into_values().collect();
     open.sort_by_key(|injected| injected.at);
     for injected in open {
@@ -181,7 +183,7 @@ impl NodeObservations {
         }
     }
 
-    /// Whether the node had the same state as another one after this damage and before its next damage.
+    /// Whether the node had the same state as another one between the damage at `from_ns` and its next damage.
     fn agreed(&self, node: u64, from_ns: u64) -> bool {
         let next = first_after(self.damaged.get(&node), from_ns).unwrap_or(u64::MAX);
         first_after(self.agreed.get(&node), from_ns).is_some_and(|agreed| agreed < next)
@@ -192,7 +194,7 @@ impl NodeObservations {
         first_after(Some(&self.unidentified), from_ns).is_some_and(|answered| answered < end_ns)
     }
 
-    /// An answer that the node gave after this damage, and before the run named it as a member again.
+    /// The first request that the node served after the damage at `from_ns`, and before it rejoined the members.
     fn served(&self, node: u64, from_ns: u64, end_ns: u64) -> Option<RecordIndex> {
         let back = first_after(self.member.get(&node), end_ns).unwrap_or(u64::MAX);
         let served = self.served.get(&node)?;

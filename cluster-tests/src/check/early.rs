@@ -21,10 +21,10 @@ impl Checker {
         EARLY_CHECKERS.contains(&self.name)
     }
 
-    /// This checker's report, if an unfinished history is invalid however the run continues.
+    /// Returns this checker's report if the unfinished history already has a violation that no later record can excuse.
     pub fn early_violation(&self, evidence: &Evidence) -> Option<Reports> {
-        // Wait during two kinds of fault. Under a lasting one, the required progress may still come. In a freeze, the
-        // recorded end will excuse the marks just before it.
+        // Give no early verdict during a lasting fault, because the required progress may still come. Give none during
+        // a freeze either: marks written just after the thaw look like overlaps until the freeze's end is recorded.
         let (faults, _) = timeline::faults(evidence);
         let mut active_faults = faults.iter().filter(|period| period.to_ns.is_none());
         let must_wait = active_faults.any(|period| matches!(period.fault.effect, Effect::Lasting | Effect::Freeze));

@@ -79,7 +79,8 @@ fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMa
 
     let history_end_ns = evidence.end_ns();
     let covered = log.covered();
-    // Streams stay open until the history ends, so the event must have arrived by then.
+    // Whether a missing `job_scheduled` event is a violation. The streams must have no hole, and must either have
+    // passed the attempt's fence or have had enough time to deliver the event.
     let must_be_received = |t_ns: u64, mark: &Mark| match covered[..] {
         [((0, 0), to)] => (mark.fence, u32::MAX) <= to || t_ns.saturating_add(MAX_STREAM_LAG_NS) <= history_end_ns,
         _ => false,
@@ -88,6 +89,7 @@ fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMa
     let mut judged = 0;
     for (job, marks) in marks {
         for &(at, t_ns, mark) in marks {
+            // Count each attempt once, by its first mark.
             if !matches!(mark.mark, MarkKind::Start | MarkKind::Refused) {
                 continue;
             }
@@ -124,6 +126,7 @@ fn check_no_process_outlives(
     marks: &BTreeMap<&str, Marks<'_>>,
     ends: &Ends<'_>,
 ) {
+    // Find the first record that shows each job as ended: a read, an event, or a cancel that came too late.
     let mut first_ends: HashMap<&str, RecordIndex> =
         ends.iter().filter_map(|(job, ends)| Some((*job, ends.first()?.at))).collect();
     for op in evidence.ops().filter(|op| observations::refused_as_ended(op).is_some()) {
@@ -138,6 +141,7 @@ fn check_no_process_outlives(
         let Some(&end) = first_ends.get(job) else { continue };
         let end_ns = evidence.record(end).t_ns;
 
+        // Find each attempt's last mark after the job's end. Marks just after a frozen machine wakes up are excused.
         let mut late: BTreeMap<u32, (RecordIndex, u64)> = BTreeMap::new();
         for (at, t_ns, mark) in marks.iter().filter(|(_, t_ns, _)| *t_ns > end_ns) {
             if !timeline::within(&wakes, &mark.worker, *t_ns) {
@@ -162,13 +166,14 @@ struct Expected {
     witnessed: bool,
 }
 
-/// Checks that each job ended as its process did, and its process as expected. Returns how many jobs have ended.
+/// Checks that each job's terminal state agrees with its submission and its marks. Returns how many jobs have ended.
 fn check_outcomes(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
     marks: &BTreeMap<&str, Marks<'_>>,
     ends: &Ends<'_>,
 ) -> usize {
+    // A job may be `Cancelled` only after a cancel request that did not certainly fail.
     let mut first_cancels: HashMap<&str, u64> = HashMap::new();
     for op in evidence.ops().filter(|op| matches!(op.request, Request::Cancel) && !op.failed()) {
         first_cancels.entry(op.key).or_insert(op.from_ns);
@@ -180,6 +185,7 @@ fn check_outcomes(
         judged += 1;
         let marks: &[(RecordIndex, u64, &Mark)] = marks.get(job).map_or(&[], Vec::as_slice);
 
+        // Many records may show the same end, so each distinct problem is reported once.
         let mut reported: BTreeSet<String> = BTreeSet::new();
         for end in ends {
             let cancelled = first_cancels.get(job).is_some_and(|asked| *asked < evidence.record(end.at).t_ns);
@@ -209,7 +215,8 @@ fn expectations(evidence: &Evidence) -> BTreeMap<&str, Expected> {
 }
 
 impl End {
-    /// What is wrong with this end, if anything.
+    /// Explains why the job should not have ended in this state, or returns `None` if the state is right. `wrote` tells
+    /// whether the last attempt wrote a mark of the given kind.
     fn problem(&self, expected: Expected, cancelled: bool, wrote: impl Fn(MarkKind) -> bool) -> Option<String> {
         let text = match self.status.state {
             JobState::Cancelled if cancelled => return None,

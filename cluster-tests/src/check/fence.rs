@@ -60,7 +60,7 @@ fn check_fences_grow(judge: &mut Judge<'_>, job: &str, fences: &Fences) {
     }
 }
 
-/// Counts the results. A run in which none came too late has not tested S4.
+/// Adds the counts of results to the report. A run has tested S4 only if at least one late result was refused.
 fn summarize(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
@@ -128,12 +128,15 @@ fn check_superseded_results(
     granted.sort_by_key(|(_, at)| *at);
 
     for (op, AttemptResult { attempt, fence, .. }) in results {
+        // A retry of a result may be acknowledged at any time, so only the time of the first report counts.
         let first = *reported.entry(*fence).or_insert(op.from_ns);
         if op.reply().is_none() {
             continue;
         }
 
         let line = judge.answer_line(op);
+
+        // Look for a greater fence that was known by then, from an observation or from an accepted result.
         let newer = granted.iter().find(|(other, at)| other > fence && evidence.record(*at).t_ns < first);
         let after = greatest.filter(|&(other, at)| other > *fence && evidence.record(at).t_ns < first);
         if let Some((other, at)) = newer.map(|newer| **newer).or(after) {
@@ -203,6 +206,9 @@ fn check_exit_codes(evidence: &Evidence, judge: &mut Judge<'_>, results: &BTreeM
         let is_refused_code = refused.iter().any(|(_, result)| result.exit_code == Some(*code));
 
         let finding = format!("{}: job {job} ended with exit code {code} in attempt {attempt}", judge.line(at));
+
+        // The exit code must come from a result that was not refused. If the history has no such result, that proves
+        // a violation only for jobs of reserved workers, which record all their results.
         if not_refused.is_empty() && is_refused_code {
             judge.invalid(format!("{finding}, whose results were all refused"));
         } else if (!codes.is_empty() || reserved.contains(job)) && !codes.contains(code) {

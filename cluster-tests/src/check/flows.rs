@@ -76,7 +76,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
-    // A pipeline that the final audit has not read whole proves nothing.
+    // The verdict is unknown if the final audit has not read all outputs of a pipeline.
     for (id, pipeline) in pipelines.iter().filter(|(_, pipeline)| pipeline.audited.len() < pipeline.outputs) {
         judge.unknown(format!("S19: {}: pipeline {id} was not read whole at the end", judge.line(pipeline.submitted)));
     }
@@ -86,6 +86,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     check_progress(evidence, judge, &pipelines);
 }
 
+/// L9: pipelines complete while lasting faults are active, and again after each kill of the leader.
 fn check_progress(evidence: &Evidence, judge: &mut Judge<'_>, pipelines: &BTreeMap<&str, Pipeline<'_>>) {
     let faults = timeline::faults(evidence).0;
     let lasting = faults.iter().filter(|period| period.fault.effect == Effect::Lasting);

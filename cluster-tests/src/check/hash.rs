@@ -31,6 +31,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
+    // Each member must have been compared with another node at least once.
     let compared: BTreeSet<_> =
         hashes.values().filter(|at_same_index| at_same_index.len() > 1).flatten().map(|polled| polled.node).collect();
     let members = timeline::members(evidence).unwrap_or_default();

@@ -19,6 +19,7 @@ use crate::history::{Body, Evidence, Op, Outcome, RecordIndex, Reply, Request, S
 type Submissions<'a> = Vec<(Op<'a>, &'a Submit)>;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
+    // Group the submissions by job id, and by caller and idempotency key.
     let mut by_key: BTreeMap<(&str, &str), Submissions<'_>> = BTreeMap::new();
     let mut by_id: BTreeMap<&str, Submissions<'_>> = BTreeMap::new();
     for op in evidence.ops() {
@@ -29,6 +30,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
+    // Each response must be explained by the submissions with the same key or id.
     for same_id in by_id.values() {
         for (op, submit) in same_id {
             let same_key = submit.idempotency_key.as_deref().and_then(|key| by_key.get(&(submit.caller.as_str(), key)));
@@ -37,12 +39,14 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
+    // A run has tested S5 only if some submissions with the same key or id were concurrent.
     let raced = by_id.values().chain(by_key.values()).filter(|submits| is_race(submits)).count();
     judge.remark(format!("keys and ids that several clients used at the same time: {raced}"));
     if raced == 0 {
         judge.missing("S5", "no two parties asked for one key or id at once");
     }
 
+    // Each id and each key must stand for a single job.
     for (id, submits) in by_id.iter().filter(|(_, submits)| submits.len() > 1) {
         judge.judged(1);
         check_one_job(judge, &format!("job {id}"), submits);
@@ -133,6 +137,7 @@ fn check_one_job(judge: &mut Judge<'_>, what: &str, submits: &[(Op<'_>, &Submit)
         let Some(Reply::Submit(done)) = op.reply() else { continue };
         let at = op.last_record();
 
+        // Compare the job id and the payload with those of the first acknowledged submission.
         let (before, first, named) = *first.get_or_insert((at, submit, done));
         let lines = judge.lines(before, at);
         if named.job != done.job {
@@ -142,6 +147,7 @@ fn check_one_job(judge: &mut Judge<'_>, what: &str, submits: &[(Op<'_>, &Submit)
             judge.invalid(format!("{lines}: {what} was accepted with payloads {} and {}", payloads.0, payloads.1));
         }
 
+        // Only one response may report the job as newly created.
         if !done.existing {
             if let Some(creator) = creator {
                 judge.invalid(format!(

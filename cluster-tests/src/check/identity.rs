@@ -97,6 +97,8 @@ fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLo
         let kind = event.kind.as_str();
         let line = judge.line(at);
         let scheduled = kind == "job_scheduled";
+
+        // A removed worker gets no job and no further worker event. A drained worker gets no job.
         if let Some(since) = removed.get(worker).filter(|_| scheduled || kind.starts_with("worker_")) {
             let since = judge.line(*since);
             judge.invalid(format!("{since}, {line}: worker {worker} was removed, and {kind} is told of it after that"));
@@ -106,15 +108,17 @@ fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLo
             judge.invalid(format!("{since}, {line}: worker {worker} was drained, and got job {job}"));
         }
 
+        // Track which workers are removed or drained.
         match kind {
             "worker_removed" => removed.insert(worker, at),
             "worker_drained" => drained.insert(worker, at),
-            // A drain that the agent asked for ends with its session. Events do not say who asked, so every drain is
-            // treated like this.
+            // A new session cancels a drain that the agent requested itself. Events do not name the requester, so the
+            // checker assumes that a new session cancels every drain.
             "worker_undrained" | "worker_registered" => drained.remove(worker),
             _ => None,
         };
 
+        // A request must precede each removal and each drain.
         if ["worker_removed", "worker_drained"].contains(&kind) {
             judge.judged(1);
             if asked.get(&(worker, kind)).is_none_or(|asked| evidence.record(at).t_ns < *asked) {
@@ -142,6 +146,7 @@ fn first_worker_requests(evidence: &Evidence) -> HashMap<(&str, &str), u64> {
 
 /// An identity is refused as removed only if its removal was requested and may have taken effect by then.
 fn check_refusals(evidence: &Evidence, judge: &mut Judge<'_>) {
+    // For each identity: the earliest time at which it may have been removed.
     let mut removed: HashMap<String, u64> = HashMap::new();
     // A reinstalled node replaces the old member at its address, which counts as a removal of that member.
     for period in timeline::faults(evidence).0.iter().filter(|period| period.fault.kind == REINSTALL) {
@@ -154,6 +159,7 @@ fn check_refusals(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
+    // Compare each call that was refused as removed with that time.
     for op in evidence.ops() {
         let (Request::Call(call), Outcome::Fail(failure)) = (op.request, op.outcome) else { continue };
         let is_refused_as_removed =

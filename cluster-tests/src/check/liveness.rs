@@ -91,13 +91,17 @@ fn heals(faults: &[FaultPeriod<'_>]) -> Vec<(u64, u64)> {
     // At equal times, beginnings come first, so that back-to-back faults have no healing between them.
     edges.sort_unstable_by_key(|&(t_ns, change)| (t_ns, -change));
 
+    // A healthy period starts when the last open fault ends, and lasts until the next fault begins.
     let mut open: isize = 0;
     let mut heals: Vec<(u64, u64)> = Vec::new();
     for (t_ns, change) in edges {
         open += change;
         if change < 0 && open == 0 {
             heals.push((t_ns, u64::MAX));
-        } else if let Some((_, until)) = heals.last_mut().filter(|(_, until)| change >= 0 && *until == u64::MAX) {
+        } else if change >= 0
+            && let Some((_, until)) = heals.last_mut()
+            && *until == u64::MAX
+        {
             *until = t_ns;
         }
     }
@@ -201,14 +205,17 @@ fn check_scheduling_without(
     let line = judge.line(dead.at);
     let mut any = false;
     for (op, _, acknowledged) in runnable(context.evidence).filter(|(op, ..)| op.from_ns > dead.from_ns) {
-        // If the nodes return, the plan has no other fault meanwhile. If they stay dead, earlier faults may still be
-        // open, so the bound counts from their healing.
+        // If the nodes stay dead forever, other faults may be active too, so the deadline counts from the last healing.
+        // If the nodes return, no other fault overlaps, so the deadline counts from the job's acknowledgement.
         let healed = context.healed().filter(|_| dead.to_ns.is_none()).unwrap_or(0);
         let by = acknowledged.max(healed) + SETTLE_TIMEOUT_NS;
+
+        // Skip the job if the nodes returned before its deadline.
         if dead.to_ns.is_some_and(|to| to < by) {
             continue;
         }
 
+        // Skip a job that is still pending if the history ends before its deadline.
         let placed = observations::first_not_pending(observations, op.key);
         if placed.is_none() && context.end_ns < by {
             continue;

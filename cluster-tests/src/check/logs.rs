@@ -35,6 +35,7 @@ type AttemptId<'a> = (&'a str, u32);
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut replay = Replay::new(evidence);
     for (at, note) in evidence.notes() {
+        // Replay each step of a reader. Only received messages count as judged, not the reader's requests.
         let (attempt, problem) = match note {
             Note::LogFrom(from) => (from.attempt, replay.request(at, from)),
             Note::Log(part) => (part.attempt, replay.part(at, part)),
@@ -54,6 +55,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     losses::check_readers(evidence, judge, &replay.readers);
     losses::check_whole_logs(evidence, judge, &replay.readers);
 
+    // Each member must have served at least one complete log.
     if !replay.readers.is_empty() {
         let members = timeline::members(evidence).unwrap_or_default();
         for node in members.iter().filter(|node| !replay.nodes_with_complete_log.contains(node)) {
@@ -189,6 +191,7 @@ impl Reader {
         let sequence = part.sequence;
         let skipped = sequence.saturating_sub(next);
 
+        // A part must not repeat entries, and must not follow a gap of unknown size, which ends a log.
         if sequence < next {
             return problem(before, format!("sequence {sequence} again"));
         }
@@ -215,7 +218,8 @@ impl Reader {
             Part::Gap { lost } => {
                 self.next = sequence + 1;
                 self.lost = self.lost.saturating_add(*lost);
-                // The gap record of a gateway replaces several entries, and has the sequence number of the last one.
+                // A gap record may replace several entries, and then has the sequence number of the last one. It must
+                // report at least one lost line for each entry that it replaces.
                 let stands_for = skipped + u64::from(skipped > 0);
                 if *lost < stands_for.max(1) {
                     return problem(before, format!("a gap of {lost} lines stands for {stands_for} sequences"));
@@ -257,6 +261,7 @@ impl Reader {
             return problem(before, "is not complete, although nobody is missing who had it");
         }
 
+        // If the number of lost lines is known, received and lost lines must add up to what the witness printed.
         let (printed, witness) = printed?;
         let adds_up = end.complete || end.entries_lost.is_some();
         let lost = self.lost + end.entries_lost.unwrap_or(0);
@@ -281,6 +286,8 @@ impl Contents {
     /// Adds a part, and compares it with what other readers got.
     fn put(&mut self, at: RecordIndex, part: &LogPart) -> Option<Problem> {
         let before = *self.first.get_or_insert(at);
+
+        // A gap record is stored as one entry of stream 0, with its count of lost lines in place of a line number.
         let (stream, first, count) = match part.part {
             Part::Lines { stream, first, count } => (stream, first, count),
             Part::Gap { lost } => (0, lost, 1),
@@ -290,6 +297,7 @@ impl Contents {
             return problem(at, format!("sequence {} is too large", part.sequence));
         }
 
+        // Store each entry that no reader has received yet, and compare the others with the stored ones.
         for i in 0..count {
             let place = usize::try_from(part.sequence + i).unwrap_or(0);
             if self.lines.len() <= place {

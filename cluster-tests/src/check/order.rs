@@ -121,6 +121,7 @@ fn check_real_time(judge: &mut Judge<'_>, ops: &[Op<'_>]) {
             }
         }
 
+        // The position must not go back, and two creations of jobs in sequence must not share a position.
         if let Some(earlier) = seen.filter(|earlier| op.position < earlier.position) {
             report(judge, earlier, op, "before");
         } else if let Some(earlier) = written.filter(|earlier| creates_job(op) && op.position == earlier.position) {

@@ -108,8 +108,8 @@ fn needs(evidence: &Evidence) -> HashMap<&str, Capacity> {
     submits.collect()
 }
 
-/// The tasks whose array's dependency has an end in the event log. Other tasks ran after the streams had ended, as
-/// those of a run's last flow do.
+/// The tasks that became runnable while clients followed the events: their array's dependency has a `job_ended` event.
+/// Other tasks, such as those of a run's last flow, ran too late to affect the replay.
 fn released_tasks<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> impl Iterator<Item = &'a String> {
     let ends = log.events.values().filter(|received| received.event.kind == "job_ended");
     let ended: HashSet<&str> = ends.map(|received| received.job).collect();
@@ -160,7 +160,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Whether some of the attempts may have been assigned ahead.
+    /// Whether the worker may exceed its capacity, because the scheduler may have queued short jobs in its agent.
     fn may_be_ahead(&self, has: Capacity) -> bool {
         let mut needs = self.attempts.values().map(|(_, need)| need);
         let first = needs.next();

@@ -21,6 +21,8 @@ type Workers<'a> = HashMap<(&'a str, u32), (&'a str, RecordIndex)>;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let log = EventLog::of(evidence);
+
+    // Collect the worker and the log position of each attempt from the events.
     let mut workers = Workers::new();
     let mut scheduled: HashMap<(&str, u32), EventPosition> = HashMap::new();
     for received in log.events.values().filter(|received| received.event.kind == "job_scheduled") {
@@ -43,6 +45,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             check_attempt_list(judge, at, &record.key, view);
         }
 
+        // Each attempt in a read must name the same worker as all other records, and must have been scheduled by then.
         for attempt in &view.attempts {
             let id = (record.key.as_str(), attempt.number);
             check_same_worker(judge, &mut workers, id, (&attempt.worker, at));

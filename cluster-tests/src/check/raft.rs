@@ -118,6 +118,7 @@ fn check_leader_completeness(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut committed: Option<((u64, u64), RecordIndex)> = None;
     let mut newest_term = 0;
     for PollRecord { at, node, poll, .. } in polls {
+        // At the first poll of a new leader, its log must reach the last entry that an earlier term has committed.
         if poll.leader == Some(*node)
             && poll.term > newest_term
             && let Some(last) = poll.last_log
@@ -130,6 +131,7 @@ fn check_leader_completeness(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
             }
         }
 
+        // Track the highest committed entry that any node has reported.
         if let Some(id) = poll.committed.filter(|id| committed.is_none_or(|(known, _)| known.1 < id.1)) {
             committed = Some((id, *at));
         }
@@ -146,6 +148,7 @@ fn check_monotonicity(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
         let is_same_process = old.start == new.start;
         let index = |id: Option<(u64, u64)>| id.map_or(0, |(_, index)| index);
         // A follower may know that an entry is committed shortly before its log has the entry.
+        // So the log must keep only the committed entries that it already had.
         let held = index(old.committed).min(index(old.last_log));
 
         for (what, goes_back) in [

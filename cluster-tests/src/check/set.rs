@@ -54,7 +54,7 @@ fn list<'a>(op: &'a Op<'a>) -> Option<List<'a>> {
     }
 }
 
-/// The time of the last fault that was allowed to lose acknowledged jobs.
+/// The time of the last fault that may legitimately lose acknowledged jobs, or 0 if there was none.
 fn last_permitted_loss(evidence: &Evidence) -> u64 {
     let last_permitted_loss = evidence.notes().filter_map(|(at, note)| match note {
         Note::Fault(fault) if fault.may_lose => Some(evidence.record(at).t_ns),
@@ -80,7 +80,7 @@ fn check_seen_jobs(
     let mut first_seen: BTreeMap<&str, RecordIndex> = BTreeMap::new();
     let mut unsubmitted: BTreeSet<&str> = BTreeSet::new();
     for (at, record) in evidence.records().filter(|(_, record)| record.t_ns >= last_permitted_loss) {
-        // A record shows a job either by itself or in a list.
+        // Note when each job is first seen, alone or in a list. Jobs of flows are skipped, because they may be removed.
         if let Some(job) = observations::exists(record).filter(|job| !of_flows.contains(job)) {
             if !submitted.contains(job) && !submits.is_empty() && unsubmitted.insert(job) {
                 judge.invalid(format!("{}: there is job {job}, which nobody submitted", judge.line(at)));

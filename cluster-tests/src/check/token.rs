@@ -82,7 +82,7 @@ fn tokens(evidence: &Evidence) -> BTreeMap<&str, Token<'_>> {
     tokens
 }
 
-/// Counts admissions and races. A run that lacks either has not tested S6.
+/// Adds the counts of admissions and races to the report. A run has tested S6 only if it has at least one of each.
 fn summarize(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>) {
     let admitted =
         tokens.values().flat_map(|token| &token.enrolments).filter(|(op, _)| admission(op).is_some()).count();
@@ -121,6 +121,8 @@ impl Clocks {
         let end = |jump: &timeline::FaultPeriod<'_>| {
             jump.to_ns.map_or(u64::MAX, |to_ns| to_ns.saturating_add(MAX_CLOCK_LAG_NS))
         };
+
+        // The period in which the cluster's time may jump, given the clock faults that are active at `at_ns`.
         let time_jump = |at_ns: u64| {
             let active = || clock_faults.iter().filter(move |jump| jump.from_ns <= at_ns && at_ns < end(jump));
             let wrong: BTreeSet<u64> = active().flat_map(|jump| jump.fault.nodes.iter().copied()).collect();
@@ -323,7 +325,8 @@ fn check_revocation(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<
     }
 }
 
-/// A party that was admitted before gets the same identity again. For any other party, the revocation counts.
+/// A party that was admitted before must get the same identity again. A new party must be refused if the token is
+/// revoked.
 fn check_repetition(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<'_>, enroll: &Enroll) {
     let mut same_nonce = token.enrolments.iter().filter(|(_, other)| other.nonce == enroll.nonce);
     let Some((first, other)) = same_nonce.find(|(first, _)| admission(first).is_some() && first.precedes(op)) else {

@@ -54,6 +54,8 @@ fn is_due(t_ns: u64, history_end_ns: u64) -> bool {
 /// Compares each stream with the events that all streams have delivered.
 fn check_streams(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, by_job: &HashMap<&str, Events<'_>>) {
     let end_ns = evidence.end_ns();
+
+    // Find the last event that was known early enough for every stream to deliver it before the history ended.
     let last_due = log.events.iter().rfind(|(_, received)| is_due(evidence.record(received.at).t_ns, end_ns));
     let last_due = last_due.map(|(position, _)| *position).unwrap_or_default();
 
@@ -190,6 +192,7 @@ fn check_reads(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str
             events_so_far.iter().filter(|event| event.kind == "job_scheduled").map(|event| event.attempt).collect();
         let has = |kind: &str| events_so_far.iter().any(|event| event.kind == kind && event.attempt == *attempt);
 
+        // Find the first step towards the job's state that has no event.
         let what = if !(1..=*attempt).all(|number| scheduled.contains(&number)) {
             "was scheduled"
         } else if matches!(state, JobState::Running | JobState::Succeeded) && !has("job_started") {

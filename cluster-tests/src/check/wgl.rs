@@ -173,6 +173,7 @@ fn renumber_attempts(ops: &[Concurrent<Action>]) -> Option<Vec<Concurrent<Action
 /// The job that an operation is about, and what the operation means to the model. `None` if it says nothing about a
 /// job.
 fn action<'a>(op: &Op<'a>) -> Option<(&'a str, Action)> {
+    // A failed operation has no effect. But a cancel that finds no job is a read of the job's absence.
     let known = match op.outcome {
         Outcome::Fail(failure) if matches!(op.request, Request::Cancel) && failure.code == "unknown_job" => {
             return Some((op.key, Action::Read(None)));

@@ -161,16 +161,17 @@ impl Evidence {
         };
 
         let names: BTreeSet<&String> = files.keys().chain(counts.keys()).collect();
-        match names.into_iter().find(|&name| files.get(name) != counts.get(name)) {
-            None => Ok(()),
-            Some(name) => Err(match (files.get(name), counts.get(name)) {
+        for name in names {
+            match (files.get(name), counts.get(name)) {
+                (Some(sealed), Some(found)) if sealed == found => {}
                 (Some(sealed), Some(found)) => {
-                    format!("{name} has {found} records, and had {sealed} when it was sealed")
+                    return Err(format!("{name} has {found} records, and had {sealed} when it was sealed"));
                 }
-                (Some(_), None) => format!("{name} is missing"),
-                _ => format!("{name} does not belong to this run"),
-            }),
+                (Some(_), None) => return Err(format!("{name} is missing")),
+                (None, _) => return Err(format!("{name} does not belong to this run")),
+            }
         }
+        Ok(())
     }
 
     fn sorted(mut lines: Vec<Line>, files: Vec<String>) -> Result<Self, Malformed> {
@@ -196,6 +197,7 @@ impl Evidence {
         let mut open: HashMap<u32, usize> = HashMap::new();
 
         for (at, Line { record, .. }) in self.lines.iter().enumerate() {
+            // A request opens an operation, of which each process may have only one at a time.
             let f = match &record.body {
                 Body::Note(_) => continue,
                 Body::Invoke(_) => {
@@ -211,6 +213,7 @@ impl Evidence {
                 Body::Fail(failure) | Body::Info(failure) => failure.f.as_str(),
             };
 
+            // A response closes the process's open operation, and must match its key and its name.
             let asked = open.remove(&record.proc).map(|pair| (pair, &self.lines[operations[pair].invoked].record));
             match asked {
                 Some((pair, Record { key, body: Body::Invoke(request), .. }))
@@ -380,6 +383,8 @@ mod tests {
         let other = r#"{"t_ns":4,"type":"note","f":"cluster","val":{"nodes":[1]}}"#;
         let whole = [run, other, seal];
         let w = ("w.jsonl", &[beat][..]);
+
+        // Each case has the lines of `history.jsonl`, the other files, and the expected error, which is empty for none.
         type File<'a> = (&'a str, &'a [&'a str]);
         let cases: [(&[&str], &[File<'_>], &str); 7] = [
             (&whole, &[w], ""),

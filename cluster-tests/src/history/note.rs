@@ -63,9 +63,9 @@ pub enum Note {
 pub struct Run {
     pub scenario: String,
     pub seed: u64,
-    /// Names of checkers that must find something to judge.
+    /// The names of the checkers that this run must exercise. If one has nothing to examine, the verdict is unknown.
     pub requires: Vec<String>,
-    /// Promises that the run must allow checkers to judge, such as `S8`.
+    /// The promises that this run must test, such as `S8`. If the history does not exercise one, the verdict is unknown.
     pub promises: Vec<String>,
     /// How long a client waits for an answer.
     pub deadline_ms: u64,
@@ -286,12 +286,12 @@ pub struct StreamProgress {
 #[serde(deny_unknown_fields)]
 pub struct Mark {
     pub mark: MarkKind,
-    /// The number of the attempt that wrote it.
+    /// The number of the attempt that wrote this mark.
     pub attempt: u32,
     pub fence: u64,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub worker: String,
-    /// How many lines the attempt had printed before.
+    /// How many lines the attempt had printed when it wrote this mark.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lines: Option<u64>,
     /// Whether the attempt runs in a warm process that has run an earlier attempt.
@@ -339,7 +339,7 @@ pub struct LogPart {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Part {
-    /// Consecutive seeded lines with correct checksums (see `check::logs::seeded`).
+    /// Consecutive seeded lines with correct checksums (see `history::seeded`).
     Lines {
         /// The output stream: 1 for stdout, 2 for stderr.
         stream: u32,
@@ -408,10 +408,10 @@ pub enum Flow {
         #[serde(default)]
         jobs: Vec<String>,
     },
-    /// A task of the pipeline's array has ended. Its attempts are recorded here because no event tells where a task
-    /// ran.
+    /// A task of the pipeline's array has ended. Tasks have no events, so this note records the worker
+    /// of each attempt.
     TaskEnded { task: String, attempts: Vec<AttemptView> },
-    /// The pipeline's owner is about to remove it.
+    /// The owner is about to remove the pipeline, so its outputs may be missing from now on.
     Released,
     /// An output was read. `is_last` marks the final reads at the end of the run, which must succeed.
     Read { output: String, expected: String, found: Found, is_last: bool },
@@ -435,7 +435,8 @@ pub struct Inventory {
     pub found: Vec<InventoryItem>,
     /// Attempts (`job/attempt`) that still run, according to the cluster.
     pub live: Vec<String>,
-    /// The inventory was taken while jobs ran. Its items are no leftovers: they show that inventories can find things.
+    /// Whether the inventory was taken while jobs ran. Such an inventory only proves that the search finds items, so its
+    /// items do not count as leftovers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub busy: bool,
 }
@@ -448,13 +449,13 @@ pub struct InventoryItem {
     pub what: String,
     /// The item's process id or name.
     pub id: String,
-    /// The attempt (`job/attempt`) that it belongs to. Empty if that is unknown.
+    /// The attempt (`job/attempt`) that owns the item. Empty if the owner is unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
 }
 
 impl InventoryItem {
-    /// The kinds of item that every running attempt has. If a history names no kinds, only the first two are expected.
+    /// The kinds of item that every running attempt has. If [`Run::inventories`] is empty, only the first two are expected.
     pub(crate) const KINDS: [&str; 4] = ["process", "directory", "watchdog", "guardian"];
 }
 

@@ -78,7 +78,7 @@ pub const WITNESS_PREFIX: &str = "witness ";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Submit {
-    /// Stands for the job's specification: two submissions have the same payload if they ask for the same job.
+    /// A short substitute for the job's specification. Submissions of the same specification have the same payload.
     pub payload: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_key: Option<String>,
@@ -112,7 +112,7 @@ pub struct Capacity {
     /// Thousandths of a CPU core.
     pub cpu_millis: u64,
     pub memory_mb: u64,
-    /// For a worker: it takes only the jobs that ask for its label. For a job: it asks for such a worker.
+    /// A reserved worker takes only the jobs that require its label. A reserved job requires such a worker.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reserved: bool,
 }
@@ -123,7 +123,7 @@ impl Capacity {
     }
 }
 
-/// How a read is done.
+/// The options of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Get {

@@ -25,6 +25,7 @@ pub(super) fn plot(example: &Counterexample, time: &TimeAxis<'_>) -> String {
     let bars = bars(&ops);
     let width = bars.iter().map(|[_, right]| right + 30.0).fold(WIDTH, f64::max);
 
+    // Draw a lane for each client, with a labelled bar for each of its operations.
     let mut svg = Svg::default();
     let clients: BTreeSet<u32> = ops.iter().map(|op| op.client).collect();
     for (lane, client) in clients.iter().enumerate() {
@@ -40,6 +41,7 @@ pub(super) fn plot(example: &Counterexample, time: &TimeAxis<'_>) -> String {
         }
     }
 
+    // Add a legend for the roles that occur.
     let bottom = LANE_HEIGHT * clients.len() as f64;
     let roles = [(Role::Culprit, "impossible answer"), (Role::Cited, "named in the reason"), (Role::Context, "other")];
     let drawn_roles = roles.into_iter().filter(|(role, _)| ops.iter().any(|op| op.role == *role));

@@ -29,6 +29,7 @@ pub(super) fn plot(evidence: &Evidence, time: &TimeAxis<'_>) -> String {
     }
     svg.text([10.0, TOP.midpoint(BOTTOM)], Anchor::Upright, FAINT_INK, "latency (log scale)");
 
+    // Draw a dot for each operation that has returned, with a colour for each outcome.
     let snap = |pixels: f64| ((pixels / GRID_PIXELS).round() * GRID_PIXELS) as i32;
     let mut legend = Vec::new();
     for (index, (label, colour)) in SERIES.into_iter().enumerate() {

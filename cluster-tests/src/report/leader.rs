@@ -47,6 +47,8 @@ pub(super) fn plot(evidence: &Evidence, time: &TimeAxis<'_>) -> String {
                 State::Leaderless => svg.rect([left, right], [y - 4.0, y + 4.0], LEADERLESS_COLOUR),
                 State::Leader { term } => {
                     svg.rect([left, right], [y - 9.0, y + 9.0], LEADER_COLOUR);
+
+                    // Use the longest label that fits into the bar.
                     let labels = [format!("term {term}"), term.to_string()];
                     if let Some(label) = labels.iter().find(|label| text_width(label) < right - left) {
                         svg.text([left.midpoint(right), y], Anchor::Middle, "white", label);

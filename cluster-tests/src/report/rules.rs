@@ -2,7 +2,7 @@
 
 pub(super) struct Rule {
     pub(super) text: &'static str,
-    /// What [`Report::judged`](crate::check::Report::judged) counts.
+    /// The unit of [`Report::judged`](crate::check::Report::judged), such as `submissions`.
     pub(super) unit: &'static str,
 }
 

@@ -17,14 +17,21 @@ pub fn kinds(summaries: &[Summary]) -> BTreeSet<&str> {
 
 /// The counts of these runs, as lines for `cluster-tests/system/reliability/counts.sh`.
 pub fn count_lines(summaries: &[Summary]) -> Vec<String> {
-    let class = |name: &str| nemesis::kinds().find(|kind| kind.name == name).map(|kind| kind.class);
-    let sum = |of: fn(&Summary) -> usize| summaries.iter().map(of).sum::<usize>();
-    let cuts = summaries.iter().flat_map(|run| &run.faults).filter(|span| span.kind.starts_with("power_"));
+    let mut lines = Vec::new();
 
-    let of_kinds = kinds(summaries).into_iter().map(|kind| match class(kind) {
-        Some(Class::Points) => format!("count: failpoints: {kind}"),
-        _ => format!("count: kinds of fault: {kind}"),
-    });
+    // Faults and promises are listed by name, so that the script can count the distinct ones of several soaks.
+    for name in kinds(summaries) {
+        let class = nemesis::kinds().find(|kind| kind.name == name).map(|kind| kind.class);
+        let label = if class == Some(Class::Points) { "failpoints" } else { "kinds of fault" };
+        lines.push(format!("count: {label}: {name}"));
+    }
+    let mut promises: BTreeSet<&str> = summaries.iter().flat_map(|run| run.promises.iter().copied()).collect();
+    // The checker `coverage` has the placeholder `run`, which is not a promise of the product.
+    promises.remove("run");
+    lines.extend(promises.iter().map(|name| format!("count: promises judged: {name}")));
+
+    let sum = |field: fn(&Summary) -> usize| summaries.iter().map(field).sum::<usize>();
+    let power_cuts = summaries.iter().flat_map(|run| &run.faults).filter(|span| span.kind.starts_with("power_"));
 
     let counts = [
         ("runs under faults", summaries.len()),
@@ -34,15 +41,12 @@ pub fn count_lines(summaries: &[Summary]) -> Vec<String> {
         ("further attempts witnessed", sum(|run| run.retried_attempts)),
         ("attempts in reused processes", sum(|run| run.reused_processes)),
         ("tokens raced across a cut", sum(|run| run.raced_tokens)),
-        ("power cuts", cuts.map(|span| span.nodes).sum()),
+        ("power cuts", power_cuts.map(|span| span.nodes).sum()),
         ("violations of S1-S20", sum(|run| run.violations)),
         ("acknowledged writes lost", sum(|run| run.lost)),
     ];
-
-    let promises: BTreeSet<&str> = summaries.iter().flat_map(|run| run.promises.iter().copied()).collect();
-    let promises =
-        promises.into_iter().filter(|name| *name != "run").map(|name| format!("count: promises judged: {name}"));
-    of_kinds.chain(promises).chain(counts.map(|(what, count)| format!("count: {what}: {count}"))).collect()
+    lines.extend(counts.map(|(label, count)| format!("count: {label}: {count}")));
+    lines
 }
 
 /// The largest number of consecutive runs that were all valid.
@@ -99,6 +103,7 @@ fn write_fault_table(page: &mut String, summaries: &[Summary]) {
         kinds.len(),
     );
 
+    // Formats the median and the maximum as two cells of the table.
     let row = |mut times: Vec<u64>| {
         times.sort_unstable();
         let [median, longest] =
@@ -149,13 +154,14 @@ mod tests {
         assert!(page.contains("- seed 2: set") && page.contains("| kill_leader | 2 | 700 | 700 | 90 | 90 |"), "{page}");
         assert!(picture.contains("seed 2: set") && picture.matches("halves").count() == 2, "{picture}");
 
-        let lines = count_lines(&runs);
+        // A run without a history interrupts a streak of valid runs.
         let lost = || Summary::without_evidence(3, "run");
         assert_eq!(
             [streak(&[]), streak(&[lost()]), streak(&[run(1, true), run(2, true), lost(), run(4, true)])],
             [0, 0, 2]
         );
 
+        let lines = count_lines(&runs);
         let wanted = [
             "valid runs in a row: 1",
             "kinds of fault: halves",

@@ -8,7 +8,7 @@ use crate::{
     history::{Evidence, Mark, MarkKind, Note, Outcome, Reply, Request},
 };
 
-/// How long after the end of a fault the lack of accepted writes still counts as an effect of the fault.
+/// A pause in writes is attributed to a fault for this long after the fault has ended.
 const AFTER_FAULT_WINDOW_NS: u64 = 5 * SECOND;
 
 #[derive(Debug)]
@@ -21,13 +21,13 @@ pub struct Summary {
     pub(super) violations: usize,
     /// How often the checker `set` found a lost job, or one that should not exist.
     pub(super) lost: usize,
-    /// Promises that the run allowed checkers to judge.
+    /// The promises that this run has exercised.
     pub(super) promises: BTreeSet<&'static str>,
     /// How many operations succeeded, certainly failed, and have an unknown outcome.
     pub(super) outcomes: [usize; 3],
     /// How many jobs were accepted.
     pub(super) jobs: usize,
-    /// How many witnessed attempts were not the first of their job. S3 can only be broken by these.
+    /// How many witnessed attempts were retries. Only a retry can overlap with another attempt (S3).
     pub(super) retried_attempts: usize,
     /// How many witnessed attempts ran in the warm process of an earlier one.
     pub(super) reused_processes: usize,

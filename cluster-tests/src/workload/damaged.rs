@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::jobs;
 use crate::context::{NodeEndpoint, RunContext};
 
-/// The pause between two tries. It is short, to catch the moment at which the node begins to serve.
+/// The delay between retries. It is short, so that a read hits the moment at which the node begins to serve.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Sends a stale read and then linearizable ones. Repeats this until the node has served a linearizable read, or until

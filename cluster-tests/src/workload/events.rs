@@ -17,7 +17,7 @@ const RESUME_DELAY: Duration = Duration::from_millis(200);
 /// How long a stream may be silent before the client takes it for dead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The filter of the client that follows only some events. It has one single kind and one group of kinds.
+/// The filter of the client that follows only some events. It tests both forms: an exact kind and a group of kinds.
 pub const SOME: &[&str] = &["job_ended", "worker"];
 
 /// Follows events of these kinds until the run is over; all events if `kinds` is empty. Begins at the node with the
@@ -47,6 +47,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Records one stream until it ends, fails or is idle. Advances `after`, so that the next stream resumes there.
     async fn read(self, endpoint: NodeEndpoint, after: &mut Option<EventPosition>) -> Result<(), Status> {
         let Self { context, proc, rng, pace, kinds } = self;
         let position = after.map(|(index, offset)| wire::EventPosition { index, offset });
@@ -74,6 +75,7 @@ impl Reader<'_> {
                 *after = Some(at);
             }
 
+            // Only unfiltered streams report their progress to the run.
             if let Some(after) = *after
                 && kinds.is_empty()
             {

@@ -63,8 +63,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const LIST_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after each flow and before each of the operator's commands, in runs that have other clients too. It leaves
-/// CPU time to those.
+/// The delay after each flow and before each operator command, if the run has other workloads that need CPU time.
 const SHARED_INTERVAL: Duration = Duration::from_secs(3);
 /// How long commands and the final reads are retried once the run is quiet.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,7 +119,7 @@ impl Flows {
         let operator = avoided.operator;
         let mut file = format!("defaults.constraints = [{{attribute = '{attribute}', operator = '{operator}'}}]\n");
         if !settings.has_lasting_faults {
-            // The lease is shorter than the faults of agents, so that these lose attempts.
+            // The lease is shorter than an agent's fault, so that such a fault makes the cluster retry the attempt.
             file.push_str("defaults.lost_after = '5s'");
         }
         fs::write(dir.join("flow.toml"), file + PIPELINE_FILE).expect("a file can be written");
@@ -189,10 +188,8 @@ impl Flows {
         let age = if self.settings.has_little_space { "1h" } else { "15s" };
         self.call_until_ok(&format!("cluster retention --age {age}")).await;
         while !self.context.is_quiet() {
-            if self
-                .list_pipelines()
-                .await
-                .is_ok_and(|listed| self.known().settled.iter().any(|id| !listed.contains(id)))
+            if let Ok(listed) = self.list_pipelines().await
+                && self.known().settled.iter().any(|id| !listed.contains(id))
             {
                 return;
             }
@@ -251,8 +248,8 @@ impl Flows {
         self.read_last(words).await;
     }
 
-    /// Sets the shortest retention, and reads every flow from the archive. It also submits one more flow, which
-    /// retention wants to remove before the archive has it.
+    /// Sets the shortest retention, and reads every flow from the archive. One more flow is submitted meanwhile, to test
+    /// that retention waits until a flow is archived.
     pub async fn expire(&self) {
         let earlier = self.known().words.clone();
         self.call_until_ok("cluster retention --age 1s --count 1").await;
@@ -263,9 +260,15 @@ impl Flows {
         tokio::join!(self.read_removed(earlier), last);
     }
 
+    /// Waits until retention has removed these flows, and then reads their outputs.
     async fn read_removed(&self, words: BTreeMap<String, u64>) {
         let by = Instant::now() + REMOVAL_TIMEOUT;
-        while !self.list_pipelines().await.is_ok_and(|listed| words.keys().all(|id| !listed.contains(id))) {
+        loop {
+            if let Ok(listed) = self.list_pipelines().await
+                && words.keys().all(|id| !listed.contains(id))
+            {
+                break;
+            }
             if Instant::now() > by {
                 self.context.violation(format!("retention has not removed all of {:?}", words.keys()));
                 break;
@@ -299,7 +302,8 @@ impl Flows {
         self.known().words.insert(id.to_owned(), word);
     }
 
-    /// Reads each output until there is an answer or the client gives up. Returns whether all are right.
+    /// Reads and records each output of a flow, and retries errors until `gives_up` returns true. Returns whether all
+    /// outputs are correct.
     async fn read_all(&self, proc: u32, id: &str, word: u64, gives_up: impl Fn() -> bool, is_last: bool) -> bool {
         let mut is_whole = true;
         for output in OUTPUTS {
@@ -307,6 +311,8 @@ impl Flows {
                 let (expected, found) = self.read(id, word, output).await;
                 match found {
                     Ok(found) => break (expected, Found::Content(found)),
+
+                    // A removed output is a final result. The error of a removed node is not about the output.
                     Err(why) if why.contains("removed") && !why.contains("node was removed") => {
                         break (expected, Found::Removed);
                     }
@@ -404,8 +410,8 @@ impl Flows {
         // until its id is known again, and is left out.
         let nodes = self.context.endpoints().into_iter().map(|node| node.address);
         let servers = nodes.filter(|node| !node.ip().is_loopback()).map(|node| node.to_string());
-        // With saved servers, a command starts at the node that answered last. With `HODEI_SERVER`, each one would
-        // first wait for a node that is cut off, and retention would overtake the readers.
+        // Save the servers instead of setting `HODEI_SERVER`, so that a command starts at the node that responded last.
+        // Otherwise each command would wait for a partitioned node, and retention would remove outputs before they are read.
         let cli = self.cli.clone().at(servers).saved_as_default();
 
         let output = timeout(COMMAND_TIMEOUT, cli.run(&arguments)).await.map_err(|_| "no answer".to_owned())?;

@@ -23,7 +23,7 @@ use crate::{
     history::{Call, Reply, Request},
 };
 
-/// The pause between two agents.
+/// The delay before the next agent is enrolled.
 const ENROLL_INTERVAL: Duration = Duration::from_millis(3_000);
 /// How many times a client sends a request that gets no answer.
 const MAX_TRIES: u32 = 3;
@@ -80,6 +80,7 @@ pub async fn enroll_and_remove(context: RunContext) -> Vec<Agent> {
 
     while !context.is_quiet() || removed.is_empty() {
         if let Some(mut agent) = enroll_agent(&context, proc, &mut rng).await {
+            // The agent opens a session and sends one more request while its identity is valid.
             for wanted in [AgentRequest::Register, BEFORE_REMOVAL[rng.random_range(0..BEFORE_REMOVAL.len())]] {
                 agent.call(&context, proc, context.any_node(&mut rng), wanted).await;
             }
@@ -90,6 +91,7 @@ pub async fn enroll_and_remove(context: RunContext) -> Vec<Agent> {
             let mut choices = SmallRng::from_rng(&mut rng);
             let (is_removed, ()) = tokio::join!(remove(&context, remover, &key, &mut choices), busy);
 
+            // After the removal, every node must refuse the agent.
             if is_removed {
                 for endpoint in context.endpoints() {
                     agent.call(&context, proc, endpoint, any_request(&mut rng)).await;
@@ -271,7 +273,7 @@ fn rpc_name(wanted: AgentRequest) -> &'static str {
     }
 }
 
-/// A request to open a session. The agent sends nothing more on it, and so gets no job.
+/// A request to open a session. The agent never opens a worker stream for the session, so it gets no job.
 fn registration(session: &str) -> RegisterRequest {
     let capacity = Some(Capacity { slots: 1, ..Capacity::default() });
     RegisterRequest { session_id: session.to_owned(), capacity, ..RegisterRequest::default() }

@@ -17,7 +17,7 @@ use crate::{
     history::{AttemptView, CancelAccepted, Get, JobList, JobState, JobView, Reply, Request, Submit, SubmitReply},
 };
 
-/// The label of the agents of a round. Its value is the name of the round.
+/// The label of the manual agents in the workload [`late`](super::late). Its value names their round.
 pub(super) const ROUND_LABEL: &str = "label.round";
 /// The pause between two jobs of a client.
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(250);

@@ -13,8 +13,8 @@ use crate::{client::shell, context::RunContext};
 const RACE_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How many times a client of a race submits at most.
 const MAX_TRIES: u32 = 3;
-/// The limit is lower if all clients use one job id. A submission without an answer stays open, and the checker `wgl`
-/// can judge only a few open operations on one job.
+/// Replaces [`MAX_TRIES`] if all clients use one job id. It is lower because a submission without a response stays
+/// open, and the checker `wgl` can judge only a few open operations on one job.
 const MAX_TRIES_WITH_SHARED_ID: u32 = 2;
 
 /// What all clients of a race have in common.

@@ -68,8 +68,14 @@ pub async fn report(context: RunContext) {
     let mut extra_rounds = 0;
     let mut uncancelled = Vec::new();
 
-    while !context.is_quiet() || !was_late && extra_rounds < MAX_EXTRA_ROUNDS {
-        extra_rounds += u32::from(context.is_quiet());
+    loop {
+        // Once the run is quiet, continue only to get the first refusal of a late result.
+        if context.is_quiet() {
+            if was_late || extra_rounds >= MAX_EXTRA_ROUNDS {
+                break;
+            }
+            extra_rounds += 1;
+        }
         let name = Uuid::now_v7().to_string();
         let first = ManualAgent::new(&context, proc, &name, &mut rng).await;
         let second = ManualAgent::new(&context, proc, &name, &mut rng).await;
@@ -94,6 +100,7 @@ async fn round(
     name: &str,
     [first, second]: [&mut ManualAgent; 2],
 ) -> (bool, Vec<String>) {
+    // Submit the jobs while the first agent waits for their attempts.
     let submitting = async {
         let mut rng = SmallRng::from_rng(rng);
         let mut ids = Vec::new();
@@ -114,17 +121,19 @@ async fn round(
     let has_next_attempts = |held: &[AttemptRef]| late.iter().all(|old| held.iter().any(|new| is_newer(new, old)));
     let connection = second.acquire_attempts(context, Instant::now() + REASSIGN_TIMEOUT, has_next_attempts).await;
 
-    // The checker counts a result as late only if the history has shown the new fence before.
+    // Read the jobs to record their new fences: the checker counts a result as late only after such a record.
     let mut are_fences_shown = true;
     for attempt in &late {
         are_fences_shown &= jobs::get(context, proc, context.any_node(rng), &attempt.job_id, false).await.is_ok();
     }
 
+    // Both agents report at the same time: the first for the lost attempts, the second for the current ones.
     let mut was_late = false;
     if !late.is_empty() && connection.is_some() {
         (was_late, ()) = tokio::join!(first.report_lost_attempts(context, &late), second.finish(context, connection));
     }
 
+    // Collect the jobs that are not known to have ended, so that the caller can cancel them.
     let mut left = Vec::new();
     for id in ids {
         let view = jobs::get(context, proc, context.any_node(rng), &id, false).await;
@@ -276,11 +285,14 @@ impl ManualAgent {
 
         // Send only heartbeats for a random time, so that the other agent's late results may come first.
         let until = Instant::now() + Duration::from_millis(self.rng.random_range(0..900));
-        while let Some(open) = connection.as_mut()
-            && let Ok(Ok(_)) = timeout_at(until, self.step(open)).await
-        {}
+        if let Some(open) = connection.as_mut() {
+            while let Ok(Ok(_)) = timeout_at(until, self.step(open)).await {}
+        }
 
-        while let Some(attempt) = self.held.first().cloned().filter(|_| Instant::now() < by) {
+        // Report one attempt after the other. A failed report drops the stream, and the next iteration reconnects.
+        while let Some(attempt) = self.held.first().cloned()
+            && Instant::now() < by
+        {
             let Some(mut open) = connection.take() else {
                 connection = timeout_at(by, self.attach(context)).await.ok().and_then(Result::ok);
                 continue;
@@ -296,6 +308,8 @@ impl ManualAgent {
     async fn attach(&mut self, context: &RunContext) -> Result<Connection, Status> {
         let endpoint = context.any_node(&mut self.rng);
         self.stream += 1;
+
+        // The first message of a stream names the session, and the attempts that the agent still runs.
         let status = |attempt: &AttemptRef| AttemptStatus {
             attempt: Some(attempt.clone()),
             phase: Phase::Running.into(),
@@ -312,6 +326,7 @@ impl ManualAgent {
         let inbound = within(client.worker_stream(ReceiverStream::new(receiver))).await?.into_inner();
         let mut connection = Connection { endpoint, outbound, inbound, heartbeat_timer, last_message };
 
+        // Wait until the node confirms the stream.
         let attached = async {
             while !matches!(self.step(&mut connection).await?, Some(Kind::Attached(_))) {}
             Ok::<_, Status>(())
@@ -336,6 +351,7 @@ impl ManualAgent {
         connection.last_message = Instant::now();
         let kind = message.ok_or_else(|| Status::unavailable("the stream ended"))?.kind;
         match &kind {
+            // Report an assigned attempt as started, without running anything.
             Some(Kind::RunJob(run)) if run.session_id == self.session => {
                 if let Some(attempt) = run.attempt.clone() {
                     if !self.held.contains(&attempt) {
@@ -394,9 +410,8 @@ impl ManualAgent {
         }
     }
 
-    /// Sends a result, and returns the reason if the cluster refuses it. A node may refuse from its local state first.
-    /// So this waits for the acknowledgement that follows in both cases, which shows that the whole cluster has
-    /// decided.
+    /// Sends a result, and returns the reason if the cluster refuses it. A refusal (`Release`) may come from one node's
+    /// local state, so this also waits for the `Ack`, which the cluster sends for accepted and refused results alike.
     async fn send_result(
         &mut self,
         connection: &mut Connection,
@@ -421,6 +436,8 @@ impl ManualAgent {
             match message {
                 Ok(Some(Kind::Release(release))) if release.attempt == id => released = Some(release.reason),
                 Ok(Some(Kind::Ack(ack))) if ack.attempt == id && ack.ended => return Ok(released),
+
+                // If the stream fails before the `Ack`, a refusal that has already arrived still counts.
                 Err(status) if released.is_none() => return Err(status),
                 Err(_) => return Ok(released),
                 Ok(_) => {}

@@ -34,7 +34,7 @@ pub async fn submit(context: RunContext) {
         let id = Uuid::now_v7().to_string();
         let spec = jobs::patient(shell("/bin/sh", &["-c", &script, program, dir]));
         let asked = Submit { payload: format!("{WITNESS_PREFIX}{RUN_MS}"), run_ms: Some(RUN_MS), ..Submit::default() };
-        // The job may exist even after an error. The reads below find that out.
+        // Ignore an error, because the job may have been created anyway. The polls below show whether it exists.
         let _ = jobs::queue_as(&context, proc, context.any_node(&mut rng), &id, spec, asked).await;
         while !context.is_quiet() {
             RunContext::pause(&mut rng, POLL_INTERVAL).await;

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::jobs;
 use crate::{Cluster, client::shell, context::RunContext};
 
-/// The rate is bounded, so that the job takes no CPU time from the run and fits through a thin link.
+/// The job's output rate. It is low, so that the job needs little CPU time and its log fits through a slow link.
 const BYTES_PER_SECOND: u64 = 16_000;
 /// How much the job prints at its start if the nodes have little space: more than their `log_space`.
 pub const BURST_BYTES: u64 = 5 << 20;

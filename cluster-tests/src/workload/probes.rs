@@ -9,7 +9,7 @@ use crate::context::{RunContext, task::Task};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// One client for each node. They stop when the run is quiet.
+/// Starts a probing client for each node. The clients stop when the run is quiet.
 pub fn start(context: &RunContext) -> impl Iterator<Item = Task<()>> {
     (0..context.endpoints().len()).map(|node| Task::spawn(format!("probe {node}"), probe(context.clone(), node)))
 }

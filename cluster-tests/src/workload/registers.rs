@@ -33,8 +33,8 @@ use crate::{
 const CLIENTS: usize = 3;
 /// How many operations each client may have on one register.
 const MAX_CLIENT_OPERATIONS: usize = limits::MAX_OPERATIONS / CLIENTS;
-/// The kinds that take turns. A limit follows each of them, because the writes of limits lose their answers most often: a node
-/// forwards them at once, but most other writes only after a read from the leader.
+/// The kinds of register that a run cycles through. [`Kind::Limit`] is inserted after each, because its writes lose
+/// their responses most often: a node forwards them at once, but most other writes only after a read from the leader.
 const KINDS: [Kind; 6] = [Kind::Member, Kind::Paused, Kind::Timeout, Kind::Secret, Kind::Priority, Kind::Template];
 /// The timeout of an operation with all its retries. The client gives half of it to the first try, which thus has as
 /// much time as the requests of other workloads.
@@ -102,6 +102,7 @@ impl Round<'_> {
             && !self.is_over.load(Ordering::Relaxed)
             && !self.context.is_quiet()
         {
+            // A client stops writing after a write with an unknown outcome, because that write stays open for the checker.
             if may_write && rng.random_ratio(2, 3) {
                 // The hundreds digit of a value identifies the client that wrote it.
                 let unique_value = (100 * (index + 1) + operations) as u64;

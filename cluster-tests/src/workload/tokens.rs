@@ -119,6 +119,7 @@ async fn contest(
     }
     join_all(enrolments).await;
 
+    // Use a short-lived token again after it has expired. Revoke some of the other tokens, and then use them.
     if ttl == SHORT_TTL {
         sleep_until(created + EXPIRY_DELAY).await;
         // A party that was admitted in time is admitted again. A new party must be refused.
@@ -162,6 +163,8 @@ pub async fn race_across_cuts(context: RunContext) {
                 }
                 join_all(enrolments).await;
             }
+
+            // The saved tokens are used up, so wait until the cut is healed.
             (Some(_), None) => {}
 
             // Without a cut, stock up on tokens for the next one.

@@ -52,6 +52,7 @@ pub async fn run(context: RunContext, id: String, spec: JobSpec) {
         RunContext::pause(&mut rng, READ_INTERVAL).await;
     }
 
+    // The job runs until it is cancelled, so an earlier end is a violation.
     while !context.is_quiet() {
         if let Ok(job) = read(&context, proc, &mut rng, &id).await
             && job.finished_at_ms != 0
@@ -61,13 +62,16 @@ pub async fn run(context: RunContext, id: String, spec: JobSpec) {
         RunContext::pause(&mut rng, READ_INTERVAL).await;
     }
 
-    // After a lost answer, the job may have ended, and retention may have removed it.
-    let is_over = |status: Status| matches!(status.code(), Code::FailedPrecondition | Code::NotFound);
-    while !jobs::cancel(&context, proc, context.any_node(&mut rng), &id).await.err().is_none_or(is_over) {
-        RunContext::pause(&mut rng, READ_INTERVAL).await;
+    loop {
+        match jobs::cancel(&context, proc, context.any_node(&mut rng), &id).await {
+            Ok(()) => break,
+            // An earlier cancel whose response was lost may have ended the job, and retention may have removed it.
+            Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => break,
+            Err(_) => RunContext::pause(&mut rng, READ_INTERVAL).await,
+        }
     }
 
-    // If the last checkpoint stays unreadable, this client does not end, which is a violation.
+    // Read until the job has ended. If its checkpoint stays unreadable, this loop hangs, and the driver reports that.
     loop {
         match read(&context, proc, &mut rng, &id).await {
             Ok(job) if job.finished_at_ms != 0 => return,

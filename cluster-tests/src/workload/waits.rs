@@ -30,7 +30,11 @@ pub async fn for_ends(context: RunContext) {
         let spec = jobs::patient(shell("sleep", &["0.3"]));
         let mut endpoint = context.any_node(&mut rng);
         if jobs::queue(&context, proc, endpoint, &id, None, spec, ("wait", Some(JOB_DURATION_MS))).await.is_ok() {
-            while !context.is_over() && !matches!(watch(&context, proc, endpoint, &id).await, Ok(true)) {
+            while !context.is_over() {
+                let has_ended = watch(&context, proc, endpoint, &id).await.unwrap_or(false);
+                if has_ended {
+                    break;
+                }
                 RunContext::pause(&mut rng, RETRY_DELAY).await;
                 endpoint = context.another_node(endpoint.id, &mut rng);
             }

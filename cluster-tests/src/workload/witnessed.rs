@@ -83,6 +83,7 @@ pub async fn submit(context: RunContext) -> Vec<String> {
         let id = Uuid::now_v7().to_string();
         let (spec, asked) = random_job(&context, &mut rng);
         if jobs::queue_as(&context, proc, context.any_node(&mut rng), &id, spec, asked).await.is_ok() {
+            // Every job gets a steady reader, and some get a slow reader too.
             let slow = rng.random_ratio(1, SLOW_READER_ONE_IN).then_some(Pace::Slow);
             for pace in [Pace::Steady].into_iter().chain(slow) {
                 let reader = readers.spawn(read(context.clone(), id.clone(), pace));
@@ -96,6 +97,7 @@ pub async fn submit(context: RunContext) -> Vec<String> {
         RunContext::pause(&mut rng, SUBMIT_INTERVAL).await;
     }
 
+    // Wait for the readers, and record a failed read for each one that is still running at the deadline.
     let by = Instant::now() + READERS_END_TIMEOUT;
     while let Ok(Some(ended)) = timeout_at(by, readers.join_next_with_id()).await {
         let (reader, ()) = ended.unwrap_or_else(|panicked| panic!("a reader panicked: {panicked}"));
@@ -111,6 +113,7 @@ pub async fn submit(context: RunContext) -> Vec<String> {
 
 /// The specification of a witnessed job, and what the history shows of its submission.
 fn random_job(context: &RunContext, rng: &mut SmallRng) -> (JobSpec, Submit) {
+    // All warm jobs have the same parameters, so that they can share processes.
     let run_times = if rng.random_ratio(1, LONG_ONE_IN) { LONG_RUN_MS } else { SHORT_RUN_MS };
     let is_warm = rng.random_ratio(1, WARM_ONE_IN);
     let run_ms = if is_warm { WARM_RUN_MS } else { rng.random_range(run_times) };
@@ -291,6 +294,7 @@ impl Reader<'_> {
         let number = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
         self.advance_to(endpoint, number);
 
+        // `data` holds the entries back to back. Split it by their lengths, and merge consecutive lines into parts.
         let mut parts = Vec::new();
         let (next, builder) = self.attempt(number);
         let mut at = 0;

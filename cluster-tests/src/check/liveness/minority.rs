@@ -42,6 +42,7 @@ fn check_errors(context: &Context<'_>, cut_off: &FaultPeriod<'_>, judge: &mut Ju
     let requests: Vec<_> = context.evidence.ops().filter(is_judged).collect();
     judge.judged(requests.len());
 
+    // An unclear error is excused if a fault has broken or delayed the client's own connection.
     for op in &requests {
         let what = format!("L7: {}: {} on a node without a majority", judge.answer_line(op), op.request.name());
         let took_ns = op.to_ns.map(|to_ns| to_ns - op.from_ns);
@@ -52,6 +53,7 @@ fn check_errors(context: &Context<'_>, cut_off: &FaultPeriod<'_>, judge: &mut Ju
         }
     }
 
+    // If the fault lasted long enough for a request, a client must have sent one.
     if requests.is_empty() && fault_end_ns.saturating_sub(cut_off.from_ns) > 2 * allowed_ns {
         judge.unknown(format!("L7: {}: nobody asked a node without a majority", judge.line(cut_off.at)));
     }

@@ -53,7 +53,7 @@ struct Queue<'a> {
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
     let slot_only_jobs = slot_only_jobs(context);
     let queue = replay(context, |queue, received, clock| {
-        // The state before this event has lasted until now.
+        // The event is not applied yet, so `queue` is the state that has held from the previous event until `clock`.
         check_waiting_time(context, judge, queue, clock);
         if received.event.kind == "job_submitted" && slot_only_jobs.contains(received.job) {
             queue.waiting.insert(received.job, (clock, received.at));
@@ -137,6 +137,8 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
     else {
         return;
     };
+
+    // The wait counts from the time at which both the job and a spare slot existed.
     let from = spare.max(*waits.max(free));
     let at = *at;
 
@@ -160,7 +162,7 @@ impl<'a> Queue<'a> {
     fn apply(&mut self, job: &'a str, event: &'a Event) {
         let worker = event.worker.as_str();
 
-        // The end of a job releases the arrays that depend on it.
+        // Forget an array that has ended, and unblock the arrays that depend on the job that has ended.
         if event.kind == "job_ended" {
             self.arrays.remove(job);
             for (dependency, _) in self.arrays.values_mut() {

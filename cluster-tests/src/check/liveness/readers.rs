@@ -30,11 +30,11 @@ const RESUME_TIMEOUT_NS: u64 = 5 * SECOND;
 /// What one client has received of one job's log.
 #[derive(Default)]
 struct Reader {
-    /// The time and the record of each part and each end of a log that it got.
+    /// The time and the record of each log message that the reader received.
     received: Vec<(u64, RecordIndex)>,
     has_seen_end: bool,
     is_slow: bool,
-    /// The times at which it turned to a node that was cut off.
+    /// The times at which the reader connected to a node without a majority.
     cut_off_visits: Vec<u64>,
 }
 
@@ -149,7 +149,8 @@ fn leaves_majority(context: &Context<'_>, at_ns: u64) -> bool {
     members.is_empty() || whole * 2 > members.len()
 }
 
-/// Whether a job ran until the bound after the change was over, and printed in time on a worker that no fault affected.
+/// Whether a reader could expect new lines after the leader changed at `change`. The job must have run until the
+/// reader's deadline, and must have printed before it on a worker that no fault affected.
 fn log_grows(context: &Context<'_>, marks: &[(u64, &str)], change: u64) -> bool {
     let deadline = change + RESUME_TIMEOUT_NS;
     let is_unaffected = |worker: &str| {

@@ -23,6 +23,7 @@ use crate::{
 
 /// L2: each job ends in time after the last fault.
 pub(super) fn check_jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
+    // No deadline applies if the run ends with an active fault.
     let healed = context.healed();
     if healed.is_none() && !context.faults.is_empty() {
         return;
@@ -34,6 +35,7 @@ pub(super) fn check_jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
     check_jobs_end_between_faults(context, &observations, &full, judge);
 
     for (op, submit, acknowledged) in runnable(context.evidence) {
+        // The deadline allows for the job's run time, and for the time that it waited while all slots were taken.
         let from = acknowledged.max(healed.unwrap_or(0));
         let waits = time_without_free_slot(context, &observations, &full, op.key, from);
         let deadline = from + waits + SETTLE_TIMEOUT_NS + submit.run_ms.unwrap_or(0) * 1_000_000;
@@ -87,6 +89,8 @@ fn check_jobs_end_between_faults(
                 + SETTLE_TIMEOUT_NS
                 + submit.run_ms.unwrap_or(0) * 1_000_000
         };
+
+        // Judge the job in the first healthy period that lasts beyond its deadline. The caller judges the final period.
         let is_long_enough = |&&(healed, until): &&(u64, u64)| until != u64::MAX && by(healed) < until;
         let Some(&(healed, _)) = context.heals.iter().find(is_long_enough) else { continue };
 
@@ -125,8 +129,8 @@ pub(super) fn check_recovery(context: &Context<'_>, judge: &mut Judge<'_>) {
 
     let deadline_ns = context.evidence.run().deadline_ms * 1_000_000;
     for &(healed, next) in context.heals.iter().filter(|(healed, next)| next - healed > SETTLE_TIMEOUT_NS) {
-        // Between two faults, clients need not have tried. A request that came too late for an answer within the bound
-        // does not count.
+        // Between two faults, a node is blamed only for requests that leave it a full request timeout before the bound.
+        // After the last fault, every request within the bound counts.
         let is_last = next == u64::MAX;
         let asked_by = healed + if is_last { SETTLE_TIMEOUT_NS } else { SETTLE_TIMEOUT_NS.saturating_sub(deadline_ns) };
 
@@ -137,7 +141,7 @@ pub(super) fn check_recovery(context: &Context<'_>, judge: &mut Judge<'_>) {
     }
 }
 
-/// Within the bound, there is a state that every member has reported.
+/// All members report the same state within `SETTLE_TIMEOUT_NS` after the faults were healed.
 fn check_same_state(context: &Context<'_>, judge: &mut Judge<'_>, healed: u64) {
     let polls = context.polls_within(healed, healed + SETTLE_TIMEOUT_NS);
     let mut nodes_by_state: BTreeMap<_, HashSet<u64>> = BTreeMap::new();
@@ -167,7 +171,7 @@ fn check_node_serves(
 
     for (what, wanted) in [("write", &is_write as &dyn Fn(&Op<'_>) -> bool), ("read", &is_read)] {
         let asked: Vec<_> = context.evidence.ops().filter(|op| here(op) && wanted(op)).collect();
-        // A request after `asked_by` may fail without blame, but its success still counts.
+        // Any successful request shows that the node serves. The node is blamed only if it got a request by `asked_by`.
         let served_at = asked.iter().filter(|op| op.reply().is_some()).filter_map(|op| op.to_ns).min();
         match asked.iter().rfind(|op| op.from_ns <= asked_by) {
             None if is_last => judge.unknown(format!("L3: no client tried a new {what} on node {node} after {healed}")),

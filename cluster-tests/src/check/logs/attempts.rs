@@ -19,8 +19,7 @@ use crate::{
     nemesis::REINSTALL,
 };
 
-/// How long after an attempt's end its agent may still have lines that no node has. The product waits that long for
-/// them.
+/// How long an agent may take to upload the last lines of an attempt that has ended. The product waits equally long.
 const LOG_UPLOAD_TIMEOUT_NS: u64 = 60_000_000_000;
 /// How long nodes may take after a fault until they serve each other again.
 const RECOVERY_TIMEOUT_NS: u64 = 10_000_000_000;
@@ -156,8 +155,8 @@ impl<'a> Attempts<'a> {
         self.events.by_ns.filter(|covered| by_ns <= *covered).map(|_| self.events.scheduled.contains(&attempt))
     }
 
-    /// Whether an event says that the attempt was lost. `None` if that event may still be on its way. It cannot be once
-    /// the attempt's end has arrived, because it comes before that.
+    /// Whether an event reports the attempt as lost. `None` if such an event may still arrive. A loss is reported before
+    /// the attempt's end, so the result is certain once the event of the end has arrived.
     pub(super) fn was_lost(&self, attempt: AttemptId<'_>, by_ns: u64) -> Option<bool> {
         let has_ended = self.lifetimes.get(&attempt).is_some_and(|lifetime| lifetime.to_ns.is_some());
         let covered = self.events.by_ns.filter(|covered| has_ended || by_ns <= *covered);
@@ -205,7 +204,7 @@ fn departed_nodes(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u
     }
 
     let left = last.into_iter().filter_map(|(node, left)| Some((node, left?)));
-    // The list of members changes shortly after the end of the fault that made the node leave.
+    // A node's departure begins with the earliest fault on that node that was active shortly before the list changed.
     let gone = left.map(|(node, left_ns)| {
         let own = faults.iter().filter(|period| period.fault.nodes.contains(&node));
         let from = own.filter(|period| overlaps(period, left_ns.saturating_sub(RECOVERY_TIMEOUT_NS), left_ns));
@@ -239,6 +238,7 @@ fn lifetimes<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> HashMap<AttemptI
         begins((key, mark.attempt), *t_ns, &mark.worker);
     }
 
+    // An attempt ends when its job is requeued or ends.
     let ends =
         log.events.values().filter(|received| ["job_requeued", "job_ended"].contains(&received.event.kind.as_str()));
     for received in ends {
@@ -277,7 +277,7 @@ impl<'a> EventFacts<'a> {
                 "attempt_lost" => {
                     facts.lost.insert(attempt);
                 }
-                // The attempt ended in the log entry in which its worker registered again.
+                // If an attempt ends in the log entry that registers its worker again, it was lost with the old session.
                 "job_requeued" | "job_ended" if registered.contains(&(&received.event.worker, received.event.at.0)) => {
                     facts.lost.insert(attempt);
                 }

@@ -144,8 +144,10 @@ impl<'a> Losses<'a> {
 
     /// Only attempts that were scheduled have a log.
     fn check_scheduled(&self, at: RecordIndex, attempt: AttemptId<'_>, by_ns: u64) -> Option<Problem> {
-        let is_told = self.attempts.was_scheduled(attempt, by_ns) != Some(false);
-        if is_told { None } else { problem(at, "there is a log, and no stream tells that it was scheduled") }
+        match self.attempts.was_scheduled(attempt, by_ns) {
+            Some(false) => problem(at, "there is a log, and no stream tells that it was scheduled"),
+            Some(true) | None => None,
+        }
     }
 
     /// Checks the message that tells a reader the end of a log.
@@ -173,6 +175,7 @@ impl<'a> Losses<'a> {
         record: &Record,
         end: &LogEnd,
     ) -> Option<Problem> {
+        // A complete log without line counts means that the attempt was declined, so it must never have started.
         if end.complete {
             let began = self.began.get(&attempt).copied().or_else(|| self.attempts.started(attempt));
             if let Some(began) = began {
@@ -180,6 +183,7 @@ impl<'a> Losses<'a> {
             }
         }
 
+        // An attempt that was lost or declined cannot have succeeded, and a loss must have an event.
         let succeeded = self.succeeded.get(attempt.0).filter(|(number, _)| *number == attempt.1);
         if let Some((_, seen)) = succeeded {
             return problem(*seen, "the attempt is told lost in which the job succeeded");
@@ -198,6 +202,7 @@ impl<'a> Losses<'a> {
         record: &Record,
         end: &LogEnd,
     ) -> Option<Problem> {
+        // Only a node that has left the cluster may be reported as permanently gone.
         if end.gone
             && let Some(node) = end.missing.iter().find(|node| !self.attempts.may_have_left(**node, record.t_ns))
         {
@@ -206,6 +211,7 @@ impl<'a> Losses<'a> {
             return problem(at, format!("node {node} is told to be gone for good, {why}"));
         }
 
+        // After the cluster has recovered from all faults, no member may be missing.
         let asked = self.asked.get(&record.proc);
         let (asked_ns, slow) = asked.map_or((record.t_ns, false), |asked| (asked.t_ns, asked.slow));
         let is_healed = self.settled.is_some_and(|settled| asked_ns > settled);
@@ -213,15 +219,21 @@ impl<'a> Losses<'a> {
             return problem(at, format!("node {node} is missing, although all is healed and it is a member"));
         }
 
-        // A reader that pauses receives the end long after the node decided on it.
+        // A fault must explain each missing node. A slow reader receives the message late, so any fault since its
+        // request counts.
         let when = (if slow { asked_ns } else { record.t_ns }, record.t_ns);
         let mut missing = end.missing.iter();
         if let Some(node) = missing.find(|node| !self.attempts.may_be_unreachable(attempt, **node, record.node, when)) {
             return problem(at, format!("node {node} is missing, and nothing was done to it or to who was asked"));
         }
 
-        // A lost attempt is exempt: the cluster cannot know whether the missing node had more of its log.
-        let node = end.missing.first().filter(|_| (is_healed || end.gone) && !end.complete && !end.lost)?;
+        // Lines may be permanently lost only if faults can have destroyed both copies. A lost attempt is exempt: the
+        // cluster cannot know whether the missing node had more of its log.
+        let node = end.missing.first()?;
+        let is_permanent_loss = (is_healed || end.gone) && !end.complete && !end.lost;
+        if !is_permanent_loss {
+            return None;
+        }
         if self.attempts.may_lose_both_copies(attempt, record.t_ns) {
             return None;
         }
@@ -294,7 +306,8 @@ pub(super) fn check_readers(
         }
     }
 
-    // Readers of single attempts write a `LogRead` note. They need not get to the last attempt.
+    // A reader that follows a whole job must reach the job's last attempt. Readers of single attempts, which write a
+    // `LogRead` note, are exempt.
     let single = evidence.notes().filter(|(_, note)| matches!(note, Note::LogRead(_)));
     let single: BTreeSet<u32> = single.map(|(at, _)| evidence.record(at).proc).collect();
     let followers: BTreeSet<(u32, &str)> = readers.keys().map(|(reader, (job, _))| (*reader, *job)).collect();
@@ -330,7 +343,7 @@ pub(super) fn check_whole_logs(
 
         let of = format!("{}: the log of attempt {} of job {}", judge.line(at), attempt.1, attempt.0);
         match &done.failure {
-            // The log of a job that still runs has no end.
+            // A failed read counts only if the job has ended, because the log of a running job has no end.
             Some(why) if ended.contains_key(attempt.0) => judge.invalid(format!("{of} could not be read: {why}")),
             None if !readers.get(&(record.proc, attempt)).is_some_and(|reader| reader.ended) => {
                 judge.invalid(format!("{of} was read, and nobody was told its end"));
@@ -342,6 +355,8 @@ pub(super) fn check_whole_logs(
     if !any {
         judge.missing("S9", "no log was read whole from one node");
     }
+
+    // A log that was read from one node must have been read from every member.
     for ((job, attempt), nodes) in read {
         for node in timeline::members(evidence).unwrap_or_default().iter().filter(|node| !nodes.contains(node)) {
             judge.unknown(format!("the log of attempt {attempt} of job {job} was not read at node {node}"));

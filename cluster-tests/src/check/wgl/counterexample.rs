@@ -17,7 +17,7 @@ use crate::history::Evidence;
 pub struct Counterexample {
     /// The object's name, such as `register limit/a`.
     pub object: String,
-    /// Those that were requested before the culprit was answered, in the order of their requests.
+    /// The operations that were requested before the culprit was answered, in the order of their requests.
     pub operations: Vec<Operation>,
     /// Why no order exists, in whole sentences.
     pub reason: String,
@@ -42,7 +42,7 @@ pub enum Role {
     Context,
 }
 
-/// One for each register and each job that is not linearizable.
+/// Returns a counterexample for each register and each job that is not linearizable.
 pub fn counterexamples(evidence: &Evidence) -> Vec<Counterexample> {
     let mut found = Vec::new();
     for (key, register) in objects(evidence, register::access) {
@@ -75,8 +75,8 @@ fn culprit<M: Model<Op: Clone>>(model: &M, ops: &[Concurrent<M::Op>]) -> Option<
     answered.into_iter().find(|&at| has_no_order(&until_answer(ops, at)))
 }
 
-/// The history at the moment of an answer. Operations keep their indexes, and those that were still open need not take effect.
-/// If they do, their later answers must be right.
+/// Truncates the history at the moment when the operation `answered` returned. Operations keep their indexes. An
+/// operation that was still open becomes optional: the search may omit it, or apply it with its eventual result.
 fn until_answer<O: Clone>(ops: &[Concurrent<O>], answered: usize) -> Vec<Concurrent<O>> {
     let now = ops[answered].to.unwrap_or(u64::MAX);
     let requested = ops.iter().take_while(|op| op.from <= now);
@@ -139,14 +139,14 @@ impl Counterexample {
     }
 }
 
-/// If the culprit has read a value that was already replaced: the only write of that value, the first answer that shows the
-/// value, and a later operation that shows another one.
+/// Explains a read of a value that was already overwritten. Returns the indexes of three operations: the only write of
+/// the value, the first operation that returned with the value, and a later operation with a different value.
 fn overwrite(ops: &[Concurrent<Access>], culprit: usize) -> Option<[usize; 3]> {
     let Access::Read(value) = ops[culprit].op else { return None };
     let indexes = || (0..ops.len()).filter(|&at| at != culprit);
     let shows_value = |at: usize| ops[at].op == Access::Set(value) || ops[at].op == Access::Read(value);
 
-    // The initial 0 and increments are further sources of a value.
+    // The explanation needs a single source of the value: one write, and neither the initial 0 nor an increment.
     let writes: Vec<usize> = indexes().filter(|&at| ops[at].op == Access::Set(value)).collect();
     let [write] = writes[..] else { return None };
     if value == 0 || ops.iter().any(|op| matches!(op.op, Access::Increment(_))) {

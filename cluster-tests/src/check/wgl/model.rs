@@ -136,11 +136,13 @@ impl Model for JobModel {
     }
 
     fn step(&self, state: &Set, action: &Action) -> Option<Set> {
+        // Split the set into the case that the job does not exist yet, and the statuses that it may have if it does.
         let absent = *state & 1 << ABSENT;
         let there = *state & !(1 << ABSENT);
         let new = Job { status: JobStatus { state: Pending, attempt: 0 }, cancel: false };
         let made = if absent == 0 { 0 } else { 1 << new.bit() };
 
+        // Apply the operation, and keep only the cases that agree with its result.
         let after = match *action {
             // The client's request may have been sent twice, so the job may be new although the answer says that it
             // existed.

@@ -129,6 +129,7 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
     let mut ops = Vec::new();
     let mut past = Vec::new();
     for at in 1..=len {
+        // Between two operations, the cluster advances the job by up to two steps.
         for _ in 0..random.random_range(0..3) {
             let next = moves(job);
             if !next.is_empty() {
@@ -137,6 +138,7 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
         }
         past.extend(job.map(|(status, _)| status).filter(|status| past.last() != Some(status)));
 
+        // Choose an operation whose result is correct for the job's status, and apply it.
         let cancelled = act(job, Action::Cancel(None)).filter(|_| random.random_bool(0.1));
         let op = match (job, cancelled) {
             (None, _) if random.random_bool(0.5) => Action::Submit { existing: false },
@@ -189,6 +191,7 @@ fn a_stale_read_is_rejected_if_no_order_allows_it() {
         ops[read].op = Action::Read(Some(past[random.random_range(0..now)]));
         stale += 1;
 
+        // Brute force confirms the verdict, if the history is short enough for it.
         let found = is_linearizable(&ops);
         if ops.len() <= 6 {
             compared += 1;
@@ -198,6 +201,7 @@ fn a_stale_read_is_rejected_if_no_order_allows_it() {
         kinds.insert(found);
     }
 
+    // The generator must have produced enough cases, with both verdicts.
     assert!(stale > 300 && rejected * 10 > stale * 6, "{rejected} of {stale} stale reads were rejected");
     assert!(compared > 100 && kinds.len() == 2, "{compared} compared, with verdicts {kinds:?}");
 }

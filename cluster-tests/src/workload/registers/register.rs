@@ -64,7 +64,7 @@ impl Register {
             Kind::Timeout => Self::Timeout { job: submit_held_job(context, new_client).await },
             Kind::Secret => Self::Secret { name: unique_name(context) },
             Kind::Limit => Self::Limit { name: unique_name(context) },
-            // Each try has another name, because a try with an unknown outcome could empty the team later.
+            // Each retry uses a new team name, because a delayed earlier request could otherwise reset the team's members.
             Kind::Member => retry_until_ok(|| create_team(new_client(), unique_name(context))).await,
             Kind::Priority => Self::Priority { job: submit_held_job(context, new_client).await },
             Kind::Template => Self::Template { name: unique_name(context) },
@@ -84,7 +84,7 @@ impl Register {
         open.ok(Reply::Cancel(CancelAccepted { state }), answer.position);
     }
 
-    /// The key of its operations in the history.
+    /// The key under which the history records the operations on this register.
     pub fn key(&self) -> String {
         match self {
             Self::Timeout { job } => format!("timeout/{job}"),
