@@ -181,14 +181,18 @@ impl Log {
 
     /// Whether the sequence of every attempt is 1, 2, 3 … without a gap, a repetition or a gap record.
     pub fn is_contiguous(&self) -> bool {
-        let mut expected = (0, 1);
-        self.entries.iter().all(|entry| {
-            if entry.attempt != expected.0 {
-                expected = (entry.attempt, 1);
+        let mut attempt = 0;
+        let mut next_sequence = 1;
+        for entry in &self.entries {
+            if entry.attempt != attempt {
+                attempt = entry.attempt;
+                next_sequence = 1;
             }
-            let fits = entry.sequence == expected.1 && entry.kind != GAP;
-            expected.1 += 1;
-            fits
-        })
+            if entry.sequence != next_sequence || entry.kind == GAP {
+                return false;
+            }
+            next_sequence += 1;
+        }
+        true
     }
 }

@@ -230,10 +230,11 @@ impl Cluster {
         let takes_jobs = |row: &Value| row["state"] == "Ready" || row["state"] == "Busy";
         let row = self.wait_worker(&worker, |row| takes_jobs(row) && !row["gateway"].is_null()).await;
 
-        let of = |what: &str| row["capacity"][what].as_u64().expect("the cluster knows the worker's capacity");
-        let slots = of("slots");
-        let cpu_millis = of("cpu_millis");
-        let memory_mb = of("memory_mb");
+        let capacity_of =
+            |resource: &str| row["capacity"][resource].as_u64().expect("the cluster knows the worker's capacity");
+        let slots = capacity_of("slots");
+        let cpu_millis = capacity_of("cpu_millis");
+        let memory_mb = capacity_of("memory_mb");
         self.agents[index].capacity = Capacity { slots, cpu_millis, memory_mb, reserved: false };
     }
 

@@ -139,10 +139,10 @@ impl Disk {
         run(Command::new("umount").arg(&self.at));
         // The kernel may release the loop device later. Until then, `mount` would use it again, with the failed file system.
         let mut devices = Command::new("losetup");
-        let by = Instant::now() + DETACH_TIMEOUT;
         devices.arg("--associated").arg(&self.image);
+        let deadline = Instant::now() + DETACH_TIMEOUT;
         while !devices.output().expect("losetup runs").stdout.is_empty() {
-            assert!(Instant::now() < by, "{} is still in use", self.image.display());
+            assert!(Instant::now() < deadline, "{} is still in use", self.image.display());
             std::thread::sleep(Duration::from_millis(20));
         }
         self.mount();
@@ -299,15 +299,15 @@ mod tests {
         let _ = owner.wait();
         let dir = tempfile::tempdir().expect("a directory can be made");
         let disk = |pid: u32| {
-            let of = dir.path().join(format!("hodei-sweep-{pid}-x"));
-            fs::create_dir(&of).expect("a directory can be made");
-            Disk::in_memory(&of, "disk", 8)
+            let run_dir = dir.path().join(format!("hodei-sweep-{pid}-x"));
+            fs::create_dir(&run_dir).expect("a directory can be made");
+            Disk::in_memory(&run_dir, "disk", 8)
         };
-        let [left, held] = [dead, std::process::id()].map(disk);
+        let [abandoned, in_use] = [dead, std::process::id()].map(disk);
         sweep("hodei-sweep");
         let mounts = fs::read_to_string("/proc/self/mounts").expect("there are mounts");
         let is_mounted = |disk: &Disk| mounts.contains(&disk.path().display().to_string());
-        assert!(!is_mounted(&left) && is_mounted(&held), "{mounts}");
+        assert!(!is_mounted(&abandoned) && is_mounted(&in_use), "{mounts}");
     }
 
     #[test]
@@ -334,20 +334,20 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory can be made");
         let disk = Disk::new(dir.path(), "disk", 16);
         let path = disk.path().to_owned();
-        let (tell, told) = mpsc::channel();
+        let (report_written, written) = mpsc::channel();
         let frozen = freeze(&path);
         let writer = thread::spawn(move || {
             write(&path);
-            let _ = tell.send(());
+            let _ = report_written.send(());
         });
-        assert!(told.recv_timeout(Duration::from_millis(300)).is_err());
+        assert!(written.recv_timeout(Duration::from_millis(300)).is_err());
         // Drop the value as a panicking test would.
         let dropped = thread::spawn(move || {
             let _frozen = frozen;
             std::panic::resume_unwind(Box::new("a test panics"));
         });
         assert!(dropped.join().is_err());
-        assert!(told.recv_timeout(Duration::from_secs(30)).is_ok());
+        assert!(written.recv_timeout(Duration::from_secs(30)).is_ok());
         assert!(writer.join().is_ok());
     }
 }

@@ -183,16 +183,16 @@ impl Drop for Group {
             let _ = set_frozen(&self.at, false);
         }
 
-        let outside = self.controller.dir().join("cgroup.procs");
-        let by = Instant::now() + CGROUP_EMPTY_TIMEOUT;
+        let root_procs = self.controller.dir().join("cgroup.procs");
+        let deadline = Instant::now() + CGROUP_EMPTY_TIMEOUT;
         loop {
             for pid in self.processes().lines() {
                 // The process may have ended in the meantime.
-                let _ = fs::write(&outside, pid);
+                let _ = fs::write(&root_procs, pid);
             }
             match fs::remove_dir(&self.at) {
                 Ok(()) => return,
-                Err(error) if Instant::now() >= by => {
+                Err(error) if Instant::now() >= deadline => {
                     eprintln!("{}: {error}", self.at.display());
                     return;
                 }
@@ -236,10 +236,10 @@ mod tests {
         }
     }
 
-    fn until(what: &str, holds: impl Fn() -> bool) {
-        let by = Instant::now() + Duration::from_secs(30);
-        while !holds() {
-            assert!(Instant::now() < by, "{what}");
+    fn until(what: &str, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !condition() {
+            assert!(Instant::now() < deadline, "{what}");
             thread::sleep(Duration::from_millis(10));
         }
     }
@@ -274,7 +274,7 @@ mod tests {
         let [child, _other] = [&ticks, &others].map(|file| ShellProcess::sh(script, &[file]));
         let count_of = |file: &Path| fs::metadata(file).map_or(0, |file| file.len());
         let count = || count_of(&ticks);
-        until("it begins", || count() > 0);
+        until("the process writes its first tick", || count() > 0);
 
         let group = Group::frozen(child.pid());
         let (file, frozen) = by_version(("freezer.state", "FROZEN"), ("cgroup.events", "frozen 1"));
@@ -286,7 +286,7 @@ mod tests {
         until("the process in the other group continues", || count_of(&others) > others_before + 10);
         assert_eq!(count(), before);
         drop(group);
-        until("it goes on", || count() > before);
+        until("the thawed process writes again", || count() > before);
     }
 
     #[test]
@@ -296,14 +296,15 @@ mod tests {
         // empty group.
         let mut owner = ShellProcess::sh("exec sleep 60", &[]);
         let dir = Controller::Freezer.dir();
-        let [left, held] = [owner.0.id(), std::process::id()].map(|pid| dir.join(format!("{PREFIX}{pid}-sweep")));
-        for group in [&left, &held] {
+        let [abandoned, in_use] =
+            [owner.0.id(), std::process::id()].map(|pid| dir.join(format!("{PREFIX}{pid}-sweep")));
+        for group in [&abandoned, &in_use] {
             fs::create_dir(group).expect("a group can be made");
         }
 
         let mut child = ShellProcess::sh("exec sleep 60", &[]);
-        fs::write(left.join("cgroup.procs"), child.pid().to_string()).expect("a process can be moved");
-        set_frozen(&left, true).expect("a group can be frozen");
+        fs::write(abandoned.join("cgroup.procs"), child.pid().to_string()).expect("a process can be moved");
+        set_frozen(&abandoned, true).expect("a group can be frozen");
 
         let _ = owner.0.kill();
         owner.wait();
@@ -311,12 +312,12 @@ mod tests {
         let _ = child.0.kill();
         Controller::Freezer.sweep();
         child.wait();
-        until("it is swept", || {
+        until("the abandoned group is removed", || {
             Controller::Freezer.sweep();
-            !left.exists()
+            !abandoned.exists()
         });
-        assert!(held.exists());
-        fs::remove_dir(held).expect("it is empty");
+        assert!(in_use.exists());
+        fs::remove_dir(in_use).expect("it is empty");
     }
 
     #[test]

@@ -328,28 +328,36 @@ mod tests {
         !connects(from, to, CUT_LINK_TIMEOUT)
     }
 
-    /// How long it takes to send `bytes` and to get an answer that they have arrived.
+    /// Returns the next datagram as text, or `None` if none arrives in time.
+    fn receive(socket: &UdpSocket, timeout: Duration) -> Option<String> {
+        socket.set_read_timeout(Some(timeout)).unwrap();
+        let mut buffer = [0; 16];
+        let len = socket.recv(&mut buffer).ok()?;
+        Some(String::from_utf8_lossy(&buffer[..len]).into_owned())
+    }
+
+    /// Sends `bytes` bytes over TCP. Returns the time until the receiver has confirmed them.
     fn send(from: &Host, to: &Host, bytes: usize) -> Duration {
-        let listener = on(to, {
-            let at = SocketAddr::from((to.address(), PORT + 1));
-            move || TcpListener::bind(at).unwrap()
-        });
+        let address = SocketAddr::from((to.address(), PORT + 1));
+        let pattern_byte = |offset: usize| (offset % 251) as u8;
+
+        // The receiver checks the pattern, and replies with the number of bytes.
+        let listener = on(to, move || TcpListener::bind(address).unwrap());
         let receiver = thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let mut received = Vec::new();
             stream.read_to_end(&mut received).unwrap();
             assert!(
-                received.iter().enumerate().all(|(at, &byte)| byte == (at % 251) as u8),
+                received.iter().enumerate().all(|(offset, &byte)| byte == pattern_byte(offset)),
                 "the data arrives unchanged"
             );
             stream.write_all(&received.len().to_be_bytes()).unwrap();
         });
 
-        let to = SocketAddr::from((to.address(), PORT + 1));
         on(from, move || {
-            let sent: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
+            let sent: Vec<u8> = (0..bytes).map(pattern_byte).collect();
             let begun = Instant::now();
-            let mut stream = TcpStream::connect_timeout(&to, DELIVERY_TIMEOUT).unwrap();
+            let mut stream = TcpStream::connect_timeout(&address, DELIVERY_TIMEOUT).unwrap();
             stream.write_all(&sent).unwrap();
             stream.shutdown(Shutdown::Write).unwrap();
             let mut arrived = [0; 8];
@@ -365,17 +373,17 @@ mod tests {
     fn tcp_survives_links_that_lose_delay_duplicate_reorder_and_limit_frames() {
         let mut net = Net::new();
         let [a, b] = [net.host(), net.host()];
-        let with = |link: Link, bytes: usize| {
+        let send_over = |link: Link, bytes: usize| {
             let faults = net.add_faults(vec![(a.to(&b), link), (b.to(&a), link)]);
             let took = send(&a, &b, bytes);
             net.remove_faults(faults);
             took
         };
         let bad = Link { loss: 50, duplicated: 100, overtaken: 100, jitter: Duration::from_millis(2), ..Link::GOOD };
-        with(bad, 1 << 20);
-        let slow = with(Link { bytes_per_s: 1 << 20, ..Link::GOOD }, 1 << 20);
+        send_over(bad, 1 << 20);
+        let slow = send_over(Link { bytes_per_s: 1 << 20, ..Link::GOOD }, 1 << 20);
         assert!(slow > Duration::from_millis(900), "a MiB at a MiB per second takes {slow:?}");
-        let far = with(Link { delay: Duration::from_millis(100), ..Link::GOOD }, 1);
+        let far = send_over(Link { delay: Duration::from_millis(100), ..Link::GOOD }, 1);
         assert!(far > Duration::from_millis(300), "two round trips, of which the last ends half-way, take {far:?}");
         send(&a, &b, 1 << 20);
     }
@@ -384,44 +392,48 @@ mod tests {
     #[ignore = "needs root"]
     fn frames_of_a_jammed_link_arrive_after_the_last_overlapping_fault() {
         let mut net = Net::new();
-        let [a, b, c] = [net.host(), net.host(), net.host()];
-        let [at_b, at_c] = [&b, &c].map(|host| SocketAddr::from((host.address(), PORT)));
-        let [b_hears, c_hears] =
-            [(&b, at_b), (&c, at_c)].map(|(host, at)| on(host, move || UdpSocket::bind(at).unwrap()));
-
-        let hear_at = |socket: &UdpSocket, within: Duration| {
-            socket.set_read_timeout(Some(within)).unwrap();
-            let mut heard = [0; 16];
-            socket.recv(&mut heard).ok().map(|len| String::from_utf8_lossy(&heard[..len]).into_owned())
+        // The faults affect the link from `sender` to `receiver`. The link to `control` always works.
+        let [sender, receiver, control] = [net.host(), net.host(), net.host()];
+        let faulty_link = sender.to(&receiver);
+        let address = |host: &Host| SocketAddr::from((host.address(), PORT));
+        let bind = |host: &Host| {
+            let local = address(host);
+            on(host, move || UdpSocket::bind(local).unwrap())
         };
-        let hear = |within: Duration| hear_at(&b_hears, within);
+        let receiver_socket = bind(&receiver);
+        let control_socket = bind(&control);
 
-        // The switch handles the packets of a host in order. So when the second packet has arrived, the first one has
-        // been handled.
-        let say = |what: &'static str| {
-            on(&a, move || {
+        // Sends a datagram to `receiver`, and then a copy to `control`. The switch handles a host's frames in order, so
+        // the arrival of the copy proves that the switch has handled the original.
+        let send_datagram = |text: &'static str| {
+            let destinations = [address(&receiver), address(&control)];
+            on(&sender, move || {
                 let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-                [at_b, at_c].map(|to| socket.send_to(what.as_bytes(), to).unwrap())
+                for destination in destinations {
+                    socket.send_to(text.as_bytes(), destination).unwrap();
+                }
             });
-            assert_eq!(hear_at(&c_hears, DELIVERY_TIMEOUT).as_deref(), Some(what));
+            assert_eq!(receive(&control_socket, DELIVERY_TIMEOUT).as_deref(), Some(text));
         };
 
-        // A jam holds frames back, and delivers them in order at its end.
-        let jam = net.add_faults(vec![(a.to(&b), Link { jammed: true, ..Link::GOOD })]);
-        say("one");
-        say("two");
-        assert_eq!(hear(CUT_LINK_TIMEOUT), None);
+        // A jam holds frames back, and forwards them in order when it is removed.
+        let jam = net.add_faults(vec![(faulty_link, Link { jammed: true, ..Link::GOOD })]);
+        send_datagram("one");
+        send_datagram("two");
+        assert_eq!(receive(&receiver_socket, CUT_LINK_TIMEOUT), None);
         net.remove_faults(jam);
-        assert_eq!([hear(DELIVERY_TIMEOUT), hear(DELIVERY_TIMEOUT)].map(Option::unwrap), ["one", "two"]);
+        assert_eq!(receive(&receiver_socket, DELIVERY_TIMEOUT).as_deref(), Some("one"));
+        assert_eq!(receive(&receiver_socket, DELIVERY_TIMEOUT).as_deref(), Some("two"));
 
         // A link stays cut until the last of two overlapping faults is removed.
-        let [first, second] = [0, 0].map(|_| net.add_faults(vec![(a.to(&b), Link::CUT)]));
-        net.remove_faults(first);
-        say("three");
-        assert_eq!(hear(CUT_LINK_TIMEOUT), None);
-        net.remove_faults(second);
-        say("four");
-        assert_eq!(hear(DELIVERY_TIMEOUT).as_deref(), Some("four"));
+        let first_cut = net.add_faults(vec![(faulty_link, Link::CUT)]);
+        let second_cut = net.add_faults(vec![(faulty_link, Link::CUT)]);
+        net.remove_faults(first_cut);
+        send_datagram("three");
+        assert_eq!(receive(&receiver_socket, CUT_LINK_TIMEOUT), None);
+        net.remove_faults(second_cut);
+        send_datagram("four");
+        assert_eq!(receive(&receiver_socket, DELIVERY_TIMEOUT).as_deref(), Some("four"));
     }
 
     #[test]

@@ -6,23 +6,24 @@ use nix::unistd::Pid;
 
 /// The processes with an environment variable (`NAME=value`) that satisfies `wanted`.
 pub fn with_variable(wanted: impl Fn(&[u8]) -> bool) -> Vec<Pid> {
-    let has = |pid: &i32| {
+    let has_variable = |pid: &i32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         environment.split(|&byte| byte == 0).any(&wanted)
     };
-    all().into_iter().filter(has).map(Pid::from_raw).collect()
+    all().into_iter().filter(has_variable).map(Pid::from_raw).collect()
 }
 
 /// The processes with this name whose working directory is `dir` or below it.
 pub fn named_within(name: &str, dir: &Path) -> Vec<Pid> {
-    let is = |pid: &Pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.trim_end() == name);
-    within(dir).into_iter().filter(is).collect()
+    let has_name =
+        |pid: &Pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.trim_end() == name);
+    within(dir).into_iter().filter(has_name).collect()
 }
 
 /// The processes whose working directory is `dir` or below it.
 pub fn within(dir: &Path) -> Vec<Pid> {
-    let is = |pid: &i32| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(dir));
-    all().into_iter().filter(is).map(Pid::from_raw).collect()
+    let works_in_dir = |pid: &i32| fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(dir));
+    all().into_iter().filter(works_in_dir).map(Pid::from_raw).collect()
 }
 
 /// Whether a signal has stopped the process, or its group of cgroup v2 is frozen.

@@ -74,8 +74,8 @@ pub async fn run_in(mut world: World, plan: &Plan, keep: Option<&Path>) -> RunRe
     let context = world.context.clone();
     context.history().note(DRIVER, "", Note::Run(describe(plan)));
 
-    if let Err(words) = caught(run_plan(&mut world, plan)).await {
-        context.violation(format!("the run panicked: {words}"));
+    if let Err(message) = caught(run_plan(&mut world, plan)).await {
+        context.violation(format!("the run panicked: {message}"));
     }
     inspect::check_processes(&mut world);
 

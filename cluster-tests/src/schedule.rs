@@ -261,14 +261,14 @@ impl Plan {
 
     /// The promises that this plan allows checkers to judge beyond [`BASE_PROMISES`].
     fn extra_promises(&self) -> impl Iterator<Item = &'static str> {
-        let of = |class: Class| nemesis::kinds().filter(move |kind| kind.class == class);
-        let has = |kind: &Kind| self.steps.iter().any(|step| step.kind == kind.name);
-        let parts = nemesis::kinds().any(|kind| MINORITY_KINDS.contains(&kind.name) && has(kind));
-        let damages = of(Class::Damage).any(has);
-        let dead = of(Class::Process).any(|kind| kind.name.starts_with("dead_") && has(kind));
-        let one_way = of(Class::Network).any(|kind| ONE_WAY_KINDS.contains(&kind.name) && has(kind));
-        let extra_promises = [(damages, "S16"), (dead, "L4"), (one_way, "L6"), (parts, "L7")];
-        extra_promises.into_iter().filter_map(|(there, name)| there.then_some(name))
+        let kinds_of = |class: Class| nemesis::kinds().filter(move |kind| kind.class == class);
+        let is_planned = |kind: &Kind| self.steps.iter().any(|step| step.kind == kind.name);
+        let leaves_minority = nemesis::kinds().any(|kind| MINORITY_KINDS.contains(&kind.name) && is_planned(kind));
+        let damages = kinds_of(Class::Damage).any(is_planned);
+        let keeps_nodes_dead = kinds_of(Class::Process).any(|kind| kind.name.starts_with("dead_") && is_planned(kind));
+        let one_way = kinds_of(Class::Network).any(|kind| ONE_WAY_KINDS.contains(&kind.name) && is_planned(kind));
+        let extra_promises = [(damages, "S16"), (keeps_nodes_dead, "L4"), (one_way, "L6"), (leaves_minority, "L7")];
+        extra_promises.into_iter().filter_map(|(applies, name)| applies.then_some(name))
     }
 
     /// The promises that the run must allow checkers to judge.
@@ -428,8 +428,8 @@ mod tests {
             (Plan { without_disks: true, ..plan(5) }, "needs disks"),
             (other, "no kind of fault \"no_such\""),
         ] {
-            let said = plan.check().unwrap_err();
-            assert!(said.contains(why), "{said}");
+            let error = plan.check().unwrap_err();
+            assert!(error.contains(why), "{error}");
         }
     }
 }

@@ -295,11 +295,11 @@ impl World {
     /// Kills a node with SIGKILL and moves it to another address and port. All nodes are started with the current
     /// addresses from then on.
     pub fn relocate(&mut self, node: usize) {
-        let of = &mut self.cluster.nodes[node];
+        let member = &mut self.cluster.nodes[node];
         let host = &self.nodes[node];
-        of.kill();
+        member.kill();
         self.net.readdress(host);
-        of.address = SocketAddr::from((host.address(), of.address.port() + 1));
+        member.address = SocketAddr::from((host.address(), member.address.port() + 1));
         self.update_endpoints();
         for index in 0..self.nodes.len() {
             let others = self.other_addresses(index);
@@ -363,8 +363,8 @@ impl World {
                 node.kill();
             }
 
-            let is_resting = self.restart_at[index].is_some_and(|until| Instant::now() < until);
-            if !node.is_started() && self.held[index] == 0 && !is_resting {
+            let is_restart_delayed = self.restart_at[index].is_some_and(|until| Instant::now() < until);
+            if !node.is_started() && self.held[index] == 0 && !is_restart_delayed {
                 let arguments: Vec<&str> = self.start_arguments[index].iter().map(String::as_str).collect();
                 node.launch(&arguments);
                 changed = true;
@@ -403,10 +403,10 @@ impl World {
         let new_ids = self.poll_ids(deadline).await;
 
         // Adopt the id of each node that has answered. It is a member now, so it no longer starts with `join`.
-        let mut silent = Vec::new();
+        let mut unresponsive = Vec::new();
         for (index, new_id) in new_ids.iter().enumerate() {
             let Some(id) = *new_id else {
-                silent.push(self.ids[index]);
+                unresponsive.push(self.ids[index]);
                 continue;
             };
             self.ids[index] = id;
@@ -417,20 +417,20 @@ impl World {
         let recovered: Vec<_> = self.damaged.extract_if(.., |node| new_ids[node.index].is_some()).collect();
         self.update_endpoints();
         self.note_members();
-        let answers = async {
-            while let Some(answer) = probes.join_next().await {
-                answer.expect("asking does not panic");
+        let join_probes = async {
+            while let Some(result) = probes.join_next().await {
+                result.expect("asking does not panic");
             }
         };
-        let _ = tokio::time::timeout_at(deadline.into(), answers).await;
+        let _ = tokio::time::timeout_at(deadline.into(), join_probes).await;
 
         for node in &recovered {
             self.record_damage_end(node);
         }
-        if !silent.is_empty() {
-            self.context.violation(format!("nodes {silent:?} do not answer within {NODE_ID_TIMEOUT:?}"));
+        if !unresponsive.is_empty() {
+            self.context.violation(format!("nodes {unresponsive:?} do not result within {NODE_ID_TIMEOUT:?}"));
         }
-        silent.is_empty()
+        unresponsive.is_empty()
     }
 
     /// Asks all nodes for their ids, until all answer or the deadline has passed.

@@ -39,19 +39,24 @@ pub async fn upload(channel: Channel, packed: &Packed, attempt: Option<AttemptRe
     let first = UploadRequest { bundle: Some(bundle), attempt, data, ..UploadRequest::default() };
 
     // The rest of the bundle is sent only if the node asks for it, from the offset that the node names.
-    let (ask, asked) = oneshot::channel::<u64>();
-    let rest = stream::once(asked).filter_map(move |offset| {
+    let (offset_sender, requested_offset) = oneshot::channel::<u64>();
+    let rest = stream::once(requested_offset).filter_map(move |offset| {
         let data = offset.ok().map(|offset| bytes.slice(offset as usize..)).filter(|data| !data.is_empty());
         async move { Some(UploadRequest { data: data?, ..UploadRequest::default() }) }
     });
 
     in_time(async {
-        let mut answers = FileServiceClient::new(channel).upload(stream::iter([first]).chain(rest)).await?.into_inner();
-        let mut ask = Some(ask);
-        while let Some(answer) = answers.message().await? {
-            match answer.kind {
+        let requests = stream::iter([first]).chain(rest);
+        let mut responses = FileServiceClient::new(channel).upload(requests).await?.into_inner();
+        let mut offset_sender = Some(offset_sender);
+        while let Some(response) = responses.message().await? {
+            match response.kind {
                 Some(upload_response::Kind::Stored(_)) => return Ok(()),
-                Some(upload_response::Kind::Offset(offset)) => drop(ask.take().map(|ask| ask.send(offset))),
+                Some(upload_response::Kind::Offset(offset)) => {
+                    if let Some(sender) = offset_sender.take() {
+                        let _ = sender.send(offset);
+                    }
+                }
                 None => {}
             }
         }
@@ -61,10 +66,10 @@ pub async fn upload(channel: Channel, packed: &Packed, attempt: Option<AttemptRe
 }
 
 /// Downloads the outputs of a job, or the inputs of an attempt.
-pub async fn download(channel: Channel, of: Of) -> Result<Files, Status> {
-    let attempt = if let Of::Attempt(attempt) = &of { Some(attempt.clone()) } else { None };
+pub async fn download(channel: Channel, owner: Of) -> Result<Files, Status> {
+    let attempt = if let Of::Attempt(attempt) = &owner { Some(attempt.clone()) } else { None };
     let request = ListBundlesRequest {
-        files: Some(FileSelector { of: Some(of), inputs: attempt.is_some(), ..FileSelector::default() }),
+        files: Some(FileSelector { of: Some(owner), inputs: attempt.is_some(), ..FileSelector::default() }),
     };
 
     in_time(async {

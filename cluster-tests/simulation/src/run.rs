@@ -66,10 +66,13 @@ fn simulate(plan: Plan, dir: &Path, options: &Options) -> anyhow::Result<Outcome
     context.history().note(DRIVER, "", Note::Run(describe(&world.plan)));
     sim.client(Machine::Users.ip(), drive(Rc::clone(&world)));
 
-    let early_violation = step_to_end(&mut sim, &world, options.until_violation).unwrap_or_else(|why| {
-        context.violation(why.to_string());
-        None
-    });
+    let early_violation = match step_to_end(&mut sim, &world, options.until_violation) {
+        Ok(reports) => reports,
+        Err(error) => {
+            context.violation(error.to_string());
+            None
+        }
+    };
 
     // A further thread would break determinism. Tokio keeps idle threads for ten real seconds, so any such thread still
     // exists.

@@ -36,16 +36,16 @@ struct Tally {
 /// Runs seeds in parallel until `count` of them have a verdict.
 pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
     let program = env::current_exe()?;
-    let tally = Mutex::new(Tally::default());
-    let tally = || tally.lock().expect("counting does not panic");
+    let shared_tally = Mutex::new(Tally::default());
+    let lock_tally = || shared_tally.lock().expect("counting does not panic");
 
-    // Each worker runs one seed after the other, and holds the lock only between them.
-    let next_seed = || tally().next_seed(options, count);
-    let work = || -> anyhow::Result<()> {
+    // Each worker thread runs one seed at a time in a child process, and holds the lock only between runs.
+    let next_seed = || lock_tally().next_seed(options, count);
+    let run_seeds = || -> anyhow::Result<()> {
         while let Some(seed) = next_seed() {
             let arguments = arguments(options, seed);
             let output = Command::new(&program).args(&arguments).output()?;
-            tally().add(seed, &output);
+            lock_tally().add(seed, &output);
             if !output.status.success() {
                 print_repeat_command(&program, &arguments);
             }
@@ -53,13 +53,16 @@ pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
         Ok(())
     };
 
-    let jobs = options.jobs.map_or_else(|| thread::available_parallelism().map(usize::from), Ok)?;
+    let worker_count = match options.jobs {
+        Some(jobs) => jobs,
+        None => thread::available_parallelism()?.get(),
+    };
     thread::scope(|scope| {
-        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..worker_count).map(|_| scope.spawn(run_seeds)).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     })?;
 
-    let tally = tally();
+    let tally = lock_tally();
     tally.print_totals()?;
     Ok(tally.verdict(count))
 }

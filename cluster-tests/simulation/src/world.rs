@@ -287,10 +287,12 @@ impl World {
         servers.rotate_left(index % self.nodes.len());
 
         let id = Uuid::now_v7().to_string();
-        let enrolling = hodei_agent::link::enroll::enroll(&self.dir_of(machine), &token, &servers, &id).await;
+        let failure = |exit| format!("{machine}: {exit:?}");
+        let enrolled = hodei_agent::link::enroll::enroll(&self.dir_of(machine), &token, &servers, &id).await;
+        let identity = enrolled.map_err(failure)?;
+        let slots = u32::try_from(SLOTS).expect("an agent has few slots");
         let worker =
-            enrolling.and_then(|identity| Worker::new(index, identity, &servers, u32::try_from(SLOTS).expect("few")));
-        let worker = worker.map_err(|exit| format!("{machine}: {exit:?}"))?.running(self.programs.on(&id, OFFERED));
+            Worker::new(index, identity, &servers, slots).map_err(failure)?.running(self.programs.on(&id, OFFERED));
 
         self.context.history().note(DRIVER, &id, Note::Worker(OFFERED));
         self.agents.borrow_mut().push(Agent { worker: id, tally: worker.tally() });
@@ -299,10 +301,10 @@ impl World {
     }
 }
 
-async fn wait_for(what: &str, holds: impl AsyncFn() -> bool) -> anyhow::Result<()> {
-    let by = Instant::now() + START_TIMEOUT;
-    while !holds().await {
-        if Instant::now() > by {
+async fn wait_for(what: &str, condition: impl AsyncFn() -> bool) -> anyhow::Result<()> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    while !condition().await {
+        if Instant::now() > deadline {
             return Err(anyhow!("waited in vain until {what}"));
         }
         sleep(POLL_INTERVAL).await;

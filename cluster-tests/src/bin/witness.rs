@@ -199,14 +199,14 @@ impl Witness {
 
     /// Prints numbered lines. Each fourth line goes to standard error.
     fn print(&mut self, lines: u64) -> io::Result<()> {
-        let of = Lines { job: self.job.clone(), attempt: self.attempt };
+        let generator = Lines { job: self.job.clone(), attempt: self.attempt };
         for _ in 0..lines {
             // Each stream has numbers of its own.
             let (stream, number) = match self.lines % 4 {
                 3 => (2, self.lines / 4),
-                at => (1, self.lines / 4 * 3 + at),
+                place => (1, self.lines / 4 * 3 + place),
             };
-            let line = of.line(stream, number);
+            let line = generator.line(stream, number);
             if stream == 1 {
                 writeln!(io::stdout(), "{line}")?;
             } else {

@@ -79,8 +79,9 @@ mod tests {
 
     fn violations(context: &RunContext) -> Vec<String> {
         let evidence = context.history().evidence().unwrap();
-        let of = |note: &Note| if let Note::Violation(violation) = note { Some(violation.what.clone()) } else { None };
-        evidence.notes().filter_map(|(_, note)| of(note)).collect()
+        let violation_text =
+            |note: &Note| if let Note::Violation(violation) = note { Some(violation.what.clone()) } else { None };
+        evidence.notes().filter_map(|(_, note)| violation_text(note)).collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -90,8 +91,11 @@ mod tests {
         assert_eq!(violations(&context), [""; 0]);
         assert_eq!(Task::spawn("one", pending::<u32>()).joined(&context, SHORT_TIMEOUT).await, None);
         assert_eq!(Task::spawn("two", async { panic!("no luck") }).joined(&context, SHORT_TIMEOUT).await, None::<u32>);
-        let said = violations(&context);
-        assert!(said[0].starts_with("one does not end") && said[1].contains("no luck") && said.len() == 2, "{said:?}");
+        let recorded = violations(&context);
+        assert!(
+            recorded[0].starts_with("one does not end") && recorded[1].contains("no luck") && recorded.len() == 2,
+            "{recorded:?}"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -77,15 +77,19 @@ fn choose_file(data: &Path, rng: &mut SmallRng, part: DataPart, eligible: FileFi
         (DataPart::State, FileFilter::Changing) => &["db"],
     };
 
-    let files = places.iter().flat_map(|place| fs::read_dir(data.join(place)).into_iter().flatten().flatten());
-    // Leave out temporary files, which hold no data yet. Prefer large files, because they hold more data.
-    let weighed = |entry: fs::DirEntry| {
+    // Weight each file by the logarithm of its size. Skip empty and temporary files, which hold no data yet.
+    let with_weight = |entry: fs::DirEntry| {
         let path = entry.path();
-        let meta = entry.metadata().ok()?;
-        let counts = meta.is_file() && path.extension().is_none_or(|extension| extension != "tmp");
-        Some((path, meta.len().checked_ilog2().filter(|_| counts)?))
+        let metadata = entry.metadata().ok()?;
+        let is_temporary = path.extension().is_some_and(|extension| extension == "tmp");
+        if !metadata.is_file() || is_temporary {
+            return None;
+        }
+        Some((path, metadata.len().checked_ilog2()?))
     };
-    let mut files: Vec<(PathBuf, u32)> = files.filter_map(weighed).collect();
+    let entries = places.iter().flat_map(|place| fs::read_dir(data.join(place)).into_iter().flatten().flatten());
+    let mut files: Vec<(PathBuf, u32)> = entries.filter_map(with_weight).collect();
+    // Sort, so that the choice does not depend on the order of directory entries.
     files.sort();
 
     if eligible == FileFilter::Changing {

@@ -74,24 +74,25 @@ impl Deposer {
             self.links.add_faults(directions.iter().map(|&direction| (direction, Link::CUT)).collect())
         };
 
-        let mute = cut(&leader.outgoing);
-        let answered = self.pause(IN_FLIGHT_DELAY);
+        let outgoing_cut = cut(&leader.outgoing);
+        let in_flight_wait = self.pause(IN_FLIGHT_DELAY);
 
-        let deaf = cut(&leader.incoming);
-        let successor = answered.and_then(|()| self.successor(leader.id));
+        // An early `Stopped` is passed along instead of returned, because the cuts must be removed in any case.
+        let incoming_cut = cut(&leader.incoming);
+        let successor = in_flight_wait.and_then(|()| self.successor(leader.id));
 
-        let idle: Vec<Pid> = match &successor {
-            Ok(Some(new)) => {
-                let is_idle = |node: &&Node| ![leader.id, new.id].contains(&node.id);
-                self.nodes.iter().filter(is_idle).map(|node| node.pid).collect()
+        let bystanders: Vec<Pid> = match &successor {
+            Ok(Some(new_leader)) => {
+                let is_bystander = |node: &&Node| node.id != leader.id && node.id != new_leader.id;
+                self.nodes.iter().filter(is_bystander).map(|node| node.pid).collect()
             }
             _ => Vec::new(),
         };
-        signal(&idle, Signal::SIGSTOP);
-        self.links.remove_faults(deaf);
-        self.links.remove_faults(mute);
+        signal(&bystanders, Signal::SIGSTOP);
+        self.links.remove_faults(incoming_cut);
+        self.links.remove_faults(outgoing_cut);
         let outcome = successor.and_then(|_| self.pause(DEPOSE_TIMEOUT));
-        signal(&idle, Signal::SIGCONT);
+        signal(&bystanders, Signal::SIGCONT);
         outcome
     }
 

@@ -82,14 +82,14 @@ fn remove_and_rejoin(world: &World, node: usize) -> Active {
     tokio::spawn(async move {
         while !context.is_quiet() {
             for endpoint in context.endpoints().into_iter().filter(|endpoint| endpoint.id != Some(id)) {
-                let open = context.history().invoke(proc, endpoint.id, &format!("node/{id}"), Request::Revoke);
+                let operation = context.history().invoke(proc, endpoint.id, &format!("node/{id}"), Request::Revoke);
                 let mut client = context.client(endpoint, proc).cluster();
-                let asked = client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }));
-                let answer = within(asked).await.map(tonic::Response::into_inner);
-                open.answer(&answer, |removed| (Reply::Revoke, removed.position));
+                let call = client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }));
+                let response = within(call).await.map(tonic::Response::into_inner);
+                operation.answer(&response, |removed| (Reply::Revoke, removed.position));
 
                 // `NotFound` means that an earlier request has removed the node.
-                match answer {
+                match response {
                     Ok(_) => return,
                     Err(status) if status.code() == tonic::Code::NotFound => return,
                     Err(_) => tokio::time::sleep(RETRY_DELAY).await,

@@ -122,8 +122,8 @@ fn isolate(world: &World, node: usize) -> Option<Active> {
 fn halves(world: &mut World, rng: &mut SmallRng) -> Option<Active> {
     let (mut majority, mut minority) = majority(world, rng)?;
     // Move the leader to the minority. It is the first node of the majority.
-    if let (Some(with), true) = (minority.first_mut(), world.leader().is_some()) {
-        std::mem::swap(&mut majority[0], with);
+    if world.leader().is_some() && !minority.is_empty() {
+        std::mem::swap(&mut majority[0], &mut minority[0]);
     }
     let mut active = cut(world, [majority.clone(), minority.clone()].concat(), directions(world, &majority, &minority));
     active.fault.minority = world.ids(&minority);

@@ -195,11 +195,14 @@ fn arm_failpoint(
 
     // The victim passes the failpoint a random number of times before it dies.
     let passages = rng.random_range(0..=max_passages);
-    let controls: Vec<Failpoints> = (nodes.iter().filter_map(|&node| world.cluster.nodes[node].failpoints.clone()))
-        .chain(armed_agents.iter().filter_map(|&agent| world.cluster.agents[agent].failpoints.clone()))
-        .collect();
+    let of_nodes = nodes.iter().filter_map(|&node| world.cluster.nodes[node].failpoints.clone());
+    let of_agents = armed_agents.iter().filter_map(|&agent| world.cluster.agents[agent].failpoints.clone());
+    let controls: Vec<Failpoints> = of_nodes.chain(of_agents).collect();
+    // All processes share one list of deaths, so any control can count the earlier ones.
     let before = controls.first()?.ended_at(site);
-    controls.iter().for_each(|control| control.arm(site, passages));
+    for control in &controls {
+        control.arm(site, passages);
+    }
 
     let mut undo: Vec<Undo> = agents.iter().map(|&agent| Undo::ReviveAgent(agent)).collect();
     undo.extend(apply_trigger(world, rng, trigger)?);

@@ -51,9 +51,12 @@ pub(super) const KINDS: &[Kind] = &[
         nodes: 5,
         ..long_and_alone("dead_minority", |world, rng| {
             let (majority, rest) = majority(world, rng)?;
-            // The leader is the first node of the majority.
-            let (_, rest) = rest.split_last().filter(|_| rest.len() + majority.len() > 4)?;
-            Some(kill_permanently(world, &[&majority[..1], rest].concat()))
+            if majority.len() + rest.len() < 5 {
+                return None;
+            }
+            // Kill a minority that includes the leader, which is the first node of `majority`.
+            let (_, followers) = rest.split_last()?;
+            Some(kill_permanently(world, &[&majority[..1], followers].concat()))
         })
     },
     kind("stop_leader", |world, _| Some(stop(world, leader(world)?))),

@@ -108,17 +108,18 @@ fn stutter(world: &mut World, node: usize, rng: &mut SmallRng) -> Option<Active>
 
     let mut rng = SmallRng::from_rng(rng);
     let (stop, stopped) = mpsc::channel::<()>();
-    let mut wait_unless_stopped = move || {
-        let moment = Duration::from_millis(rng.random_range(STUTTER_PERIOD_MS));
-        stopped.recv_timeout(moment) == Err(RecvTimeoutError::Timeout)
+    // Waits for a random period, and returns early with `true` if the fault is healed.
+    let mut is_healed_during_wait = move || {
+        let period = Duration::from_millis(rng.random_range(STUTTER_PERIOD_MS));
+        stopped.recv_timeout(period) != Err(RecvTimeoutError::Timeout)
     };
 
     let freeze = move || {
         loop {
             let frozen = disk::freeze(&path);
-            let is_active = wait_unless_stopped();
+            let is_healed = is_healed_during_wait();
             drop(frozen);
-            if !is_active || !wait_unless_stopped() {
+            if is_healed || is_healed_during_wait() {
                 return;
             }
         }

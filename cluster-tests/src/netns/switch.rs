@@ -242,7 +242,7 @@ impl Forwarder {
             let readable = self.wait(&ports);
             // Read the rules after the frames have arrived, so that a frame that was sent after a change follows the
             // new rules.
-            let now = {
+            let links = {
                 let rules = self.shared.lock();
                 if rules.over {
                     return;
@@ -250,9 +250,9 @@ impl Forwarder {
                 ports.clone_from(&rules.ports);
                 rules.now.clone()
             };
-            self.release(&now, &ports);
+            self.release(&links, &ports);
             for from in readable {
-                self.drain(from, &ports, &now, &mut buffer);
+                self.drain(from, &ports, &links, &mut buffer);
             }
         }
     }
@@ -260,29 +260,29 @@ impl Forwarder {
     /// Sends the frames that are due, then waits for a frame, a change or the next due time. Returns the ports that
     /// have frames.
     fn wait(&mut self, ports: &HashMap<u8, Arc<File>>) -> Vec<u8> {
-        let at = Instant::now();
+        let now = Instant::now();
         while let Some(Reverse(next)) = self.waiting.peek()
-            && next.due <= at
+            && next.due <= now
         {
             if let Some(Reverse(next)) = self.waiting.pop() {
                 send(ports, next.to, &next.frame);
             }
         }
 
-        let until = self.waiting.peek().map(|Reverse(next)| next.due.saturating_duration_since(at));
+        let time_to_next = self.waiting.peek().map(|Reverse(next)| next.due.saturating_duration_since(now));
         // Round up. Otherwise the loop would spin during the last millisecond.
-        let timeout = until.map_or(PollTimeout::NONE, |until| {
-            PollTimeout::try_from(until + Duration::from_micros(999)).unwrap_or(PollTimeout::MAX)
+        let timeout = time_to_next.map_or(PollTimeout::NONE, |time_to_next| {
+            PollTimeout::try_from(time_to_next + Duration::from_micros(999)).unwrap_or(PollTimeout::MAX)
         });
 
-        let numbers: Vec<u8> = ports.keys().copied().collect();
+        let hosts: Vec<u8> = ports.keys().copied().collect();
         let mut fds = vec![PollFd::new(self.woken.as_fd(), PollFlags::POLLIN)];
-        fds.extend(numbers.iter().map(|number| PollFd::new(ports[number].as_fd(), PollFlags::POLLIN)));
+        fds.extend(hosts.iter().map(|host| PollFd::new(ports[host].as_fd(), PollFlags::POLLIN)));
         let _ = poll(&mut fds, timeout);
 
-        let has = |fd: &PollFd<'_>| fd.revents().is_some_and(|events| events.contains(PollFlags::POLLIN));
-        let readable = numbers.iter().zip(&fds[1..]).filter(|(_, fd)| has(fd)).map(|(number, _)| *number).collect();
-        if has(&fds[0]) {
+        let is_readable = |fd: &PollFd<'_>| fd.revents().is_some_and(|events| events.contains(PollFlags::POLLIN));
+        let readable = hosts.iter().zip(&fds[1..]).filter(|(_, fd)| is_readable(fd)).map(|(host, _)| *host).collect();
+        if is_readable(&fds[0]) {
             let _ = (&self.woken).read(&mut [0; 64]);
         }
         readable
@@ -319,23 +319,23 @@ impl Forwarder {
         }
 
         // The frame is due after the rate limit, the delay and the jitter.
-        let at = Instant::now();
-        let Some(passed) = self.through(way, link, frame.len(), at) else { return };
+        let now = Instant::now();
+        let Some(transmitted) = self.through(way, link, frame.len(), now) else { return };
         let jitter = u64::try_from(link.jitter.as_micros()).unwrap_or(u64::MAX);
-        let mut due = passed + link.delay + Duration::from_micros(self.rng.random_range(0..=jitter));
+        let mut due = transmitted + link.delay + Duration::from_micros(self.rng.random_range(0..=jitter));
 
         // Frames keep their order, unless this one is chosen to be overtaken.
         if self.chance(link.overtaken) {
             due += Duration::from_micros(self.rng.random_range(1_000..=20_000));
         } else {
-            let last = self.last.entry(way).or_insert(due);
-            due = due.max(*last);
-            *last = due;
+            let previous_due = self.last.entry(way).or_insert(due);
+            due = due.max(*previous_due);
+            *previous_due = due;
         }
 
         let copies = 1 + usize::from(self.chance(link.duplicated));
         for _ in 0..copies {
-            if due <= at {
+            if due <= now {
                 send(ports, way.1, frame);
             } else {
                 self.arrived += 1;
@@ -346,13 +346,13 @@ impl Forwarder {
     }
 
     /// When the last byte of a frame has passed a slow link.
-    fn through(&mut self, way: Direction, link: &Link, bytes: usize, at: Instant) -> Option<Instant> {
+    fn through(&mut self, way: Direction, link: &Link, bytes: usize, now: Instant) -> Option<Instant> {
         if link.bytes_per_s == 0 {
-            return Some(at);
+            return Some(now);
         }
-        let free = self.free.entry(way).or_insert(at);
-        let begins = (*free).max(at);
-        if begins - at > MAX_QUEUE_DELAY {
+        let free = self.free.entry(way).or_insert(now);
+        let begins = (*free).max(now);
+        if begins - now > MAX_QUEUE_DELAY {
             return None;
         }
         *free = begins + Duration::from_nanos(bytes as u64 * 1_000_000_000 / link.bytes_per_s);

@@ -85,16 +85,21 @@ impl Clients {
 
     pub(super) fn with_load(context: &RunContext, load: Load) -> Self {
         let mut readers = Readers::with_load(context, load);
-        let streams = STREAMS.into_iter().map(|pace| (pace, [].as_slice())).chain([(Pace::Steady, events::SOME)]);
-        readers.tasks.extend(streams.enumerate().map(|(index, (pace, kinds))| {
-            Task::spawn(format!("reader {index} of events"), events::follow(context.clone(), index, pace, kinds))
-        }));
+
+        // Subscribe to all events at each pace. One more stream asks only for some kinds of event.
+        let unfiltered = STREAMS.into_iter().map(|pace| (pace, [].as_slice()));
+        let streams = unfiltered.chain([(Pace::Steady, events::SOME)]);
+        for (index, (pace, kinds)) in streams.enumerate() {
+            let follow = events::follow(context.clone(), index, pace, kinds);
+            readers.tasks.push(Task::spawn(format!("reader {index} of events"), follow));
+        }
 
         // The load does not slow the clients of registers or the races across cuts, because they would then miss the
         // faults.
         let trainer = training::run(context.clone(), Uuid::now_v7().to_string(), training::spec(context));
         let submitter = |index| Task::spawn(format!("submitter {index}"), load.client(jobs::submit(context.clone())));
-        let mut submitters: Vec<_> = (0..if load == Load::Full { SUBMITTERS } else { 1 }).map(submitter).collect();
+        let submitter_count = if load == Load::Full { SUBMITTERS } else { 1 };
+        let mut submitters: Vec<_> = (0..submitter_count).map(submitter).collect();
         submitters.extend([
             Task::spawn("the race for tokens", load.client(tokens::race(context.clone()))),
             Task::spawn("the race for tokens across cuts", tokens::race_across_cuts(context.clone())),
@@ -168,21 +173,21 @@ impl Clients {
 /// Lets the cluster recover after the last fault, and returns the time of the call. Once `back` completes, each node
 /// must accept and return a job, whose duration the history records as `run_ms`. Meanwhile the run becomes quiet.
 /// Finally, this waits until all nodes have the same state.
-pub async fn recover(context: &RunContext, back: impl Future<Output = ()>, run_ms: Option<u64>) -> Instant {
+pub async fn recover(context: &RunContext, nodes_are_back: impl Future<Output = ()>, run_ms: Option<u64>) -> Instant {
     let healed = Instant::now();
     let deadline = healed + SETTLE_TIMEOUT;
     context.reset_polls();
 
-    let calm = async {
+    let cool_down = async {
         sleep_until(healed + COOL_DOWN_PERIOD).await;
         context.quieten();
     };
-    let served = async {
-        back.await;
+    let probe_nodes = async {
+        nodes_are_back.await;
         join_all(context.endpoints().into_iter().map(|endpoint| write_and_read(context, endpoint, run_ms, deadline)))
             .await;
     };
-    tokio::join!(calm, served);
+    tokio::join!(cool_down, probe_nodes);
 
     // Wait for equal states before any further request, because polls find them only while no client writes.
     until(deadline, || context.have_same_state()).await;
@@ -233,10 +238,12 @@ pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
             let Ok((jobs, _)) = jobs::pages(&context.new_client(endpoint)).await else { continue };
 
             // Read each job when it is first seen to have ended, so that the history bounds the time of its end.
-            let is_new = |job: &&Job| is_over(job) && !is_of_flow(job) && !seen.get(&job.id).is_some_and(is_over);
-            let ended: Vec<_> = jobs.iter().filter(is_new).collect();
-            let read = async |(first, proc): (usize, u32)| {
-                for job in ended.iter().skip(first).step_by(END_READERS) {
+            // Jobs of flows are skipped, because their own clients read them.
+            let was_over = |job: &Job| seen.get(&job.id).is_some_and(is_over);
+            let newly_ended: Vec<_> =
+                jobs.iter().filter(|job| is_over(job) && !was_over(job) && !is_of_flow(job)).collect();
+            let read = async |(reader, proc): (usize, u32)| {
+                for job in newly_ended.iter().skip(reader).step_by(END_READERS) {
                     let _ = jobs::get(context, proc, endpoint, &job.id, false).await;
                 }
             };
@@ -246,7 +253,8 @@ pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
             break;
         }
 
-        if seen.values().all(is_over) && !seen.is_empty() || Instant::now() > deadline {
+        let have_all_ended = !seen.is_empty() && seen.values().all(is_over);
+        if have_all_ended || Instant::now() > deadline {
             return seen;
         }
         sleep(Duration::from_millis(100)).await;
@@ -269,10 +277,10 @@ async fn audit(
     }
 
     // Prefer jobs that were retried, and newer jobs, because those ran during the faults.
-    let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
-    let again = over().filter(|job| job.attempt > 1);
-    let once = over().filter(|job| job.attempt <= 1);
-    for job in again.chain(once).take(logs) {
+    let ended = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
+    let retried = ended().filter(|job| job.attempt > 1);
+    let not_retried = ended().filter(|job| job.attempt <= 1);
+    for job in retried.chain(not_retried).take(logs) {
         witnessed::read_at(context, endpoint, &job.id, job.attempt).await;
     }
 }

@@ -74,12 +74,16 @@ pub(super) async fn drive(world: &mut World, steps: &[Step]) {
         // Begin the faults that are due. A fault without a target keeps waiting, until its timeout.
         waiting.retain(|(number, step)| {
             let start = start_of(step);
-            if now < start || active.iter().any(|timed| nemesis::is_alone(&timed.fault)) {
+            let is_blocked = active.iter().any(|timed| nemesis::is_alone(&timed.fault));
+            if now < start || is_blocked {
                 return true;
             }
+
             let key = number.to_string();
             let Some(fault) = begin_fault(world, &key, step, active.is_empty()) else {
-                return now < start.max(last_fault_at) + FAULT_TARGET_TIMEOUT;
+                // The timeout runs only while no other fault is active, because that fault may hold the target.
+                let give_up_at = start.max(last_fault_at) + FAULT_TARGET_TIMEOUT;
+                return now < give_up_at;
             };
             let duration = Duration::from_millis(step.for_ms);
             active.push(TimedFault { key, fault, begun: now, duration, extension: Duration::ZERO });

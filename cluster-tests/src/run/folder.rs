@@ -25,10 +25,12 @@ const STDERR_EXTENSION: &str = "err";
 /// `stderr`.
 pub fn write(folder: &Path, plan: &Plan, history: &History, [marks, stderr]: [&Path; 2]) -> io::Result<()> {
     fs::create_dir_all(folder)?;
-    let old =
-        [files_with_extension(folder, HISTORY_EXTENSION)?, files_with_extension(folder, STDERR_EXTENSION)?].concat();
-    for old in old.into_iter().chain([folder.join(PLAN_FILE)]) {
-        match fs::remove_file(old) {
+
+    // Remove the files of an earlier run.
+    let old_histories = files_with_extension(folder, HISTORY_EXTENSION)?;
+    let old_stderr = files_with_extension(folder, STDERR_EXTENSION)?;
+    for file in old_histories.into_iter().chain(old_stderr).chain([folder.join(PLAN_FILE)]) {
+        match fs::remove_file(file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -40,18 +42,19 @@ pub fn write(folder: &Path, plan: &Plan, history: &History, [marks, stderr]: [&P
         fs::copy(&from, folder.join(name))?;
     }
 
-    let mut files = BTreeMap::new();
+    // Copy the marks of the witnesses, and count their lines for the seal.
+    let mut line_counts = BTreeMap::new();
     for from in files_with_extension(marks, HISTORY_EXTENSION)? {
         let Some(name) = from.file_name() else { continue };
         let lines = complete_lines(&from)?;
         fs::write(folder.join(name), &lines)?;
-        files.insert(name.to_string_lossy().into_owned(), lines.iter().filter(|&&byte| byte == b'\n').count());
+        line_counts.insert(name.to_string_lossy().into_owned(), lines.iter().filter(|&&byte| byte == b'\n').count());
     }
 
-    // The seal counts the lines of each file, its own line included.
+    // The seal is itself a line of the history file, so that file has one more line.
     history.seal(|records| {
-        files.insert(HISTORY_FILE.to_owned(), records + 1);
-        (DRIVER, Note::Seal(Seal { files }))
+        line_counts.insert(HISTORY_FILE.to_owned(), records + 1);
+        (DRIVER, Note::Seal(Seal { files: line_counts }))
     });
     history.write(&folder.join(HISTORY_FILE))
 }

@@ -36,10 +36,10 @@ fn of_agents(agents: &[Agent]) -> Vec<InventoryItem> {
 /// are not leftovers.
 fn watchers(agent: &Agent, agents: &[Agent]) -> Vec<InventoryItem> {
     let dir = agent.data.join("slots");
-    let of = |what: &'static str| {
+    let processes_named = |what: &'static str| {
         processes::named_within(&format!("hodei-{what}"), &dir).into_iter().map(move |pid| (what, pid.as_raw()))
     };
-    let all = ["watchdog", "guardian"].into_iter().flat_map(of);
+    let all = ["watchdog", "guardian"].into_iter().flat_map(processes_named);
     all.filter_map(|(what, pid)| {
         let owner = attempt_of_descendants(pid, agents).or_else(|| (!has_parent(pid)).then(String::new))?;
         Some(found(what, pid.to_string(), owner))
@@ -83,8 +83,8 @@ fn owner(pid: i32, agents: &[Agent]) -> Option<String> {
     let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let variable = |name: &str| {
         let prefix = format!("{name}=");
-        let of = environment.split(|&byte| byte == 0).find_map(|var| var.strip_prefix(prefix.as_bytes()));
-        of.map(|value| String::from_utf8_lossy(value).into_owned())
+        let value = environment.split(|&byte| byte == 0).find_map(|var| var.strip_prefix(prefix.as_bytes()));
+        value.map(|value| String::from_utf8_lossy(value).into_owned())
     };
     let worker = variable("HODEI_WORKER_ID")?;
     agents.iter().find(|agent| agent.worker == worker)?;
@@ -112,6 +112,6 @@ fn groups_below(dir: &Path) -> Vec<String> {
 
 /// The job and the attempt of a control group, which is named `hodei-<job>-<attempt>-<fence>`.
 fn attempt_of_group(group: &str) -> Option<(&str, &str)> {
-    let (of, _fence) = group.strip_prefix("hodei-")?.rsplit_once('-')?;
-    of.rsplit_once('-')
+    let (job_and_attempt, _fence) = group.strip_prefix("hodei-")?.rsplit_once('-')?;
+    job_and_attempt.rsplit_once('-')
 }

@@ -49,14 +49,14 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     drive(world, &plan.steps).await;
 
     // Kill the leader, and wait for another complete flow.
-    let mut death = start(world, "kill_leader", plan.seed).await;
+    let mut leader_kill = start(world, "kill_leader", plan.seed).await;
     let died_ns = now_ns();
     let is_down = |node: &usize| !world.cluster.nodes[*node].is_started();
-    if world.nodes.len() == 3 && world.apart.is_some_and(|ends| !ends.iter().any(is_down)) {
-        // The two survivors cannot reach each other, so they need the killed node for a majority.
-        if let Some(death) = death.take() {
-            heal_fault(world, "kill_leader", death);
-        }
+
+    // If a lasting partition separates the only two survivors, a majority needs the killed node. So restart it.
+    let are_survivors_apart = world.nodes.len() == 3 && world.apart.is_some_and(|pair| !pair.iter().any(is_down));
+    if are_survivors_apart && let Some(fault) = leader_kill.take() {
+        heal_fault(world, "kill_leader", fault);
     }
     if !until(world, |_| flows.has_progressed(died_ns)).await {
         return;
@@ -76,8 +76,8 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     for poll in polls {
         poll.joined(&context, CLIENT_STOP_TIMEOUT).await;
     }
-    if let Some(death) = death {
-        heal_fault(world, "kill_leader", death);
+    if let Some(leader_kill) = leader_kill {
+        heal_fault(world, "kill_leader", leader_kill);
     }
 }
 

@@ -24,9 +24,9 @@ pub fn ready(plan: &Plan) -> Result<(), String> {
         binaries::find(name)?;
     }
     if plan.needs_failpoints() {
-        ["hodei-node", "hodei-agent"]
-            .into_iter()
-            .try_for_each(|name| binaries::find_with_failpoints(name).map(drop))?;
+        for name in ["hodei-node", "hodei-agent"] {
+            binaries::find_with_failpoints(name)?;
+        }
     }
     if plan.needs_clocks() {
         faketime::ready()?;

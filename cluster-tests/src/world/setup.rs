@@ -33,8 +33,8 @@ pub struct Setup {
 
 /// Starts the nodes and agents on these hosts. A node without a disk keeps its data in the cluster's directory.
 pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Host]; 2], disks: &[Disk]) -> Cluster {
-    let clocks = setup.needs_clocks;
-    if clocks {
+    let has_fake_clocks = setup.needs_clocks;
+    if has_fake_clocks {
         faketime::ready().unwrap_or_else(|why| panic!("{why}"));
     }
 
@@ -49,7 +49,7 @@ pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Ho
         if let Some(disk) = disks.get(index) {
             node.data = disk.path().join("data");
         }
-        if clocks {
+        if has_fake_clocks {
             let clock = faketime::of(dir, index);
             faketime::set(&clock, 0);
             node.env = faketime::faked(&clock);

@@ -36,8 +36,10 @@ pub(super) async fn inflict(world: &World, action: Action, targets: &[Machine], 
         Action::Kill | Action::KillForLong => take_down(world, &nodes, World::kill, period).await,
         Action::Stop => take_down(world, &nodes, World::stop, period).await,
         Action::Vanish => {
-            let rest = others.into_iter().chain((0..world.plan.agents).map(Machine::Agent)).chain([Machine::Users]);
-            let directions = both_ways(targets, &rest.collect::<Vec<_>>());
+            // Cut the targets off from every machine, so that no peer notices the kill.
+            let agents = (0..world.plan.agents).map(Machine::Agent);
+            let peers: Vec<_> = others.into_iter().chain(agents).chain([Machine::Users]).collect();
+            let directions = both_ways(targets, &peers);
             tokio::join!(cut(&directions, period), take_down(world, &nodes, World::kill, period));
         }
         Action::Transfer => {
@@ -52,8 +54,10 @@ pub(super) async fn inflict(world: &World, action: Action, targets: &[Machine], 
         Action::Separate => cut(&one_way(targets, targets), period).await,
         Action::LoseAnswers => lose_answers(targets[0], targets[1], period).await,
         Action::Ring => {
-            let apart = |at: usize| both_ways(&[targets[at]], &[targets[(at + 2) % targets.len()]]);
-            cut(&(0..targets.len()).flat_map(apart).collect::<Vec<_>>(), period).await;
+            // Cut each node off from the node two places further on, which leaves only links between neighbours.
+            let chord = |place: usize| both_ways(&[targets[place]], &[targets[(place + 2) % targets.len()]]);
+            let chords: Vec<_> = (0..targets.len()).flat_map(chord).collect();
+            cut(&chords, period).await;
         }
         Action::Bridge => cut(&both_ways(&targets[..2], &targets[3..]), period).await,
         Action::Delay => delay_messages(world, period).await,
@@ -90,10 +94,10 @@ async fn delay_messages(world: &World, period: Duration) {
     world.order(move |sim| sim.set_max_message_latency(usual));
 }
 
-/// Ends the nodes with `end`, and starts them again after `period`.
-async fn take_down(world: &World, nodes: &[usize], end: fn(&World, usize), period: Duration) {
+/// Kills or stops the nodes with `shut_down`, and restarts them after `period`.
+async fn take_down(world: &World, nodes: &[usize], shut_down: fn(&World, usize), period: Duration) {
     for &node in nodes {
-        end(world, node);
+        shut_down(world, node);
     }
     sleep(period).await;
     for &node in nodes {

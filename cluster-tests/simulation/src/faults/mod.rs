@@ -91,8 +91,11 @@ impl Nemesis<'_> {
         let Ok(answer) = within(client.list_findings(RunContext::ask(ListFindingsRequest {}))).await else {
             return false;
         };
-        let worst = answer.into_inner().findings.into_iter().find(|finding| finding.severity != "notice");
-        worst.inspect(|finding| tracing::info!("doctor: {}", finding.message)).is_none()
+        let problem = answer.into_inner().findings.into_iter().find(|finding| finding.severity != "notice");
+        if let Some(problem) = &problem {
+            tracing::info!("doctor: {}", problem.message);
+        }
+        problem.is_none()
     }
 
     async fn wait_for(&self, target: Target) -> Vec<Machine> {
@@ -147,18 +150,22 @@ impl Nemesis<'_> {
         let mut agents: Vec<_> = (0..self.world.plan.agents).filter(|it| is_free(&Machine::Agent(*it))).collect();
         agents.shuffle(&mut rand::rng());
 
-        // Prefer an agent that is connected to the node.
+        // Pairs a node with a free agent, preferably one that is connected to that node.
         let with_agent = |node: Machine| {
             let gateway = Some(node.address().to_string());
-            let is_there = |agent: &&usize| self.world.agents.borrow()[**agent].tally.borrow().gateway == gateway;
-            Some(vec![node, Machine::Agent(*agents.iter().find(is_there).or(agents.first())?)])
+            let is_connected = |agent: &&usize| self.world.agents.borrow()[**agent].tally.borrow().gateway == gateway;
+            let agent = agents.iter().find(is_connected).or(agents.first())?;
+            Some(vec![node, Machine::Agent(*agent)])
         };
 
         // A fault that needs the leader and several followers waits until all nodes are free.
-        let count = self.world.nodes.len();
-        let leader_and = |further: usize| {
-            let all_are_free = followers.len() + 1 == count;
-            Some([&[leader.filter(|_| all_are_free)?], &followers[..further]].concat())
+        let node_count = self.world.nodes.len();
+        let leader_with_followers = |follower_count: usize| {
+            let all_are_free = followers.len() + 1 == node_count;
+            if !all_are_free {
+                return None;
+            }
+            Some([&[leader?], &followers[..follower_count]].concat())
         };
 
         match target {
@@ -167,9 +174,9 @@ impl Nemesis<'_> {
             Target::AnyNode => Some(vec![self.world.node_machines().filter(is_free).choose(&mut rand::rng())?]),
             Target::LeaderAndFollower => Some(vec![leader?, *followers.first()?]),
             Target::TwoFollowers => Some(followers.get(..2)?.to_vec()),
-            Target::Minority => leader_and(count / 2 - 1),
-            Target::Majority => leader_and(count / 2),
-            Target::AllNodes => leader_and(count - 1),
+            Target::Minority => leader_with_followers(node_count / 2 - 1),
+            Target::Majority => leader_with_followers(node_count / 2),
+            Target::AllNodes => leader_with_followers(node_count - 1),
             Target::Agent => Some(vec![Machine::Agent(*agents.first()?)]),
             Target::LeaderAndAgent => with_agent(leader?),
             Target::FollowerAndAgent => with_agent(*followers.first()?),

@@ -135,8 +135,11 @@ impl Attempt {
             Capacity { slots: 1, cpu_millis: resources.cpu_millis, memory_mb: resources.memory_mb, reserved: false };
         running.insert(job.clone(), Running { attempt: *attempt, worker: worker.clone(), needs });
 
-        let exceeds = |of: fn(&Capacity) -> u64| {
-            running.values().filter(|it| it.worker == *worker).map(|it| of(&it.needs)).sum::<u64>() > of(&offered)
+        // S14: the attempts on this worker must together fit into its capacity.
+        let exceeds = |resource: fn(&Capacity) -> u64| {
+            let on_worker = running.values().filter(|other| other.worker == *worker);
+            let used: u64 = on_worker.map(|other| resource(&other.needs)).sum();
+            used > resource(&offered)
         };
         if exceeds(|it| it.slots) || exceeds(|it| it.cpu_millis) || exceeds(|it| it.memory_mb) {
             programs.context.violation(format!("S14: with job {job}, worker {worker} runs more than it has room for"));
@@ -176,7 +179,8 @@ impl Attempt {
         while Instant::now() < until {
             mark(MarkKind::Beat, Some(printed.iter().sum()));
             for line in 0..lines_per_beat {
-                let stream = 1 + u8::from(line % 3 == 2);
+                // Every third line goes to stderr (stream 2). Each stream numbers its lines separately.
+                let stream: u8 = if line % 3 == 2 { 2 } else { 1 };
                 let number = &mut printed[usize::from(stream - 1)];
                 self.process.print(stream, &lines.line(stream.into(), *number));
                 *number += 1;

@@ -75,7 +75,7 @@ async fn wait_for_success(context: &RunContext, id: &str, rng: &mut SmallRng) {
             },
             Err(status) if is_removed(&status) => return,
             Err(status) if status.code() == tonic::Code::NotFound => {
-                return context.violation(format!("S1: job {id} was acknowledged: {}", status.message()));
+                return context.violation(format!("S1: job {id} was acknowledged, but is lost: {}", status.message()));
             }
             Err(_) => {}
         }

@@ -55,7 +55,7 @@ jobs.share = {run = "share", outputs = "share", inputs = ["made"], machines = 2}
 jobs.all = {run = "all", outputs = "all", inputs = ["part", "share"]}
 "#;
 const SECRET: &str = "correct horse";
-/// The sizes of the input files. Each flow has a number, its *word*, which determines its file.
+/// The sizes of the input files. A flow's input seed chooses the size and the content of its file.
 const INPUT_SIZES: [usize; 4] = [100, 2_000, 3_000, 70_000];
 /// The outputs of each flow that are read and compared.
 const OUTPUTS: [Output; 6] = [
@@ -95,8 +95,8 @@ pub struct Flows {
     records_tasks: bool,
     /// Whether retention must keep the outputs readable.
     is_kept: bool,
-    /// The word of each pipeline whose outputs were read once.
-    words: Mutex<BTreeMap<String, usize>>,
+    /// The input seed of each flow whose outputs have been read once, by pipeline id.
+    input_seeds: Mutex<BTreeMap<String, usize>>,
 }
 
 impl Flows {
@@ -112,12 +112,12 @@ impl Flows {
             has_gang: plan.workload == Workload::Batch,
             records_tasks: plan.workload == Workload::Jobs,
             is_kept: plan.keeps_outputs(),
-            words: Mutex::default(),
+            input_seeds: Mutex::default(),
         })
     }
 
-    fn words(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        self.words.lock().expect("no holder of this lock panics")
+    fn input_seeds(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
+        self.input_seeds.lock().expect("no holder of this lock panics")
     }
 
     fn note(&self, id: &str, flow: Flow) {
@@ -128,10 +128,11 @@ impl Flows {
     pub async fn submit(self: Arc<Self>) {
         let (_, mut rng) = self.context.process();
         while !self.context.is_quiet() {
-            let words = if rng.random() { INPUT_SIZES.len() } else { 1_000_000 };
-            let word = rng.random_range(0..words);
+            // Half of the flows draw from only a few seeds, so that they share input bundles.
+            let seed_count = if rng.random() { INPUT_SIZES.len() } else { 1_000_000 };
+            let input_seed = rng.random_range(0..seed_count);
             let asked_ns = now_ns();
-            let id = self.start(word).await;
+            let id = self.start(input_seed).await;
             if self.has_gang && rng.random_ratio(1, CANCELLED_ONE_IN) {
                 RunContext::pause(&mut rng, FLOW_INTERVAL).await;
                 self.cancel(&id).await;
@@ -141,14 +142,14 @@ impl Flows {
             // Read each output once, which waits for the flow to finish.
             self.note_submission(&id, asked_ns);
             for output in OUTPUTS {
-                while self.read(&id, word, output, false).await.is_err() {
+                while self.read(&id, input_seed, output, false).await.is_err() {
                     sleep(RETRY_DELAY).await;
                 }
             }
             if self.records_tasks {
                 tasks::record(&self.context, &id, job_of(&id, "part")).await;
             }
-            self.words().insert(id.clone(), word);
+            self.input_seeds().insert(id.clone(), input_seed);
 
             if rng.random_ratio(1, REMOVED_ONE_IN) {
                 self.note(&id, Flow::Released);
@@ -170,33 +171,38 @@ impl Flows {
     }
 
     /// Uploads the input of a flow and submits its pipeline. Returns the pipeline's id.
-    async fn start(&self, word: usize) -> String {
-        let packed = &files::pack("sent", input_bytes(word));
+    async fn start(&self, input_seed: usize) -> String {
+        let packed = &files::pack("sent", input_bytes(input_seed));
         retry_until_ok(&self.context, |client| files::upload(client.channel(), packed, None)).await;
 
+        // Build the pipeline file. The constraint keeps its jobs off the agents that tests drive by hand.
         let avoided = jobs::avoid_manual_agents();
         let constraint = format!("{{attribute = '{}', operator = '{}'}}", avoided.attribute, avoided.operator);
-        let end = if self.has_gang { END_WITH_GANG } else { END_WITHOUT_GANG };
+        let last_jobs = if self.has_gang { END_WITH_GANG } else { END_WITHOUT_GANG };
         let request = &RunPipelineRequest {
             id: Uuid::now_v7().to_string(),
-            file: format!("defaults.constraints = [{constraint}]{JOBS}{end}"),
-            params: [("word".to_owned(), word.to_string())].into(),
+            file: format!("defaults.constraints = [{constraint}]{JOBS}{last_jobs}"),
+            params: [("word".to_owned(), input_seed.to_string())].into(),
             bundles: vec![packed.bundle.digest.clone()],
             ..RunPipelineRequest::default()
         };
 
-        let run = |client: Client| async move {
+        let submit = |client: Client| async move {
             match pipelines(&client).run_pipeline(RunContext::ask(request.clone())).await {
+                Ok(_) => Ok(()),
+                // The cluster has lost the input, which violates S19. Upload it again, so that the retry can succeed.
                 Err(status) if status.code() == Code::NotFound => {
-                    self.context.violation(format!("S19: an upload was acknowledged: {}", status.message()));
-                    files::upload(client.channel(), packed, None).await.and(Err(status))
+                    self.context
+                        .violation(format!("S19: an upload was acknowledged, but is lost: {}", status.message()));
+                    files::upload(client.channel(), packed, None).await?;
+                    Err(status)
                 }
-                // If the first answer was lost, retention may have removed the pipeline before this retry.
+                // If the first response was lost, retention may have removed the pipeline before this retry.
                 Err(status) if status.message().contains("removed") => Ok(()),
-                answer => answer.map(drop),
+                Err(status) => Err(status),
             }
         };
-        retry_until_ok(&self.context, run).await;
+        retry_until_ok(&self.context, submit).await;
         request.id.clone()
     }
 
@@ -223,12 +229,12 @@ impl Flows {
     pub async fn reread(self: Arc<Self>) {
         let (_, mut rng) = self.context.process();
         let reads = stream::repeat_with(|| {
-            let flow = self.words().iter().map(|(id, word)| (id.clone(), *word)).choose(&mut rng);
+            let flow = self.input_seeds().iter().map(|(id, input_seed)| (id.clone(), *input_seed)).choose(&mut rng);
             flow.zip(OUTPUTS.into_iter().choose(&mut rng))
         });
         let read = async |chosen: Option<((String, usize), Output)>| {
-            if let Some(((id, word), output)) = chosen {
-                let _ = self.read(&id, word, output, false).await;
+            if let Some(((id, input_seed), output)) = chosen {
+                let _ = self.read(&id, input_seed, output, false).await;
             }
             sleep(REREAD_INTERVAL).await;
         };
@@ -238,11 +244,11 @@ impl Flows {
 
     /// Waits until retention has removed all pipelines.
     pub async fn wait_for_removal(&self) {
-        let by = Instant::now() + REMOVAL_TIMEOUT;
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
         let list =
             |client: Client| async move { pipelines(&client).list_pipelines(ListPipelinesRequest::default()).await };
         while !retry_until_ok(&self.context, list).await.into_inner().pipelines.is_empty() {
-            if Instant::now() > by {
+            if Instant::now() > deadline {
                 return self.context.violation("retention has not removed all pipelines".to_owned());
             }
             sleep(RETRY_DELAY).await;
@@ -251,24 +257,24 @@ impl Flows {
 
     /// Reads every flow once more.
     pub async fn audit(&self) {
-        let by = Instant::now() + AUDIT_TIMEOUT;
-        let read = async |(id, word): (String, usize)| {
+        let deadline = Instant::now() + AUDIT_TIMEOUT;
+        let read = async |(id, input_seed): (String, usize)| {
             for output in OUTPUTS {
-                while let Err(status) = self.read(&id, word, output, true).await {
-                    if Instant::now() > by {
-                        self.note_read(&id, word, output, Found::Error(status.message().to_owned()), true);
+                while let Err(status) = self.read(&id, input_seed, output, true).await {
+                    if Instant::now() > deadline {
+                        self.note_read(&id, input_seed, output, Found::Error(status.message().to_owned()), true);
                         break;
                     }
                     sleep(RETRY_DELAY).await;
                 }
             }
         };
-        let words = self.words().clone();
-        stream::iter(words).for_each_concurrent(8, read).await;
+        let flows = self.input_seeds().clone();
+        stream::iter(flows).for_each_concurrent(8, read).await;
     }
 
     /// Reads an output at a random node, and records the answer if it is definite.
-    async fn read(&self, id: &str, word: usize, output: Output, is_last: bool) -> Result<(), Status> {
+    async fn read(&self, id: &str, input_seed: usize, output: Output, is_last: bool) -> Result<(), Status> {
         let client = any_client(&self.context);
         let job = match output {
             Output::State => job_of(id, "all").to_string(),
@@ -289,38 +295,47 @@ impl Flows {
 
         let found = match content {
             Ok(content) => Found::Content(content),
-            // The node says that the output is gone for good, which is allowed only if its job was removed. So ask for
-            // the job, and record the error as wrong content if the job was not removed.
             Err(status) if matches!(status.code(), Code::NotFound | Code::DataLoss) => {
-                match end_state(&client, selector).await {
-                    Ok(_) if self.is_kept && is_removed(&status) => Found::Removed,
-                    Ok(_) => Found::Content(status.message().to_owned()),
-                    Err(status) if is_removed(&status) => Found::Removed,
-                    Err(status) if status.code() == Code::NotFound => Found::Content(status.message().to_owned()),
-                    Err(status) => return Err(status),
-                }
+                self.classify_missing_output(&client, selector, &status).await?
             }
             Err(status) => return Err(status),
         };
 
-        self.note_read(id, word, output, found, is_last);
+        self.note_read(id, input_seed, output, found, is_last);
         Ok(())
     }
 
-    fn note_read(&self, id: &str, word: usize, output: Output, found: Found, is_last: bool) {
+    /// Decides what to record for an output that a node reports as permanently missing. Only removal excuses that.
+    /// Any other error is recorded as the output's content, so that the checker rejects it.
+    async fn classify_missing_output(
+        &self,
+        client: &Client,
+        job: JobSelector,
+        read_error: &Status,
+    ) -> Result<Found, Status> {
+        match end_state(client, job).await {
+            Ok(_) if self.is_kept && is_removed(read_error) => Ok(Found::Removed),
+            Ok(_) => Ok(Found::Content(read_error.message().to_owned())),
+            Err(job_error) if is_removed(&job_error) => Ok(Found::Removed),
+            Err(job_error) if job_error.code() == Code::NotFound => Ok(Found::Content(job_error.message().to_owned())),
+            Err(job_error) => Err(job_error),
+        }
+    }
+
+    fn note_read(&self, id: &str, input_seed: usize, output: Output, found: Found, is_last: bool) {
         self.note(
             id,
-            Flow::Read { output: format!("{output:?}"), expected: self.expected(word, output), found, is_last },
+            Flow::Read { output: format!("{output:?}"), expected: self.expected(input_seed, output), found, is_last },
         );
     }
 
-    fn expected(&self, word: usize, output: Output) -> String {
-        let made = [input_bytes(word), SECRET.into()].concat();
+    fn expected(&self, input_seed: usize, output: Output) -> String {
+        let made = [input_bytes(input_seed), SECRET.into()].concat();
         let of_task = |task: u8| [&made[..], &[b'0' + task]].concat();
         match output {
             Output::State => "Succeeded".to_owned(),
-            Output::Log(_, None) => format!("{word}\n"),
-            Output::Log(_, Some(task)) => format!("{word} {task}\n"),
+            Output::Log(_, None) => format!("{input_seed}\n"),
+            Output::Log(_, Some(task)) => format!("{input_seed} {task}\n"),
             Output::Files("made") => summary(&[("made".to_owned(), made.clone())].into()),
             Output::Files("part") => summary(&[1, 2, 3].map(|task| (format!("{task}/part"), of_task(task))).into()),
             Output::Files(_) => {
@@ -339,9 +354,9 @@ fn job_of(pipeline: &str, name: &str) -> JobId {
     planned_job_id(pipeline.parse().expect("it is the id of a pipeline"), name)
 }
 
-fn input_bytes(word: usize) -> Vec<u8> {
-    let mut bytes = vec![0; INPUT_SIZES[word % INPUT_SIZES.len()]];
-    SmallRng::seed_from_u64(word as u64).fill_bytes(&mut bytes);
+fn input_bytes(input_seed: usize) -> Vec<u8> {
+    let mut bytes = vec![0; INPUT_SIZES[input_seed % INPUT_SIZES.len()]];
+    SmallRng::seed_from_u64(input_seed as u64).fill_bytes(&mut bytes);
     bytes
 }
 
