@@ -174,7 +174,8 @@ impl Cli {
         let mut child = command.kill_on_drop(true).spawn().expect("hodei-node starts");
         if let (Some(input), Some(mut pipe)) = (input, child.stdin.take()) {
             use tokio::io::AsyncWriteExt;
-            // If the program does not read its input, it closes the pipe early. Its exit code tells what happened.
+            // Ignore a broken pipe: the command may exit without reading its input, and its exit code shows any
+            // failure.
             let _ = pipe.write_all(input.as_bytes()).await;
         }
 

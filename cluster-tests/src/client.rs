@@ -143,9 +143,9 @@ pub struct Entry {
 pub struct Log {
     /// The entries in the order of arrival.
     pub entries: Vec<Entry>,
-    /// The ends of attempts that the stream has announced.
+    /// The end-of-log events that the stream has sent for the job's attempts.
     pub ends: Vec<wire::AttemptLogEnd>,
-    /// The job in its final state, if the stream delivered its end.
+    /// The job in its final state, if the stream included a `JobEnd` event.
     pub job: Option<wire::Job>,
 }
 

@@ -226,7 +226,7 @@ impl Cluster {
     pub async fn start_agent(&mut self, index: usize) {
         self.agents[index].start();
         let worker = self.agents[index].worker.clone();
-        // The worker is busy if a job was waiting for it.
+        // Accept `Busy` too, because a pending job may be placed on the worker at once.
         let takes_jobs = |row: &Value| row["state"] == "Ready" || row["state"] == "Busy";
         let row = self.wait_worker(&worker, |row| takes_jobs(row) && !row["gateway"].is_null()).await;
 
@@ -350,7 +350,7 @@ impl Cluster {
     /// The Raft id of a node.
     ///
     /// # Panics
-    /// If no running node knows it.
+    /// If the node does not appear in `cluster status` in time.
     pub async fn id_of(&self, node: usize) -> u64 {
         let address = self.nodes[node].address.to_string();
         wait::until("the node is a member", SETTLE_TIMEOUT, || {

@@ -47,14 +47,14 @@ pub struct NodeEndpoint {
     pub starts: u32,
 }
 
-/// The program that witnessed jobs run, and the directory in which it records when they run.
+/// The path of the program `witness`, and the directory in which it records when each attempt runs.
 #[derive(Clone, Debug, Default)]
 pub struct Witnesses {
     pub program: String,
     pub dir: String,
 }
 
-/// What polls have shown of a node since [`RunContext::reset_polls`].
+/// The results of polling one node since [`RunContext::reset_polls`].
 #[derive(Clone, Debug, Default)]
 struct NodePolls {
     /// How often the node was polled.
@@ -91,7 +91,7 @@ struct Inner {
     accepted: Mutex<Option<String>>,
     /// The position that each stream of all events has reached.
     stream_positions: Mutex<HashMap<u32, EventPosition>>,
-    /// Whether clients must begin nothing new.
+    /// Whether clients must stop starting new work.
     quiet: AtomicBool,
     /// Whether all clients must end.
     over: AtomicBool,
@@ -253,7 +253,7 @@ impl RunContext {
         self.inner.stream_positions.lock().expect("comparing positions does not panic").insert(stream, position);
     }
 
-    /// Whether this number of streams have all reached the same position.
+    /// Whether exactly `streams` event streams have recorded a position, and all positions are equal.
     pub fn streams_agree(&self, streams: usize) -> bool {
         let stream_positions = self.inner.stream_positions.lock().expect("comparing positions does not panic");
         stream_positions.len() == streams
@@ -296,17 +296,17 @@ impl RunContext {
         (proc, SmallRng::seed_from_u64(self.inner.seed ^ (u64::from(proc) << 32)))
     }
 
-    /// Whether clients must begin nothing new.
+    /// Whether clients must stop starting new work.
     pub fn is_quiet(&self) -> bool {
         self.inner.quiet.load(Ordering::Relaxed)
     }
 
-    /// Tells clients to begin nothing new.
+    /// Tells clients to finish their current work and to start no more.
     pub fn quieten(&self) {
         self.inner.quiet.store(true, Ordering::Relaxed);
     }
 
-    /// Whether all clients must end, those that read streams included.
+    /// Whether all clients must exit, including the readers of streams.
     pub fn is_over(&self) -> bool {
         self.inner.over.load(Ordering::Relaxed)
     }
@@ -351,10 +351,10 @@ fn polls(node_polls: &HashMap<u64, NodePolls>, endpoint: NodeEndpoint) -> Option
     node_polls.get(&endpoint.id?)
 }
 
-/// Waits for an answer, but only a little longer than its deadline.
+/// Waits for a response, and gives up shortly after [`REQUEST_TIMEOUT`].
 ///
 /// # Errors
-/// The error of the answer, or `DeadlineExceeded` if there is none.
+/// The request's own error, or `DeadlineExceeded` if no response arrives.
 pub async fn within<T>(answer: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, tonic::Status> {
     let limit = REQUEST_TIMEOUT + Duration::from_millis(300);
     tokio::time::timeout(limit, answer)

@@ -88,14 +88,14 @@ impl Disk {
         disk
     }
 
-    /// Fills the memory below the file system. Writes succeed, but making them durable fails.
+    /// Fills the tmpfs that holds the disk's image. Writes to the disk then succeed, but fsync fails.
     ///
     /// # Panics
     /// If the image is not in memory.
     pub fn exhaust(&self) {
         let memory = self.memory.as_ref().expect("its image is in memory");
-        // Filling all of it can take seconds, during which the clients on this thread would miss their deadlines. The kernel
-        // refuses to shrink it if the image has outgrown the margin meanwhile.
+        // Shrink the tmpfs first, because filling all of it would block the clients on this thread for seconds. If the
+        // image has grown beyond the margin meanwhile, the resize fails, and the fill only takes longer.
         let used = fs::metadata(&self.image).expect("the image exists").blocks() * 512;
         let _ = resize_memory(memory, used + SHRINK_MARGIN_BYTES);
         fill(&memory.join("filler")).expect("memory can be filled");
@@ -137,7 +137,8 @@ impl Disk {
     /// If a process still uses the disk.
     pub fn restore_power(&self) {
         run(Command::new("umount").arg(&self.at));
-        // The kernel may release the loop device later. Until then, `mount` would use it again, with the failed file system.
+        // Wait until the kernel has detached the loop device. Otherwise `mount` would reuse the device, and with it the
+        // failed file system.
         let mut devices = Command::new("losetup");
         devices.arg("--associated").arg(&self.image);
         let deadline = Instant::now() + DETACH_TIMEOUT;
@@ -148,7 +149,7 @@ impl Disk {
         self.mount();
     }
 
-    /// Makes the file system report an error in itself. It refuses writes from then on, until [`Disk::restore_power`].
+    /// Triggers an ext4 error, which makes the file system read-only until [`Disk::restore_power`].
     ///
     /// # Panics
     /// If the kernel refuses.
@@ -174,7 +175,7 @@ impl Disk {
     }
 
     fn mount(&self) {
-        // Without `--rw`, it falls back to a read-only mount.
+        // Without `--rw`, `mount` falls back to a read-only mount.
         run(Command::new("mount").args(["--rw", "-o", "loop,errors=remount-ro"]).arg(&self.image).arg(&self.at));
     }
 }
@@ -241,7 +242,7 @@ pub fn sweep(prefix: &str) {
 /// Fills the file system with one file, to the last byte.
 pub fn fill(path: &Path) -> io::Result<()> {
     let mut filler = File::create(path)?;
-    // Reserve space first, which is fast. The rest is written.
+    // Allocate most of the space with `fallocate`, which is fast. Then fill the remainder with ever smaller writes.
     let mut taken = 0;
     let mut piece = 1_i64 << 30;
     while piece >= 1 << 16 {
@@ -341,7 +342,8 @@ mod tests {
             let _ = report_written.send(());
         });
         assert!(written.recv_timeout(Duration::from_millis(300)).is_err());
-        // Drop the value as a panicking test would.
+
+        // Drop the guard during a panic, as a failing test would. That must thaw the disk too.
         let dropped = thread::spawn(move || {
             let _frozen = frozen;
             std::panic::resume_unwind(Box::new("a test panics"));

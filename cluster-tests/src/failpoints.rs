@@ -32,12 +32,13 @@ impl Failpoints {
         ]
     }
 
-    /// The one variable that makes a process follow these orders, and changes nothing else.
+    /// The environment variable that points a process at its file of orders, without the other settings of
+    /// [`Failpoints::environment`].
     pub fn orders_variable(&self) -> (String, String) {
         ("FAILPOINTS_FILE".to_owned(), self.orders.display().to_string())
     }
 
-    /// Arms a failpoint. The process passes it `passages` more times, and dies when it reaches it the next time.
+    /// Arms a failpoint. The process survives the first `passages` hits, and dies at the next one.
     ///
     /// # Panics
     /// If the file cannot be written.

@@ -15,8 +15,8 @@ const ROOT: &str = "/sys/fs/cgroup";
 
 /// The prefix of the names of groups. The owner's process id and a number follow.
 const PREFIX: &str = "hodei-test-";
-/// How long a group may take to become empty. That can need several tries, because a process may fork while it is being
-/// moved out.
+/// How long moving all processes out of a cgroup may take. It can need several passes, because a process may fork
+/// meanwhile.
 const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -154,7 +154,7 @@ impl Group {
         Self::with_memory(process, 0)
     }
 
-    /// Limits the memory that a process takes from now on. Without swap, the kernel kills it beyond that.
+    /// Limits the memory that a process allocates from now on. Without swap, the kernel kills the process at the limit.
     pub fn with_memory(process: Pid, bytes: u64) -> Self {
         Self::around(
             process,
@@ -292,8 +292,8 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn groups_of_killed_tests_are_removed_and_no_others() {
-        // The group's owner must live until the group has a process, or the sweep of another test could remove the
-        // empty group.
+        // A group's name contains its owner's pid. Keep the owner alive until the group has a member, or a concurrent
+        // test could sweep the group.
         let mut owner = ShellProcess::sh("exec sleep 60", &[]);
         let dir = Controller::Freezer.dir();
         let [abandoned, in_use] =
@@ -302,13 +302,14 @@ mod tests {
             fs::create_dir(group).expect("a group can be made");
         }
 
+        // Leave a frozen process in the group, as a killed test would.
         let mut child = ShellProcess::sh("exec sleep 60", &[]);
         fs::write(abandoned.join("cgroup.procs"), child.pid().to_string()).expect("a process can be moved");
         set_frozen(&abandoned, true).expect("a group can be frozen");
 
         let _ = owner.0.kill();
         owner.wait();
-        // A frozen process cannot die.
+        // Under cgroup v1, this kill takes effect only when the sweep thaws the group.
         let _ = child.0.kill();
         Controller::Freezer.sweep();
         child.wait();

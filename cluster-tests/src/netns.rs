@@ -37,7 +37,7 @@ use self::switch::{Switch, tap};
 pub const PORT: u16 = 7651;
 /// The network device of every host.
 const DEVICE: &str = "eth0";
-/// Larger than on Ethernet, so that the switch has fewer frames to move.
+/// The MTU is larger than Ethernet's 1,500 bytes, so that the switch has fewer frames to forward.
 const MTU: usize = 9000;
 /// The number of the host with the test's own thread.
 const HERE: u8 = 254;
@@ -52,7 +52,7 @@ pub struct Net {
     here: Host,
     hosts: Vec<Host>,
     switch: Switch,
-    /// This value must stay on its thread.
+    /// Makes `Net` not `Send`, because its drop must restore the namespace of the thread that created it.
     _here: PhantomData<*const ()>,
 }
 
@@ -162,7 +162,7 @@ impl Net {
         self.switch.links()
     }
 
-    /// Connects a host again after [`Host::carrier`], and restores its knowledge of the other hosts, which it has lost.
+    /// Reconnects a host after [`Host::carrier`], and restores the neighbour entries that the kernel flushed.
     ///
     /// # Panics
     /// If `ip` fails.
@@ -182,7 +182,8 @@ impl Net {
         self.add_neighbours(host);
     }
 
-    /// Tells a host the hardware addresses of the others. A host forgets them when it loses its address.
+    /// Adds permanent neighbour (ARP) entries for all other hosts. The kernel flushes them when a host loses its
+    /// address.
     fn add_neighbours(&self, host: &Host) {
         for other in self.hosts.iter().chain([&self.here]).filter(|other| other.number != host.number) {
             host.add_neighbour(other);
@@ -238,7 +239,7 @@ impl Host {
         }
     }
 
-    /// Disconnects the host's device, or connects it again. Unlike a cut link, the host notices this.
+    /// Sets the host's network device down or up. The host notices this, whereas it cannot notice a cut link.
     ///
     /// # Panics
     /// If `ip` fails.
@@ -246,7 +247,7 @@ impl Host {
         self.ip(&["link", "set", DEVICE, if up { "up" } else { "down" }]);
     }
 
-    /// Resets all connections between this host and another one, as a firewall does that has lost its table.
+    /// Resets all TCP connections between this host and `other`, like a firewall that has lost its connection table.
     ///
     /// # Panics
     /// If `ss` fails.
@@ -471,17 +472,22 @@ mod tests {
             };
             let _listening = [listen(&a), listen(&b), listen(&c)];
             assert!(reaches(&a, &b) && reaches(&b, &c) && reaches(&net.here(), &a));
+
+            // A cut affects only the link between its two hosts.
             net.cut(&a, &b);
             assert!(is_cut(&a, &b) && is_cut(&b, &a));
             assert!(reaches(&a, &c) && reaches(&net.here(), &a), "the others are not touched");
             net.heal(&a, &b);
             assert!(reaches(&a, &b) && reaches(&b, &a));
-            // The connection request arrives, but the answer does not.
+
+            // A one-way cut blocks connections in both directions, because a TCP handshake needs both.
             net.cut_way(&c, &a);
             assert!(is_cut(&a, &c) && is_cut(&c, &a) && reaches(&b, &c));
             net.join(&[&c], &[&a, &b]);
             assert!(reaches(&a, &c) && reaches(&c, &a));
         }
+
+        // Dropping the network has returned this thread to its original namespace.
         assert_eq!(std::fs::read_link("/proc/thread-self/ns/net").unwrap(), before);
     }
 }

@@ -132,8 +132,8 @@ pub fn die_with_parent(command: &mut Command) {
     }
 }
 
-/// Lets the process start a session, as a daemon does. Linux shares CPU time among sessions before it does among their
-/// processes (autogroups), so a whole cluster in one session would get no more than one other program.
+/// Starts the process in a new session, like a daemon. Linux divides CPU time among sessions first (autogroups), so a
+/// whole cluster in one session would get only the share of a single program.
 #[allow(unsafe_code)]
 pub fn start_session(command: &mut Command) {
     let hook = || setsid().map(drop).map_err(io::Error::from);

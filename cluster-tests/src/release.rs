@@ -78,17 +78,20 @@ const RECORD: &str = "record.jsonl";
 /// # Panics
 /// If anything fails.
 pub async fn keep(nodes: usize, name: &str, to: &Path) {
+    // Configure a notification command that always fails, so that a notification stays in the state.
     let config = tempfile::NamedTempFile::new().expect("a temporary file can be created");
     fs::write(&config, "[notify]\ncommand = \"/bin/false\"\n").expect("a temporary file is writable");
     let with_config = ("HODEI_CONFIG".to_owned(), config.path().to_string_lossy().into_owned());
     let mut cluster = Cluster::start_with(0..nodes, |node, _| node.env.push(with_config.clone())).await;
 
+    // Fill the cluster and stop it. Read the events now, because a restart adds more.
     let mut record = fill::fill(&mut cluster).await;
     let events = answer(&cluster, "events").await;
     cluster.cut_agents();
     futures::future::join_all(cluster.nodes.iter_mut().map(Node::stop)).await;
     record.left_at = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_secs();
 
+    // Pack the data directories.
     let archive = to.join(name).with_extension("tar");
     let source = cluster.dir().to_owned();
     let tar = |action: &str| {
@@ -97,7 +100,7 @@ pub async fn keep(nodes: usize, name: &str, to: &Path) {
         tar.arg("--directory").arg(&source);
         tar
     };
-    // Leave out the file `place`, by which an agent would recognize its directory as a copy and refuse it.
+    // Leave out the file `place`, because an agent uses it to detect and reject a copied directory.
     let left_out = ["--exclude=place", "--exclude=lock", "--exclude=watchdog"];
     let directories = (1..=nodes).map(|node| format!("node{node}"));
     succeed(tar("--create").args(left_out).args(["agent1", "user"]).args(directories));
@@ -110,6 +113,7 @@ pub async fn keep(nodes: usize, name: &str, to: &Path) {
     record.answers = ask(&cluster).await;
     record.answers.push(("events".to_owned(), events));
 
+    // Append the record to the archive, with one line for each command and its output.
     let answers = record.answers.iter().map(|answer| json!(answer).to_string());
     let lines: Vec<_> = [json!(record).to_string()].into_iter().chain(answers).collect();
     fs::write(source.join(RECORD), lines.join("\n") + "\n").expect("the cluster's directory is writable");
@@ -126,7 +130,8 @@ fn succeed(command: &mut Command) {
     assert!(status.success(), "{command:?}: {status}");
 }
 
-/// Starts the nodes. Returns index and hash of the first node's state before another node runs.
+/// Starts the nodes in turn. If there are several, returns the applied index and the state hash that the first node has
+/// before the second one starts.
 ///
 /// # Panics
 /// If the nodes do not become healthy.

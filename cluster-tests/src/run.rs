@@ -157,8 +157,8 @@ async fn run_plan(world: &mut World, plan: &Plan) {
     }
 }
 
-/// Waits for the warm-up period, and until an inventory shows running jobs. If no inventory ever does, the checker
-/// `residue` reports that.
+/// Waits for the warm-up period, and tries to record an inventory of running jobs. The checker `residue` reports a run
+/// that lacks this inventory.
 async fn warm_up(world: &World) {
     let begun = Instant::now();
     let mut has_inventory = false;
@@ -209,7 +209,7 @@ fn describe(plan: &Plan) -> Run {
 async fn settle(world: &mut World, plan: &Plan, mut clients: Clients, flow_clients: [Task<()>; 2], flows: &Flows) {
     let context = world.context.clone();
 
-    // Clients also send requests to a node that did not come back, because its answers are evidence.
+    // Continue even if a node has not recovered, because failed requests to it are evidence for the checkers.
     let healed = clients::recover(&context, world.wait_for_nodes().map(drop), Some(0)).await;
     clients.stop_submitters().await;
     for client in flow_clients {

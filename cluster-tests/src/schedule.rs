@@ -23,14 +23,14 @@ const MIN_FAILPOINT_INTERVAL_MS: u64 = 3_000;
 /// The time between the beginnings of two faults of a round.
 const FAULT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_500..=5_000;
 
-/// The promises that every run allows checkers to judge.
+/// The promises for which every run without lasting faults must produce enough evidence.
 const BASE_PROMISES: &[&str] = &[
     "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "S10", "S11", "S12", "S13", "S14", "S15", "S17", "S18",
     "S19", "S20", "L1", "L2", "L3", "L5",
 ];
-/// The promises that a run under lasting faults allows checkers to judge.
+/// The promises for which a run with lasting faults must produce enough evidence.
 const LASTING_PROMISES: &[&str] = &["S11", "S12", "S19", "L9"];
-/// Kinds of fault after which another node leads.
+/// The kinds of fault that force a change of leader.
 const DEPOSING_KINDS: &[&str] = &[
     "isolate_leader",
     "unplug_leader",
@@ -214,8 +214,8 @@ impl Plan {
         self.has_lasting("little_space")
     }
 
-    /// Whether the nodes have an archive. An archive would hide the loss of a replica, so most runs that may erase a
-    /// disk have none.
+    /// Whether the nodes have an archive. Most runs that may erase a disk get no archive, because it would hide the
+    /// loss of a replica.
     pub fn has_archive(&self) -> bool {
         let takes_disk = |kind: &Kind| matches!(kind.class, Class::Membership | Class::Damage);
         let may_lose_disk =
@@ -259,7 +259,7 @@ impl Plan {
         !self.lasting.is_empty() || self.steps.iter().any(|step| DEPOSING_KINDS.contains(&step.kind.as_str()))
     }
 
-    /// The promises that this plan allows checkers to judge beyond [`BASE_PROMISES`].
+    /// The promises, in addition to [`BASE_PROMISES`], that the faults of this plan put to the test.
     fn extra_promises(&self) -> impl Iterator<Item = &'static str> {
         let kinds_of = |class: Class| nemesis::kinds().filter(move |kind| kind.class == class);
         let is_planned = |kind: &Kind| self.steps.iter().any(|step| step.kind == kind.name);
@@ -271,7 +271,7 @@ impl Plan {
         extra_promises.into_iter().filter_map(|(applies, name)| applies.then_some(name))
     }
 
-    /// The promises that the run must allow checkers to judge.
+    /// The promises for which this run must produce enough evidence.
     pub fn promises(&self) -> impl Iterator<Item = &'static str> {
         let is_lasting = !self.lasting.is_empty();
         (if is_lasting { LASTING_PROMISES } else { BASE_PROMISES })
@@ -311,9 +311,10 @@ impl Plan {
         self
     }
 
-    /// A plan with this number of random faults that suit the number of nodes and need no failpoints. The first one hits an agent,
-    /// because only a job that runs again can break S3. The last one makes another node lead. Every third seed adds a lasting
-    /// fault, and leaves out those that take a disk away for good.
+    /// Plans `faults` random faults that suit the cluster's size and need no failpoints.
+    ///
+    /// The first fault hits an agent, because only a retried job can violate S3. The last fault deposes the leader.
+    /// Every third seed adds a lasting fault, and then uses only kinds that can be combined with it.
     pub fn random(seed: u64, nodes: usize, faults: usize) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed ^ 0x5eed);
         let is_lasting = seed.is_multiple_of(3);
@@ -368,8 +369,8 @@ fn schedule_rounds(rounds: Vec<Vec<&Kind>>, rng: &mut SmallRng) -> Vec<Step> {
     steps
 }
 
-/// Whether a run under lasting faults may have this kind, too. Its workload cannot judge a fault that must happen
-/// alone.
+/// Whether this kind can be combined with lasting faults. The workload of such a run cannot judge a fault that must
+/// happen alone.
 fn goes_with_lasting(kind: &Kind) -> bool {
     matches!(kind.class, Class::Network | Class::Process | Class::Storage | Class::Agents) && !kind.alone
 }

@@ -57,7 +57,7 @@ impl Submitters {
         self.context.history()
     }
 
-    /// Ends the clients after they have got their last answers.
+    /// Stops the clients, and waits until their outstanding requests have completed.
     ///
     /// # Panics
     /// If a client panicked.

@@ -10,8 +10,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Calls `probe` until it returns `Some`, for at most `within`.
 ///
-/// A probe that runs a command takes more CPU time than the cluster that it asks. So the interval grows with the
-/// probe's duration and with the time waited. Otherwise waiting tests would starve the clusters of all other tests.
+/// The interval grows with the probe's duration and with the time waited so far. A probe that spawns a command costs
+/// much CPU time, so frequent probes would starve the clusters of concurrent tests.
 ///
 /// # Panics
 /// If the time is over. The message contains `what`.

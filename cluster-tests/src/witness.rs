@@ -82,7 +82,7 @@ impl Witness {
     /// [`crate::timing`] enforces time bounds.
     ///
     /// # Panics
-    /// Always if the attempt ran ten seconds too long.
+    /// If the attempt ran at least ten seconds too long, even if time bounds are not enforced.
     #[track_caller]
     pub fn ended_within(&self, since: f64, seconds: f64) {
         let ran = (self.last_of(1) - since).max(0.0);

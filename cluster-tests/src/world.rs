@@ -34,7 +34,7 @@ pub use self::setup::Setup;
 const DIRECTORY_PREFIX: &str = "hodei-run";
 /// The size of a node's disk: enough for a few segments of a log.
 const DISK_MIB: u64 = 256;
-/// How often nodes are asked until all of them answer.
+/// The interval between status requests while waiting for nodes to respond.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long nodes may take to answer with their ids.
 const NODE_ID_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,11 +66,11 @@ pub struct World {
     held: Vec<u32>,
     /// Whether the clocks of nodes can be set.
     has_clocks: bool,
-    /// Whether faults make agents end. If not, an agent that ends is a violation.
+    /// Whether faults may make agents exit. Otherwise, each exit of an agent is a violation.
     agents_may_end: bool,
-    /// Whether a fault keeps the agents down until one of their jobs has ended without them.
+    /// Whether killed agents must stay down until one of their jobs has finished in their absence.
     pub agents_are_late: bool,
-    /// Two nodes that a lasting fault keeps apart.
+    /// The two nodes whose link the lasting fault `partial_partition` has cut.
     pub apart: Option<[usize; 2]>,
     /// The Raft id of each node.
     ids: Vec<u64>,
@@ -124,7 +124,7 @@ impl World {
             tokens.push(cluster.token("node").await);
         }
 
-        // Prepare what the clients share.
+        // Create the context that the clients share.
         let marks = dir.path().join("marks");
         fs::create_dir(&marks).expect("a directory can be made");
         // Copy the administrator's identity, because the first node's disk may lose its power or be wiped.
@@ -181,7 +181,7 @@ impl World {
         self.dir.disable_cleanup(keep);
     }
 
-    /// Records which nodes must serve.
+    /// Records the current members in the history. Checkers expect each of them to serve requests.
     pub fn note_members(&self) {
         self.context.history().note(DRIVER, "", Note::Cluster(Members { nodes: self.ids.clone() }));
     }
@@ -394,15 +394,17 @@ impl World {
         }
     }
 
-    /// Waits until every node answers, and learns ids that have changed. Meanwhile, damaged nodes are asked for their
-    /// data. If a node does not answer in time, this records a violation and returns `false`.
+    /// Waits until every node responds, and updates the ids that have changed. If a node does not respond in time, this
+    /// records a violation and returns `false`.
     #[must_use]
     pub async fn wait_for_nodes(&mut self) -> bool {
         let deadline = Instant::now() + NODE_ID_TIMEOUT;
+
+        // Read from the damaged nodes while they recover, so that the checkers see any wrong data that they serve.
         let mut probes: JoinSet<()> = self.damaged.iter().map(|node| self.ask_damaged(node.index, deadline)).collect();
         let new_ids = self.poll_ids(deadline).await;
 
-        // Adopt the id of each node that has answered. It is a member now, so it no longer starts with `join`.
+        // A node that responds is a member. Store its id, and restart it with `run` instead of `join` from now on.
         let mut unresponsive = Vec::new();
         for (index, new_id) in new_ids.iter().enumerate() {
             let Some(id) = *new_id else {
@@ -413,10 +415,12 @@ impl World {
             self.start_arguments[index] = ["run", "--peer", &self.other_addresses(index)].map(str::to_owned).to_vec();
         }
 
-        // Give the damaged nodes that have answered back to the clients, before waiting for their probes.
+        // Damaged nodes were hidden from clients. Publish the addresses of those that respond again.
         let recovered: Vec<_> = self.damaged.extract_if(.., |node| new_ids[node.index].is_some()).collect();
         self.update_endpoints();
         self.note_members();
+
+        // Let the probes finish, so that the history has their reads before the damage is recorded as over.
         let join_probes = async {
             while let Some(result) = probes.join_next().await {
                 result.expect("asking does not panic");
@@ -461,7 +465,7 @@ impl World {
         damaged::ask(self.context.clone(), NodeEndpoint { id: None, address, starts: 0 }, deadline.into())
     }
 
-    /// The id with which a node answers.
+    /// The Raft id that a node reports in its status, or `None` if the request fails.
     async fn id_of(&self, node: usize) -> Option<u64> {
         let mut client = self.cluster.client(node).cluster();
         let status = tokio::time::timeout(STATUS_TIMEOUT, client.status(StatusRequest {})).await;

@@ -35,6 +35,8 @@ pub fn pack(name: &str, content: Vec<u8>) -> Packed {
 /// Uploads a bundle. `attempt` is the attempt that produced it, or `None` for the input of a user.
 pub async fn upload(channel: Channel, packed: &Packed, attempt: Option<AttemptRef>) -> Result<(), Status> {
     let Packed { bundle, bytes } = packed.clone();
+
+    // The first message describes the bundle, and carries its bytes if it is small.
     let data = if bundle.size <= SMALL_BYTES { bytes.clone() } else { Bytes::new() };
     let first = UploadRequest { bundle: Some(bundle), attempt, data, ..UploadRequest::default() };
 
@@ -80,6 +82,7 @@ pub async fn download(channel: Channel, owner: Of) -> Result<Files, Status> {
             listed.extend(page.bundles);
         }
 
+        // Read each listed bundle in full, and unpack it into its folder.
         let mut files = Files::new();
         for PlacedBundle { bundle, job_id, folder, .. } in listed {
             let range = BundleRange { digest: bundle.unwrap_or_default().digest, job_id, offset: 0, length: 0 };

@@ -50,7 +50,7 @@ pub enum Target {
     /// The leader and an agent: one that is connected to the leader, if there is one.
     LeaderAndAgent,
     FollowerAndAgent,
-    /// No machine is reserved, so other faults may affect any of them meanwhile.
+    /// The fault reserves no machine, so other faults may affect any machine meanwhile.
     Nobody,
 }
 
@@ -72,11 +72,11 @@ pub enum Action {
     Deafen,
     /// Cuts the targets off from each other.
     Separate,
-    /// Cuts what the first target sends to the second, and then resets their connections, again and again.
+    /// Repeatedly drops the first target's messages to the second, and then resets their connections.
     LoseAnswers,
     /// Each of five nodes reaches only its two neighbours.
     Ring,
-    /// Two pairs of nodes reach only the fifth.
+    /// Splits five nodes into two pairs that cannot reach each other. The fifth node reaches both pairs.
     Bridge,
     Delay,
     SlowDisk,

@@ -31,7 +31,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often an idle write-ahead log is checked for records to write.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What a node is started with.
+/// The options with which a simulated node starts.
 #[derive(Clone)]
 pub struct StartOptions {
     pub machine: Machine,
@@ -52,7 +52,7 @@ pub struct Join {
     pub token: String,
 }
 
-/// Runs the node until it ends by itself.
+/// Runs a node until it exits. A node with an empty disk first founds or joins the cluster.
 pub async fn run(start: StartOptions) -> CommandResult {
     let address = start.machine.address();
     let dir = DataDir::open(&start.dir)?;

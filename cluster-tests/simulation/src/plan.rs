@@ -6,10 +6,12 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
 use crate::kinds::{Action, KINDS, Kind};
 
-/// How many chains of faults run beside each other, and how many faults each has.
+/// How many chains of faults run concurrently.
 const CHAINS: RangeInclusive<usize> = 1..=2;
+/// How many faults a chain has.
 const CHAIN_FAULTS: RangeInclusive<usize> = 2..=3;
-/// The pause before each fault of a chain. It is short, so that a fault meets a cluster that still recovers from the last one.
+/// The pause before each fault of a chain. It is short, so that the cluster is still recovering from the previous
+/// fault.
 const PAUSE_MS: RangeInclusive<u64> = 0..=1_500;
 /// One run in this many begins with a fault that must be judged alone.
 const ALONE_ONE_IN: u32 = 6;
@@ -56,7 +58,7 @@ pub struct Plan {
     pub latency: Duration,
     /// One disk access in this many stalls, even without a fault.
     pub stall_one_in: u32,
-    /// The kinds of fault that were asked for, and so must happen.
+    /// The kinds of fault that `--kind` names. Each of them must occur in the run.
     pub required: Vec<String>,
     /// The rounds of faults. The cluster has time to recover between two rounds.
     pub rounds: Vec<Round>,
@@ -109,7 +111,7 @@ impl Plan {
     fn allows(&self, kind: &Kind) -> bool {
         match kind.action {
             Action::ArchiveDown => self.has_archive,
-            // The checker of L4 needs the jobs of this workload.
+            // The checker of L4 needs the jobs that only the workload `Jobs` submits.
             Action::KillForLong => self.workload == Workload::Jobs,
             // A step of all clocks would expire the tokens of the workload `Jobs`.
             Action::CorrectClocks => self.workload == Workload::Batch,

@@ -74,12 +74,13 @@ fn simulate(plan: Plan, dir: &Path, options: &Options) -> anyhow::Result<Outcome
         }
     };
 
-    // A further thread would break determinism. Tokio keeps idle threads for ten real seconds, so any such thread still
-    // exists.
+    // Any thread besides the main thread and this one would break determinism. Tokio keeps idle threads for ten real
+    // seconds, so a check at the end still finds them.
     if fs::read_dir("/proc/self/task")?.count() > 2 {
         context.violation("a node has started a thread: use hodei_common::blocking".to_owned());
     }
 
+    // Save and judge the history.
     if let Some(file) = &options.history {
         context.history().write(file)?;
     }
@@ -99,7 +100,8 @@ async fn drive(world: Rc<World>) -> turmoil::Result {
     Ok(())
 }
 
-/// Steps the simulation until the workload ends. Returns the report of `checker` if that has stopped the run early.
+/// Steps the simulation until the workload ends, or until `checker` finds a violation. Returns the checker's report in
+/// the second case.
 fn step_to_end(sim: &mut Sim<'static>, world: &World, checker: Option<&Checker>) -> turmoil::Result<Option<Reports>> {
     let suits_workload = |name| workload::checkers(world.plan.workload).any(|other| other.name == name);
     let checker = checker.filter(|checker| checker.can_judge_early() && suits_workload(checker.name));

@@ -17,8 +17,7 @@ use nix::sys::{
 
 use crate::options::{Options, RACED_TOKENS_PREFIX, UNKNOWN_EXIT_CODE};
 
-/// A run with an unknown verdict does not count, and the next seed replaces it. At most one run in this many is
-/// replaced.
+/// Runs with an unknown verdict are replaced by further seeds, but at most one for every this many requested runs.
 const UNKNOWN_ONE_IN: u64 = 20;
 /// How many lines of stderr are shown for a run that has exited without a verdict.
 const SHOWN_LINES: usize = 20;

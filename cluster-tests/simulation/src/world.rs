@@ -40,7 +40,7 @@ use crate::{
 };
 
 pub const SLOTS: u64 = 4;
-/// What each model agent offers.
+/// The capacity of each model agent.
 const OFFERED: Capacity =
     Capacity { slots: SLOTS, cpu_millis: SLOTS * 1_000, memory_mb: SLOTS * 1_024, reserved: false };
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -195,7 +195,7 @@ impl World {
         self.context.client(self.endpoint(index), DRIVER)
     }
 
-    /// Waits until a node that joins has its id on its disk, and tells it to clients before the node serves.
+    /// Waits until a new node has written its Raft id to disk, and publishes the id to clients before the node serves.
     pub async fn learn_id(&self, index: usize) {
         let file = self.dir_of(Machine::Node(index)).join("identity.toml");
         let id = || {
@@ -214,7 +214,7 @@ impl World {
         }
     }
 
-    /// Records which nodes must serve.
+    /// Records the current members in the history. Checkers expect each of them to serve requests.
     pub fn note_members(&self) {
         let nodes = self.nodes.iter().map(|node| node.id.get()).collect();
         self.context.history().note(DRIVER, "", Note::Cluster(Members { nodes }));
@@ -239,7 +239,7 @@ impl World {
         self.wait_for_voters(self.nodes.len()).await?;
         self.note_members();
 
-        // Faults hit the same agent again and again. By default the scheduler would set that agent aside.
+        // Faults disconnect agents repeatedly. By default, the scheduler would stop placing jobs on such an agent.
         let settings = ConfigureSchedulerRequest { set_aside_flaps: Some(0), ..Default::default() };
         within(SchedulerServiceClient::new(self.client(0).channel()).configure_scheduler(settings)).await?;
 

@@ -20,7 +20,8 @@ use cluster_tests::{
 use tokio::process::Command;
 
 const SETUP_FILE: &str = "setup.json";
-/// The simulation loses only the leader's answers, and less often. So many of its faults replace one `lost_client_answers`.
+/// How many `lost_answers` faults stand in for one `lost_client_answers` in the simulation. Several are needed, because
+/// `lost_answers` drops only the leader's responses, and drops them less often.
 const SIMULATED_LOSSES: usize = 5;
 
 /// Runs five nodes under faults, and writes a report
@@ -116,7 +117,7 @@ async fn run_simulated(plan: &Plan, history: &Path) -> anyhow::Result<()> {
     let kinds: Vec<&str> = kinds.collect();
     println!("simulating {} nodes under {} faults, which takes some minutes", plan.nodes, kinds.len());
 
-    // The simulation's own verdict is that of the same checkers, so only the history is needed.
+    // Ignore the simulation's verdict, because `report` runs the same checkers on the history.
     fs::write(history, "")?;
     let mut command = Command::new(binaries::find("simulate").map_err(anyhow::Error::msg)?);
     command.args(["--workload", "jobs", "--seed", &plan.seed.to_string(), "--kind", &kinds.join(",")]);

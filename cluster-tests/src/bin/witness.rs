@@ -134,6 +134,7 @@ fn attempt(options: &Options, mut witness: Witness) -> anyhow::Result<u8> {
 
 /// Writes each checkpoint slowly and in place, so that a kill or a careless copy tears it.
 fn train(mut witness: Witness) -> anyhow::Result<()> {
+    // Receive SIGTERM on a separate thread, so that it never interrupts a write.
     let signals = SigSet::from(Signal::SIGTERM);
     signals.thread_block()?;
     let (stop, stopped) = mpsc::channel();
@@ -197,11 +198,11 @@ impl Witness {
         Ok(())
     }
 
-    /// Prints numbered lines. Each fourth line goes to standard error.
+    /// Prints numbered lines. Every fourth line goes to stderr, and the others to stdout.
     fn print(&mut self, lines: u64) -> io::Result<()> {
         let generator = Lines { job: self.job.clone(), attempt: self.attempt };
         for _ in 0..lines {
-            // Each stream has numbers of its own.
+            // Stdout (1) and stderr (2) number their lines separately.
             let (stream, number) = match self.lines % 4 {
                 3 => (2, self.lines / 4),
                 place => (1, self.lines / 4 * 3 + place),

@@ -42,7 +42,7 @@ pub struct Node {
 /// A `hodei-agent`.
 #[derive(Debug)]
 pub struct Agent {
-    /// The worker id that it asked for when it enrolled.
+    /// The worker id that the agent requested when it enrolled.
     pub worker: String,
     pub data: PathBuf,
     /// The capacity that the agent has registered.
@@ -126,7 +126,7 @@ impl Node {
         assert!(status.success(), "{} ended with {status}:\n{stderr}", self.name);
     }
 
-    /// Stops the process with SIGSTOP. Other processes then get no answer.
+    /// Pauses the node with SIGSTOP, so that requests to it hang.
     pub fn freeze(&mut self) {
         self.process().signal(Signal::SIGSTOP);
     }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The factor by which a light load stretches a client's pauses. They must stay shorter than the client's stop timeout.
+/// The factor by which a light load lengthens a client's pauses. A pause must stay below the client's stop timeout.
 const CLIENT_SLOWDOWN: u32 = 3;
-/// The factor for pollers. It is larger, because each poll makes a node ask all its peers.
+/// The factor by which a light load lengthens a poller's pauses. Polls are costly: each makes a node query all its
+/// peers.
 const POLL_SLOWDOWN: u32 = 5;
 
 tokio::task_local! {

@@ -22,8 +22,8 @@ use crate::{
     world::World,
 };
 
-/// The duration of these faults exceeds the seven seconds after which attempts count as lost. Other workers then get
-/// the jobs while the first worker may still run them.
+/// The duration of an agent fault. It exceeds the seven seconds after which attempts count as lost, so their jobs are
+/// rescheduled while the original worker may still run them.
 const OUTLASTS_LEASES_MS: RangeInclusive<u64> = 8_000..=11_000;
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {

@@ -48,7 +48,7 @@ const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option
     Kind { name, class: Class::Damage, nodes: 3, alone: true, lasts_ms: BRIEF_MS, begin }
 }
 
-/// A fault that lasts long enough for the node to rewrite the stored state, which it does every few seconds.
+/// A fault that lasts until the node has rewritten its stored state. A node does so every few seconds.
 const fn long(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { lasts_ms: 15_000..=18_000, ..kind(name, begin) }
 }

@@ -55,7 +55,7 @@ pub(super) const KINDS: &[Kind] = &[
     }),
 ];
 
-/// Wipes the oldest member, which joins again at its address without having been removed.
+/// Wipes the oldest member without removing it from the cluster. The node then joins again at the same address.
 fn reinstall(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let node = all_nodes(world)?.into_iter().min_by_key(|&node| world.id(node))?;
     world.kill_and_hold(node);

@@ -18,7 +18,8 @@ use crate::{
 
 /// How many outages a repeating fault plans. After the last one, it starts again with the first.
 const OUTAGES: usize = 32;
-/// An outage of client links lasts long enough for other clients to read and overwrite a change whose answer is lost.
+/// The duration of an outage between a node and the clients. While one client's response is lost, other clients must
+/// have time to read and overwrite its change.
 const CLIENT_OUTAGE_MS: RangeInclusive<u64> = 700..=1_200;
 
 /// The messages of a host that a cut blocks.
@@ -243,8 +244,8 @@ fn lose_client_answers(world: &mut World, rng: &mut SmallRng) -> Option<Active> 
     Some(cut_repeatedly(world, nodes, outages))
 }
 
-/// An outage that drops the answers of `server`. The caller resets the connections, because only its packets still
-/// arrive.
+/// An outage that drops the packets from `server` to `caller`. The reset comes from `caller`, because a reset from
+/// `server` would be dropped too.
 fn lost_answers(server: &Host, caller: &Host, duration: Duration, pause: Duration) -> Outage {
     Outage { directions: vec![server.to(caller)], duration, reset: Some([caller.clone(), server.clone()]), pause }
 }

@@ -42,7 +42,7 @@ enum Victim {
     Agent,
 }
 
-/// An action that makes a process reach the failpoint, if the requests of clients are not enough.
+/// An action that drives a process to a failpoint that the ordinary workload does not reach.
 #[derive(Clone, Copy)]
 enum Trigger {
     Nothing,
@@ -79,8 +79,7 @@ macro_rules! point {
     };
 }
 
-/// Each row has the failpoint, the victim, the trigger, and the most times that a process passes the failpoint before
-/// it dies there.
+/// Each row lists the failpoint, the victim, the trigger, and the maximum number of hits that the victim survives.
 pub(super) const KINDS: &[Kind] = &[
     point!("wal::before-write", Node, Nothing, 50),
     point!("wal::before-fsync", Node, Nothing, 50),
@@ -182,7 +181,7 @@ fn arm_failpoint(
     // Reserve all nodes, because the trigger may affect any of them.
     let all = all_nodes(world)?;
     if world.cluster.nodes.iter_mut().any(|node| !node.is_started() || node.process().is_gone()) {
-        // The node that died last is not back yet.
+        // A node is still down from the previous fault.
         return None;
     }
 
@@ -204,6 +203,7 @@ fn arm_failpoint(
         control.arm(site, passages);
     }
 
+    // Healing runs in reverse order: disarm the failpoint, undo the trigger, and restart any killed agents.
     let mut undo: Vec<Undo> = agents.iter().map(|&agent| Undo::ReviveAgent(agent)).collect();
     undo.extend(apply_trigger(world, rng, trigger)?);
     undo.push(Undo::Disarm { site, before, controls });

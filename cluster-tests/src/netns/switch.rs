@@ -30,7 +30,7 @@ pub type Direction = (u8, u8);
 pub struct Link {
     /// All frames are dropped.
     pub cut: bool,
-    /// All frames are kept until this ends, and then delivered.
+    /// Frames are queued while the link is jammed, and forwarded afterwards.
     pub jammed: bool,
     /// The probability that a frame is lost.
     pub loss: u16,
@@ -107,7 +107,7 @@ struct Rules {
     links: HashMap<Direction, Link>,
     /// Additional faults, by the numbers that [`Links::add_faults`] has returned.
     added: BTreeMap<u64, Vec<(Direction, Link)>>,
-    /// Both combined. Links without faults are left out.
+    /// The effective state of each link: `links` combined with `added`. Links without faults are left out.
     now: HashMap<Direction, Link>,
     next: u64,
 }
@@ -206,9 +206,9 @@ struct Forwarder {
     rng: SmallRng,
     waiting: BinaryHeap<Reverse<DelayedFrame>>,
     jammed: HashMap<Direction, VecDeque<Vec<u8>>>,
-    /// When each slow link is free again, and when the last frame of each direction is due. Frames that are only
-    /// delayed keep their order.
+    /// The time at which each rate-limited link finishes transmitting its queued frames.
     free: HashMap<Direction, Instant>,
+    /// The due time of the latest frame in each direction. Jitter must not move a later frame before it.
     last: HashMap<Direction, Instant>,
     arrived: u64,
 }
@@ -225,7 +225,7 @@ impl Forwarder {
         Self {
             shared,
             woken,
-            // Which frames are lost also depends on their order, so the run's seed would not reproduce it.
+            // Use a fixed seed. The run's seed could not reproduce losses anyway, because the order of frames varies.
             rng: SmallRng::seed_from_u64(1),
             waiting: BinaryHeap::new(),
             jammed: HashMap::new(),
@@ -270,11 +270,12 @@ impl Forwarder {
         }
 
         let time_to_next = self.waiting.peek().map(|Reverse(next)| next.due.saturating_duration_since(now));
-        // Round up. Otherwise the loop would spin during the last millisecond.
+        // Round the timeout up to milliseconds, or the loop would spin during the last millisecond.
         let timeout = time_to_next.map_or(PollTimeout::NONE, |time_to_next| {
             PollTimeout::try_from(time_to_next + Duration::from_micros(999)).unwrap_or(PollTimeout::MAX)
         });
 
+        // Poll the wake-up pipe, which is `fds[0]`, and the port of each host.
         let hosts: Vec<u8> = ports.keys().copied().collect();
         let mut fds = vec![PollFd::new(self.woken.as_fd(), PollFlags::POLLIN)];
         fds.extend(hosts.iter().map(|host| PollFd::new(ports[host].as_fd(), PollFlags::POLLIN)));
@@ -294,8 +295,8 @@ impl Forwarder {
             let Ok(read) = (&*ports[&from]).read(buffer) else { return };
             let frame = &buffer[..read];
             let Some(&to) = frame.get(5) else { continue };
-            // Drop frames for many hosts, such as the search for IPv6 routers. Hosts know each other from permanent
-            // entries.
+            // Drop multicast and broadcast frames, such as IPv6 router solicitations. Hosts need no ARP, because their
+            // neighbour entries are permanent.
             if frame[0] != 2 || !ports.contains_key(&to) {
                 continue;
             }
@@ -306,6 +307,7 @@ impl Forwarder {
         }
     }
 
+    /// Applies the faults of a link to one frame: drops, queues, delays or duplicates it.
     fn pass(&mut self, way: Direction, link: &Link, frame: &[u8], ports: &HashMap<u8, Arc<File>>) {
         if link.cut || self.chance(link.loss) {
             return;
@@ -345,7 +347,7 @@ impl Forwarder {
         }
     }
 
-    /// When the last byte of a frame has passed a slow link.
+    /// Returns the time at which a rate-limited link has transmitted the frame, or `None` if its queue is too long.
     fn through(&mut self, way: Direction, link: &Link, bytes: usize, now: Instant) -> Option<Instant> {
         if link.bytes_per_s == 0 {
             return Some(now);

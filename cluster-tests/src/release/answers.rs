@@ -62,7 +62,7 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
     ];
     let mut answers = answer_all(cluster, lists.map(str::to_owned).to_vec()).await;
 
-    // The commands about the single rows of these lists.
+    // Run the detail commands for each row of the lists.
     let column = |command: &str, key: &str| -> Vec<String> {
         let (_, rows) = answers.iter().find(|(listed, _)| listed == command).expect("it is one of the lists");
         rows.as_array().into_iter().flatten().filter_map(|row| Some(row[key].as_str()?.to_owned())).collect()
@@ -98,8 +98,8 @@ pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<Str
     both.flat_map(|((command, released), (_, now))| differences(command, released, now)).collect()
 }
 
-/// Removes the findings that a worker shares its machine with a node. They are true only until the machine that
-/// recorded them reboots.
+/// Removes the warnings about a worker that shares its machine with a node. They depend on the machine and its boot, so
+/// a later run cannot reproduce them.
 fn drop_local_findings(findings: &mut Value) {
     let is_about_worker = |finding: &Value| finding["message"].as_str().is_some_and(|text| text.contains("on worker "));
     if let Some(all) = findings.as_array_mut() {
@@ -107,7 +107,8 @@ fn drop_local_findings(findings: &mut Value) {
     }
 }
 
-/// Asks for the findings again until they include the released ones. Nodes report theirs a while after they start.
+/// Polls `cluster status` until `findings` includes the released findings, because nodes report findings only some time
+/// after they start.
 async fn await_findings(cluster: &Cluster, released: &Value, findings: &mut Value) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {

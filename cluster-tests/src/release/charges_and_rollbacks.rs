@@ -3,7 +3,8 @@
 
 use crate::{Cli, Cluster};
 
-/// `migrate` fails, so `rollback` is due. It stays pending, because no worker has its label.
+/// A pipeline whose job `migrate` fails. Its job `rollback` then stays pending, because no worker matches its
+/// constraint.
 const PIPELINE: &str = r#"
 version = 2
 name = "undone"
@@ -17,7 +18,8 @@ constraints = [{attribute = "label.zone", operator = "=", value = "none"}]
 run = 'true'
 "#;
 
-/// Needs the user `ana` and her team `web`. Nothing starts or ends by itself afterwards.
+/// Adds limits, scheduler settings, a pool, jobs of the user `ana`, and a pipeline with a pending rollback. `ana` and
+/// her team `web` must exist. No job changes its state after this returns.
 pub(super) async fn add(cluster: &Cluster) {
     for command in [
         "user set ana --team web",
@@ -35,7 +37,7 @@ pub(super) async fn add(cluster: &Cluster) {
     run(&ana, "job submit --name exclusive --exclusive --hold -- true").await;
     run(&ana, "sbatch --hold --export=CAPTURED --account web --job-name captured --wrap true").await;
 
-    // The cancel spares the rollback that is due.
+    // Cancel a pipeline after its failure. Its rollback job is exempt from the cancel, and stays pending.
     ana.run_with_input(&["pipeline", "submit", "-f", "-"], Some(PIPELINE)).await.expect(0);
     cluster.wait_state("migrate", "Failed").await;
     run(&ana, "pipeline cancel undone").await;

@@ -5,7 +5,7 @@ use std::fs;
 
 use crate::Cluster;
 
-/// `deploy` stays pending, so the first run keeps the limit.
+/// A pipeline whose job stays pending. Its first run therefore holds the limit `production`, and a second run waits.
 const PIPELINE: &str = r#"
 name = "guarded"
 limits = ["production"]
@@ -13,7 +13,8 @@ jobs.deploy.constraints = [{attribute = "label.zone", operator = "=", value = "n
 jobs.deploy.run = 'true'
 "#;
 
-/// Adds this module's objects. None of its jobs starts or ends by itself afterwards.
+/// Adds jobs with files and a start time, two pipelines that share a limit, the user `ana`, a linked secret, a second
+/// CA and a second secrets key. No job changes its state after this returns.
 pub(super) async fn add(cluster: &Cluster) {
     let cli = cluster.cli();
     let input = cluster.dir().join("input.txt");

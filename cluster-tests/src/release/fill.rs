@@ -11,8 +11,8 @@ use crate::{Cli, Cluster, wait};
 
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Adds workers, users, tokens, secrets and settings, and one job for each way to end, one that waits and one that
-/// runs. The sibling modules add the rest.
+/// Adds workers, users, tokens, secrets and settings, a job for each final outcome, a pending job and a running job.
+/// The sibling modules add the objects of later features.
 pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     let gateways: Vec<_> = (0..cluster.nodes.len()).collect();
     let cli = cluster.cli();
@@ -21,7 +21,7 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     cli.run_with_input(&["secret", "put", "old"], Some("value")).await.expect(0);
     let user = enroll(cluster).await;
 
-    // Only the first agent's directory goes into the archive.
+    // Start three agents: one stays active, one is drained, and one is removed. Only the first is archived.
     for labels in [&["--label", "zone=a", "--label", "ssd=yes"][..], &[], &[]] {
         cluster.agent(&gateways, labels).await;
     }
@@ -39,10 +39,11 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     long_jobs_and_gpus::add(cluster).await;
     cli.ok(&["secret", "remove", "old"]).await;
 
+    // Leave one job pending, and one running in its first attempt.
     let waiting = cluster.submit(&["--name", "waiting", "--constraint", "label.zone=new"], &["echo", "placed"]).await;
     let script = "echo attempt $HODEI_ATTEMPT; [ $HODEI_ATTEMPT = 2 ] || sleep 600";
-    // On another machine nothing proves that the first attempt is dead, so the second one starts only when the lease
-    // has expired. The lease must last until a test has compared all answers.
+    // After unpacking, the cluster cannot tell that the first attempt is dead, and retries only when the lease expires.
+    // The lease must be long enough for a test to compare all outputs before that retry.
     let options = ["--name", "interrupted", "--lost-after", "20s"];
     let interrupted = cluster.submit(&options, &["bash", "-c", script]).await;
     wait::until_true("the job has printed its line", WAIT_TIMEOUT, || async {
@@ -50,7 +51,7 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     })
     .await;
 
-    // An agent deletes an attempt's directory as soon as a node has stored the attempt's log.
+    // Wait until only the running attempt has a directory. An agent deletes the others once their logs are stored.
     let attempts = cluster.agents[0].data.join("attempts");
     let kept = || async { fs::read_dir(&attempts).expect("an agent has attempts").count() };
     wait::until_true("the nodes have the logs of all ended jobs", WAIT_TIMEOUT, || async { kept().await == 1 }).await;
@@ -78,7 +79,8 @@ async fn revoked_token(cluster: &Cluster) -> String {
     token
 }
 
-/// Runs jobs until they end, one for each way to end. Returns the job with the idempotency key.
+/// Runs one job for each outcome, such as success, failure, timeout and cancellation. Returns the id of the job that
+/// has an idempotency key.
 async fn end_jobs(cluster: &Cluster, user: &Cli) -> String {
     let cli = cluster.cli();
     let talk = "echo first line; echo to stderr >&2; seq 200; printf 'no newline'";
@@ -120,6 +122,7 @@ async fn end_jobs(cluster: &Cluster, user: &Cli) -> String {
         cluster.wait_job(job, "ended", ended).await;
     }
 
+    // Retry the job `exit-3` by hand.
     let again = cli.ok(&["-o", "quiet", "job", "retry", &jobs[1]]).await;
     cluster.wait_job(&again, "ended", ended).await;
     once

@@ -4,10 +4,11 @@
 use super::fill::WAIT_TIMEOUT;
 use crate::{Cluster, wait};
 
-/// Adds one line to its checkpoint in each attempt. It exits with 0 on SIGTERM, so a cancel keeps that line.
+/// A script that appends one line to its checkpoint. It exits with 0 on SIGTERM, so that a cancel saves the checkpoint.
 const COUNTER: &str = "trap 'exit 0' TERM; echo step >> state/steps; echo saved; sleep 600 & wait";
 
-/// Needs the user `ana` and her team `web`. Nothing starts or ends by itself afterwards.
+/// Adds timeout limits, a priced pool, an updated job, notifications, a checkpoint and a GPU worker. The user `ana` and
+/// her team `web` must exist. No job changes its state after this returns.
 pub(super) async fn add(cluster: &mut Cluster) {
     for command in [
         "user set ana --email ana@example.org",
@@ -19,7 +20,7 @@ pub(super) async fn add(cluster: &mut Cluster) {
         run(cluster, command).await;
     }
 
-    // The nodes' command for notifications always fails, so this one stays in the state.
+    // The nodes' notification command always fails, so the notification about the job `notified` stays undelivered.
     let ana = cluster.cli().with_identity(cluster.dir().join("ana"));
     ana.ok(&["job", "run", "--name", "notified", "--notify", "--", "true"]).await;
     ana.ok(&["job", "submit", "--name", "to-notify", "--notify=failure", "--hold", "--", "true"]).await;

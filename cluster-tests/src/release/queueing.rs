@@ -34,7 +34,7 @@ if = "always"
 run = 'true'
 "#;
 
-/// Adds this module's objects. None of its jobs starts or ends by itself afterwards.
+/// Adds limits, an array, a template with one run, and two schedules. No job changes its state after this returns.
 pub(super) async fn add(cluster: &Cluster) {
     let cli = cluster.cli();
     let write = |name: &str, text: &str| {
@@ -44,6 +44,8 @@ pub(super) async fn add(cluster: &Cluster) {
     };
     cli.ok(&["limit", "put", "licences", "--running", "3"]).await;
     cli.ok(&["limit", "put", "queue:ci", "--weight", "2"]).await;
+
+    // An array of three tasks, of which the second fails.
     let entries = write("entries", "one\ntwo\nthree\n");
     let options = ["--name", "sweep", "--entries", &entries, "--limit", "licences", "--queue", "ci"];
     let sweep = cluster.submit(&options, &["sh", "-c", "[ $HODEI_ENTRY != two ]"]).await;
@@ -55,6 +57,7 @@ pub(super) async fn add(cluster: &Cluster) {
         cluster.wait_state(job, "Succeeded").await;
     }
 
+    // These schedules fire only on 29 February, so they start no job during a test.
     let job = write("leap.toml", "name = \"leap\"\nrun = \"true\"\n");
     cli.ok(&["schedule", "put", "leap", "-f", &job, "--cron", "0 0 29 2 *"]).await;
     cli.ok(&["schedule", "run", "leap"]).await;

@@ -2,7 +2,7 @@
 
 use crate::Cluster;
 
-/// `deploy` stays pending.
+/// A pipeline whose only job stays pending, because no worker matches its constraint.
 const PIPELINE: &str = r#"
 version = 2
 name = "second"
@@ -10,7 +10,8 @@ jobs.deploy.constraints = [{attribute = "label.zone", operator = "=", value = "n
 jobs.deploy.run = 'true'
 "#;
 
-/// Adds this module's objects. None of its jobs starts or ends by itself afterwards.
+/// Adds the team `web` with a limit and some usage, a pending gang, two held jobs and a pipeline. The user `ana` must
+/// exist. No job changes its state after this returns.
 pub(super) async fn add(cluster: &Cluster) {
     let cli = cluster.cli();
     for command in ["team put web --member ana", "user set ana --account ana", "limit put team:web --gpus 4 --cpu 8"] {

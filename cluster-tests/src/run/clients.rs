@@ -21,7 +21,7 @@ use crate::{
 const COOL_DOWN_PERIOD: Duration = Duration::from_secs(2);
 /// How long all nodes may take to have the same state and to serve a new write and a new read.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long all jobs may take to end after clients have begun the last one.
+/// How long the remaining jobs may take to finish after the last submission.
 const JOBS_END_TIMEOUT: Duration = Duration::from_secs(45);
 /// How many times the audit tries to list the jobs of a node.
 const LIST_ATTEMPTS: u32 = 3;
@@ -51,7 +51,7 @@ pub struct Clients {
     audited_logs: usize,
 }
 
-/// The clients that follow the cluster until the run is over.
+/// The pollers and event readers, which observe the cluster until the run is over.
 #[derive(Debug)]
 pub struct Readers {
     context: RunContext,
@@ -94,8 +94,8 @@ impl Clients {
             readers.tasks.push(Task::spawn(format!("reader {index} of events"), follow));
         }
 
-        // The load does not slow the clients of registers or the races across cuts, because they would then miss the
-        // faults.
+        // Start the clients that write. A light load slows most of them, but not the register clients or the token race
+        // across cuts, which would otherwise miss the faults.
         let trainer = training::run(context.clone(), Uuid::now_v7().to_string(), training::spec(context));
         let submitter = |index| Task::spawn(format!("submitter {index}"), load.client(jobs::submit(context.clone())));
         let submitter_count = if load == Load::Full { SUBMITTERS } else { 1 };
@@ -134,7 +134,8 @@ impl Clients {
         }
     }
 
-    /// Once the `found` jobs have ended, reads lists and logs from each node, and tries the identities that were removed.
+    /// Runs the final checks after the jobs in `found` have ended: reads job lists and logs from each node, and tries
+    /// to authenticate with the removed identities.
     pub async fn audit(
         self,
         healed: Instant,
@@ -150,7 +151,7 @@ impl Clients {
         self.waiter.joined(context, CLIENT_STOP_TIMEOUT).await;
         let mut removed = self.identities.joined(context, CLIENT_STOP_TIMEOUT).await.unwrap_or_default();
 
-        // Nodes have until this time to deliver all logs again.
+        // After the last fault, nodes get `SETTLE_TIMEOUT` to recover. From then on, each must serve complete logs.
         sleep_until(healed + SETTLE_TIMEOUT).await;
         let audit_node = |endpoint| audit(context, endpoint, found, &witnessed, self.audited_logs);
         join_all(context.endpoints().into_iter().map(audit_node)).await;
@@ -170,9 +171,11 @@ impl Clients {
     }
 }
 
-/// Lets the cluster recover after the last fault, and returns the time of the call. Once `back` completes, each node
-/// must accept and return a job, whose duration the history records as `run_ms`. Meanwhile the run becomes quiet.
-/// Finally, this waits until all nodes have the same state.
+/// Waits for the cluster to recover from the last fault, and returns the time at which the recovery began.
+///
+/// Once `nodes_are_back` completes, this submits and reads a probe job at each node. The history records `run_ms` as
+/// the expected duration of those jobs. Meanwhile, the other clients are told to start no new work. Finally, this waits
+/// until all nodes have the same state.
 pub async fn recover(context: &RunContext, nodes_are_back: impl Future<Output = ()>, run_ms: Option<u64>) -> Instant {
     let healed = Instant::now();
     let deadline = healed + SETTLE_TIMEOUT;
@@ -234,6 +237,7 @@ pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
     let mut seen = BTreeMap::new();
 
     loop {
+        // List the jobs at the first node that responds.
         for endpoint in context.endpoints() {
             let Ok((jobs, _)) = jobs::pages(&context.new_client(endpoint)).await else { continue };
 

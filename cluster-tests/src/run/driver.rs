@@ -18,7 +18,7 @@ use crate::{
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a fault waits until there is a node or an agent that it can affect.
 const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
-/// The longest extension of a fault while a node of its minority starts. With slow syncs, a start takes 10 s.
+/// How long a fault may be extended while a node in its minority is starting. With slow syncs, a start takes 10 s.
 const MAX_FAULT_EXTENSION: Duration = Duration::from_secs(20);
 /// How long a reinstallation waits for `doctor`.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,8 +33,8 @@ struct TimedFault {
 }
 
 impl TimedFault {
-    /// Extends the fault while a node of its minority starts. L7 judges the answers of those nodes, so the duration
-    /// counts only once they listen and earlier requests have timed out.
+    /// Extends the fault while a node in its minority is still starting. L7 judges that node's responses, so the
+    /// planned duration begins only when the node listens and earlier requests have timed out.
     fn extend_while_minority_starts(&mut self, world: &World, now: Instant) {
         if self.fault.minority().iter().any(|node| world.context.is_starting(*node)) {
             self.extension = (now - self.begun + context::REQUEST_TIMEOUT).min(MAX_FAULT_EXTENSION);
@@ -71,7 +71,7 @@ pub(super) async fn drive(world: &mut World, steps: &[Step]) {
             waiting.clear();
         }
 
-        // Begin the faults that are due. A fault without a target keeps waiting, until its timeout.
+        // Begin the faults that are due. A step stays in `waiting` until its fault begins or its timeout expires.
         waiting.retain(|(number, step)| {
             let start = start_of(step);
             let is_blocked = active.iter().any(|timed| nemesis::is_alone(&timed.fault));
@@ -106,7 +106,7 @@ async fn heal_due_faults(world: &mut World, active: &mut Vec<TimedFault>, now: I
     for TimedFault { key, fault, .. } in due {
         let was_alone = nemesis::is_alone(&fault);
         heal_fault(world, &key, fault);
-        // Such a fault may give a node a new id, which the next fault must know.
+        // A fault that runs alone may give a node a new id. Learn the ids before the next fault begins.
         if was_alone {
             are_nodes_back &= world.wait_for_nodes().await;
         }

@@ -32,8 +32,7 @@ fn of_agents(agents: &[Agent]) -> Vec<InventoryItem> {
     processes.chain(agents.iter().flat_map(|agent| watchers(agent, agents))).chain(directories).collect()
 }
 
-/// Watchdogs and guardians that watch over an attempt or have lost their parent. Others wait for their next attempt and
-/// are not leftovers.
+/// The watchdogs and guardians that supervise an attempt or are orphaned. Idle ones are reused, and are not leftovers.
 fn watchers(agent: &Agent, agents: &[Agent]) -> Vec<InventoryItem> {
     let dir = agent.data.join("slots");
     let processes_named = |what: &'static str| {

@@ -25,11 +25,13 @@ use crate::{
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const SUBMITTERS: usize = 2;
 
-/// Runs the plan. It returns early if flows make no progress: the checker reports that, and each further step would
-/// only time out.
+/// Runs a plan with lasting faults. Returns early if flows make no progress, because every later step would time out
+/// too. The checker reports the lack of progress.
 pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>) {
     let context = world.context.clone();
     let polls: Vec<_> = (0..plan.nodes).map(|node| Task::spawn("a poll", polls::poll(context.clone(), node))).collect();
+
+    // Start a job that prints. If space is scarce, it also prints a burst, unless the links are too slow for that.
     let burst_bytes = if plan.has_little_space() && !plan.has_lasting("thin_links") { printer::BURST_BYTES } else { 0 };
     printer::start(&world.cluster, burst_bytes).await;
 

@@ -38,6 +38,7 @@ pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Ho
         faketime::ready().unwrap_or_else(|why| panic!("{why}"));
     }
 
+    // Start the nodes, each with its own host and, if the setup has them, its own disk and clock.
     let mut env = if setup.has_slow_syncs { with_slow_syncs(dir) } else { Vec::new() };
     env.push(("HODEI_CONFIG".to_owned(), configuration(setup, dir).await));
     let failpoints_dir = setup.needs_failpoints.then_some(dir);
@@ -58,16 +59,16 @@ pub(super) async fn start(setup: &Setup, dir: &Path, [hosts, agent_hosts]: [&[Ho
     })
     .await;
 
+    // Start the agents.
     cluster.failpoints = failpoints_dir.map(Path::to_owned);
     for (index, host) in agent_hosts.iter().enumerate() {
-        // Each agent connects to another node first.
+        // Rotate the list, so that each agent tries a different node first.
         let mut gateways: Vec<usize> = (0..hosts.len()).collect();
         gateways.rotate_left(index % hosts.len());
         cluster.agent_at(Some(host), &gateways, &["--capacity", &AGENT_SLOTS.to_string()]).await;
     }
 
-    // Faults hit the same agent again and again. By default the scheduler would set that agent aside, and give all work
-    // to the other one.
+    // Faults disconnect agents repeatedly. By default, the scheduler would stop placing jobs on such an agent.
     cluster.cli().ok(&["scheduler", "set", "--set-aside-flaps", "0"]).await;
     cluster
 }

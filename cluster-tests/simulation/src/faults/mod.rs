@@ -143,6 +143,8 @@ impl Nemesis<'_> {
     /// Chooses unreserved machines for a target. Returns `None` if there are not enough.
     fn choose(&self, target: Target) -> Option<Vec<Machine>> {
         let is_free = |machine: &Machine| !self.reserved.borrow().contains(machine);
+
+        // Collect the free machines. Followers and agents are shuffled, so the first of each is a random choice.
         let leads = |node: &Machine| self.id(*node) == self.world.context.leader();
         let leader = self.world.node_machines().filter(leads).find(is_free);
         let mut followers: Vec<_> = self.world.node_machines().filter(|node| !leads(node) && is_free(node)).collect();
@@ -184,7 +186,7 @@ impl Nemesis<'_> {
         }
     }
 
-    /// The nodes that run during the fault, and certainly reach no majority.
+    /// The machines that keep running during the fault, but certainly cannot reach a majority of the nodes.
     fn left_without_majority(&self, kind: &Kind, targets: &[Machine]) -> Vec<Machine> {
         match (kind.action, kind.target) {
             (Action::Isolate, _) | (Action::Separate, Target::AllNodes) => targets.to_vec(),
@@ -197,13 +199,14 @@ impl Nemesis<'_> {
         if let Machine::Node(index) = machine { Some(self.world.nodes[index].id.get()) } else { None }
     }
 
-    /// The record that begins a fault in the history.
+    /// Builds the history record for the start of a fault.
     fn describe(&self, kind: &Kind, targets: &[Machine], minority: &[Machine]) -> Fault {
         let ids = |machines: &[Machine]| machines.iter().filter_map(|machine| self.id(*machine)).collect::<Vec<_>>();
         let worker = |machine: &Machine| match machine {
             Machine::Agent(index) => Some(self.world.agents.borrow()[*index].worker.clone()),
             _ => None,
         };
+        // A delay has no targets, but affects every node.
         let nodes = if kind.action == Action::Delay { ids(&self.world.other_nodes(&[])) } else { ids(targets) };
 
         Fault {

@@ -26,7 +26,7 @@ pub enum Machine {
     Users,
 }
 
-/// What faults change on a machine.
+/// The settings of a machine that faults can change.
 #[derive(Clone, Copy, Default)]
 pub struct Condition {
     runtime: Option<runtime::Id>,

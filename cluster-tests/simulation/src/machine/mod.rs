@@ -1,6 +1,6 @@
 //! The simulated machines: their clocks, randomness, network, disks and threads, and the archive that they share.
 //!
-//! Each machine is a host of turmoil, with a runtime of its own. So the current runtime says on which machine some code runs.
+//! Each machine is a host of turmoil, with a runtime of its own. So the current runtime identifies the machine.
 
 pub mod archive;
 mod host;

@@ -33,7 +33,7 @@ pub type Direction = (Machine, Machine);
 struct Network {
     /// The directions that are cut, with one entry for each fault that cuts them.
     cuts: Vec<(IpAddr, IpAddr)>,
-    /// The readers that wait for the end of a cut.
+    /// The wakers of the reads that are blocked until a cut is healed.
     waiting: Vec<Waker>,
     listening: BTreeSet<IpAddr>,
     /// How often a machine has reset its connections with a peer.

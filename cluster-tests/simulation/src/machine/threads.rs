@@ -44,7 +44,7 @@ impl Threads for Coroutines {
     fn block_on(&self, _: &Handle, mut future: Pin<&mut dyn Future<Output = ()>>) {
         let (yielder, mut waker) = RUNNING.take().expect("only blocking work waits for a future");
         while future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
-            // SAFETY: this is the coroutine that the yielder belongs to, so the yielder is still there.
+            // SAFETY: this code runs in the coroutine that owns the yielder, so the pointer is still valid.
             waker = unsafe { &*yielder }.suspend(());
         }
         RUNNING.set(Some((yielder, waker)));

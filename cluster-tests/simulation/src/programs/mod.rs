@@ -45,7 +45,7 @@ pub struct Programs {
     running: RefCell<BTreeMap<String, Running>>,
     /// The ranks that have started in each round of a gang. The key is the gang's array and the round's fence.
     rounds: RefCell<BTreeMap<(String, u64), BTreeSet<String>>>,
-    /// The tasks that save checkpoints. They outlive their attempts.
+    /// The tasks that save checkpoints. They are kept here so that a save can outlive the attempt that began it.
     saves: RefCell<JoinSet<()>>,
 }
 
@@ -55,7 +55,7 @@ struct Running {
     needs: Capacity,
 }
 
-/// Counts an attempt as running, until it is dropped.
+/// An attempt counts as running until this guard is dropped.
 struct RunningGuard<'a> {
     programs: &'a Programs,
     job: &'a str,

@@ -29,6 +29,7 @@ impl Attempt {
         let AttemptRef { job_id: job, attempt, .. } = self.id.clone();
         let context = &self.programs.context;
 
+        // Restore the checkpoint that the cluster offers, and record its content for the checker.
         let offered = &self.process.run.resume_from;
         let found = self
             .retry_transfer(async |channel| training::download(channel, offered, Some(self.id.clone())).await)
@@ -41,6 +42,7 @@ impl Attempt {
             let packed = files::pack(training::FILE, training::encode(&job, version));
             self.retry_transfer(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
 
+            // Record the checkpoint in a separate task, which continues if this attempt is killed.
             let (done, finished) = oneshot::channel();
             let save = Save {
                 context: context.clone(),

@@ -1,5 +1,5 @@
-//! Wide jobs, for which the scheduler must reserve a worker, beside a steady supply of narrow jobs, which fill the
-//! gaps. If a wide job starves, the client that waits for it does not end, which is a violation.
+//! Tests backfill with wide and narrow jobs. A wide job needs a whole worker, so the scheduler must reserve one,
+//! while narrow jobs fill the gaps. If a wide job starves, its client never finishes, which is a violation.
 
 use std::time::Duration;
 

@@ -73,10 +73,10 @@ const REMOVED_ONE_IN: u32 = 5;
 const REREAD_INTERVAL: Duration = Duration::from_millis(600);
 const FLOW_INTERVAL: Duration = Duration::from_millis(600);
 const LOG_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long the last reads may take.
+/// How long the final audit may retry its reads.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long retention may take. It waits for the archive, which may wait for the rest of a log that a fault has
-/// interrupted.
+/// How long retention may take to remove all pipelines. Retention waits for the archiver, and the archiver may wait for
+/// a log whose upload a fault has interrupted.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Clone, Copy, Debug)]
@@ -151,6 +151,7 @@ impl Flows {
             }
             self.input_seeds().insert(id.clone(), input_seed);
 
+            // Remove some flows. Record that first, because the removal may take effect even if its request fails.
             if rng.random_ratio(1, REMOVED_ONE_IN) {
                 self.note(&id, Flow::Released);
                 let request = RunContext::ask(RemovePipelineRequest { id, from_archive: false });
@@ -238,7 +239,7 @@ impl Flows {
             }
             sleep(REREAD_INTERVAL).await;
         };
-        // Read several at once, so that a node that does not answer delays no reads at the others.
+        // Read concurrently, so that an unresponsive node does not delay the reads at other nodes.
         reads.take_while(|_| std::future::ready(!self.context.is_quiet())).for_each_concurrent(4, read).await;
     }
 
@@ -273,7 +274,7 @@ impl Flows {
         stream::iter(flows).for_each_concurrent(8, read).await;
     }
 
-    /// Reads an output at a random node, and records the answer if it is definite.
+    /// Reads an output at a random node, and records the result. Transient errors are returned instead of recorded.
     async fn read(&self, id: &str, input_seed: usize, output: Output, is_last: bool) -> Result<(), Status> {
         let client = any_client(&self.context);
         let job = match output {

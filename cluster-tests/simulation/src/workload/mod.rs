@@ -23,7 +23,7 @@ use self::{flows::Flows, requests::retry_until_ok};
 use crate::{faults, plan::Workload, world::World};
 
 const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
-/// How long the clients may take to end once the run is quiet.
+/// How long clients may take to finish after they are told to start no new work.
 const END_TIMEOUT: Duration = Duration::from_secs(45);
 /// The minimum time for which nodes are polled after the last fault. It is longer than the bound of L1.
 const POLL_PERIOD: Duration = Duration::from_millis(3_500);
@@ -37,7 +37,7 @@ pub fn checkers(workload: Workload) -> impl Iterator<Item = &'static Checker> {
     CHECKERS.iter().filter(move |checker| workload == Workload::Jobs || with_retention.contains(&checker.name))
 }
 
-/// The promises that each run of this workload must allow checkers to judge.
+/// The promises for which each run of this workload must produce enough evidence.
 pub fn promises(workload: Workload) -> &'static str {
     match workload {
         Workload::Jobs => "S1 S2 S3 S5 S6 S7 S9 S10 S11 S12 S13 S14 S15 S18 S19 S20 L1 L2 L3 L5",
@@ -116,7 +116,8 @@ async fn join(context: &RunContext, users: Vec<Task<()>>) {
     futures::future::join_all(users.into_iter().map(|user| user.joined(context, END_TIMEOUT))).await;
 }
 
-/// Records the running processes. After the run, an agent that still holds an attempt counts as a leftover directory.
+/// Records an inventory of the running attempts. The final inventory (`busy` is false) also lists a leftover directory
+/// for each agent that still holds an attempt.
 fn note_inventory(world: &World, live: Vec<String>, busy: bool) {
     let mut found = world.programs().processes();
     for agent in world.agents.borrow().iter().filter(|agent| !busy && agent.tally.borrow().held > 0) {

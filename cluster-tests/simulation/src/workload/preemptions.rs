@@ -1,4 +1,5 @@
-//! A training that holds all memory of its worker, and urgent jobs that need this memory and so preempt it again and again.
+//! Tests preemption. A training job takes all memory of its worker, and urgent jobs on that worker repeatedly
+//! preempt it.
 
 use std::time::Duration;
 
@@ -32,10 +33,12 @@ async fn preempt(context: &RunContext, victim: &str, workers: &[String]) {
             return;
         }
 
+        // Find the worker of the victim's latest attempt.
         let Ok(mut job) = training::get(&any_client(context), victim).await else { continue };
         let Some(attempt) = job.attempts.pop() else { continue };
         let Some(number) = workers.iter().position(|worker| *worker == attempt.worker_id) else { continue };
 
+        // Pin an urgent job to that worker, where it fits only if the victim is preempted.
         let mut urgent =
             JobSpec { priority: 1, resources: Some(all_memory(context)), ..jobs::patient(shell("sleep", &["1"])) };
         urgent.constraints.push(Constraint {

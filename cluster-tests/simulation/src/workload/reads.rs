@@ -8,8 +8,8 @@ const READ_INTERVAL: Duration = Duration::from_millis(400);
 /// A job is read after this many newer jobs have been accepted.
 const LAG: usize = 8;
 
-/// Sends stale reads for jobs that were submitted a few seconds ago. The archive may already have such a job, although
-/// a node that is cut off has never heard of it.
+/// Sends stale reads for jobs that were submitted a few seconds ago. Such a job may already be in the archive before a
+/// partitioned node has applied its submission.
 pub async fn stale(context: RunContext) {
     let (proc, mut rng) = context.process();
     let mut noted = VecDeque::new();

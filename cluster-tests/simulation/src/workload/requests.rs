@@ -15,8 +15,8 @@ pub(super) fn any_client(context: &RunContext) -> cluster_tests::Client {
     context.client(endpoints[rand::rng().random_range(0..endpoints.len())], 1)
 }
 
-/// Repeats a request at random nodes until it succeeds. It has no timeout of its own: the run waits only a limited time
-/// for each client to end.
+/// Retries a request at random nodes until it succeeds. There is no overall deadline, because the run reports any
+/// client that does not finish in time.
 pub(super) async fn retry_until_ok<T, F>(context: &RunContext, request: impl Fn(cluster_tests::Client) -> F) -> T
 where
     F: Future<Output = Result<T, Status>>,

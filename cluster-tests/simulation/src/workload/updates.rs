@@ -27,6 +27,7 @@ pub async fn run(context: RunContext) {
 }
 
 async fn update_one(context: &RunContext) {
+    // Submit a job that sleeps for an hour.
     let (proc, mut rng) = context.process();
     let id = Uuid::now_v7().to_string();
     let spec = jobs::patient(shell("sleep", &["3600"]));
@@ -59,7 +60,7 @@ async fn update_one(context: &RunContext) {
             Err(_) => {}
         }
 
-        // Without the update, the job would run for an hour.
+        // Cancel a job whose update was rejected, because it would otherwise run for an hour.
         if !is_acknowledged {
             let cancel = CancelJobRequest { job: Some(selector.clone()), reason: String::new() };
             let _ = within(any_client(context).jobs().cancel_job(RunContext::ask(cancel))).await;
@@ -68,8 +69,8 @@ async fn update_one(context: &RunContext) {
     }
 }
 
-/// Retries the update until it is answered. Returns `false` if it was rejected, as it is if a fault delays it beyond
-/// the new timeout.
+/// Retries the update until a node accepts or rejects it, and returns whether it was accepted. A rejection is expected
+/// if the job has already run for longer than the new timeout.
 async fn update(context: &RunContext, job: &JobSelector) -> bool {
     let request = UpdateJobRequest {
         job: Some(job.clone()),
