@@ -423,7 +423,7 @@ impl World {
         // Let the probes finish, so that the history has their reads before the damage is recorded as over.
         let join_probes = async {
             while let Some(result) = probes.join_next().await {
-                result.expect("asking does not panic");
+                result.expect("a probe does not panic");
             }
         };
         let _ = tokio::time::timeout_at(deadline.into(), join_probes).await;
@@ -432,7 +432,7 @@ impl World {
             self.record_damage_end(node);
         }
         if !unresponsive.is_empty() {
-            self.context.violation(format!("nodes {unresponsive:?} do not result within {NODE_ID_TIMEOUT:?}"));
+            self.context.violation(format!("nodes {unresponsive:?} do not answer within {NODE_ID_TIMEOUT:?}"));
         }
         unresponsive.is_empty()
     }

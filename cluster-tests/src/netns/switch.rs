@@ -271,8 +271,8 @@ impl Forwarder {
 
         let time_to_next = self.waiting.peek().map(|Reverse(next)| next.due.saturating_duration_since(now));
         // Round the timeout up to milliseconds, or the loop would spin during the last millisecond.
-        let timeout = time_to_next.map_or(PollTimeout::NONE, |time_to_next| {
-            PollTimeout::try_from(time_to_next + Duration::from_micros(999)).unwrap_or(PollTimeout::MAX)
+        let timeout = time_to_next.map_or(PollTimeout::NONE, |wait| {
+            PollTimeout::try_from(wait + Duration::from_micros(999)).unwrap_or(PollTimeout::MAX)
         });
 
         // Poll the wake-up pipe, which is `fds[0]`, and the port of each host.

@@ -50,7 +50,7 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     let probes: Vec<_> = probes::start(&context).collect();
     drive(world, &plan.steps).await;
 
-    // Kill the leader, and wait for another complete flow.
+    // Kill the leader. Another flow must then complete.
     let mut leader_kill = start(world, "kill_leader", plan.seed).await;
     let died_ns = now_ns();
     let is_down = |node: &usize| !world.cluster.nodes[*node].is_started();
@@ -78,8 +78,8 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     for poll in polls {
         poll.joined(&context, CLIENT_STOP_TIMEOUT).await;
     }
-    if let Some(leader_kill) = leader_kill {
-        heal_fault(world, "kill_leader", leader_kill);
+    if let Some(fault) = leader_kill {
+        heal_fault(world, "kill_leader", fault);
     }
 }
 

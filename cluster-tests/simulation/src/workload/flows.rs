@@ -176,7 +176,7 @@ impl Flows {
         let packed = &files::pack("sent", input_bytes(input_seed));
         retry_until_ok(&self.context, |client| files::upload(client.channel(), packed, None)).await;
 
-        // Build the pipeline file. The constraint keeps its jobs off the agents that tests drive by hand.
+        // Build the pipeline file. Keep its jobs away from the manual agents of the workload `late`.
         let avoided = jobs::avoid_manual_agents();
         let constraint = format!("{{attribute = '{}', operator = '{}'}}", avoided.attribute, avoided.operator);
         let last_jobs = if self.has_gang { END_WITH_GANG } else { END_WITHOUT_GANG };
@@ -284,6 +284,7 @@ impl Flows {
         };
         let selector = JobSelector { text: job };
 
+        // Fetch the output as text that can be compared with the expected value.
         let content = match output {
             Output::State => end_state(&client, selector.clone()).await,
             Output::Files(_) => {
