@@ -63,14 +63,14 @@ fn check_log_order(judge: &mut Judge<'_>, job: &str, observations: &[Observation
         judge.invalid(format!("{}: job {job} cannot be {}", judge.line(observation.at), observation.status));
     }
 
-    let mut placed: Vec<_> =
+    let mut by_position: Vec<_> =
         observations.iter().filter_map(|observation| Some((observation.position?, observation))).collect();
-    placed.sort_by_key(|(position, _)| *position);
-    for pair in placed.windows(2) {
-        let [(at, before), (then, after)] = [pair[0], pair[1]];
-        if at == then && before.status != after.status {
+    by_position.sort_by_key(|(position, _)| *position);
+    for pair in by_position.windows(2) {
+        let [(position, before), (next_position, after)] = [pair[0], pair[1]];
+        if position == next_position && before.status != after.status {
             let lines = judge.lines(before.at, after.at);
-            let text = format!("job {job} is {} and {} at index {}", before.status, after.status, at.0);
+            let text = format!("job {job} is {} and {} at index {}", before.status, after.status, position.0);
             judge.invalid(format!("{lines}: {text}"));
         } else if !transitions::reachable(before.status, after.status) {
             report_transition(judge, job, (before.at, before.status), (after.at, after.status));
@@ -197,7 +197,7 @@ fn check_end_reported_promptly(
     evidence: &Evidence,
     judge: &mut Judge<'_>,
     observations: &Observations<'_>,
-    finished: &LastMessages<'_>,
+    notified_waiters: &LastMessages<'_>,
 ) {
     let (faults, _) = timeline::faults(evidence);
     let is_disturbed = |from_ns: u64, to_ns: u64| {
@@ -206,7 +206,7 @@ fn check_end_reported_promptly(
             .any(|fault| fault.from_ns <= to_ns && fault.to_ns.is_none_or(|end| from_ns <= end + FAULT_FREE_PERIOD_NS))
     };
 
-    for (&(proc, job), &(at, _)) in finished {
+    for (&(proc, job), &(at, _)) in notified_waiters {
         // The deadline counts from the first time that another client saw the job in a terminal state.
         let is_end_seen_by_another = |observation: &&Observation| {
             observation.status.state.is_terminal() && evidence.record(observation.at).proc != proc
@@ -269,10 +269,10 @@ fn check_refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observation
 /// After the log entry that committed a cancel, a job at most finishes its current attempt, and then is `Cancelled`.
 /// Returns how many cancels were acknowledged.
 fn check_accepted_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observations<'_>) -> usize {
-    let mut accepted = 0;
+    let mut accepted_cancels = 0;
     for op in evidence.ops() {
         let (Request::Cancel, Some(Reply::Cancel(_))) = (op.request, op.reply()) else { continue };
-        accepted += 1;
+        accepted_cancels += 1;
         let line = judge.answer_line(&op);
 
         let mut attempt: Option<u32> = None;
@@ -281,25 +281,27 @@ fn check_accepted_cancels(evidence: &Evidence, judge: &mut Judge<'_>, observatio
             let Observation { at, status, position, asked_ns } = *observation;
 
             // Order the observation and the cancel by log index if both have one, and otherwise by real time.
-            let later = match (position, op.position) {
+            let is_after_cancel = match (position, op.position) {
                 (Some((index, _)), Some((_, committed))) => index > committed,
                 _ => op.to_ns.is_some_and(|to| asked_ns.is_some_and(|asked| to < asked)),
             };
 
-            let why = match status.state {
+            let violation = match status.state {
                 // Only a job that has not ended can be cancelled. So any other end is wrong, whenever it was observed.
                 JobState::Succeeded | JobState::Failed | JobState::Timeout => "ended otherwise",
-                JobState::Pending if later => "waits for another attempt",
-                _ if later && *attempt.get_or_insert(status.attempt) != status.attempt => "has another attempt",
+                JobState::Pending if is_after_cancel => "waits for another attempt",
+                _ if is_after_cancel && *attempt.get_or_insert(status.attempt) != status.attempt => {
+                    "has another attempt"
+                }
                 _ => continue,
             };
 
             let seen = judge.line(at);
             judge.invalid(format!(
-                "{line}: the cancel of job {} was acknowledged, and {seen}: it {why}: {status}",
+                "{line}: the cancel of job {} was acknowledged, and {seen}: it {violation}: {status}",
                 op.key
             ));
         }
     }
-    accepted
+    accepted_cancels
 }

@@ -81,10 +81,10 @@ fn check_node_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultP
     let affects =
         |period: &FaultPeriod<'_>, node| period.fault.nodes.contains(&node) || period.fault.kind.contains("::");
 
-    let mut last: HashMap<u64, PollRecord<'_>> = HashMap::new();
+    let mut last_polls: HashMap<u64, PollRecord<'_>> = HashMap::new();
     for polled in timeline::polls(evidence) {
         // A node has restarted if two consecutive polls show different start counts.
-        let Some(before) = last.insert(polled.node, polled) else { continue };
+        let Some(before) = last_polls.insert(polled.node, polled) else { continue };
         if before.poll.start == polled.poll.start {
             continue;
         }
@@ -94,16 +94,17 @@ fn check_node_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[FaultP
             period.from_ns <= polled.t_ns
                 && period.to_ns.is_none_or(|to_ns| to_ns + FAULT_GRACE_PERIOD_NS >= before.t_ns)
         };
-        let of_node: Vec<_> =
+        let node_faults: Vec<_> =
             faults.iter().filter(|period| is_recent(period) && affects(period, polled.node)).collect();
-        if of_node.iter().any(|period| may_end_nodes(period)) {
+        if node_faults.iter().any(|period| may_end_nodes(period)) {
             continue;
         }
 
-        let why =
-            of_node.first().map_or_else(String::new, |fault| format!(" in {}, which nodes survive", fault.fault.kind));
+        let during_fault = node_faults
+            .first()
+            .map_or_else(String::new, |fault| format!(" in {}, which nodes survive", fault.fault.kind));
         let lines = judge.lines(before.at, polled.at);
-        judge.invalid(format!("{lines}: node {} ended by itself{why}", polled.node));
+        judge.invalid(format!("{lines}: node {} ended by itself{during_fault}", polled.node));
     }
 }
 

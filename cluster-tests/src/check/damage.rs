@@ -25,7 +25,7 @@ use crate::{
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let seen = NodeObservations::of(evidence);
-    let mut open: HashMap<&str, InjectedDamage<'_>> = HashMap::new();
+    let mut unresolved: HashMap<&str, InjectedDamage<'_>> = HashMap::new();
     let mut counts = [0_usize; 4];
 
     // Pair each damage with the note that records the node's reaction, and judge that reaction.
@@ -35,12 +35,12 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             Note::Damage(damage) => {
                 judge.judged(1);
                 let node = record.node.unwrap_or(0);
-                open.insert(&record.key, InjectedDamage { at, t_ns: record.t_ns, node, damage });
+                unresolved.insert(&record.key, InjectedDamage { at, t_ns: record.t_ns, node, damage });
             }
-            Note::DamageEnd(end) => match open.remove(record.key.as_str()) {
+            Note::DamageEnd(reaction) => match unresolved.remove(record.key.as_str()) {
                 Some(injected) => {
-                    counts[end.class as usize] += 1;
-                    injected.judge(judge, &seen, at, record.t_ns, end);
+                    counts[reaction.class as usize] += 1;
+                    injected.judge(judge, &seen, at, record.t_ns, reaction);
                 }
                 None => judge.unknown(format!("{}: the end of a damage that nobody did", judge.line(at))),
             },
@@ -49,9 +49,9 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
 
     // A damage without a recorded reaction is a violation.
-    let mut open: Vec<_> = open.into_values().collect();
-    open.sort_by_key(|injected| injected.at);
-    for injected in open {
+    let mut unresolved: Vec<_> = unresolved.into_values().collect();
+    unresolved.sort_by_key(|injected| injected.at);
+    for injected in unresolved {
         judge.invalid(format!("{}: nobody knows what became of {}", judge.line(injected.at), injected.what()));
     }
     check_faults_did_damage(evidence, judge);

@@ -82,7 +82,9 @@ fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMa
     // Whether a missing `job_scheduled` event is a violation. The streams must have no hole, and must either have
     // passed the attempt's fence or have had enough time to deliver the event.
     let must_be_received = |t_ns: u64, mark: &Mark| match covered[..] {
-        [((0, 0), to)] => (mark.fence, u32::MAX) <= to || t_ns.saturating_add(MAX_STREAM_LAG_NS) <= history_end_ns,
+        [((0, 0), covered_through)] => {
+            (mark.fence, u32::MAX) <= covered_through || t_ns.saturating_add(MAX_STREAM_LAG_NS) <= history_end_ns
+        }
         _ => false,
     };
 
@@ -98,18 +100,18 @@ fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMa
             let line = judge.line(at);
             let attempt = mark.attempt;
             let fence = mark.fence;
-            let ran = format!("attempt {attempt} of job {job} ran at {:?} under fence {fence}", mark.worker);
+            let description = format!("attempt {attempt} of job {job} ran at {:?} under fence {fence}", mark.worker);
 
             // The mark must name the worker and the fence of the event that scheduled the attempt.
             match scheduled.get(&(*job, attempt)) {
                 Some(received) if (received.event.at.0, &received.event.worker) != (fence, &mark.worker) => {
-                    let first = judge.line(received.at);
-                    let to = &received.event.worker;
-                    let text = format!("{ran}, and was scheduled to {to:?} at {}", received.event.at.0);
-                    judge.invalid(format!("{first}, {line}: {text}"));
+                    let event_line = judge.line(received.at);
+                    let target = &received.event.worker;
+                    let text = format!("{description}, and was scheduled to {target:?} at {}", received.event.at.0);
+                    judge.invalid(format!("{event_line}, {line}: {text}"));
                 }
                 None if must_be_received(t_ns, mark) => {
-                    judge.invalid(format!("{line}: {ran}, and no stream tells that it was scheduled"));
+                    judge.invalid(format!("{line}: {description}, and no stream tells that it was scheduled"));
                 }
                 _ => {}
             }
@@ -142,14 +144,14 @@ fn check_no_process_outlives(
         let end_ns = evidence.record(end).t_ns;
 
         // Find each attempt's last mark after the job's end. Marks just after a frozen machine wakes up are excused.
-        let mut late: BTreeMap<u32, (RecordIndex, u64)> = BTreeMap::new();
+        let mut late_marks: BTreeMap<u32, (RecordIndex, u64)> = BTreeMap::new();
         for (at, t_ns, mark) in marks.iter().filter(|(_, t_ns, _)| *t_ns > end_ns) {
             if !timeline::within(&wakes, &mark.worker, *t_ns) {
-                late.insert(mark.attempt, (*at, *t_ns));
+                late_marks.insert(mark.attempt, (*at, *t_ns));
             }
         }
 
-        for (attempt, (at, t_ns)) in late {
+        for (attempt, (at, t_ns)) in late_marks {
             let lines = judge.lines(end, at);
             let late_ms = (t_ns - end_ns) / 1_000_000;
             judge.invalid(format!("{lines}: attempt {attempt} of job {job} ran {late_ms} ms after the job had ended"));

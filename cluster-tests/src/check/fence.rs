@@ -121,15 +121,15 @@ fn check_superseded_results(
     results: &[(Op<'_>, &AttemptResult)],
     fences: Option<&Fences>,
 ) {
-    let mut reported: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut first_report_times: BTreeMap<u64, u64> = BTreeMap::new();
     // The greatest fence with an accepted result.
-    let mut greatest: Option<(u64, RecordIndex)> = None;
-    let mut granted: Vec<_> = fences.into_iter().flat_map(BTreeMap::values).collect();
-    granted.sort_by_key(|(_, at)| *at);
+    let mut greatest_accepted: Option<(u64, RecordIndex)> = None;
+    let mut assigned_fences: Vec<_> = fences.into_iter().flat_map(BTreeMap::values).collect();
+    assigned_fences.sort_by_key(|(_, at)| *at);
 
     for (op, AttemptResult { attempt, fence, .. }) in results {
         // A retry of a result may be acknowledged at any time, so only the time of the first report counts.
-        let first = *reported.entry(*fence).or_insert(op.from_ns);
+        let first_report_ns = *first_report_times.entry(*fence).or_insert(op.from_ns);
         if op.reply().is_none() {
             continue;
         }
@@ -137,16 +137,19 @@ fn check_superseded_results(
         let line = judge.answer_line(op);
 
         // Look for a greater fence that was known by then, from an observation or from an accepted result.
-        let newer = granted.iter().find(|(other, at)| other > fence && evidence.record(*at).t_ns < first);
-        let after = greatest.filter(|&(other, at)| other > *fence && evidence.record(at).t_ns < first);
-        if let Some((other, at)) = newer.map(|newer| **newer).or(after) {
+        let newer_assigned = assigned_fences
+            .iter()
+            .find(|(other_fence, at)| other_fence > fence && evidence.record(*at).t_ns < first_report_ns);
+        let newer_accepted = greatest_accepted
+            .filter(|&(other_fence, at)| other_fence > *fence && evidence.record(at).t_ns < first_report_ns);
+        if let Some((other_fence, at)) = newer_assigned.map(|known| **known).or(newer_accepted) {
             let at = judge.line(at);
             let text = format!("the result of attempt {attempt} of job {job} under fence {fence} was accepted");
-            judge.invalid(format!("{at}, {line}: {text} although fence {other} was out"));
+            judge.invalid(format!("{at}, {line}: {text} although fence {other_fence} was out"));
         }
 
-        if greatest.is_none_or(|(other, _)| other < *fence) {
-            greatest = Some((*fence, op.last_record()));
+        if greatest_accepted.is_none_or(|(other_fence, _)| other_fence < *fence) {
+            greatest_accepted = Some((*fence, op.last_record()));
         }
     }
 }

@@ -90,13 +90,14 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
 fn check_progress(evidence: &Evidence, judge: &mut Judge<'_>, pipelines: &BTreeMap<&str, Pipeline<'_>>) {
     let faults = timeline::faults(evidence).0;
     let lasting = faults.iter().filter(|period| period.fault.effect == Effect::Lasting);
-    let Some(begun) = lasting.map(|period| period.from_ns).max() else { return };
+    let Some(lasting_since_ns) = lasting.map(|period| period.from_ns).max() else { return };
 
     // The periods in which a whole pipeline must run.
-    let deaths = faults.iter().filter(|period| period.fault.kind == "kill_leader");
-    let mut periods: Vec<_> = deaths.map(|period| (period.from_ns, u64::MAX, "after the leader's death")).collect();
-    let next_fault = faults.iter().map(|period| period.from_ns).filter(|from| *from > begun).min();
-    periods.push((begun, next_fault.unwrap_or(u64::MAX), "under the lasting faults alone"));
+    let leader_kills = faults.iter().filter(|period| period.fault.kind == "kill_leader");
+    let mut periods: Vec<_> =
+        leader_kills.map(|period| (period.from_ns, u64::MAX, "after the leader's death")).collect();
+    let next_fault = faults.iter().map(|period| period.from_ns).filter(|from| *from > lasting_since_ns).min();
+    periods.push((lasting_since_ns, next_fault.unwrap_or(u64::MAX), "under the lasting faults alone"));
 
     for (from, to, when) in periods {
         judge.judged(1);

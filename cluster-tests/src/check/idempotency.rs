@@ -82,12 +82,12 @@ fn may_precede(other: &Op<'_>, op: &Op<'_>) -> bool {
 }
 
 /// The job that an answer names was submitted under the same key, with the same payload.
-fn check_named_job(judge: &mut Judge<'_>, op: &Op<'_>, submit: &Submit, of_key: &[(Op<'_>, &Submit)]) {
-    let Some(Reply::Submit(done)) = op.reply() else { return };
-    let mut made = of_key.iter().filter(|(other, _)| other.key == done.job && may_precede(other, op));
-    if !made.any(|(_, other)| other.payload == submit.payload) {
+fn check_named_job(judge: &mut Judge<'_>, op: &Op<'_>, submit: &Submit, same_key: &[(Op<'_>, &Submit)]) {
+    let Some(Reply::Submit(reply)) = op.reply() else { return };
+    let mut candidates = same_key.iter().filter(|(other, _)| other.key == reply.job && may_precede(other, op));
+    if !candidates.any(|(_, other)| other.payload == submit.payload) {
         let at = judge.answer_line(op);
-        let text = format!("job {} is told job {}, which nobody submitted under its key", op.key, done.job);
+        let text = format!("job {} is told job {}, which nobody submitted under its key", op.key, reply.job);
         judge.invalid(format!("{at}: {text} with its payload"));
     }
 }
@@ -129,32 +129,32 @@ fn first_seen(evidence: &Evidence) -> HashMap<&str, RecordIndex> {
 }
 
 /// All acknowledged submissions name one job with one payload, and at most one of them created the job.
-fn check_one_job(judge: &mut Judge<'_>, what: &str, submits: &[(Op<'_>, &Submit)]) {
+fn check_one_job(judge: &mut Judge<'_>, subject: &str, submits: &[(Op<'_>, &Submit)]) {
     let mut first: Option<(RecordIndex, &Submit, &SubmitReply)> = None;
     let mut creator: Option<RecordIndex> = None;
 
     for (op, submit) in submits {
-        let Some(Reply::Submit(done)) = op.reply() else { continue };
+        let Some(Reply::Submit(reply)) = op.reply() else { continue };
         let at = op.last_record();
 
         // Compare the job id and the payload with those of the first acknowledged submission.
-        let (before, first, named) = *first.get_or_insert((at, submit, done));
-        let lines = judge.lines(before, at);
-        if named.job != done.job {
-            judge.invalid(format!("{lines}: {what} names jobs {} and {}", named.job, done.job));
+        let (first_at, first, first_reply) = *first.get_or_insert((at, submit, reply));
+        let lines = judge.lines(first_at, at);
+        if first_reply.job != reply.job {
+            judge.invalid(format!("{lines}: {subject} names jobs {} and {}", first_reply.job, reply.job));
         } else if first.payload != submit.payload {
             let payloads = (&first.payload, &submit.payload);
-            judge.invalid(format!("{lines}: {what} was accepted with payloads {} and {}", payloads.0, payloads.1));
+            judge.invalid(format!("{lines}: {subject} was accepted with payloads {} and {}", payloads.0, payloads.1));
         }
 
         // Only one response may report the job as newly created.
-        if !done.existing {
+        if !reply.existing {
             if let Some(creator) = creator {
                 judge.invalid(format!(
-                    "{}, {}: {what} made job {} twice",
+                    "{}, {}: {subject} made job {} twice",
                     judge.line(creator),
                     judge.line(at),
-                    done.job
+                    reply.job
                 ));
             }
             creator = Some(at);

@@ -88,7 +88,7 @@ fn check_results(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>,
 
 /// Checks the events about removed and drained workers. Each removal and drain must have been requested before.
 fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>) {
-    let asked = first_worker_requests(evidence);
+    let requested = first_worker_requests(evidence);
     let mut removed: HashMap<&str, RecordIndex> = HashMap::new();
     let mut drained: HashMap<&str, RecordIndex> = HashMap::new();
 
@@ -121,7 +121,7 @@ fn check_worker_events(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLo
         // A request must precede each removal and each drain.
         if ["worker_removed", "worker_drained"].contains(&kind) {
             judge.judged(1);
-            if asked.get(&(worker, kind)).is_none_or(|asked| evidence.record(at).t_ns < *asked) {
+            if requested.get(&(worker, kind)).is_none_or(|requested_ns| evidence.record(at).t_ns < *requested_ns) {
                 judge.invalid(format!("{line}: {kind} is told of worker {worker}, and nobody asked for it"));
             }
         }

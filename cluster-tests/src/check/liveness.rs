@@ -203,33 +203,33 @@ fn check_scheduling_without(
     judge: &mut Judge<'_>,
 ) {
     let line = judge.line(dead.at);
-    let mut any = false;
+    let mut has_judged_a_job = false;
     for (op, _, acknowledged) in runnable(context.evidence).filter(|(op, ..)| op.from_ns > dead.from_ns) {
         // If the nodes stay dead forever, other faults may be active too, so the deadline counts from the last healing.
         // If the nodes return, no other fault overlaps, so the deadline counts from the job's acknowledgement.
         let healed = context.healed().filter(|_| dead.to_ns.is_none()).unwrap_or(0);
-        let by = acknowledged.max(healed) + SETTLE_TIMEOUT_NS;
+        let deadline_ns = acknowledged.max(healed) + SETTLE_TIMEOUT_NS;
 
         // Skip the job if the nodes returned before its deadline.
-        if dead.to_ns.is_some_and(|to| to < by) {
+        if dead.to_ns.is_some_and(|to| to < deadline_ns) {
             continue;
         }
 
         // Skip a job that is still pending if the history ends before its deadline.
-        let placed = observations::first_not_pending(observations, op.key);
-        if placed.is_none() && context.end_ns < by {
+        let scheduled = observations::first_not_pending(observations, op.key);
+        if scheduled.is_none() && context.end_ns < deadline_ns {
             continue;
         }
 
-        any = true;
+        has_judged_a_job = true;
         judge.judged(1);
-        if placed.is_none_or(|observation| context.evidence.record(observation.at).t_ns > by) {
+        if scheduled.is_none_or(|observation| context.evidence.record(observation.at).t_ns > deadline_ns) {
             let text = format!("job {} was not scheduled within 10 s", op.key);
             judge.invalid(format!("L4: {line}, {}: with a minority dead, {text}", judge.line(op.invoked)));
         }
     }
 
-    if !any {
+    if !has_judged_a_job {
         judge.unknown(format!("L4: {line}: no job was submitted after a minority had died"));
     }
 }

@@ -109,22 +109,24 @@ fn check_real_time(judge: &mut Judge<'_>, ops: &[Op<'_>]) {
     let mut answered = answered.into_iter().peekable();
 
     // Among the operations answered so far: the one with the latest position, and the latest one that created a job.
-    let mut seen: Option<&Op<'_>> = None;
-    let mut written: Option<&Op<'_>> = None;
+    let mut newest: Option<&Op<'_>> = None;
+    let mut newest_creation: Option<&Op<'_>> = None;
     for op in ops {
         while let Some(earlier) = answered.next_if(|earlier| earlier.precedes(op)) {
-            if seen.is_none_or(|seen| seen.position < earlier.position) {
-                seen = Some(earlier);
+            if newest.is_none_or(|newest| newest.position < earlier.position) {
+                newest = Some(earlier);
             }
-            if creates_job(earlier) && written.is_none_or(|written| written.position < earlier.position) {
-                written = Some(earlier);
+            if creates_job(earlier) && newest_creation.is_none_or(|newest| newest.position < earlier.position) {
+                newest_creation = Some(earlier);
             }
         }
 
         // The position must not go back, and two creations of jobs in sequence must not share a position.
-        if let Some(earlier) = seen.filter(|earlier| op.position < earlier.position) {
+        if let Some(earlier) = newest.filter(|earlier| op.position < earlier.position) {
             report(judge, earlier, op, "before");
-        } else if let Some(earlier) = written.filter(|earlier| creates_job(op) && op.position == earlier.position) {
+        } else if let Some(earlier) =
+            newest_creation.filter(|earlier| creates_job(op) && op.position == earlier.position)
+        {
             report(judge, earlier, op, "with");
         }
     }
@@ -158,10 +160,10 @@ fn check_terms(evidence: &Evidence, judge: &mut Judge<'_>) {
         }
     }
 
-    for ((index, (term, at)), (next, (later, then))) in terms.iter().zip(terms.iter().skip(1)) {
-        if later < term {
-            let lines = judge.lines(*at, *then);
-            let text = format!("index {next} has term {later}, index {index} had {term}");
+    for ((index, (term, at)), (next_index, (next_term, next_at))) in terms.iter().zip(terms.iter().skip(1)) {
+        if next_term < term {
+            let lines = judge.lines(*at, *next_at);
+            let text = format!("index {next_index} has term {next_term}, index {index} had {term}");
             judge.invalid(format!("{lines}: {text}"));
         }
     }

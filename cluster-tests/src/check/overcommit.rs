@@ -65,7 +65,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
 fn replay(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, task_attempts: Vec<&AttemptView>) {
     let mut task_attempts = task_attempts.into_iter().peekable();
     let needs = needs(evidence);
-    let has = capacities(evidence);
+    let capacities = capacities(evidence);
     let mut workers: HashMap<&str, Worker<'_>> = HashMap::new();
 
     for received in log.events.values() {
@@ -83,9 +83,9 @@ fn replay(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, task_a
                 let need = needs.get(job).copied().unwrap_or(Capacity { slots: 1, ..Capacity::default() });
                 let worker = workers.entry(&event.worker).or_default();
                 worker.take(attempt, at, need);
-                match has.get(event.worker.as_str()) {
-                    Some(has) if worker.may_be_ahead(*has) => {}
-                    Some(has) => worker.judge(judge, &event.worker, *has, at),
+                match capacities.get(event.worker.as_str()) {
+                    Some(capacity) if worker.may_be_ahead(*capacity) => {}
+                    Some(capacity) => worker.judge(judge, &event.worker, *capacity, at),
                     None => judge.unknown(format!("{}: nobody says what {} can take", judge.line(at), event.worker)),
                 }
             }

@@ -91,11 +91,11 @@ fn check_same_worker<'a>(
 /// Reserved jobs run on reserved workers, and no other jobs do. Returns the number of attempts that were checked.
 fn check_reserved_workers(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>) -> usize {
     let mut checked = 0;
-    let asked = evidence.ops().filter_map(|op| match op.request {
+    let submissions = evidence.ops().filter_map(|op| match op.request {
         Request::Submit(submit) => Some((op.key, submit)),
         _ => None,
     });
-    let asked: HashMap<&str, &Submit> = asked.collect();
+    let submissions: HashMap<&str, &Submit> = submissions.collect();
 
     let workers = evidence.notes().filter_map(|(at, note)| match note {
         Note::Worker(capacity) => Some((evidence.record(at).key.as_str(), capacity.reserved)),
@@ -104,19 +104,22 @@ fn check_reserved_workers(evidence: &Evidence, judge: &mut Judge<'_>, log: &Even
     let workers: HashMap<&str, bool> = workers.collect();
 
     // All jobs of a reserved worker have the same payload, which is the value of the worker's label.
-    let mut made_for: BTreeMap<&str, (&str, RecordIndex)> = BTreeMap::new();
+    let mut first_payloads: BTreeMap<&str, (&str, RecordIndex)> = BTreeMap::new();
     for received in log.events.values().filter(|received| received.event.kind == "job_scheduled") {
         let worker = received.event.worker.as_str();
-        let (Some(submit), Some(&is_reserved)) = (asked.get(received.job), workers.get(worker)) else { continue };
+        let (Some(submit), Some(&is_reserved)) = (submissions.get(received.job), workers.get(worker)) else { continue };
         checked += 1;
 
         let line = judge.line(received.at);
         if submit.needs.reserved != is_reserved {
-            let [job, has] =
+            let [job_kind, worker_kind] =
                 [submit.needs.reserved, is_reserved].map(|reserved| if reserved { "reserved" } else { "ordinary" });
-            judge.invalid(format!("{line}: the {job} job {} is given to the {has} worker {worker}", received.job));
+            judge.invalid(format!(
+                "{line}: the {job_kind} job {} is given to the {worker_kind} worker {worker}",
+                received.job
+            ));
         } else if is_reserved {
-            let (payload, before) = *made_for.entry(worker).or_insert((&submit.payload, received.at));
+            let (payload, before) = *first_payloads.entry(worker).or_insert((&submit.payload, received.at));
             if payload != submit.payload {
                 let lines = format!("{}, {line}", judge.line(before));
                 let text =

@@ -89,7 +89,7 @@ fn check_limit(judge: &mut Judge<'_>, limit: &str, mut periods: Vec<(&str, RunPe
 /// The attempts of each job that had a process, in the order of time.
 fn run_periods(evidence: &Evidence) -> HashMap<&str, Vec<RunPeriod>> {
     let wakes = timeline::wakes(evidence);
-    let of_job = |(job, marks): (_, overlap::Marks<'_>)| {
+    let job_periods = |(job, marks): (_, overlap::Marks<'_>)| {
         let mut periods: BTreeMap<u32, RunPeriod> = BTreeMap::new();
         for (at, t_ns, mark) in marks {
             if mark.mark == MarkKind::Start {
@@ -104,5 +104,5 @@ fn run_periods(evidence: &Evidence) -> HashMap<&str, Vec<RunPeriod>> {
         }
         (job, periods.into_values().collect())
     };
-    overlap::marks(evidence).into_iter().map(of_job).collect()
+    overlap::marks(evidence).into_iter().map(job_periods).collect()
 }

@@ -147,8 +147,9 @@ fn check_monotonicity(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
         let new = polled.poll;
         let is_same_process = old.start == new.start;
         let index = |id: Option<(u64, u64)>| id.map_or(0, |(_, index)| index);
-        // A follower may know that an entry is committed shortly before its log has the entry.
-        // So the log must keep only the committed entries that it already had.
+
+        // The log must keep the committed entries that it had. It may not have had all of them: a follower can learn of
+        // a commit shortly before it receives the entry.
         let held = index(old.committed).min(index(old.last_log));
 
         for (what, goes_back) in [

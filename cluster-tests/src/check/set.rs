@@ -22,14 +22,14 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let ops: Vec<_> = evidence.ops().collect();
     let submits: Vec<_> = ops.iter().filter(|op| matches!(op.request, Request::Submit(_))).collect();
     let lists: Vec<_> = ops.iter().filter_map(list).collect();
-    let of_flows: HashSet<&str> =
+    let flow_jobs: HashSet<&str> =
         flows::jobs(evidence).flat_map(|(array, jobs)| jobs.iter().chain([array])).map(String::as_str).collect();
     judge.judged(submits.len());
 
     check_acknowledged_jobs(evidence, judge, &submits, &lists);
-    check_seen_jobs(evidence, judge, &submits, &lists, &of_flows);
+    check_seen_jobs(evidence, judge, &submits, &lists, &flow_jobs);
     check_refused_submissions(evidence, judge, &submits, &lists);
-    check_unsubmitted_jobs(judge, &submits, &lists, &of_flows);
+    check_unsubmitted_jobs(judge, &submits, &lists, &flow_jobs);
     check_first_sightings(evidence, judge, &submits);
     check_refused_cancels(evidence, judge, &ops);
 
@@ -69,7 +69,7 @@ fn check_seen_jobs(
     judge: &mut Judge<'_>,
     submits: &[&Op<'_>],
     lists: &[List<'_>],
-    of_flows: &HashSet<&str>,
+    flow_jobs: &HashSet<&str>,
 ) {
     let last_permitted_loss = last_permitted_loss(evidence);
     let submitted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
@@ -81,14 +81,14 @@ fn check_seen_jobs(
     let mut unsubmitted: BTreeSet<&str> = BTreeSet::new();
     for (at, record) in evidence.records().filter(|(_, record)| record.t_ns >= last_permitted_loss) {
         // Note when each job is first seen, alone or in a list. Jobs of flows are skipped, because they may be removed.
-        if let Some(job) = observations::exists(record).filter(|job| !of_flows.contains(job)) {
+        if let Some(job) = observations::exists(record).filter(|job| !flow_jobs.contains(job)) {
             if !submitted.contains(job) && !submits.is_empty() && unsubmitted.insert(job) {
                 judge.invalid(format!("{}: there is job {job}, which nobody submitted", judge.line(at)));
             }
             first_seen.entry(job).or_insert(at);
         }
         if let Some((_, listed_jobs, _)) = lists_by_answer.get(&at) {
-            for job in listed_jobs.difference(of_flows) {
+            for job in listed_jobs.difference(flow_jobs) {
                 first_seen.entry(job).or_insert(at);
             }
         }
@@ -146,11 +146,11 @@ fn check_refused_submissions(evidence: &Evidence, judge: &mut Judge<'_>, submits
 }
 
 /// Reports listed jobs that were never submitted.
-fn check_unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>], of_flows: &HashSet<&str>) {
+fn check_unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>], flow_jobs: &HashSet<&str>) {
     let submitted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
     let mut reported: BTreeSet<&str> = BTreeSet::new();
     for (list, listed_jobs, _) in lists {
-        for job in listed_jobs.difference(of_flows).filter(|job| !submitted.contains(*job)) {
+        for job in listed_jobs.difference(flow_jobs).filter(|job| !submitted.contains(*job)) {
             if reported.insert(job) {
                 let line = judge.answer_line(list);
                 judge.invalid(format!("{line}: {} lists job {job}, which nobody submitted", node_name(list)));
@@ -162,15 +162,15 @@ fn check_unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[L
 /// Reports jobs that were first seen when all their submissions so far had failed. The answer "existing" to a
 /// submission does not count as a sighting, because that submission itself may have been sent twice.
 fn check_first_sightings(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>]) {
-    let mut of_job: HashMap<&str, Vec<&Op<'_>>> = HashMap::new();
+    let mut submits_by_job: HashMap<&str, Vec<&Op<'_>>> = HashMap::new();
     for submit in submits {
-        of_job.entry(submit.key).or_default().push(submit);
+        submits_by_job.entry(submit.key).or_default().push(submit);
     }
 
     let mut seen: HashSet<&str> = HashSet::new();
     for (at, record) in evidence.records() {
         let Some(job) = observations::exists(record).filter(|job| seen.insert(job)) else { continue };
-        let ops = of_job.get(job).map(Vec::as_slice).unwrap_or_default();
+        let ops = submits_by_job.get(job).map(Vec::as_slice).unwrap_or_default();
         let mut earlier = ops.iter().filter(|op| op.from_ns < record.t_ns).peekable();
         // If no submission ever succeeded, `check_refused_submissions` reports the job.
         if earlier.peek().is_some() && earlier.all(|op| op.failed()) && !ops.iter().all(|op| op.failed()) {
@@ -185,8 +185,8 @@ fn check_refused_cancels(evidence: &Evidence, judge: &mut Judge<'_>, ops: &[Op<'
     let observations = observations::observations(evidence);
 
     for (job, cancel) in only_refused(&cancels) {
-        let mut of_job = observations.get(job).into_iter().flatten();
-        if let Some(seen) = of_job.find(|observation| observation.status.state == JobState::Cancelled) {
+        let mut job_observations = observations.get(job).into_iter().flatten();
+        if let Some(seen) = job_observations.find(|observation| observation.status.state == JobState::Cancelled) {
             let refusal = judge.answer_line(cancel);
             let seen = judge.line(seen.at);
             judge.invalid(format!("{refusal}: the cancel of job {job} failed, and {seen}: it is cancelled"));

@@ -147,17 +147,18 @@ impl Clocks {
 }
 
 /// A token that has expired admits nobody new.
-fn check_expiry(judge: &mut Judge<'_>, (id, token): (&str, &Token<'_>), op: &Op<'_>, asked: &Enroll, clocks: &Clocks) {
-    let made_ns = token.made.iter().filter(|made| made.reply().is_some()).filter_map(|made| made.to_ns).min();
-    let (Some(made_ns), Some(ttl_ns), Some(to_ns), Some(_)) = (made_ns, token.ttl_ns, op.to_ns, admission(op)) else {
+fn check_expiry(judge: &mut Judge<'_>, (id, token): (&str, &Token<'_>), op: &Op<'_>, enroll: &Enroll, clocks: &Clocks) {
+    let created_ns = token.made.iter().filter(|made| made.reply().is_some()).filter_map(|made| made.to_ns).min();
+    let (Some(created_ns), Some(ttl_ns), Some(to_ns), Some(_)) = (created_ns, token.ttl_ns, op.to_ns, admission(op))
+    else {
         return;
     };
 
-    let expired_ns = made_ns.saturating_add(ttl_ns).saturating_add(MAX_CLOCK_LAG_NS);
-    let mut same = token.enrolments.iter().filter(|(_, other)| other.nonce == asked.nonce);
+    let expired_ns = created_ns.saturating_add(ttl_ns).saturating_add(MAX_CLOCK_LAG_NS);
+    let mut same_nonce = token.enrolments.iter().filter(|(_, other)| other.nonce == enroll.nonce);
     // A party whose first answer was lost may have been admitted in time.
-    let is_repetition = same.any(|(other, earlier)| {
-        other.from_ns < expired_ns && !other.failed() && earlier.public_key == asked.public_key
+    let is_repetition = same_nonce.any(|(other, earlier)| {
+        other.from_ns < expired_ns && !other.failed() && earlier.public_key == enroll.public_key
     });
 
     if op.from_ns >= expired_ns && !is_repetition && to_ns < clocks.back_ns {
@@ -199,12 +200,12 @@ pub fn raced_across_cuts(evidence: &Evidence) -> usize {
 
 /// Two tokens do not give out the same identity.
 fn check_separate_identities(judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>) {
-    let mut of: BTreeMap<&str, (&str, String)> = BTreeMap::new();
+    let mut token_by_identity: BTreeMap<&str, (&str, String)> = BTreeMap::new();
     for (id, token) in tokens {
         for (op, _) in &token.enrolments {
             let Some(EnrollReply { identity }) = admission(op) else { continue };
             let line = judge.answer_line(op);
-            let (other, before) = of.entry(identity).or_insert_with(|| (id, line.clone()));
+            let (other, before) = token_by_identity.entry(identity).or_insert_with(|| (id, line.clone()));
             if other != id {
                 let text = format!("{before}, {line}: tokens {other} and {id} made one party {identity}");
                 judge.invalid(text);

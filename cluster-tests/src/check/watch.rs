@@ -177,12 +177,17 @@ fn check_submissions(
 }
 
 /// Each state that a read shows is explained by events, if streams cover the position of the read.
-fn check_reads(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str, Events<'_>>, to: EventPosition) {
+fn check_reads(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    by_job: &HashMap<&str, Events<'_>>,
+    covered_through: EventPosition,
+) {
     let mut missed: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (at, record) in evidence.records() {
         let (Body::Ok(Reply::Get(view)), Some(index)) = (&record.body, record.index) else { continue };
         let JobView { state: Some(state), attempt, .. } = view else { continue };
-        if (index, u32::MAX) > to {
+        if (index, u32::MAX) > covered_through {
             continue;
         }
 
@@ -190,22 +195,22 @@ fn check_reads(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str
         let events_so_far: Vec<&Event> = events.map(|(_, received)| received.event).collect();
         let scheduled: BTreeSet<u32> =
             events_so_far.iter().filter(|event| event.kind == "job_scheduled").map(|event| event.attempt).collect();
-        let has = |kind: &str| events_so_far.iter().any(|event| event.kind == kind && event.attempt == *attempt);
+        let has_event = |kind: &str| events_so_far.iter().any(|event| event.kind == kind && event.attempt == *attempt);
 
         // Find the first step towards the job's state that has no event.
-        let what = if !(1..=*attempt).all(|number| scheduled.contains(&number)) {
+        let missing_step = if !(1..=*attempt).all(|number| scheduled.contains(&number)) {
             "was scheduled"
-        } else if matches!(state, JobState::Running | JobState::Succeeded) && !has("job_started") {
+        } else if matches!(state, JobState::Running | JobState::Succeeded) && !has_event("job_started") {
             "was started"
-        } else if state.is_terminal() && !has("job_ended") {
+        } else if state.is_terminal() && !has_event("job_ended") {
             "has ended"
         } else {
             continue;
         };
 
-        if missed.insert((&record.key, what)) {
+        if missed.insert((&record.key, missing_step)) {
             let text = format!("job {} is {state:?} in attempt {attempt} at {index}", record.key);
-            judge.invalid(format!("{}: {text}, and no stream tells that it {what}", judge.line(at)));
+            judge.invalid(format!("{}: {text}, and no stream tells that it {missing_step}", judge.line(at)));
         }
     }
 }
@@ -226,7 +231,12 @@ fn check_removals(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>
 }
 
 /// Each acknowledged cancel has an event. If a cancel was refused because the job had ended, that end has an event.
-fn check_cancels(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&str, Events<'_>>, to: EventPosition) {
+fn check_cancels(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    by_job: &HashMap<&str, Events<'_>>,
+    covered_through: EventPosition,
+) {
     let end_ns = evidence.end_ns();
     for op in evidence.ops().filter(|op| matches!(op.request, Request::Cancel)) {
         let events = by_job.get(op.key).into_iter().flatten();
@@ -234,9 +244,9 @@ fn check_cancels(evidence: &Evidence, judge: &mut Judge<'_>, by_job: &HashMap<&s
         let in_time = op.to_ns.is_some_and(|t_ns| is_due(t_ns, end_ns));
 
         let text = match (op.reply(), op.position) {
-            (Some(_), Some((_, index))) if (index, u32::MAX) <= to => {
-                let tells = |(at, kind)| at <= index && ["job_cancel_requested", "job_ended"].contains(&kind);
-                (!kinds.any(tells)).then(|| format!("was cancelled at {index}, and no stream tells it"))
+            (Some(_), Some((_, index))) if (index, u32::MAX) <= covered_through => {
+                let is_cancel_event = |(at, kind)| at <= index && ["job_cancel_requested", "job_ended"].contains(&kind);
+                (!kinds.any(is_cancel_event)).then(|| format!("was cancelled at {index}, and no stream tells it"))
             }
             _ if observations::refused_as_ended(&op).is_some() && in_time => {
                 let ended = kinds.any(|(_, kind)| kind == "job_ended");

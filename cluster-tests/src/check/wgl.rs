@@ -174,7 +174,7 @@ fn renumber_attempts(ops: &[Concurrent<Action>]) -> Option<Vec<Concurrent<Action
 /// job.
 fn action<'a>(op: &Op<'a>) -> Option<(&'a str, Action)> {
     // A failed operation has no effect. But a cancel that finds no job is a read of the job's absence.
-    let known = match op.outcome {
+    let reply = match op.outcome {
         Outcome::Fail(failure) if matches!(op.request, Request::Cancel) && failure.code == "unknown_job" => {
             return Some((op.key, Action::Read(None)));
         }
@@ -182,9 +182,13 @@ fn action<'a>(op: &Op<'a>) -> Option<(&'a str, Action)> {
         Outcome::Ok(reply) => Some(reply),
         Outcome::Info => None,
     };
-    match (op.request, known) {
-        (Request::Submit(_), Some(Reply::Submit(done))) if done.job != op.key => Some((&done.job, Action::Known)),
-        (Request::Submit(_), Some(Reply::Submit(done))) => Some((op.key, Action::Submit { existing: done.existing })),
+    match (op.request, reply) {
+        (Request::Submit(_), Some(Reply::Submit(submitted))) if submitted.job != op.key => {
+            Some((&submitted.job, Action::Known))
+        }
+        (Request::Submit(_), Some(Reply::Submit(submitted))) => {
+            Some((op.key, Action::Submit { existing: submitted.existing }))
+        }
         // The submission may have made this job, or found another one under its key. The search tries both: with this
         // operation and without it.
         (Request::Submit(_), _) => Some((op.key, Action::Submit { existing: true })),

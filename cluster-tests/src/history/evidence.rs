@@ -198,7 +198,7 @@ impl Evidence {
 
         for (at, Line { record, .. }) in self.lines.iter().enumerate() {
             // A request opens an operation, of which each process may have only one at a time.
-            let f = match &record.body {
+            let operation_name = match &record.body {
                 Body::Note(_) => continue,
                 Body::Invoke(_) => {
                     if let Some(other) = open.insert(record.proc, operations.len()) {
@@ -214,15 +214,18 @@ impl Evidence {
             };
 
             // A response closes the process's open operation, and must match its key and its name.
-            let asked = open.remove(&record.proc).map(|pair| (pair, &self.lines[operations[pair].invoked].record));
-            match asked {
+            let invocation = open.remove(&record.proc).map(|pair| (pair, &self.lines[operations[pair].invoked].record));
+            match invocation {
                 Some((pair, Record { key, body: Body::Invoke(request), .. }))
-                    if *key == record.key && request.name() == f =>
+                    if *key == record.key && request.name() == operation_name =>
                 {
                     operations[pair].returned = Some(at);
                 }
                 _ => {
-                    let text = format!("answers {f} {:?} of process {}, which is not open", record.key, record.proc);
+                    let text = format!(
+                        "answers {operation_name} {:?} of process {}, which is not open",
+                        record.key, record.proc
+                    );
                     return Err(Malformed(format!("{}: {text}", self.line(at))));
                 }
             }
@@ -381,28 +384,28 @@ mod tests {
         let seal = r#"{"t_ns":9,"type":"note","f":"seal","val":{"files":{"history.jsonl":3,"w.jsonl":1}}}"#;
         let beat = r#"{"t_ns":5,"type":"note","f":"witness","key":"j","val":{"mark":"beat","attempt":1,"fence":1}}"#;
         let other = r#"{"t_ns":4,"type":"note","f":"cluster","val":{"nodes":[1]}}"#;
-        let whole = [run, other, seal];
-        let w = ("w.jsonl", &[beat][..]);
+        let complete = [run, other, seal];
+        let witness_file = ("w.jsonl", &[beat][..]);
 
         // Each case has the lines of `history.jsonl`, the other files, and the expected error, which is empty for none.
         type File<'a> = (&'a str, &'a [&'a str]);
         let cases: [(&[&str], &[File<'_>], &str); 7] = [
-            (&whole, &[w], ""),
-            (&[run, other], &[w], "no seal: its end is missing"),
-            (&[run, seal], &[w], "history.jsonl has 2 records, and had 3 when"),
-            (&[run, other, seal, other], &[w], "history.jsonl has 4 records"),
-            (&[run, seal, seal], &[w], "a second seal"),
-            (&whole, &[], "w.jsonl is missing"),
-            (&whole, &[w, ("x.jsonl", &[beat])], "x.jsonl does not belong"),
+            (&complete, &[witness_file], ""),
+            (&[run, other], &[witness_file], "no seal: its end is missing"),
+            (&[run, seal], &[witness_file], "history.jsonl has 2 records, and had 3 when"),
+            (&[run, other, seal, other], &[witness_file], "history.jsonl has 4 records"),
+            (&[run, seal, seal], &[witness_file], "a second seal"),
+            (&complete, &[], "w.jsonl is missing"),
+            (&complete, &[witness_file, ("x.jsonl", &[beat])], "x.jsonl does not belong"),
         ];
 
-        for (history, witnesses, why) in cases {
+        for (history, witnesses, expected) in cases {
             let folder = tempfile::tempdir().unwrap();
             for (name, lines) in witnesses.iter().copied().chain([("history.jsonl", history)]) {
                 fs::write(folder.path().join(name), lines.join("\n")).unwrap();
             }
-            let said = Evidence::read(folder.path()).map_or_else(|e| e.to_string(), |_| String::new());
-            assert!(said.contains(why) && said.is_empty() == why.is_empty(), "{why}: {said}");
+            let error = Evidence::read(folder.path()).map_or_else(|e| e.to_string(), |_| String::new());
+            assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{expected}: {error}");
         }
     }
 }

@@ -62,7 +62,7 @@ pub fn write(to: &Path, summaries: &[Summary]) -> io::Result<()> {
 }
 
 fn page(summaries: &[Summary]) -> String {
-    let sum = |of: fn(&Summary) -> usize| summaries.iter().map(of).sum::<usize>();
+    let sum = |field: fn(&Summary) -> usize| summaries.iter().map(field).sum::<usize>();
     let mut page = format!(
         "# Soak\n\n{} runs, {} not valid; {} violations. {} operations ended well, {} certainly failed, {} are of unknown outcome; {} jobs \
          accepted; {} changes of leader.\n\n",
@@ -104,14 +104,20 @@ fn write_fault_table(page: &mut String, summaries: &[Summary]) {
     );
 
     // Formats the median and the maximum as two cells of the table.
-    let row = |mut times: Vec<u64>| {
+    let median_and_longest = |mut times: Vec<u64>| {
         times.sort_unstable();
         let [median, longest] =
             [times.get(times.len() / 2), times.last()].map(|ms| ms.map_or("-".to_owned(), u64::to_string));
         format!("{median} | {longest}")
     };
     for (kind, [pauses, recoveries]) in kinds {
-        let _ = writeln!(page, "| {kind} | {} | {} | {} |", pauses.len(), row(pauses), row(recoveries));
+        let _ = writeln!(
+            page,
+            "| {kind} | {} | {} | {} |",
+            pauses.len(),
+            median_and_longest(pauses),
+            median_and_longest(recoveries)
+        );
     }
 }
 
@@ -155,14 +161,18 @@ mod tests {
         assert!(picture.contains("seed 2: set") && picture.matches("halves").count() == 2, "{picture}");
 
         // A run without a history interrupts a streak of valid runs.
-        let lost = || Summary::without_evidence(3, "run");
+        let without_history = || Summary::without_evidence(3, "run");
         assert_eq!(
-            [streak(&[]), streak(&[lost()]), streak(&[run(1, true), run(2, true), lost(), run(4, true)])],
+            [
+                streak(&[]),
+                streak(&[without_history()]),
+                streak(&[run(1, true), run(2, true), without_history(), run(4, true)])
+            ],
             [0, 0, 2]
         );
 
         let lines = count_lines(&runs);
-        let wanted = [
+        let expected = [
             "valid runs in a row: 1",
             "kinds of fault: halves",
             "failpoints: vote::after-save",
@@ -170,6 +180,6 @@ mod tests {
             "power cuts: 4",
             "violations of S1-S20: 1",
         ];
-        assert!(wanted.iter().all(|count| lines.contains(&format!("count: {count}"))), "{lines:?}");
+        assert!(expected.iter().all(|count| lines.contains(&format!("count: {count}"))), "{lines:?}");
     }
 }

@@ -11,9 +11,9 @@ const ROW_HEIGHT: f64 = 90.0;
 
 /// Draws a row for each run, with accepted writes per second above and faults as bars below.
 pub(super) fn picture(summaries: &[Summary]) -> String {
-    let longest = summaries.iter().map(|run| run.writes.len()).max().unwrap_or(1).max(1);
-    let most = summaries.iter().flat_map(|run| &run.writes).copied().max().unwrap_or(1).max(1);
-    let scale = WIDTH / longest as f64;
+    let max_seconds = summaries.iter().map(|run| run.writes.len()).max().unwrap_or(1).max(1);
+    let max_writes = summaries.iter().flat_map(|run| &run.writes).copied().max().unwrap_or(1).max(1);
+    let pixels_per_second = WIDTH / max_seconds as f64;
     let height = ROW_HEIGHT * summaries.len() as f64 + 10.0;
 
     let mut svg = format!(
@@ -23,12 +23,16 @@ pub(super) fn picture(summaries: &[Summary]) -> String {
 
     for (row, run) in summaries.iter().enumerate() {
         let top = row as f64 * ROW_HEIGHT + 10.0;
-        let base = top + 50.0;
+        let baseline = top + 50.0;
         let colour = if run.valid { "#336699" } else { "#cc0000" };
 
         // Plot the accepted writes per second.
         let point = |(second, writes): (usize, &u32)| {
-            format!("{:.1},{:.1}", second as f64 * scale, base - f64::from(*writes) / f64::from(most) * 45.0)
+            format!(
+                "{:.1},{:.1}",
+                second as f64 * pixels_per_second,
+                baseline - f64::from(*writes) / f64::from(max_writes) * 45.0
+            )
         };
         let line: Vec<String> = run.writes.iter().enumerate().map(point).collect();
         let _ = writeln!(svg, "<polyline fill=\"none\" stroke=\"{colour}\" points=\"{}\"/>", line.join(" "));
@@ -39,9 +43,9 @@ pub(super) fn picture(summaries: &[Summary]) -> String {
 
         // Draw the faults in three lanes, so that those of a round do not cover each other.
         for (number, span) in run.faults.iter().enumerate() {
-            let x = span.from * scale;
-            let y = base + 4.0 + (number % 3) as f64 * 10.0;
-            let width = ((span.to - span.from) * scale).max(1.0);
+            let x = span.from * pixels_per_second;
+            let y = baseline + 4.0 + (number % 3) as f64 * 10.0;
+            let width = ((span.to - span.from) * pixels_per_second).max(1.0);
             let _ = writeln!(
                 svg,
                 "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"9\" fill=\"#eebb66\"/>\

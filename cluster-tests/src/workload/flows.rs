@@ -305,7 +305,7 @@ impl Flows {
     /// Reads and records each output of a flow, and retries errors until `gives_up` returns true. Returns whether all
     /// outputs are correct.
     async fn read_all(&self, proc: u32, id: &str, word: u64, gives_up: impl Fn() -> bool, is_last: bool) -> bool {
-        let mut is_whole = true;
+        let mut are_all_correct = true;
         for output in OUTPUTS {
             let (expected, found) = loop {
                 let (expected, found) = self.read(id, word, output).await;
@@ -313,16 +313,16 @@ impl Flows {
                     Ok(found) => break (expected, Found::Content(found)),
 
                     // A removed output is a final result. The error of a removed node is not about the output.
-                    Err(why) if why.contains("removed") && !why.contains("node was removed") => {
+                    Err(error) if error.contains("removed") && !error.contains("node was removed") => {
                         break (expected, Found::Removed);
                     }
-                    Err(why) if gives_up() => break (expected, Found::Error(why)),
-                    Err(why) if why == UNFINISHED => self.wait_for_end(id).await,
+                    Err(error) if gives_up() => break (expected, Found::Error(error)),
+                    Err(error) if error == UNFINISHED => self.wait_for_end(id).await,
                     Err(_) => sleep(RETRY_DELAY).await,
                 }
             };
 
-            is_whole &= found == Found::Content(expected.clone());
+            are_all_correct &= found == Found::Content(expected.clone());
             let has_given_up = matches!(found, Found::Error(_));
             let read = Flow::Read { output: output.to_owned(), expected, found, is_last };
             self.context.history().note(proc, id, Note::Flow(read));
@@ -330,7 +330,7 @@ impl Flows {
                 break;
             }
         }
-        is_whole
+        are_all_correct
     }
 
     async fn wait_for_end(&self, id: &str) {

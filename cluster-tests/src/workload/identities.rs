@@ -87,9 +87,9 @@ pub async fn enroll_and_remove(context: RunContext) -> Vec<Agent> {
 
             let key = agent.key.clone();
             // The agent sends a request while it is being removed.
-            let busy = agent.call(&context, proc, context.any_node(&mut rng), AgentRequest::Register);
-            let mut choices = SmallRng::from_rng(&mut rng);
-            let (is_removed, ()) = tokio::join!(remove(&context, remover, &key, &mut choices), busy);
+            let concurrent_call = agent.call(&context, proc, context.any_node(&mut rng), AgentRequest::Register);
+            let mut remover_rng = SmallRng::from_rng(&mut rng);
+            let (is_removed, ()) = tokio::join!(remove(&context, remover, &key, &mut remover_rng), concurrent_call);
 
             // After the removal, every node must refuse the agent.
             if is_removed {
@@ -131,10 +131,10 @@ pub async fn try_as_node(context: &RunContext, proc: u32, id: u64, [ca, certific
         let client = Client::with_identity(endpoint.address, ca, certificate, key).expect("the identity is usable");
         let call = Call { rpc: "PeerService/PullLog".to_owned() };
         let open = context.history().invoke(proc, endpoint.id, &format!("node/{id}"), Request::Call(call));
-        let wanted =
+        let request =
             PullLogRequest { job_id: Uuid::now_v7().to_string(), attempt: 1, from_sequence: 1, ..Default::default() };
         let mut service = PeerServiceClient::new(client.channel());
-        let answer = within(service.pull_log(RunContext::ask(wanted))).await;
+        let answer = within(service.pull_log(RunContext::ask(request))).await;
         open.answer(&answer, |_| (Reply::Call, None));
     }
 }
@@ -142,8 +142,8 @@ pub async fn try_as_node(context: &RunContext, proc: u32, id: u64, [ca, certific
 /// Enrolls an agent. `None` if there was no answer.
 pub(super) async fn enroll_agent(context: &RunContext, proc: u32, rng: &mut SmallRng) -> Option<Agent> {
     // One of the two uses is left for `EnrollAnew`.
-    let wanted = NewToken { role: Role::Agent, uses: 2, ttl: tokens::LONG_TTL };
-    let token = tokens::create(context, proc, context.any_node(rng), wanted, rng).await.ok()?;
+    let new_token = NewToken { role: Role::Agent, uses: 2, ttl: tokens::LONG_TTL };
+    let token = tokens::create(context, proc, context.any_node(rng), new_token, rng).await.ok()?;
     let party = Party::new(rng);
     for _ in 0..MAX_TRIES {
         if let Ok(done) = tokens::enroll(context, proc, context.any_node(rng), &token, &party).await {
@@ -216,39 +216,45 @@ impl Agent {
         &mut self,
         context: &RunContext,
         endpoint: NodeEndpoint,
-        wanted: AgentRequest,
+        request_kind: AgentRequest,
     ) -> Result<Option<Position>, Status> {
-        if matches!(wanted, AgentRequest::RegisterAnew) {
+        if matches!(request_kind, AgentRequest::RegisterAnew) {
             self.session = Uuid::now_v7().to_string();
         }
 
         let mut client = self.client_at(endpoint);
-        match wanted {
+        match request_kind {
             AgentRequest::Register | AgentRequest::RegisterAnew => {
-                let asked = client.register(RunContext::ask(registration(&self.session)));
-                within(asked).await.map(|done| done.into_inner().position)
+                let call = client.register(RunContext::ask(registration(&self.session)));
+                within(call).await.map(|response| response.into_inner().position)
             }
             AgentRequest::Drain => {
                 let request_id = Uuid::now_v7().to_string();
                 let wish = Some(Wish::Drain(DrainWorker { request_id, ..DrainWorker::default() }));
                 let session_id = self.session.clone();
                 let wish = UpdateWorkerStatusRequest { wish, session_id, ..UpdateWorkerStatusRequest::default() };
-                within(client.update_worker_status(RunContext::ask(wish))).await.map(|done| done.into_inner().position)
+                within(client.update_worker_status(RunContext::ask(wish)))
+                    .await
+                    .map(|response| response.into_inner().position)
             }
             AgentRequest::Unregister => {
                 let session_id = self.session.clone();
                 let wish = UnregisterWorkerRequest { session_id, ..UnregisterWorkerRequest::default() };
-                within(client.unregister_worker(RunContext::ask(wish))).await.map(|done| done.into_inner().position)
+                within(client.unregister_worker(RunContext::ask(wish)))
+                    .await
+                    .map(|response| response.into_inner().position)
             }
 
             // An enrollment uses the token instead of the identity.
             AgentRequest::Enroll | AgentRequest::EnrollAnew => {
                 let mut request = self.party.request(&self.token);
-                if matches!(wanted, AgentRequest::EnrollAnew) {
+                if matches!(request_kind, AgentRequest::EnrollAnew) {
                     request.nonce = Uuid::new_v4().as_bytes().to_vec();
                 }
-                let mut stranger = context.client_without_identity(endpoint).cluster();
-                within(stranger.enroll(RunContext::ask(request))).await.map(|done| done.into_inner().position)
+                let mut anonymous_client = context.client_without_identity(endpoint).cluster();
+                within(anonymous_client.enroll(RunContext::ask(request)))
+                    .await
+                    .map(|response| response.into_inner().position)
             }
         }
     }

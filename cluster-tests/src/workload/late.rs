@@ -64,14 +64,14 @@ const LATE_EXIT_CODE: i32 = 3;
 /// starts at most `MAX_EXTRA_ROUNDS` more rounds.
 pub async fn report(context: RunContext) {
     let (proc, mut rng) = context.process();
-    let mut was_late = false;
+    let mut has_refusal = false;
     let mut extra_rounds = 0;
     let mut uncancelled = Vec::new();
 
     loop {
         // Once the run is quiet, continue only to get the first refusal of a late result.
         if context.is_quiet() {
-            if was_late || extra_rounds >= MAX_EXTRA_ROUNDS {
+            if has_refusal || extra_rounds >= MAX_EXTRA_ROUNDS {
                 break;
             }
             extra_rounds += 1;
@@ -80,9 +80,9 @@ pub async fn report(context: RunContext) {
         let first = ManualAgent::new(&context, proc, &name, &mut rng).await;
         let second = ManualAgent::new(&context, proc, &name, &mut rng).await;
         if let (Some(mut first), Some(mut second)) = (first, second) {
-            let (is_late, left) = round(&context, proc, &mut rng, &name, [&mut first, &mut second]).await;
-            was_late |= is_late;
-            uncancelled.extend(cancel_leftovers(&context, proc, &mut rng, left).await);
+            let (was_refused, unfinished) = round(&context, proc, &mut rng, &name, [&mut first, &mut second]).await;
+            has_refusal |= was_refused;
+            uncancelled.extend(cancel_leftovers(&context, proc, &mut rng, unfinished).await);
             for manual_agent in [first, second] {
                 identities::remove(&context, proc, manual_agent.agent.key(), &mut rng).await;
             }
@@ -117,31 +117,33 @@ async fn round(
 
     // The first agent falls silent, so its attempts are lost and the second agent gets the next ones.
     drop(connection);
-    let late = std::mem::take(&mut first.held);
-    let has_next_attempts = |held: &[AttemptRef]| late.iter().all(|old| held.iter().any(|new| is_newer(new, old)));
+    let lost_attempts = std::mem::take(&mut first.held);
+    let has_next_attempts =
+        |held: &[AttemptRef]| lost_attempts.iter().all(|old| held.iter().any(|new| is_newer(new, old)));
     let connection = second.acquire_attempts(context, Instant::now() + REASSIGN_TIMEOUT, has_next_attempts).await;
 
     // Read the jobs to record their new fences: the checker counts a result as late only after such a record.
-    let mut are_fences_shown = true;
-    for attempt in &late {
-        are_fences_shown &= jobs::get(context, proc, context.any_node(rng), &attempt.job_id, false).await.is_ok();
+    let mut are_fences_recorded = true;
+    for attempt in &lost_attempts {
+        are_fences_recorded &= jobs::get(context, proc, context.any_node(rng), &attempt.job_id, false).await.is_ok();
     }
 
     // Both agents report at the same time: the first for the lost attempts, the second for the current ones.
-    let mut was_late = false;
-    if !late.is_empty() && connection.is_some() {
-        (was_late, ()) = tokio::join!(first.report_lost_attempts(context, &late), second.finish(context, connection));
+    let mut was_refused = false;
+    if !lost_attempts.is_empty() && connection.is_some() {
+        (was_refused, ()) =
+            tokio::join!(first.report_lost_attempts(context, &lost_attempts), second.finish(context, connection));
     }
 
     // Collect the jobs that are not known to have ended, so that the caller can cancel them.
-    let mut left = Vec::new();
+    let mut unfinished = Vec::new();
     for id in ids {
         let view = jobs::get(context, proc, context.any_node(rng), &id, false).await;
         if !view.is_ok_and(|view| view.state.is_some_and(JobState::is_terminal)) {
-            left.push(id);
+            unfinished.push(id);
         }
     }
-    (was_late && are_fences_shown, left)
+    (was_refused && are_fences_recorded, unfinished)
 }
 
 fn is_newer(new: &AttemptRef, old: &AttemptRef) -> bool {
@@ -260,16 +262,16 @@ impl ManualAgent {
 
     /// Reports attempts that the agent has lost, several times and each time on a new stream. Returns whether a report
     /// was refused.
-    async fn report_lost_attempts(&mut self, context: &RunContext, late: &[AttemptRef]) -> bool {
-        let by = Instant::now() + REPORT_TIMEOUT;
+    async fn report_lost_attempts(&mut self, context: &RunContext, lost_attempts: &[AttemptRef]) -> bool {
+        let deadline = Instant::now() + REPORT_TIMEOUT;
         let mut was_refused = false;
-        for time in 0..LATE_REPORTS {
-            if time > 0 && context.is_quiet() && was_refused {
+        for repetition in 0..LATE_REPORTS {
+            if repetition > 0 && context.is_quiet() && was_refused {
                 break;
             }
             sleep(Duration::from_millis(self.rng.random_range(0..600))).await;
-            let Ok(Ok(mut connection)) = timeout_at(by, self.attach(context)).await else { continue };
-            for attempt in late {
+            let Ok(Ok(mut connection)) = timeout_at(deadline, self.attach(context)).await else { continue };
+            for attempt in lost_attempts {
                 match self.report(context, &mut connection, attempt, LATE_EXIT_CODE).await {
                     Ok(is_accepted) => was_refused |= !is_accepted,
                     Err(_) => break,
@@ -281,25 +283,25 @@ impl ManualAgent {
 
     /// Reports the results of all attempts that the agent holds.
     async fn finish(&mut self, context: &RunContext, mut connection: Option<Connection>) {
-        let by = Instant::now() + REPORT_TIMEOUT;
+        let deadline = Instant::now() + REPORT_TIMEOUT;
 
         // Send only heartbeats for a random time, so that the other agent's late results may come first.
-        let until = Instant::now() + Duration::from_millis(self.rng.random_range(0..900));
-        if let Some(open) = connection.as_mut() {
-            while let Ok(Ok(_)) = timeout_at(until, self.step(open)).await {}
+        let idle_until = Instant::now() + Duration::from_millis(self.rng.random_range(0..900));
+        if let Some(stream) = connection.as_mut() {
+            while let Ok(Ok(_)) = timeout_at(idle_until, self.step(stream)).await {}
         }
 
         // Report one attempt after the other. A failed report drops the stream, and the next iteration reconnects.
         while let Some(attempt) = self.held.first().cloned()
-            && Instant::now() < by
+            && Instant::now() < deadline
         {
-            let Some(mut open) = connection.take() else {
-                connection = timeout_at(by, self.attach(context)).await.ok().and_then(Result::ok);
+            let Some(mut stream) = connection.take() else {
+                connection = timeout_at(deadline, self.attach(context)).await.ok().and_then(Result::ok);
                 continue;
             };
-            if self.report(context, &mut open, &attempt, CURRENT_EXIT_CODE).await.is_ok() {
+            if self.report(context, &mut stream, &attempt, CURRENT_EXIT_CODE).await.is_ok() {
                 self.held.retain(|held| *held != attempt);
-                connection = Some(open);
+                connection = Some(stream);
             }
         }
     }
@@ -428,18 +430,19 @@ impl ManualAgent {
             ..JobResult::default()
         }))?;
 
-        let by = Instant::now() + REQUEST_TIMEOUT;
-        let mut released = None;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let mut refusal = None;
         loop {
-            let message =
-                timeout_at(by, self.step(connection)).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("late")));
+            let message = timeout_at(deadline, self.step(connection))
+                .await
+                .unwrap_or_else(|_| Err(Status::deadline_exceeded("late")));
             match message {
-                Ok(Some(Kind::Release(release))) if release.attempt == id => released = Some(release.reason),
-                Ok(Some(Kind::Ack(ack))) if ack.attempt == id && ack.ended => return Ok(released),
+                Ok(Some(Kind::Release(release))) if release.attempt == id => refusal = Some(release.reason),
+                Ok(Some(Kind::Ack(ack))) if ack.attempt == id && ack.ended => return Ok(refusal),
 
                 // If the stream fails before the `Ack`, a refusal that has already arrived still counts.
-                Err(status) if released.is_none() => return Err(status),
-                Err(_) => return Ok(released),
+                Err(status) if refusal.is_none() => return Err(status),
+                Err(_) => return Ok(refusal),
                 Ok(_) => {}
             }
         }

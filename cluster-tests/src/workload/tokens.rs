@@ -148,11 +148,11 @@ async fn use_aged_token(context: &RunContext, proc: u32, kept: &mut VecDeque<Tok
 pub async fn race_across_cuts(context: RunContext) {
     let (proc, mut rng) = context.process();
     let procs = [proc, context.process().0];
-    let wanted = NewToken { role: Role::User, uses: 1, ttl: LONG_TTL };
-    let mut kept: Vec<Token> = Vec::new();
+    let new_token = NewToken { role: Role::User, uses: 1, ttl: LONG_TTL };
+    let mut saved_tokens: Vec<Token> = Vec::new();
 
     while !context.is_quiet() {
-        match (context.cut_sides(), kept.pop()) {
+        match (context.cut_sides(), saved_tokens.pop()) {
             // During a cut, one party on each side uses the same token.
             (Some(sides), Some(token)) => {
                 let parties = [Party::new(&mut rng), Party::new(&mut rng)];
@@ -169,9 +169,10 @@ pub async fn race_across_cuts(context: RunContext) {
 
             // Without a cut, stock up on tokens for the next one.
             (None, token) => {
-                kept.extend(token);
-                if kept.len() < SAVED_TOKENS {
-                    kept.extend(create(&context, proc, context.any_node(&mut rng), wanted, &mut rng).await.ok());
+                saved_tokens.extend(token);
+                if saved_tokens.len() < SAVED_TOKENS {
+                    saved_tokens
+                        .extend(create(&context, proc, context.any_node(&mut rng), new_token, &mut rng).await.ok());
                 }
             }
         }
@@ -248,8 +249,12 @@ pub(super) async fn enroll(
 }
 
 /// The identity that was given out: `role/id`.
-pub(super) fn identity(done: &EnrollResponse) -> String {
-    done.identity.as_ref().map(|of| format!("{}/{}", role_name(of.role()), of.id)).unwrap_or_default()
+pub(super) fn identity(response: &EnrollResponse) -> String {
+    response
+        .identity
+        .as_ref()
+        .map(|identity| format!("{}/{}", role_name(identity.role()), identity.id))
+        .unwrap_or_default()
 }
 
 /// The name of a role in tokens and identities. The protocol's name has a prefix and capital letters.

@@ -81,8 +81,8 @@ pub async fn submit(context: RunContext) -> Vec<String> {
 
     while !context.is_quiet() {
         let id = Uuid::now_v7().to_string();
-        let (spec, asked) = random_job(&context, &mut rng);
-        if jobs::queue_as(&context, proc, context.any_node(&mut rng), &id, spec, asked).await.is_ok() {
+        let (spec, submission) = random_job(&context, &mut rng);
+        if jobs::queue_as(&context, proc, context.any_node(&mut rng), &id, spec, submission).await.is_ok() {
             // Every job gets a steady reader, and some get a slow reader too.
             let slow = rng.random_ratio(1, SLOW_READER_ONE_IN).then_some(Pace::Slow);
             for pace in [Pace::Steady].into_iter().chain(slow) {
@@ -98,8 +98,8 @@ pub async fn submit(context: RunContext) -> Vec<String> {
     }
 
     // Wait for the readers, and record a failed read for each one that is still running at the deadline.
-    let by = Instant::now() + READERS_END_TIMEOUT;
-    while let Ok(Some(ended)) = timeout_at(by, readers.join_next_with_id()).await {
+    let deadline = Instant::now() + READERS_END_TIMEOUT;
+    while let Ok(Some(ended)) = timeout_at(deadline, readers.join_next_with_id()).await {
         let (reader, ()) = ended.unwrap_or_else(|panicked| panic!("a reader panicked: {panicked}"));
         jobs_by_reader.remove(&reader);
     }
@@ -296,18 +296,18 @@ impl Reader<'_> {
 
         // `data` holds the entries back to back. Split it by their lengths, and merge consecutive lines into parts.
         let mut parts = Vec::new();
-        let (next, builder) = self.attempt(number);
-        let mut at = 0;
+        let (next_sequence, builder) = self.attempt(number);
+        let mut offset = 0;
         for (i, (&len, &kind)) in batch.lens.iter().zip(&batch.kinds).enumerate() {
-            let bytes = batch.data.get(at..at + len as usize).unwrap_or_default();
-            at += len as usize;
+            let bytes = batch.data.get(offset..offset + len as usize).unwrap_or_default();
+            offset += len as usize;
             let sequence = batch.first_sequence + i as u64;
             let entry = match kind {
                 GAP => Entry::Gap(lost_lines(bytes)),
                 stream => Entry::Line(stream, bytes),
             };
             parts.extend(builder.push(sequence, &entry));
-            *next = sequence + 1;
+            *next_sequence = sequence + 1;
         }
 
         for part in parts {

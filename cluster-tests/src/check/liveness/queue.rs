@@ -113,33 +113,34 @@ fn replay<'a>(
 
 /// The slots of each worker that takes any job.
 fn capacities<'a>(context: &Context<'a>) -> HashMap<&'a str, u64> {
-    let of = |(at, note): (RecordIndex, &Note)| match note {
+    let worker_slots = |(at, note): (RecordIndex, &Note)| match note {
         Note::Worker(capacity) if !capacity.reserved => {
             Some((context.evidence.record(at).key.as_str(), capacity.slots))
         }
         _ => None,
     };
-    context.evidence.notes().filter_map(of).collect()
+    context.evidence.notes().filter_map(worker_slots).collect()
 }
 
 fn arrays<'a>(context: &Context<'a>) -> HashMap<&'a str, (Option<&'a str>, u64)> {
-    let of = |(array, jobs): (&'a String, &'a [String])| match jobs {
-        [before, _after, tasks @ ..] => Some((array.as_str(), (Some(before.as_str()), tasks.len() as u64))),
+    let array_entry = |(array, jobs): (&'a String, &'a [String])| match jobs {
+        [dependency, _dependent, tasks @ ..] => Some((array.as_str(), (Some(dependency.as_str()), tasks.len() as u64))),
         _ => None,
     };
-    flows::jobs(context.evidence).filter_map(of).collect()
+    flows::jobs(context.evidence).filter_map(array_entry).collect()
 }
 
 /// Reports the job that has waited longest, if a slot was free for more than a second meanwhile.
 fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queue<'_>, now: u64) {
     let longest = queue.waiting.iter().min_by_key(|(_, since)| **since);
-    let (Some((job, (waits, at))), Some(free), Some(spare)) = (longest, queue.free.values().min(), queue.spare_since)
+    let (Some((job, (waiting_since, at))), Some(free_since), Some(spare_since)) =
+        (longest, queue.free.values().min(), queue.spare_since)
     else {
         return;
     };
 
     // The wait counts from the time at which both the job and a spare slot existed.
-    let from = spare.max(*waits.max(free));
+    let from = spare_since.max(*waiting_since.max(free_since));
     let at = *at;
 
     // Counts only the time without faults: after the last fault has settled, and before the next one.

@@ -154,7 +154,8 @@ fn leaves_majority(context: &Context<'_>, at_ns: u64) -> bool {
 fn log_grows(context: &Context<'_>, marks: &[(u64, &str)], change: u64) -> bool {
     let deadline = change + RESUME_TIMEOUT_NS;
     let is_unaffected = |worker: &str| {
-        let mut faults = context.faults.iter().filter(|period| period.fault.workers.iter().any(|of| of == worker));
+        let mut faults =
+            context.faults.iter().filter(|period| period.fault.workers.iter().any(|affected| affected == worker));
         faults.all(|period| period.to_ns.is_some_and(|to_ns| to_ns < change) || deadline < period.from_ns)
     };
 

@@ -30,15 +30,15 @@ pub(super) fn check_jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
     }
 
     let observations = observations::observations(context.evidence);
-    let full = queue::full_periods(context);
+    let full_periods = queue::full_periods(context);
     check_all_ended(context, &observations, judge);
-    check_jobs_end_between_faults(context, &observations, &full, judge);
+    check_jobs_end_between_faults(context, &observations, &full_periods, judge);
 
     for (op, submit, acknowledged) in runnable(context.evidence) {
         // The deadline allows for the job's run time, and for the time that it waited while all slots were taken.
         let from = acknowledged.max(healed.unwrap_or(0));
-        let waits = time_without_free_slot(context, &observations, &full, op.key, from);
-        let deadline = from + waits + SETTLE_TIMEOUT_NS + submit.run_ms.unwrap_or(0) * 1_000_000;
+        let slot_wait_ns = time_without_free_slot(context, &observations, &full_periods, op.key, from);
+        let deadline = from + slot_wait_ns + SETTLE_TIMEOUT_NS + submit.run_ms.unwrap_or(0) * 1_000_000;
         let line = judge.line(op.invoked);
 
         let ended = observations::first_end(&observations, op.key);
@@ -46,8 +46,8 @@ pub(super) fn check_jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
             Some((_, t_ns)) if t_ns <= deadline => judge.judged(1),
             Some((observation, t_ns)) => {
                 judge.judged(1);
-                let late = (t_ns - deadline) / 1_000_000;
-                let text = format!("job {} ended {late} ms too late", op.key);
+                let late_ms = (t_ns - deadline) / 1_000_000;
+                let text = format!("job {} ended {late_ms} ms too late", op.key);
                 judge.invalid(format!("L2: {line}, {}: {text}", judge.line(observation.at)));
             }
             None if context.end_ns < deadline => {
@@ -79,27 +79,27 @@ fn time_without_free_slot(
 fn check_jobs_end_between_faults(
     context: &Context<'_>,
     observations: &Observations<'_>,
-    full: &[(u64, u64)],
+    full_periods: &[(u64, u64)],
     judge: &mut Judge<'_>,
 ) {
     for (op, submit, acknowledged) in runnable(context.evidence) {
-        let by = |healed: u64| {
+        let deadline = |healed: u64| {
             let from = acknowledged.max(healed);
-            from + time_without_free_slot(context, observations, full, op.key, from)
+            from + time_without_free_slot(context, observations, full_periods, op.key, from)
                 + SETTLE_TIMEOUT_NS
                 + submit.run_ms.unwrap_or(0) * 1_000_000
         };
 
         // Judge the job in the first healthy period that lasts beyond its deadline. The caller judges the final period.
-        let is_long_enough = |&&(healed, until): &&(u64, u64)| until != u64::MAX && by(healed) < until;
+        let is_long_enough = |&&(healed, until): &&(u64, u64)| until != u64::MAX && deadline(healed) < until;
         let Some(&(healed, _)) = context.heals.iter().find(is_long_enough) else { continue };
 
         judge.judged(1);
         let ended = observations::first_end(observations, op.key);
-        if ended.is_none_or(|observation| context.evidence.record(observation.at).t_ns > by(healed)) {
+        if ended.is_none_or(|observation| context.evidence.record(observation.at).t_ns > deadline(healed)) {
             let line = judge.line(op.invoked);
-            let by = by(healed);
-            judge.invalid(format!("L2: {line}: job {} had not ended by {by}, and there was no fault", op.key));
+            let deadline_ns = deadline(healed);
+            judge.invalid(format!("L2: {line}: job {} had not ended by {deadline_ns}, and there was no fault", op.key));
         }
     }
 }
@@ -165,20 +165,20 @@ fn check_node_serves(
     is_last: bool,
 ) {
     let bound = healed + SETTLE_TIMEOUT_NS;
-    let here = |op: &Op<'_>| op.node == Some(node) && healed <= op.from_ns;
+    let is_at_node = |op: &Op<'_>| op.node == Some(node) && healed <= op.from_ns;
     let is_write = |op: &Op<'_>| matches!(op.request, Request::Submit(_));
     let is_read = |op: &Op<'_>| matches!(op.request, Request::Get(how) | Request::List(how) if !how.stale);
 
-    for (what, wanted) in [("write", &is_write as &dyn Fn(&Op<'_>) -> bool), ("read", &is_read)] {
-        let asked: Vec<_> = context.evidence.ops().filter(|op| here(op) && wanted(op)).collect();
+    for (kind, is_of_kind) in [("write", &is_write as &dyn Fn(&Op<'_>) -> bool), ("read", &is_read)] {
+        let requests: Vec<_> = context.evidence.ops().filter(|op| is_at_node(op) && is_of_kind(op)).collect();
         // Any successful request shows that the node serves. The node is blamed only if it got a request by `asked_by`.
-        let served_at = asked.iter().filter(|op| op.reply().is_some()).filter_map(|op| op.to_ns).min();
-        match asked.iter().rfind(|op| op.from_ns <= asked_by) {
-            None if is_last => judge.unknown(format!("L3: no client tried a new {what} on node {node} after {healed}")),
+        let served_at = requests.iter().filter(|op| op.reply().is_some()).filter_map(|op| op.to_ns).min();
+        match requests.iter().rfind(|op| op.from_ns <= asked_by) {
+            None if is_last => judge.unknown(format!("L3: no client tried a new {kind} on node {node} after {healed}")),
             Some(last) if served_at.is_none_or(|at| at > bound) => {
                 let line = judge.line(last.invoked);
                 let late_ns = served_at.or_else(|| replaced_at(context, node)).and_then(|at| at.checked_sub(bound));
-                judge.late(late_ns, format!("L3: {line}: no fresh {what} passes on node {node} 10 s after {healed}"));
+                judge.late(late_ns, format!("L3: {line}: no fresh {kind} passes on node {node} 10 s after {healed}"));
             }
             None | Some(_) => {}
         }

@@ -192,25 +192,28 @@ fn departed_nodes(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u
     let members: BTreeSet<u64> = timeline::members(evidence).unwrap_or_default().iter().copied().collect();
 
     // For each former member: the time of the first list of members that lacks it.
-    let mut last: BTreeMap<u64, Option<u64>> = BTreeMap::new();
+    let mut left_times: BTreeMap<u64, Option<u64>> = BTreeMap::new();
     for (at, note) in evidence.notes() {
-        let Note::Cluster(now) = note else { continue };
-        for node in now.nodes.iter().filter(|node| !members.contains(node)) {
-            last.insert(*node, None);
+        let Note::Cluster(member_list) = note else { continue };
+        for node in member_list.nodes.iter().filter(|node| !members.contains(node)) {
+            left_times.insert(*node, None);
         }
-        for (_, left) in last.iter_mut().filter(|(node, left)| left.is_none() && !now.nodes.contains(node)) {
+        for (_, left) in
+            left_times.iter_mut().filter(|(node, left)| left.is_none() && !member_list.nodes.contains(node))
+        {
             *left = Some(evidence.record(at).t_ns);
         }
     }
 
-    let left = last.into_iter().filter_map(|(node, left)| Some((node, left?)));
+    let left = left_times.into_iter().filter_map(|(node, left)| Some((node, left?)));
     // A node's departure begins with the earliest fault on that node that was active shortly before the list changed.
-    let gone = left.map(|(node, left_ns)| {
-        let own = faults.iter().filter(|period| period.fault.nodes.contains(&node));
-        let from = own.filter(|period| overlaps(period, left_ns.saturating_sub(RECOVERY_TIMEOUT_NS), left_ns));
-        (node, DepartedNode { from_ns: from.map(|period| period.from_ns).min().unwrap_or(left_ns), left_ns })
+    let departed = left.map(|(node, left_ns)| {
+        let node_faults = faults.iter().filter(|period| period.fault.nodes.contains(&node));
+        let causes =
+            node_faults.filter(|period| overlaps(period, left_ns.saturating_sub(RECOVERY_TIMEOUT_NS), left_ns));
+        (node, DepartedNode { from_ns: causes.map(|period| period.from_ns).min().unwrap_or(left_ns), left_ns })
     });
-    gone.collect()
+    departed.collect()
 }
 
 /// The lifetime of each attempt that appears in an event or in a witness's mark.

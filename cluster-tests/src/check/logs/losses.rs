@@ -212,8 +212,8 @@ impl<'a> Losses<'a> {
         }
 
         // After the cluster has recovered from all faults, no member may be missing.
-        let asked = self.asked.get(&record.proc);
-        let (asked_ns, slow) = asked.map_or((record.t_ns, false), |asked| (asked.t_ns, asked.slow));
+        let request = self.asked.get(&record.proc);
+        let (asked_ns, slow) = request.map_or((record.t_ns, false), |request| (request.t_ns, request.slow));
         let is_healed = self.settled.is_some_and(|settled| asked_ns > settled);
         if is_healed && let Some(node) = end.missing.iter().find(|node| !self.attempts.has_left(**node)) {
             return problem(at, format!("node {node} is missing, although all is healed and it is a member"));
@@ -221,9 +221,10 @@ impl<'a> Losses<'a> {
 
         // A fault must explain each missing node. A slow reader receives the message late, so any fault since its
         // request counts.
-        let when = (if slow { asked_ns } else { record.t_ns }, record.t_ns);
+        let period = (if slow { asked_ns } else { record.t_ns }, record.t_ns);
         let mut missing = end.missing.iter();
-        if let Some(node) = missing.find(|node| !self.attempts.may_be_unreachable(attempt, **node, record.node, when)) {
+        if let Some(node) = missing.find(|node| !self.attempts.may_be_unreachable(attempt, **node, record.node, period))
+        {
             return problem(at, format!("node {node} is missing, and nothing was done to it or to who was asked"));
         }
 
@@ -254,13 +255,14 @@ impl<'a> Losses<'a> {
         let known = reached.partition_point(|(before, _)| evidence.record(*before).t_ns < asked_ns);
         let &(before, next) = reached[..known].last()?;
 
-        let is_told =
+        let is_loss_explained =
             !end.complete && (!end.missing.is_empty() || self.attempts.may_lose_unsynced(attempt, record.t_ns));
-        if reader.next >= next || is_told {
+        if reader.next >= next || is_loss_explained {
             return None;
         }
-        let had = (next - 1, reader.next.saturating_sub(1));
-        problem(before, format!("sequences up to {} had been read, and the end is told after {}", had.0, had.1))
+        let read_by_others = next - 1;
+        let received = reader.next.saturating_sub(1);
+        problem(before, format!("sequences up to {read_by_others} had been read, and the end is told after {received}"))
     }
 
     /// The reader must not get less than the witness had printed.
@@ -297,9 +299,9 @@ pub(super) fn check_readers(
     let end_of_history = evidence.end_ns();
 
     for ((reader, (job, attempt)), state) in readers.iter().filter(|(_, state)| !state.ended) {
-        let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
+        let Some(&(end_ns, last_attempt)) = ended.get(job) else { continue };
         // A reader may have asked for the attempt after the last one, which does not exist and so has no end.
-        if *attempt <= attempts && end_ns + READ_TIMEOUT_NS < end_of_history {
+        if *attempt <= last_attempt && end_ns + READ_TIMEOUT_NS < end_of_history {
             let line = state.last.map(|at| judge.line(at)).unwrap_or_default();
             let text = format!("reader {reader} never came to the end of attempt {attempt} of job {job}");
             judge.invalid(format!("{line}: {text}, which has ended"));
@@ -308,16 +310,18 @@ pub(super) fn check_readers(
 
     // A reader that follows a whole job must reach the job's last attempt. Readers of single attempts, which write a
     // `LogRead` note, are exempt.
-    let single = evidence.notes().filter(|(_, note)| matches!(note, Note::LogRead(_)));
-    let single: BTreeSet<u32> = single.map(|(at, _)| evidence.record(at).proc).collect();
+    let read_notes = evidence.notes().filter(|(_, note)| matches!(note, Note::LogRead(_)));
+    let single_attempt_readers: BTreeSet<u32> = read_notes.map(|(at, _)| evidence.record(at).proc).collect();
     let followers: BTreeSet<(u32, &str)> = readers.keys().map(|(reader, (job, _))| (*reader, *job)).collect();
-    for (reader, job) in followers.into_iter().filter(|(reader, _)| !single.contains(reader)) {
-        let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
-        if attempts > 0
+    for (reader, job) in followers.into_iter().filter(|(reader, _)| !single_attempt_readers.contains(reader)) {
+        let Some(&(end_ns, last_attempt)) = ended.get(job) else { continue };
+        if last_attempt > 0
             && end_ns + READ_TIMEOUT_NS < end_of_history
-            && !readers.contains_key(&(reader, (job, attempts)))
+            && !readers.contains_key(&(reader, (job, last_attempt)))
         {
-            judge.invalid(format!("reader {reader} of job {job}, which has ended, never came to attempt {attempts}"));
+            judge.invalid(format!(
+                "reader {reader} of job {job}, which has ended, never came to attempt {last_attempt}"
+            ));
         }
     }
 }
@@ -329,35 +333,35 @@ pub(super) fn check_whole_logs(
     readers: &BTreeMap<(u32, AttemptId<'_>), Reader>,
 ) {
     let ended = ended(evidence);
-    let mut read: BTreeMap<AttemptId<'_>, BTreeSet<u64>> = BTreeMap::new();
-    let mut any = false;
+    let mut nodes_by_attempt: BTreeMap<AttemptId<'_>, BTreeSet<u64>> = BTreeMap::new();
+    let mut has_successful_read = false;
 
     for (at, note) in evidence.notes() {
-        let Note::LogRead(done) = note else { continue };
+        let Note::LogRead(log_read) = note else { continue };
         let record = evidence.record(at);
-        let attempt = (record.key.as_str(), done.attempt);
+        let attempt = (record.key.as_str(), log_read.attempt);
         if let Some(node) = record.node {
-            any |= done.failure.is_none();
-            read.entry(attempt).or_default().insert(node);
+            has_successful_read |= log_read.failure.is_none();
+            nodes_by_attempt.entry(attempt).or_default().insert(node);
         }
 
-        let of = format!("{}: the log of attempt {} of job {}", judge.line(at), attempt.1, attempt.0);
-        match &done.failure {
+        let subject = format!("{}: the log of attempt {} of job {}", judge.line(at), attempt.1, attempt.0);
+        match &log_read.failure {
             // A failed read counts only if the job has ended, because the log of a running job has no end.
-            Some(why) if ended.contains_key(attempt.0) => judge.invalid(format!("{of} could not be read: {why}")),
+            Some(why) if ended.contains_key(attempt.0) => judge.invalid(format!("{subject} could not be read: {why}")),
             None if !readers.get(&(record.proc, attempt)).is_some_and(|reader| reader.ended) => {
-                judge.invalid(format!("{of} was read, and nobody was told its end"));
+                judge.invalid(format!("{subject} was read, and nobody was told its end"));
             }
             _ => {}
         }
     }
 
-    if !any {
+    if !has_successful_read {
         judge.missing("S9", "no log was read whole from one node");
     }
 
     // A log that was read from one node must have been read from every member.
-    for ((job, attempt), nodes) in read {
+    for ((job, attempt), nodes) in nodes_by_attempt {
         for node in timeline::members(evidence).unwrap_or_default().iter().filter(|node| !nodes.contains(node)) {
             judge.unknown(format!("the log of attempt {attempt} of job {job} was not read at node {node}"));
         }

@@ -138,28 +138,28 @@ impl Model for JobModel {
     fn step(&self, state: &Set, action: &Action) -> Option<Set> {
         // Split the set into the case that the job does not exist yet, and the statuses that it may have if it does.
         let absent = *state & 1 << ABSENT;
-        let there = *state & !(1 << ABSENT);
+        let existing_jobs = *state & !(1 << ABSENT);
         let new = Job { status: JobStatus { state: Pending, attempt: 0 }, cancel: false };
-        let made = if absent == 0 { 0 } else { 1 << new.bit() };
+        let created = if absent == 0 { 0 } else { 1 << new.bit() };
 
         // Apply the operation, and keep only the cases that agree with its result.
         let after = match *action {
             // The client's request may have been sent twice, so the job may be new although the answer says that it
             // existed.
-            Action::Submit { existing: true } => made | there,
-            Action::Submit { existing: false } => made,
-            Action::Known => there,
+            Action::Submit { existing: true } => created | existing_jobs,
+            Action::Submit { existing: false } => created,
+            Action::Known => existing_jobs,
             Action::Read(None) => absent,
             Action::Read(Some(status)) if status.attempt >= MAX_ATTEMPT => 0,
-            Action::Read(Some(status)) => there & set_of([false, true].map(|cancel| Job { status, cancel })),
+            Action::Read(Some(status)) => existing_jobs & set_of([false, true].map(|cancel| Job { status, cancel })),
             Action::Cancel(answer) => {
-                let cancelled = jobs(there).filter_map(Job::cancelled);
+                let cancelled = jobs(existing_jobs).filter_map(Job::cancelled);
                 set_of(cancelled.filter(|job| answer.is_none_or(|state| state == job.status.state)))
             }
         };
 
         // Until the next operation, the job may take any steps by itself.
-        let closed = jobs(after).fold(after, |set, job| set | self.reach[job.bit()]);
-        (closed != 0).then_some(closed)
+        let reachable = jobs(after).fold(after, |set, job| set | self.reach[job.bit()]);
+        (reachable != 0).then_some(reachable)
     }
 }

@@ -127,7 +127,7 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
     let mut random = SmallRng::seed_from_u64(seed);
     let mut job = None;
     let mut ops = Vec::new();
-    let mut past = Vec::new();
+    let mut statuses = Vec::new();
     for at in 1..=len {
         // Between two operations, the cluster advances the job by up to two steps.
         for _ in 0..random.random_range(0..3) {
@@ -136,7 +136,7 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
                 job = next[random.random_range(0..next.len())];
             }
         }
-        past.extend(job.map(|(status, _)| status).filter(|status| past.last() != Some(status)));
+        statuses.extend(job.map(|(status, _)| status).filter(|status| statuses.last() != Some(status)));
 
         // Choose an operation whose result is correct for the job's status, and apply it.
         let cancelled = act(job, Action::Cancel(None)).filter(|_| random.random_bool(0.1));
@@ -163,7 +163,7 @@ fn generated(seed: u64, len: u64, spread: u64) -> (Vec<Concurrent<Action>>, Vec<
             _ => ops.push(Concurrent { from, to: Some(to), op }),
         }
     }
-    (ops, past)
+    (ops, statuses)
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn a_stale_read_is_rejected_if_no_order_allows_it() {
     let mut stale = 0;
     let mut rejected = 0;
     let mut compared = 0;
-    let mut kinds = BTreeSet::new();
+    let mut verdicts = BTreeSet::new();
     for seed in 0..1000 {
         let (mut ops, past) = generated(seed, 4 + seed % 6, 12);
         let mut random = SmallRng::seed_from_u64(seed);
@@ -187,23 +187,26 @@ fn a_stale_read_is_rejected_if_no_order_allows_it() {
         // Replaces the last read by one that sees an older status.
         let Some(read) = ops.iter().rposition(|op| matches!(op.op, Action::Read(Some(_)))) else { continue };
         let Action::Read(Some(seen)) = ops[read].op else { unreachable!("it was just found to be a read") };
-        let Some(now) = past.iter().position(|status| *status == seen).filter(|now| *now > 0) else { continue };
-        ops[read].op = Action::Read(Some(past[random.random_range(0..now)]));
+        let Some(seen_index) = past.iter().position(|status| *status == seen).filter(|seen_index| *seen_index > 0)
+        else {
+            continue;
+        };
+        ops[read].op = Action::Read(Some(past[random.random_range(0..seen_index)]));
         stale += 1;
 
         // Brute force confirms the verdict, if the history is short enough for it.
-        let found = is_linearizable(&ops);
+        let is_accepted = is_linearizable(&ops);
         if ops.len() <= 6 {
             compared += 1;
-            assert_eq!(found, brute_force(&ops, &mut Vec::new(), None), "seed {seed}: {ops:#?}");
+            assert_eq!(is_accepted, brute_force(&ops, &mut Vec::new(), None), "seed {seed}: {ops:#?}");
         }
-        rejected += usize::from(!found);
-        kinds.insert(found);
+        rejected += usize::from(!is_accepted);
+        verdicts.insert(is_accepted);
     }
 
     // The generator must have produced enough cases, with both verdicts.
     assert!(stale > 300 && rejected * 10 > stale * 6, "{rejected} of {stale} stale reads were rejected");
-    assert!(compared > 100 && kinds.len() == 2, "{compared} compared, with verdicts {kinds:?}");
+    assert!(compared > 100 && verdicts.len() == 2, "{compared} compared, with verdicts {verdicts:?}");
 }
 
 #[test]
