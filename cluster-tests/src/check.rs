@@ -186,8 +186,8 @@ impl Judge<'_> {
         self.remark = text.into();
     }
 
-    /// Records that the history exercised this promise. A checker need not call this: by default, all its promises count
-    /// as exercised once it has examined one item.
+    /// Records that the history exercised this promise. A checker need not call this: by default, all its promises
+    /// count as exercised once it has examined one item.
     fn judged_promise(&mut self, name: &'static str) {
         self.judged_promises.push(name);
     }

@@ -94,7 +94,8 @@ fn check_job(judge: &mut Judge<'_>, job: &str, marks: &Marks<'_>, machines: &Mac
                 open.remove(&attempt);
             }
 
-            // An attempt may find the lock taken only if another attempt is on a machine that is frozen or just woke up.
+            // An attempt may find the lock taken only if another attempt is on a machine that is frozen or just woke
+            // up.
             MarkKind::Refused => {
                 let holder =
                     open.values().find(|other| other.attempt != attempt && machines.may_hold(&other.worker, t_ns));

@@ -65,7 +65,8 @@ pub struct Run {
     pub seed: u64,
     /// The names of the checkers that this run must exercise. If one has nothing to examine, the verdict is unknown.
     pub requires: Vec<String>,
-    /// The promises that this run must test, such as `S8`. If the history does not exercise one, the verdict is unknown.
+    /// The promises that this run must test, such as `S8`. If the history does not exercise one, the verdict is
+    /// unknown.
     pub promises: Vec<String>,
     /// How long a client waits for an answer.
     pub deadline_ms: u64,
@@ -435,8 +436,8 @@ pub struct Inventory {
     pub found: Vec<InventoryItem>,
     /// Attempts (`job/attempt`) that still run, according to the cluster.
     pub live: Vec<String>,
-    /// Whether the inventory was taken while jobs ran. Such an inventory only proves that the search finds items, so its
-    /// items do not count as leftovers.
+    /// Whether the inventory was taken while jobs ran. Such an inventory only proves that the search finds items, so
+    /// its items do not count as leftovers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub busy: bool,
 }
@@ -455,7 +456,8 @@ pub struct InventoryItem {
 }
 
 impl InventoryItem {
-    /// The kinds of item that every running attempt has. If [`Run::inventories`] is empty, only the first two are expected.
+    /// The kinds of item that every running attempt has. If [`Run::inventories`] is empty, only the first two are
+    /// expected.
     pub(crate) const KINDS: [&str; 4] = ["process", "directory", "watchdog", "guardian"];
 }
 

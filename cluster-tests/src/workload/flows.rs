@@ -248,8 +248,8 @@ impl Flows {
         self.read_last(words).await;
     }
 
-    /// Sets the shortest retention, and reads every flow from the archive. One more flow is submitted meanwhile, to test
-    /// that retention waits until a flow is archived.
+    /// Sets the shortest retention, and reads every flow from the archive. One more flow is submitted meanwhile, to
+    /// test that retention waits until a flow is archived.
     pub async fn expire(&self) {
         let earlier = self.known().words.clone();
         self.call_until_ok("cluster retention --age 1s --count 1").await;
@@ -411,7 +411,8 @@ impl Flows {
         let nodes = self.context.endpoints().into_iter().map(|node| node.address);
         let servers = nodes.filter(|node| !node.ip().is_loopback()).map(|node| node.to_string());
         // Save the servers instead of setting `HODEI_SERVER`, so that a command starts at the node that responded last.
-        // Otherwise each command would wait for a partitioned node, and retention would remove outputs before they are read.
+        // Otherwise each command would wait for a partitioned node, and retention would remove outputs before they are
+        // read.
         let cli = self.cli.clone().at(servers).saved_as_default();
 
         let output = timeout(COMMAND_TIMEOUT, cli.run(&arguments)).await.map_err(|_| "no answer".to_owned())?;

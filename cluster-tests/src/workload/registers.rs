@@ -102,7 +102,8 @@ impl Round<'_> {
             && !self.is_over.load(Ordering::Relaxed)
             && !self.context.is_quiet()
         {
-            // A client stops writing after a write with an unknown outcome, because that write stays open for the checker.
+            // A client stops writing after a write with an unknown outcome, because that write stays open for the
+            // checker.
             if may_write && rng.random_ratio(2, 3) {
                 // The hundreds digit of a value identifies the client that wrote it.
                 let unique_value = (100 * (index + 1) + operations) as u64;

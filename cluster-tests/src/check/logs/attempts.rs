@@ -155,8 +155,8 @@ impl<'a> Attempts<'a> {
         self.events.by_ns.filter(|covered| by_ns <= *covered).map(|_| self.events.scheduled.contains(&attempt))
     }
 
-    /// Whether an event reports the attempt as lost. `None` if such an event may still arrive. A loss is reported before
-    /// the attempt's end, so the result is certain once the event of the end has arrived.
+    /// Whether an event reports the attempt as lost. `None` if such an event may still arrive. A loss is reported
+    /// before the attempt's end, so the result is certain once the event of the end has arrived.
     pub(super) fn was_lost(&self, attempt: AttemptId<'_>, by_ns: u64) -> Option<bool> {
         let has_ended = self.lifetimes.get(&attempt).is_some_and(|lifetime| lifetime.to_ns.is_some());
         let covered = self.events.by_ns.filter(|covered| has_ended || by_ns <= *covered);
@@ -280,7 +280,8 @@ impl<'a> EventFacts<'a> {
                 "attempt_lost" => {
                     facts.lost.insert(attempt);
                 }
-                // If an attempt ends in the log entry that registers its worker again, it was lost with the old session.
+                // If an attempt ends in the log entry that registers its worker again, it was lost with the old
+                // session.
                 "job_requeued" | "job_ended" if registered.contains(&(&received.event.worker, received.event.at.0)) => {
                     facts.lost.insert(attempt);
                 }

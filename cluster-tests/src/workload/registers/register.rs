@@ -64,7 +64,8 @@ impl Register {
             Kind::Timeout => Self::Timeout { job: submit_held_job(context, new_client).await },
             Kind::Secret => Self::Secret { name: unique_name(context) },
             Kind::Limit => Self::Limit { name: unique_name(context) },
-            // Each retry uses a new team name, because a delayed earlier request could otherwise reset the team's members.
+            // Each retry uses a new team name, because a delayed earlier request could otherwise reset the team's
+            // members.
             Kind::Member => retry_until_ok(|| create_team(new_client(), unique_name(context))).await,
             Kind::Priority => Self::Priority { job: submit_held_job(context, new_client).await },
             Kind::Template => Self::Template { name: unique_name(context) },
