@@ -168,10 +168,10 @@ impl DockerCluster {
         .await
     }
 
-    /// Runs a command of the user and returns its output.
+    /// Runs `hodei-node` as a client, and returns its output.
     ///
     /// # Panics
-    /// If the program is missing.
+    /// If `hodei-node` is not built.
     pub fn run(&self, arguments: &[&str]) -> Output {
         self.command(false).args(arguments).output().expect("the command line runs")
     }

@@ -219,7 +219,7 @@ fn check_end_reported_promptly(
         if deadline_ns < reported_ns && !is_disturbed(ended_ns, reported_ns) {
             let lines = judge.lines(end.at, at);
             let delay_ms = (reported_ns - ended_ns) / 1_000_000;
-            let text = format!("{lines}: job {job} had ended for {delay_ms} ms when who waits for it was told");
+            let text = format!("{lines}: job {job} had ended for {delay_ms} ms when the waiting client was notified");
             judge.late(Some(reported_ns - deadline_ns), text);
         }
     }

@@ -64,7 +64,7 @@ fn check_calls(evidence: &Evidence, judge: &mut Judge<'_>, removals: &Removals<'
         {
             let lines = judge.lines(removal.last_record(), op.last_record());
             let node = op.node.map_or_else(String::new, |node| format!(" by node {node}"));
-            judge.invalid(format!("{lines}: {} was void, and its {} was served{node}", op.key, call.rpc));
+            judge.invalid(format!("{lines}: {} was revoked, but its {} was served{node}", op.key, call.rpc));
         }
     }
 }
@@ -81,7 +81,10 @@ fn check_results(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>,
         let revoked = worker.as_deref().and_then(|worker| removals.get(worker));
         if let Some(revoked) = revoked.filter(|revoked| revoked.precedes(&op)) {
             let lines = judge.lines(revoked.last_record(), op.last_record());
-            judge.invalid(format!("{lines}: {} was void, and its result of job {} was accepted", revoked.key, op.key));
+            judge.invalid(format!(
+                "{lines}: {} was revoked, but its result of job {} was accepted",
+                revoked.key, op.key
+            ));
         }
     }
 }

@@ -57,7 +57,7 @@ impl<'a> Context<'a> {
     fn of(evidence: &'a Evidence) -> Self {
         let faults = timeline::faults(evidence).0;
         Self {
-            heals: heals(&faults),
+            heals: healthy_periods(&faults),
             polls: timeline::polls(evidence).collect(),
             members: timeline::members(evidence).unwrap_or_default(),
             end_ns: evidence.end_ns(),
@@ -77,14 +77,16 @@ impl<'a> Context<'a> {
     }
 }
 
-/// The times at which faults were healed, each with the beginning of the next fault.
-fn heals(faults: &[FaultPeriod<'_>]) -> Vec<(u64, u64)> {
-    // Each edge is a time, and the change in the number of open faults at that time. A node that stays dead forever is
-    // no open fault, so its edge is 0: it only ends the current period without faults. A lasting fault stays open.
+/// The healthy periods, each from the healing of the last open fault to the beginning of the next fault. If no fault
+/// follows, the period ends at `u64::MAX`.
+fn healthy_periods(faults: &[FaultPeriod<'_>]) -> Vec<(u64, u64)> {
+    // Each edge is a time, and the change in the number of open faults at that time.
     let mut edges: Vec<(u64, isize)> = Vec::new();
     for period in faults {
-        let is_open = !period.fault.permanent || period.to_ns.is_some() || period.fault.effect == Effect::Lasting;
-        edges.push((period.from_ns, isize::from(is_open)));
+        // The cluster must recover from the permanent loss of a node. So that loss ends the current healthy period, but
+        // does not prevent later ones. A fault with `Effect::Lasting` does prevent them.
+        let is_node_loss = period.fault.permanent && period.to_ns.is_none() && period.fault.effect != Effect::Lasting;
+        edges.push((period.from_ns, if is_node_loss { 0 } else { 1 }));
         edges.extend(period.to_ns.map(|to| (to, -1)));
     }
 

@@ -162,7 +162,7 @@ fn check_expiry(judge: &mut Judge<'_>, (id, token): (&str, &Token<'_>), op: &Op<
     });
 
     if op.from_ns >= expired_ns && !is_repetition && to_ns < clocks.back_ns {
-        let text = format!("token {id} let somebody in who asked when it was too old");
+        let text = format!("token {id} admitted a client after it had expired");
         judge.invalid(format!("{}: {text}", judge.answer_line(op)));
     }
 }
@@ -240,7 +240,7 @@ fn check_failed_requests(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, clo
             && admission(op).is_some()
         {
             let lines = judge.lines(made.last_record(), op.last_record());
-            judge.invalid(format!("{lines}: token {id} was not made, and let somebody in"));
+            judge.invalid(format!("{lines}: token {id} was never created, but admitted a client"));
         }
 
         let is_refused = matches!(op.outcome, Outcome::Fail(failure) if failure.code == "token_refused");
@@ -274,7 +274,7 @@ fn check_used_up(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, refusal: &O
     let nonces: BTreeSet<_> = earlier.map(|(_, enroll)| &enroll.nonce).collect();
     let uses = token.uses.unwrap_or(1) as usize;
     if nonces.len() < uses {
-        let text = format!("token {id} of {uses} uses refused somebody, and {} at most had used it", nonces.len());
+        let text = format!("token {id} of {uses} uses refused a client, and {} at most had used it", nonces.len());
         judge.invalid(format!("{}: {text}", judge.answer_line(refusal)));
     }
 }
@@ -322,7 +322,7 @@ fn check_revocation(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, op: &Op<
         token.enrolments.iter().any(|(other, earlier)| earlier.nonce == enroll.nonce && may_precede(other, revoked));
     if admission(op).is_some() && !is_repetition {
         let lines = judge.lines(revoked.last_record(), op.last_record());
-        judge.invalid(format!("{lines}: token {id} let somebody in after it was revoked"));
+        judge.invalid(format!("{lines}: token {id} admitted a client after it was revoked"));
     }
 }
 

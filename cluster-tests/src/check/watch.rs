@@ -51,7 +51,7 @@ fn is_due(t_ns: u64, history_end_ns: u64) -> bool {
     t_ns.saturating_add(MAX_STREAM_LAG_NS) <= history_end_ns
 }
 
-/// Compares each stream with the events that all streams have delivered.
+/// Checks that no stream misses an event that matches its filter and that any other stream has delivered.
 fn check_streams(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>, by_job: &HashMap<&str, Events<'_>>) {
     let end_ns = evidence.end_ns();
 

@@ -164,7 +164,7 @@ pub struct JobView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CancelAccepted {
-    /// `Cancelled`, or the state in which an attempt still runs.
+    /// The job's state after the request: `Cancelled`, or `Scheduled` or `Running` if an attempt has yet to stop.
     pub state: JobState,
 }
 

@@ -10,7 +10,8 @@ use crate::{binaries, faketime, schedule::Plan};
 const NETWORK_PROGRAMS: &[&str] = &["ip", "ss"];
 const DISK_PROGRAMS: &[&str] = &["mkfs.ext4", "mount", "umount"];
 
-/// Checks whether this machine can run a plan. A plan without disks needs root only in a user namespace.
+/// Checks whether this machine can run a plan. Every plan needs root. If the plan has no disks, root inside a user
+/// namespace is enough.
 ///
 /// # Errors
 /// A message that names what is missing.

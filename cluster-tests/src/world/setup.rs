@@ -20,7 +20,7 @@ pub struct Setup {
     /// Whether nodes keep their data in plain directories.
     pub without_disks: bool,
     pub has_archive: bool,
-    /// Whether the outputs of a few flows fill the nodes' `log_space`.
+    /// Whether the nodes' `log_space` is so small that the outputs of a few flows fill it.
     pub has_little_space: bool,
     pub has_slow_syncs: bool,
     /// Whether faults set the clocks of nodes.

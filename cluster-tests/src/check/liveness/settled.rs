@@ -75,19 +75,21 @@ fn time_without_free_slot(
     full.iter().map(|(begin, end)| (*end).min(until).saturating_sub((*begin).max(from))).sum()
 }
 
-/// L2, for jobs that had enough time before the next fault.
+/// L2 between faults: a runnable job must end by its deadline, if the cluster stays healthy for that long.
 fn check_jobs_end_between_faults(
     context: &Context<'_>,
     observations: &Observations<'_>,
     full_periods: &[(u64, u64)],
     judge: &mut Judge<'_>,
 ) {
-    for (op, submit, acknowledged) in runnable(context.evidence) {
-        let deadline = |healed: u64| {
-            let from = acknowledged.max(healed);
-            from + time_without_free_slot(context, observations, full_periods, op.key, from)
-                + SETTLE_TIMEOUT_NS
-                + submit.run_ms.unwrap_or(0) * 1_000_000
+    for (op, submit, acknowledged_ns) in runnable(context.evidence) {
+        // The clock starts at the acknowledgement or the healing, whichever is later. The job gets its run time, the
+        // settle timeout, and the time in which no slot was free.
+        let deadline = |healed_ns: u64| {
+            let from_ns = acknowledged_ns.max(healed_ns);
+            let queued_ns = time_without_free_slot(context, observations, full_periods, op.key, from_ns);
+            let run_ns = submit.run_ms.unwrap_or(0) * 1_000_000;
+            from_ns + queued_ns + SETTLE_TIMEOUT_NS + run_ns
         };
 
         // Judge the job in the first healthy period that lasts beyond its deadline. The caller judges the final period.
