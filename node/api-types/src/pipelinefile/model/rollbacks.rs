@@ -383,8 +383,10 @@ fn a_held_job_that_is_not_due_ends_without_a_user() {
     let mut case = Case::new(
         "build = {}
         deploy = {depends_on = 'build', hold = true}
-        off = {if = 'false', hold = true}
-        page = {depends_on = 'off', if = 'failure', hold = true}",
+        off = {if = '${params.mode} == live', hold = true}
+        page = {depends_on = 'off', if = 'failure', hold = true}
+        [params]
+        mode.default = 'dry'",
     );
     assert_eq!(case.finish(&["build"]), "build");
     assert!(case.cluster.state.pipeline(case.id).unwrap().all_jobs_ended());

@@ -49,9 +49,9 @@ impl Reporter<'_> {
         self.jobs_ended = Some(summary.jobs_ended);
         for job in due_holds(&jobs) {
             if self.named.len() < MAX_NAMED_JOBS && self.named.insert(job.id.clone()) {
-                let subject = output::subject(&job.name, &job.id);
+                let PipelineJob { name, id, .. } = job;
                 output::note(format_args!(
-                    "hodei: job {subject} is held; `hodei-node job release` runs it, and `job mark` ends it without running it"
+                    "hodei: job {name} is held; `hodei-node job release {id}` runs it, and `job mark` ends it without running it"
                 ));
             }
         }
