@@ -213,6 +213,6 @@ mod tests {
 
         assert_eq!(matches("Skipped"), [true, false]);
         assert_eq!(matches("cancelled"), [true, true]);
-        assert!(state_filter("done").unwrap_err().ends_with("cancelled, skipped or timeout"));
+        assert!(state_filter("done").unwrap_err().ends_with("cancelled, held, skipped or timeout"));
     }
 }
