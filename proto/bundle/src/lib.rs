@@ -43,7 +43,7 @@ pub use entry::{Entry, Kind};
 pub use error::{Error, Result};
 pub use from_tar::{from_contents, from_tar, from_tar_reserving};
 pub use index::{FOOTER_LEN, Index};
-pub use opened::OpenedDir;
+pub use opened::{OpenedDir, OpenedEntry};
 pub use outputs::{Outputs, SelectedOutputs};
 pub use pack::pack;
 pub use pattern::Pattern;

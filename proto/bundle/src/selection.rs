@@ -47,6 +47,8 @@ pub(crate) trait Filter: Sized {
     /// Whether the walk skips entries that are unreadable, already selected, or beyond the limits. Otherwise these are
     /// errors.
     const IS_LENIENT: bool = false;
+    /// Whether the walk skips entries that are removed while it runs. Otherwise these are errors.
+    const SKIPS_REMOVED: bool = false;
 
     /// The filter's state for a child, or `None` if nothing at or below the child is wanted.
     fn child(&self, name: &OsStr, is_dir: bool) -> Result<Option<Self>>;
@@ -178,7 +180,10 @@ impl Selection {
             }
 
             // Determine the entry's kind, and descend into a directory. Sockets, FIFOs and devices are left out.
-            let stat = read_stat()?;
+            let stat = match read_stat() {
+                Err(Error::Changed(_)) if F::SKIPS_REMOVED => continue,
+                stat => stat?,
+            };
             let (kind, selected_below) = match FileType::from_raw_mode(stat.st_mode) {
                 FileType::RegularFile => (Kind::File, false),
                 FileType::Symlink => {
@@ -189,7 +194,10 @@ impl Selection {
                 FileType::Directory => {
                     // Check the path's depth before descending, to bound the recursion.
                     check_entry(&path, &meta(Kind::Directory, &stat))?;
-                    let subdir = open_dir(dir, name).map_err(|error| self.unreadable(&path, error))?;
+                    let subdir = match open_dir(dir, name) {
+                        Err(Errno::NOENT) if F::SKIPS_REMOVED => continue,
+                        subdir => subdir.map_err(|error| self.unreadable(&path, error))?,
+                    };
                     let selected_below = self.walk(subdir, &path, &child_filter)?;
                     (Kind::Directory, selected_below)
                 }
