@@ -1,6 +1,9 @@
 //! Checks which content of a checkpoint directory is saved, and what the next attempt finds there. A periodic save
 //! takes 15 seconds, so the cases of a test run side by side.
 
+mod open_files;
+mod stops;
+
 use std::{fs, time::Duration};
 
 use hodei_agent::{
@@ -9,7 +12,7 @@ use hodei_agent::{
 };
 use hodei_proto::{
     requeue::DRAINED,
-    v1::{Checkpoint, JobSpec, PlacedBundle, RunJob, node_message::Kind},
+    v1::{Bundle, Checkpoint, CheckpointKind, JobSpec, PlacedBundle, RunJob, node_message::Kind},
 };
 use tonic::Status;
 
@@ -19,16 +22,9 @@ use crate::{
     full_disk::Disk,
 };
 
+const ON_PROBATION: &str = "on probation ";
 const FRESH_START: &str = "hodei: starting without a checkpoint\n";
 const SAVES_ON_SIGTERM: &str = "trap 'echo last >ckpt/a; exit 0' TERM; echo ready; while :; do sleep 0.1 || :; done";
-/// Installs `./program train CODE`, which prints, saves and exits with CODE on SIGTERM. Its copy of bash does not count
-/// as a shell.
-const INSTALL_PROGRAM: &str = r#"cp /bin/bash program; cat >train <<'END'
-trap "sleep 0.1; echo saving; echo last >ckpt/a; exit $1" TERM
-exec 2>/dev/null
-echo ready
-while :; do sleep 0.1; done
-END"#;
 
 fn job(commands: &str) -> JobSpec {
     job_with_interval(10, commands)
@@ -43,10 +39,18 @@ fn job_with_interval(seconds: u64, commands: &str) -> JobSpec {
 }
 
 impl World {
-    /// The content of each recorded checkpoint, oldest first.
+    /// The content of each recorded checkpoint, oldest first. A prefix shows any doubt.
     fn checkpoints(&self, key: AttemptKey) -> Vec<String> {
         let digests = self.cluster.seen.lock().bundles.checkpoints.get(&key).cloned().unwrap_or_default();
-        digests.iter().map(|digest| self.entries(digest).join(", ")).collect()
+        let describe = |(digest, kind): &(String, CheckpointKind)| {
+            let prefix = match kind {
+                CheckpointKind::Closed => "",
+                CheckpointKind::OnProbation => ON_PROBATION,
+                CheckpointKind::Unconfirmed => "unconfirmed ",
+            };
+            format!("{prefix}{}", self.entries(digest).join(", "))
+        };
+        digests.iter().map(describe).collect()
     }
 
     async fn until_saved(&self, key: AttemptKey, count: usize) -> Vec<String> {
@@ -84,13 +88,6 @@ impl World {
         key
     }
 
-    async fn run_and_drain(&self, commands: &str) -> AttemptKey {
-        let key = self.cluster.run(job(commands)).await;
-        self.until_logged(key, "ready").await;
-        self.stop(key, DRAINED).await;
-        key
-    }
-
     /// A command that waits for [`World::proceed`].
     fn pause(&self) -> String {
         format!("until [ -e {}/go ]; do sleep 0.1; done", self.dir.path().display())
@@ -102,15 +99,17 @@ impl World {
 }
 
 #[tokio::test]
-async fn new_content_is_saved_at_the_end_only_after_a_clean_exit() {
+async fn final_content_counts_after_a_success_and_is_unconfirmed_after_a_failure() {
     let world = World::new();
     for (commands, saved, remark) in [
         ("mkdir ckpt/b; echo 1 >ckpt/b/a; ln -s $PWD/ckpt/b ckpt/last", "b/, b/a: 1, last -> b", ""),
         ("ln -s ../model ckpt/a", "a -> ../model", "the link ckpt/a is saved without its target"),
         ("mkdir ckpt/empty", "", ""),
         ("rmdir ckpt", "", ""),
-        ("echo 1 >ckpt/a; exit 1", "", "the last changes of ckpt are not saved"),
-        ("echo 1 >ckpt/a; sleep 600 >>ckpt/a &", "", "the last changes of ckpt are not saved"),
+        ("sleep 600 & echo 1 >ckpt/a", "a: 1", ""),
+        ("echo 1 >ckpt/a; exec 3>>ckpt/log; sleep 600 &", "on probation a: 1, log: ", ""),
+        ("exec 3>ckpt/a; echo 1 >&3; sleep 600 &", "unconfirmed a: 1", "kept as an unconfirmed checkpoint"),
+        ("echo 1 >ckpt/a; exit 1", "unconfirmed a: 1", "kept as an unconfirmed checkpoint"),
         ("echo 1 >ckpt/a; mv ckpt other; ln -s other ckpt", "", "ckpt is no longer a directory"),
         ("truncate -s 11G ckpt/a", "", "the limit is 10.0 GiB"),
     ] {
@@ -126,101 +125,42 @@ async fn new_content_is_saved_at_the_end_only_after_a_clean_exit() {
 }
 
 #[tokio::test]
-async fn a_stopped_shell_keeps_the_last_save_and_runs_no_further_command() {
+async fn an_earlier_cluster_gets_no_unconfirmed_content() {
     let world = World::new();
-    for (shebang, code, saved) in [("", 0, "a: last"), ("", 1, ""), ("#!/bin/sh\n", 0, "a: last")] {
-        // The program must outlive its shell. A dying shell may still reap it, and the watchdog then gets no status.
-        let program = SAVES_ON_SIGTERM.replace("exit 0", &format!("sleep 0.5; exit {code}"));
-        let key = world.cluster.run(job(&format!("{shebang}sh -c \"{program}\"; echo next >ckpt/a"))).await;
-        world.until_logged(key, "ready").await;
+    let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 42 };
+    let run = world.cluster.request(key, job("echo 1 >ckpt/a; exit 1"), Duration::from_secs(60)).await;
+    world.cluster.send(Kind::RunJob(RunJob { keeps_unconfirmed: false, ..run })).await;
 
-        world.stop(key, DRAINED).await;
-        assert_eq!(world.final_checkpoints(key).await.concat(), saved, "{shebang}{code}");
-        assert_ne!(world.end(key).await.0, "exited");
-    }
+    assert!(world.final_checkpoints(key).await.is_empty());
+    assert!(world.stderr(key).await.contains("may be incomplete, so they are not saved"));
 }
 
 #[tokio::test]
-async fn a_sigterm_from_outside_fails_the_default_shell_but_keeps_the_save() {
-    let world = World::new();
-    let key = world.cluster.run(job("sh -c 'kill $PPID; echo last >ckpt/a'; echo next >ckpt/a")).await;
-    assert_eq!(world.final_checkpoints(key).await, ["a: last"]);
-    assert_eq!(world.end(key).await.0, "signaled");
-}
-
-#[tokio::test]
-async fn a_program_keeps_its_last_save_in_pipes_and_subshells_if_it_exits_with_zero() {
-    let world = World::new();
-    for line in [
-        "PROGRAM 2>&1 | cat | tee log",
-        "(PROGRAM; true) | tee log",
-        "echo 'trap true EXIT; PROGRAM | tee log' >inner; bash inner",
-        "PROGRAM | tee log & wait",
-        "PROGRAM | while read -r line; do echo $line; done",
-        "exec PROGRAM > >(tee log)",
-    ] {
-        for shebang in ["", "#!/bin/bash\n"] {
-            for (code, saved) in [(0, "a: last"), (1, "")] {
-                let line = line.replace("PROGRAM", &format!("./program train {code}"));
-                let key = world.run_and_drain(&format!("{shebang}{INSTALL_PROGRAM}\n{line}")).await;
-
-                assert_eq!(world.final_checkpoints(key).await.concat(), saved, "{shebang}{line}");
-                assert_eq!(text(&world.cluster.complete_log(0, key).await.out), "ready\nsaving\n", "{shebang}{line}");
-                assert_ne!(world.end(key).await.0, "exited");
-            }
-        }
-    }
-}
-
-#[tokio::test]
-async fn no_other_exit_code_makes_the_files_of_a_killed_writer_count() {
-    let world = World::new();
-    for line in [
-        // The writer is a second program, the program's parent, a shell, or a filter.
-        "sleep 600 >ckpt/half & ./program train 0 | cat",
-        "./program -c 'exec 3>ckpt/half; ./program train 0; true' | cat",
-        "mkfifo never; (exec 3>ckpt/half; read -r line <never) & ./program train 0",
-        "./program train 0 | (tee ckpt/half; exit 1)",
-        // Without `pipefail`, a filter that survived would hide the writer's death.
-        "trap true TERM; ./program -c 'exec 3>ckpt/half; echo ready; exec sleep 600' | cat",
-    ] {
-        let key = world.run_and_drain(&format!("#!/bin/bash\n{INSTALL_PROGRAM}\n{line}")).await;
-        assert_eq!(world.final_checkpoints(key).await.concat(), "", "{line}");
-    }
-}
-
-#[tokio::test]
-async fn periodic_saves_take_only_complete_content() {
+async fn periodic_saves_take_only_whole_saves_that_the_job_survives() {
     let world = World::new();
     let cluster = &world.cluster;
     let renames = cluster.run(job("while :; do echo whole >next; mv next ckpt/a; sleep 1; done")).await;
-    let keeps_open = cluster.run(job(&format!("exec 3>ckpt/log; echo 1 >&3; {}", world.pause()))).await;
+    let pauses = "for name in a b c d; do echo 1 >ckpt/$name; sleep 2; done; sleep 600";
+    let pauses = cluster.run(job_with_interval(600, pauses)).await;
     let fails_later = cluster.run(job("echo half >ckpt/a; sleep 7; exit 1")).await;
-    // Its writer dies of the timeout's SIGTERM, of which only the watchdog knows.
-    let times_out = job("trap 'sleep 17; exit 1' TERM; (echo half; sleep 600) >ckpt/a & wait");
-    let times_out = cluster.run(JobSpec { timeout_ms: 3_000, grace_period_ms: 60_000, ..times_out }).await;
 
+    assert_eq!(world.final_checkpoints(fails_later).await, ["unconfirmed a: half"]);
+    assert_eq!(world.until_saved(pauses, 1).await, ["a: 1, b: 1, c: 1, d: 1"]);
     assert_eq!(world.until_saved(renames, 1).await[0], "a: whole");
-    assert_eq!(world.checkpoint_error(keeps_open).await, "a checkpoint is overdue: ckpt/log is open for writing");
-    assert!(world.checkpoints(keeps_open).is_empty());
-    assert!(world.final_checkpoints(fails_later).await.is_empty());
-    assert!(world.final_checkpoints(times_out).await.is_empty());
-
-    world.proceed();
-    assert_eq!(world.final_checkpoints(keeps_open).await, ["log: 1"]);
 }
 
 #[tokio::test]
-async fn content_that_the_interval_holds_back_is_saved_when_the_attempt_ends() {
+async fn content_that_the_interval_holds_back_is_saved_before_a_stop_and_after_a_late_failure() {
     let world = World::new();
     let run = |seconds, then: &str| {
         let commands = format!("echo 1 >ckpt/a; {}; echo 2 >ckpt/a; {then}", world.pause());
         world.cluster.run(job_with_interval(seconds, &commands))
     };
     let drained = run(3_600, "sleep 600").await;
-    let interrupted = run(3_600, "trap 'echo half >ckpt/a; exit 1' TERM; sleep 600 & wait").await;
+    let saves_again = run(3_600, "trap 'echo 3 >ckpt/a; exit 1' TERM; sleep 600 & wait").await;
+    let fails_late = run(3_600, "sleep 22; exit 1").await;
     let frequent = run(10, "sleep 600").await;
-    for key in [drained, interrupted, frequent] {
+    for key in [drained, saves_again, fails_late, frequent] {
         world.until_saved(key, 1).await;
     }
 
@@ -228,9 +168,47 @@ async fn content_that_the_interval_holds_back_is_saved_when_the_attempt_ends() {
     assert_eq!(world.until_saved(frequent, 2).await, ["a: 1", "a: 2"]);
     assert_eq!(world.checkpoints(drained), ["a: 1"]);
 
-    for (key, expected) in [(drained, "a: 1; a: 2"), (interrupted, "a: 1"), (frequent, "a: 1; a: 2")] {
+    for key in [drained, saves_again, frequent] {
         world.stop(key, DRAINED).await;
-        assert_eq!(world.final_checkpoints(key).await.join("; "), expected);
+    }
+    assert_eq!(world.final_checkpoints(saves_again).await, ["a: 1", "a: 2", "on probation a: 3"]);
+    for key in [drained, fails_late, frequent] {
+        assert_eq!(world.final_checkpoints(key).await, ["a: 1", "a: 2"]);
+    }
+}
+
+#[tokio::test]
+async fn several_directories_or_the_whole_job_directory_are_saved_and_restored() {
+    let world = World::new();
+    world.cluster.change_bundles(|bundles| bundles.add(pack(&[("sent", b"0")]), PlacedBundle::default()));
+    let saves = "mkdir -p ckpt out/logs; echo 1 >ckpt/a; echo 2 >out/logs/b; echo 3 >out/c; rm sent";
+
+    for (first, others, saved, restored) in [
+        (
+            "ckpt",
+            &["out/logs"][..],
+            "ckpt/, ckpt/a: 1, out/, out/logs/, out/logs/b: 2",
+            "./ckpt/a ./out/logs/b ./sent\n",
+        ),
+        (".", &[], "ckpt/, ckpt/a: 1, out/, out/c: 3, out/logs/, out/logs/b: 2", "./ckpt/a ./out/c ./out/logs/b\n"),
+    ] {
+        let spec = |commands: &str| {
+            let mut spec = with_inputs(job(commands));
+            let files = spec.files.get_or_insert_default();
+            files.checkpoint = first.to_owned();
+            files.other_checkpoints = others.iter().map(|path| (*path).to_owned()).collect();
+            spec
+        };
+        let key = world.cluster.run(spec(saves)).await;
+        assert_eq!(world.final_checkpoints(key).await, [saved]);
+
+        let (digest, _) = world.cluster.seen.lock().bundles.checkpoints[&key][0].clone();
+        let size = world.cluster.seen.lock().bundles.stored[&digest].len() as u64;
+        let checkpoint =
+            Checkpoint { bundle: Some(Bundle { digest, size, unpacked: 6, files: 3 }), ..Checkpoint::default() };
+        let next = world.resume(spec("echo $(find . -type f | sort)"), vec![checkpoint]).await;
+        assert_eq!(text(&world.cluster.complete_log(0, next).await.out), restored);
+        assert!(world.checkpoints(next).is_empty());
     }
 }
 
@@ -247,7 +225,7 @@ async fn the_newest_readable_checkpoint_replaces_sent_content_and_is_not_saved_a
         |attempt| format!("hodei: resuming from the checkpoint that attempt {attempt} of job first saved at 1970");
 
     for (checkpoints, found, remark) in [
-        (vec![], "sent", FRESH_START.to_owned()),
+        (vec![], "sent", "no checkpoint is saved yet; starting from the files that were sent in ckpt".to_owned()),
         (vec![new, old.clone()], "new", resumes(2)),
         (vec![lost.clone(), old.clone()], "old", resumes(1)),
         (vec![missing, old], "old", resumes(1)),
@@ -306,7 +284,7 @@ async fn the_next_agent_continues_to_save() {
 
     assert_eq!(world.final_checkpoints(uploads).await, ["a: 1"]);
     assert_eq!(world.final_checkpoints(exits).await, ["a: 2"]);
-    assert!(world.final_checkpoints(fails).await.is_empty());
+    assert_eq!(world.final_checkpoints(fails).await, ["unconfirmed a: half"]);
     assert_eq!(world.end(terminated).await.0, "signaled");
     assert_eq!(world.until_saved(continues, 1).await, ["a: 3"]);
     world.stop(continues, DRAINED).await;
@@ -320,6 +298,19 @@ async fn a_refused_save_is_reported_and_does_not_fail_the_job() {
     let key = world.cluster.run(job("echo 1 >ckpt/a")).await;
     assert_eq!(world.checkpoint_error(key).await, "the last checkpoint was not saved: too large");
     assert_eq!(world.end(key).await.0, "exited");
+}
+
+#[tokio::test]
+async fn saves_that_fail_for_an_interval_are_reported_as_failing_but_an_empty_directory_is_not() {
+    let world = World::new();
+    let empty = world.cluster.run(job("sleep 600")).await;
+    let too_large = world.cluster.run(job("truncate -s 11G ckpt/a; sleep 600")).await;
+
+    assert!(world.checkpoint_error(too_large).await.contains("the limit is 10.0 GiB"));
+    assert!(world.cluster.seen.lock().bundles.failing_checkpoints.is_empty());
+    assert_eq!(world.checkpoint_error(empty).await, "a checkpoint is overdue: ckpt is empty");
+    world.cluster.until("a lasting failure", |seen| seen.bundles.failing_checkpoints.first().copied()).await;
+    assert_eq!(world.cluster.seen.lock().bundles.failing_checkpoints, [too_large]);
 }
 
 #[tokio::test]

@@ -67,7 +67,7 @@ pub fn launch(script: &str, lease: Duration) -> Launch {
         is_isolated: false,
         no_new_privs: false,
         memory_permille: None,
-        has_checkpoint: false,
+        checkpoint: None,
     }
 }
 

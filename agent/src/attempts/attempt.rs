@@ -62,7 +62,7 @@ pub enum StopRequest {
     /// The agent is shutting down. The attempt gets SIGTERM, its grace period and SIGKILL, and the cluster requeues the
     /// job.
     HandBack {
-        /// The longest grace period.
+        /// The longest time until SIGKILL.
         within: Duration,
         /// When to give up the uploads, so that the result still reaches the cluster.
         upload_deadline: BootTime,

@@ -524,13 +524,10 @@ fn result_from_report(
     let needs_uploads = outcome::needs_uploads(&unfinished.intent, &result);
     outcome::add_values(values, &mut result);
 
-    // No agent has inspected the job's last checkpoint, so only a clean exit shows that it is complete.
     let journal = dir.journal();
     let mut intent = unfinished.intent.clone();
-    if let (Some(checkpoint), AttemptOutcome::Ended(end)) = (&mut intent.checkpoint, &final_report.outcome)
-        && end.is_clean()
-    {
-        checkpoint.final_content = FinalContent::Any;
+    if let (Some(checkpoint), AttemptOutcome::Ended(end)) = (&mut intent.checkpoint, &final_report.outcome) {
+        checkpoint.final_content = FinalContent::after(end);
         journal.sync(journal.write_intent(&intent)?)?;
     }
 

@@ -12,13 +12,16 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{attempt::StopRequest, roster::Roster};
+use super::{
+    attempt::{Attempt, StopRequest},
+    roster::Roster,
+};
 use crate::{
     host::{
         clock::{self, BootTime},
         lifetime::Lifetime,
     },
-    watchdog::termination::{MAX_GRACE_PERIOD, SIGTERM_WINDOW},
+    watchdog::termination::{MAX_GRACE_PERIOD, MAX_STAGED_STOP, SIGTERM_WINDOW},
 };
 
 /// How long the nodes may take to acknowledge the results of jobs that were killed.
@@ -128,14 +131,14 @@ async fn hand_back(roster: &Roster, drain_timeout: Duration, end: BootTime) {
     tracing::warn!("drain timed out: the remaining jobs are stopped and handed back");
     let schedule = HandBackSchedule::until(end);
     for attempt in roster.all() {
-        attempt.stop(schedule.request());
+        attempt.stop(schedule.request(&attempt));
     }
 
-    // Each moment with an upload in progress postpones the exit.
+    // Each moment in which a job saves its checkpoint or uploads postpones the exit.
     let mut exit_at = BootTime::now().plus(schedule.grace + schedule.delivery);
     while timeout(POLL_INTERVAL, roster.await_empty()).await.is_err() {
         let now = BootTime::now();
-        if roster.all().iter().any(|attempt| attempt.is_uploading()) {
+        if roster.all().iter().any(|attempt| attempt.is_uploading() || attempt.runs_with_checkpoints()) {
             exit_at = exit_at.max(now.min(schedule.upload_deadline).plus(schedule.delivery));
         }
         if now >= exit_at {
@@ -162,7 +165,7 @@ pub async fn hand_back_checkpointed(roster: &Roster, lifetime: &Lifetime, announ
     // Repeat, because another such job may be just starting.
     while timeout(POLL_INTERVAL, roster.await_empty()).await.is_err() {
         for attempt in roster.all().iter().filter(|attempt| attempt.runs_with_checkpoints()) {
-            attempt.stop(HandBackSchedule::until(lifetime.end).request());
+            attempt.stop(HandBackSchedule::until(lifetime.end).request(attempt));
         }
     }
 }
@@ -171,6 +174,8 @@ pub async fn hand_back_checkpointed(roster: &Roster, lifetime: &Lifetime, announ
 /// delivering their results and for unregistering, and the rest for uploads.
 struct HandBackSchedule {
     grace: Duration,
+    /// Replaces `grace` for jobs with checkpoints, at the expense of their uploads.
+    staged_stop: Duration,
     upload_deadline: BootTime,
     delivery: Duration,
 }
@@ -182,10 +187,11 @@ impl HandBackSchedule {
         let grace = MAX_GRACE_PERIOD.min(remaining / 2);
         let delivery = HAND_BACK_TIMEOUT.min(remaining / 4);
         let upload_deadline = now.plus((grace + UPLOAD_TIMEOUT).min(remaining - 2 * delivery));
-        Self { grace, upload_deadline, delivery }
+        Self { grace, staged_stop: MAX_STAGED_STOP.min(remaining / 2), upload_deadline, delivery }
     }
 
-    fn request(&self) -> StopRequest {
-        StopRequest::HandBack { within: self.grace, upload_deadline: self.upload_deadline }
+    fn request(&self, attempt: &Attempt) -> StopRequest {
+        let within = if attempt.runs_with_checkpoints() { self.staged_stop } else { self.grace };
+        StopRequest::HandBack { within, upload_deadline: self.upload_deadline }
     }
 }

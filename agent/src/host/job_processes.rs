@@ -64,12 +64,17 @@ impl JobProcesses {
     }
 }
 
-/// Reads the PSS of a process. In a container, root lacks `CAP_SYS_PTRACE`, and can read it only as the process's user.
 fn proportional_kib(pid: Pid) -> Option<u64> {
-    procfs::proportional_kib(pid).or_else(|| {
+    read_as_owner(pid, || procfs::proportional_kib(pid))
+}
+
+/// Reads files of a process that need the right to trace it. In a container, root lacks `CAP_SYS_PTRACE`, and can read
+/// them only as the process's user.
+pub fn read_as_owner<T>(pid: Pid, read: impl Fn() -> Option<T>) -> Option<T> {
+    read().or_else(|| {
         let process = fs::metadata(format!("/proc/{pid}")).ok()?;
         let user = User { uid: process.uid(), gid: process.gid(), groups: Vec::new() };
-        as_user(Some(&user), || procfs::proportional_kib(pid)).ok()?
+        as_user(Some(&user), &read).ok()?
     })
 }
 

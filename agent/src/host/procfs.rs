@@ -75,8 +75,20 @@ impl Stat {
 
     /// Whether the process has a handler for `signal`.
     pub fn handles(&self, signal: Signal) -> bool {
+        self.has_signal(34, signal)
+    }
+
+    pub fn ignores(&self, signal: Signal) -> bool {
+        self.has_signal(33, signal)
+    }
+
+    fn has_signal(&self, field: usize, signal: Signal) -> bool {
         // The lowest bit is signal 1.
-        self.field::<u64>(34).is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
+        self.field::<u64>(field).is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
+    }
+
+    pub fn is_held_by_tracer(&self) -> bool {
+        self.field(3) == Some('t')
     }
 
     /// Whether the thread is stopped or has exited.

@@ -122,6 +122,8 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
         cannot_start: run.cannot_start,
         lost_after,
         resume_from: run.resume_from,
+        is_fallback: run.is_fallback,
+        keeps_unconfirmed: run.keeps_unconfirmed,
         always_uploads: run.keeps_all_outputs,
     };
     shared.tasks.spawn(async move { executor.run(attempt, job).await }.instrument(key.span()));

@@ -70,7 +70,8 @@ pub const ISOLATE: &str = "hodei.isolate";
 /// - 4: checks whether it could start a job, and exits on request.
 /// - 5: runs batch scripts and forwards ports.
 /// - 6: saves and restores checkpoints.
-pub const KIND: (&str, &str) = ("hodei.agent", "6");
+/// - 7: saves several directories, or the job's whole directory, as one checkpoint.
+pub const KIND: (&str, &str) = ("hodei.agent", "7");
 /// The longest value of a label.
 const MAX_LABEL_LEN: usize = 256;
 

@@ -1,13 +1,15 @@
-//! Keeps the processes of a warm job from running between its attempts.
+//! Keeps the processes of a job from running: those of a warm job between its attempts, and those of a job with
+//! checkpoints for a moment.
 //!
 //! With cgroup v2, the whole cgroup is frozen. Otherwise each process gets SIGSTOP, because a process frozen by cgroup
-//! v1 would not die with its watchdog. Both methods are asynchronous. The check for leftover processes runs after they
-//! have taken effect, when no process can fork any more.
+//! v1 would not die with its watchdog. Both methods are asynchronous. A warm job's check for leftover processes runs
+//! after they have taken effect, when no process can fork any more.
 
 use std::time::Duration;
 
 use hodei_common::retry::Backoff;
 use nix::{
+    errno::Errno,
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
@@ -30,8 +32,9 @@ pub struct Freezer {
     /// The job's cgroup; `None` if SIGSTOP is used instead.
     group: Option<Cgroup>,
     /// The processes that may survive the attempt: the main process, and those that the job has asked to keep.
-    allowed: Vec<Pid>,
-    /// The allowed processes that are alive.
+    /// `None` if all are frozen, whichever they are.
+    allowed: Option<Vec<Pid>>,
+    /// The allowed processes that are alive. Without such a list: those that have got SIGSTOP, parents first.
     members: Vec<Pid>,
     backoff: Backoff,
     deadline: BootTime,
@@ -54,31 +57,65 @@ impl Freezer {
         let group = tree.cgroup().filter(|group| group.set_frozen(true).is_ok()).cloned();
         let members = if group.is_some() { Vec::new() } else { find_members(&allowed)? };
 
-        let freezer =
-            Self { group, allowed, members, backoff: POLL_BACKOFF, deadline: now.plus(FREEZE_TIMEOUT), check_at: now };
+        let freezer = Self { allowed: Some(allowed), members, ..Self::new(group, now) };
         freezer.signal(Signal::SIGSTOP);
         Some(freezer)
     }
 
+    /// Starts to freeze all processes of a tree.
+    pub fn start_all(tree: &ProcessTree, now: BootTime) -> Self {
+        Self::new(tree.cgroup().filter(|group| group.set_frozen(true).is_ok()).cloned(), now)
+    }
+
+    fn new(group: Option<Cgroup>, now: BootTime) -> Self {
+        let deadline = now.plus(FREEZE_TIMEOUT);
+        Self { group, allowed: None, members: Vec::new(), backoff: POLL_BACKOFF, deadline, check_at: now }
+    }
+
     pub fn check(&mut self, now: BootTime) -> FreezeState {
-        let is_stopped =
-            |pid: &Pid| procfs::threads(*pid).all(|thread| Stat::of(thread).is_none_or(|stat| stat.is_halted()));
         let is_frozen = match &self.group {
             Some(group) => group.is_frozen(),
-            None => self.members.iter().all(is_stopped),
+            None if self.allowed.is_some() => self.members.iter().copied().all(is_stopped),
+            None => self.stop_outermost(),
         };
         if !is_frozen {
             self.check_at = now.plus(self.backoff.next_delay());
             return if now < self.deadline { FreezeState::InProgress } else { FreezeState::Failed };
         }
 
-        match find_members(&self.allowed) {
+        let Some(allowed) = &self.allowed else { return FreezeState::Frozen };
+        match find_members(allowed) {
             Some(members) if self.group.is_some() || members == self.members => {
                 self.members = members;
                 FreezeState::Frozen
             }
             _ => FreezeState::Failed,
         }
+    }
+
+    /// Sends SIGSTOP to the running processes whose parents have stopped. Returns whether none was running.
+    ///
+    /// Parents stop first and continue last. So no shell sees its child stop, and no parent is stuck in vfork(2).
+    fn stop_outermost(&mut self) -> bool {
+        let roots = tree::children();
+        let mut unvisited = roots.clone();
+        let mut is_frozen = true;
+
+        while let Some(pid) = unvisited.pop() {
+            // A process of another user, such as `sudo`, cannot be stopped.
+            if is_stopped(pid) || kill(pid, Signal::SIGSTOP) == Err(Errno::EPERM) {
+                unvisited.extend(procfs::children_of_threads(pid));
+                continue;
+            }
+            is_frozen = false;
+            if !self.members.contains(&pid) {
+                self.members.push(pid);
+                self.backoff = POLL_BACKOFF;
+            }
+        }
+
+        // If a process exited during the walk, its children were reparented to the watchdog.
+        is_frozen && tree::children() == roots
     }
 
     /// Whether all frozen processes are still alive.
@@ -108,7 +145,7 @@ impl Freezer {
     }
 
     fn signal(&self, signal: Signal) {
-        for pid in &self.members {
+        for pid in self.members.iter().rev() {
             // If the process has exited, the next check notices.
             let _ = kill(*pid, signal);
         }
@@ -131,6 +168,10 @@ fn find_members(allowed: &[Pid]) -> Option<Vec<Pid>> {
 
     // Check again: if a leftover process exited during the walk, its children were reparented to the watchdog.
     tree::children().iter().all(|pid| members.contains(pid) || !is_alive(*pid)).then_some(members)
+}
+
+fn is_stopped(pid: Pid) -> bool {
+    procfs::threads(pid).all(|thread| Stat::of(thread).is_none_or(|stat| stat.is_halted() || stat.is_held_by_tracer()))
 }
 
 fn is_alive(pid: Pid) -> bool {

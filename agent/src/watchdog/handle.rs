@@ -27,7 +27,7 @@ use super::{
     launch::Launch,
     recovery_timeout::RecoveryTimeout,
     reports::{ReportReader, Reports},
-    wire::{Addressed, Order, Report, parse_report, send_message},
+    wire::{Addressed, Order, PROBE_STOPPING, Report, parse_report, send_message},
 };
 use crate::{
     host::{clock::BootTime, disk, function, procfs::Stat, socket::Socket},
@@ -62,6 +62,16 @@ pub struct WatchdogHandle {
 /// A guardian that this process has started and has to reap.
 struct ChildGuardian(Child);
 
+/// The state of a job, as only its watchdog knows it: the agent sees neither timeouts nor signals from outside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobStatus {
+    Running,
+    /// The job still runs, and its stop waits for [`Order::Proceed`].
+    AboutToStop,
+    /// The job may have had a signal, or has ended.
+    Disturbed,
+}
+
 /// Sends orders about one attempt, without blocking. If the watchdog is suspended and the socket's buffer fills up,
 /// further orders are lost. The job's deadline is then not extended.
 #[derive(Clone)]
@@ -82,16 +92,25 @@ impl OrderSender {
         self.send_with(&Order::Enter, &[connection])
     }
 
-    /// Whether the watchdog confirms that the job runs and has not been told to stop. Only the watchdog knows of
-    /// timeouts, and of signals from outside.
-    pub async fn is_undisturbed(&self) -> bool {
+    /// Sends [`Order::Pause`], and returns the other end of its socket. A watchdog that cannot pause the job closes it.
+    pub fn open_pause(&self) -> io::Result<Socket> {
+        let (ours, theirs) = Socket::pair()?;
+        self.send_with(&Order::Pause, &[theirs.as_fd()])?;
+        Ok(ours)
+    }
+
+    pub async fn probe(&self) -> JobStatus {
         let probe = async {
             let (mut answer, theirs) = UnixStream::pair()?;
             self.send_with(&Order::Probe, &[theirs.as_fd()])?;
             drop(theirs);
             answer.read_u8().await
         };
-        matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(_)))
+        match timeout(PROBE_TIMEOUT, probe).await {
+            Ok(Ok(PROBE_STOPPING)) => JobStatus::AboutToStop,
+            Ok(Ok(_)) => JobStatus::Running,
+            _ => JobStatus::Disturbed,
+        }
     }
 
     pub fn send(&self, order: &Order) {

@@ -5,10 +5,12 @@ use std::{io, os::fd::OwnedFd, path::PathBuf, sync::Arc, time::Duration};
 use nix::poll::PollTimeout;
 
 use super::{
+    checkpoint::Checkpointing,
     dialogue::Dialogue,
     launch::Launch,
     log_error,
     memory::OomKills,
+    termination::{DueSignal, Termination},
     tree::ProcessTree,
     wire::{Cause, JobEnd, Report},
 };
@@ -44,8 +46,8 @@ pub struct Job {
     pub started_at: BootTime,
     /// When a SIGTERM from outside ended the main process, if other processes were left.
     pub signalled_at: Option<BootTime>,
-    /// See [`Launch::has_checkpoint`].
-    pub has_checkpoint: bool,
+    /// Set if the job has checkpoints.
+    pub checkpointing: Option<Checkpointing>,
     /// The program, arguments and environment that the job was started with.
     image: Image,
     sandbox: Option<SandboxHandle>,
@@ -77,7 +79,7 @@ impl Job {
         memory: OutputBuffers,
         private: Option<PathBuf>,
         dialogue: Option<Dialogue>,
-        has_checkpoint: bool,
+        checkpointing: Option<Checkpointing>,
         now: BootTime,
     ) -> Result<Self, StartError> {
         let limits: Vec<_> = options.limits.iter().cloned().map(Cgroup::at).collect();
@@ -97,7 +99,7 @@ impl Job {
             report_at: Some(now.plus(START_REPORT_DELAY)),
             started_at: now,
             signalled_at: None,
-            has_checkpoint,
+            checkpointing,
             image,
             sandbox: options.sandbox,
             private,
@@ -133,16 +135,42 @@ impl Job {
         command::start(&self.image, options).map(drop)
     }
 
-    /// Reaps the main process, which has ended or was killed.
-    pub fn reap(&mut self, cause: Cause) -> JobEnd {
+    /// Sends the signals that are due, and serves a pause for a checkpoint.
+    pub fn signal(&mut self, termination: &mut Termination, now: BootTime) {
+        match (termination.due_signal(now), &mut self.checkpointing) {
+            (Some(DueSignal::Kill), _) => self.kill(termination.cause()),
+            (Some(DueSignal::Terminate), Some(checkpointing)) => checkpointing.begin_stop(&self.tree, termination, now),
+            (Some(DueSignal::Terminate), None) => self.tree.terminate(),
+            (None, _) => {}
+        }
+
+        if let Some(checkpointing) = &mut self.checkpointing {
+            checkpointing.advance(&mut self.tree, termination, now);
+        }
+    }
+
+    /// Kills the processes that exist now.
+    pub fn kill(&mut self, cause: &Cause) {
+        let Some(checkpointing) = &mut self.checkpointing else { return self.tree.kill() };
+
+        // Nothing may delay the kill at the end of a lease, and nothing is saved after it.
+        if *cause != Cause::LeaseLost {
+            checkpointing.before_kill();
+        }
+        self.tree.kill();
+        checkpointing.after_kill();
+    }
+
+    /// Reaps the main process, which has ended. `was_killed` says whether the watchdog may have killed it.
+    pub fn reap(&mut self, cause: Cause, was_killed: bool) -> JobEnd {
         if let Err(error) = self.tree.reap_main() {
             log_error(format_args!("cannot wait for the process: {error}"));
         }
 
         let (status, usage) = self.tree.main_exit().unwrap_or_default();
         let outlived_by = self.signalled_at.map(|at| BootTime::now().duration_since(at));
-        let is_last_save_complete = self.tree.is_last_save_complete();
-        JobEnd { cause, status, usage, outlived_by, is_last_save_complete, ..JobEnd::default() }
+        let last_save = self.checkpointing.as_ref().map(|it| it.last_save(&self.tree, was_killed)).unwrap_or_default();
+        JobEnd { cause, status, usage, outlived_by, last_save, ..JobEnd::default() }
     }
 
     /// The job's output, if it was passed to an agent.

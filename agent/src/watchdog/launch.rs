@@ -15,7 +15,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::wire::Order;
+use super::{checkpoint::CheckpointSettings, wire::Order};
 use crate::{
     host::{cgroup::Cgroup, clock::BootTime, disk, job_dir::User},
     process::spawn::{Image, SandboxHandle, c_string},
@@ -52,8 +52,7 @@ pub struct Launch {
     pub no_new_privs: bool,
     /// See [`super::oom_score::requested_permille`].
     pub memory_permille: Option<u16>,
-    /// Whether the job may write a [last checkpoint](super::last_save) when it is stopped.
-    pub has_checkpoint: bool,
+    pub checkpoint: Option<CheckpointSettings>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,8 +82,8 @@ struct Header {
     warmth: Option<WarmOptions>,
     grace: Duration,
     memory_part: Option<u16>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    has_checkpoint: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    checkpoint: Option<CheckpointSettings>,
 }
 
 impl Launch {
@@ -110,7 +109,7 @@ impl Launch {
             warmth: self.warm,
             grace: self.grace,
             memory_part: self.memory_permille,
-            has_checkpoint: self.has_checkpoint,
+            checkpoint: self.checkpoint.clone(),
         };
         let mut bytes = serde_json::to_vec(&header).map_err(io::Error::other)?;
         bytes.push(0);
@@ -166,7 +165,7 @@ impl Launch {
             is_isolated,
             no_new_privs,
             memory_permille: header.memory_part,
-            has_checkpoint: header.has_checkpoint,
+            checkpoint: header.checkpoint,
         })
     }
 }
@@ -273,7 +272,7 @@ mod tests {
             is_isolated: true,
             no_new_privs: true,
             memory_permille: Some(250),
-            has_checkpoint: true,
+            checkpoint: Some(CheckpointSettings { directories: vec!["ckpt".into()], is_gang: true }),
         };
         let bytes = whole.to_bytes().unwrap();
         assert_eq!(Launch::read(&bytes).unwrap(), whole);

@@ -31,6 +31,9 @@
 //! affect the next job. If there is no agent, the watchdog writes a [`final_report`] for each unconfirmed attempt, with
 //! the output that no agent has read, and starts no further job.
 //!
+//! **A job with checkpoints** is frozen while the agent copies its open files, and is stopped in stages
+//! ([`checkpoint`]).
+//!
 //! **Warm processes** are the one exception: their attempt also ends when they have answered and are frozen
 //! (`dialogue`). The watchdog thaws them only for an order with a new lease. It kills them when the agent orders it or
 //! is gone, and when they have been idle for too long. A process that a new agent has adopted is never kept warm.
@@ -51,6 +54,7 @@
 //! processes that have detached themselves from the main process run on until the next agent kills them.
 
 mod channel;
+pub mod checkpoint;
 mod dialogue;
 mod ends;
 pub mod final_report;
@@ -58,7 +62,6 @@ mod freezer;
 pub mod guardian;
 pub mod handle;
 mod job;
-mod last_save;
 pub mod launch;
 mod memory;
 pub mod oom_score;

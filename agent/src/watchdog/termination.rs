@@ -10,6 +10,13 @@ use crate::host::clock::BootTime;
 
 /// The longest grace period for jobs that are stopped because the agent shuts down. It bounds the shutdown's duration.
 pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// The same for the whole stop of a job with checkpoints. It is a part of the time that a shutdown allows for uploads.
+pub const MAX_STAGED_STOP: Duration = Duration::from_secs(300);
+/// How long a staged stop delays its first SIGTERM at most. The cluster's budget for a stop includes this and
+/// [`STAGED_STOP_MARGIN`].
+const MAX_SIGTERM_DELAY: Duration = Duration::from_secs(12);
+/// The time for freezing the job before the first and the last SIGTERM of a staged stop.
+const STAGED_STOP_MARGIN: Duration = Duration::from_secs(2);
 /// How far apart the signals to the agent and to its jobs may be when every process of the machine gets SIGTERM.
 pub const SIGTERM_WINDOW: Duration = Duration::from_secs(2);
 /// The delay before a process tree that still exists is killed again.
@@ -22,6 +29,17 @@ pub enum DueSignal {
     Kill,
 }
 
+/// The deadlines of a [staged stop](super::checkpoint).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StopSchedule {
+    /// Until when the agent may take a checkpoint.
+    pub checkpoint_by: BootTime,
+    /// Until when the first SIGTERM may wait for unfinished files.
+    pub sigterm_by: BootTime,
+    pub kill_by: BootTime,
+    pub grace: Duration,
+}
+
 /// The deadlines and stop requests of a running job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Termination {
@@ -31,6 +49,8 @@ pub struct Termination {
     /// The moment from which the timeout counts.
     timer_start: BootTime,
     grace: Duration,
+    /// Whether the job has checkpoints. Its stop can then take two grace periods, and starts with a delay.
+    is_staged: bool,
     kill_at: Option<BootTime>,
     is_sigterm_due: bool,
     has_killed: bool,
@@ -45,11 +65,17 @@ impl Termination {
             timeout,
             timer_start: now,
             grace,
+            is_staged: false,
             kill_at: None,
             is_sigterm_due: false,
             has_killed: false,
             cause: Cause::Exited,
         }
+    }
+
+    #[must_use]
+    pub fn staged(self) -> Self {
+        Self { is_staged: true, ..self }
     }
 
     /// Until when the job may run.
@@ -89,22 +115,47 @@ impl Termination {
         self.kill_at = Some(at);
     }
 
+    /// Moves a scheduled SIGKILL forward to `at`.
+    pub fn kill_by(&mut self, at: BootTime) {
+        self.kill_at = self.kill_at.map(|scheduled| scheduled.min(at));
+    }
+
     pub fn cancel(&mut self, reason: String, grace: Duration, now: BootTime) {
         if self.cause == Cause::Exited {
-            self.cause = Cause::Cancelled(reason);
-            self.is_sigterm_due = true;
-            self.kill_at = Some(now.plus(grace)).filter(|_| !crate::armed!("bug::cancel-never-kills"));
+            self.grace = grace;
+            self.begin_stop(Cause::Cancelled(reason), Duration::MAX, now);
+            self.kill_at = self.kill_at.filter(|_| !crate::armed!("bug::cancel-never-kills"));
         }
     }
 
-    /// Stops the job because the agent shuts down, with a grace period of at most `within`. Does nothing if the job is
+    /// Stops the job because the agent shuts down, and kills it after `within` at the latest. Does nothing if the job is
     /// already being stopped.
     pub fn hand_back(&mut self, within: Duration, now: BootTime) {
         if self.cause == Cause::Exited {
-            self.cause = Cause::HandedBack;
-            self.is_sigterm_due = true;
-            self.kill_at = Some(now.plus(self.grace.min(within)));
+            self.begin_stop(Cause::HandedBack, within, now);
         }
+    }
+
+    /// The longest that a machine's shutdown waits for the job.
+    pub fn shutdown_limit(&self) -> Duration {
+        if self.is_staged { MAX_STAGED_STOP } else { MAX_GRACE_PERIOD }
+    }
+
+    fn begin_stop(&mut self, cause: Cause, within: Duration, now: BootTime) {
+        let staged = self.grace.saturating_mul(2).saturating_add(MAX_SIGTERM_DELAY + STAGED_STOP_MARGIN);
+        let duration = if self.is_staged { staged } else { self.grace };
+        self.cause = cause;
+        self.is_sigterm_due = true;
+        self.kill_at = Some(now.plus(duration.min(within)));
+    }
+
+    /// Divides the time until SIGKILL. If a shutdown cuts it short, the delay of SIGTERM shrinks to a tenth of it.
+    pub fn stop_schedule(&self, now: BootTime) -> StopSchedule {
+        let kill_by = self.kill_at.unwrap_or(BootTime::MAX);
+        let remaining = kill_by.duration_since(now);
+        let spare = remaining.saturating_sub(self.grace.saturating_mul(2));
+        let delay = spare.max(remaining / 10).min(MAX_SIGTERM_DELAY);
+        StopSchedule { checkpoint_by: now.plus(delay * 5 / 6), sigterm_by: now.plus(delay), kill_by, grace: self.grace }
     }
 
     /// Starts the grace period after a SIGTERM from outside, so only SIGKILL remains to be sent. The cause is
@@ -133,9 +184,7 @@ impl Termination {
         }
 
         if self.kill_at.is_none() && self.timeout.is_some_and(|timeout| now >= timeout) {
-            self.cause = Cause::Timeout;
-            self.is_sigterm_due = true;
-            self.kill_at = Some(now.plus(self.grace));
+            self.begin_stop(Cause::Timeout, Duration::MAX, now);
         }
 
         if self.kill_at.is_some_and(|at| now >= at) {
@@ -225,6 +274,18 @@ mod tests {
         );
         assert_eq!(termination.next_due(), at(100));
         assert_eq!((termination.due_signal(at(100)), termination.cause()), (Some(DueSignal::Kill), &Cause::LeaseLost));
+    }
+
+    #[test]
+    fn a_staged_stop_has_two_grace_periods_unless_a_shutdown_cuts_it_short() {
+        for (within, [checkpoint_by, sigterm_by, kill_by]) in [(300, [10, 12, 34]), (26, [5, 6, 26]), (0, [0, 0, 0])] {
+            let mut termination = termination(None).staged();
+            termination.hand_back(Duration::from_secs(within), at(0));
+
+            let schedule = termination.stop_schedule(at(0));
+            let deadlines = [schedule.checkpoint_by, schedule.sigterm_by, schedule.kill_by];
+            assert_eq!(deadlines, [checkpoint_by, sigterm_by, kill_by].map(at));
+        }
     }
 
     #[test]

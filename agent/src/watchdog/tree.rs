@@ -6,7 +6,10 @@
 //! if there is no child left and the cgroup is empty, nothing is left. If cgroups are not permitted, the
 //! absence of children is enough. AWS Lambda has no subreapers, so there all orphans count as children ([`function`]).
 
-use std::{cell::Cell, thread, time::Duration};
+use std::{
+    cell::Cell, collections::BTreeMap, os::unix::process::ExitStatusExt as _, process::ExitStatus, thread,
+    time::Duration,
+};
 
 use hodei_common::retry::Backoff;
 use nix::{
@@ -18,7 +21,6 @@ use nix::{
     unistd::{Pid, getpid},
 };
 
-use super::last_save::LastSave;
 use crate::{
     host::{
         cgroup::Cgroup,
@@ -100,8 +102,8 @@ pub struct ProcessTree {
     ended: Option<(i32, Usage)>,
     descendants: Descendants,
     strays: Strays,
-    /// Set once a job with a checkpoint has been told to stop.
-    last_save: Option<LastSave>,
+    /// The processes from [`ProcessTree::watch_exit`], with the statuses of those that the watchdog has reaped.
+    watched: BTreeMap<Pid, Option<ExitStatus>>,
 }
 
 impl ProcessTree {
@@ -112,8 +114,12 @@ impl ProcessTree {
             ended: None,
             descendants: Descendants::new(cgroup),
             strays: Strays::excluding(&[main]),
-            last_save: None,
+            watched: BTreeMap::new(),
         }
+    }
+
+    pub fn main(&self) -> Pid {
+        self.main
     }
 
     pub fn main_pid(&self) -> u32 {
@@ -121,21 +127,23 @@ impl ProcessTree {
     }
 
     /// Sends SIGTERM to the session of the main process.
-    pub fn terminate(&mut self, has_checkpoint: bool) {
-        if self.ended.is_some() {
-            return;
-        }
-
-        if has_checkpoint {
-            self.last_save = Some(LastSave::request(self.main));
-        } else {
+    pub fn terminate(&self) {
+        if self.ended.is_none() {
             terminate_session(self.main);
         }
     }
 
-    /// See [`LastSave::is_complete`]. The main process must have been reaped.
-    pub fn is_last_save_complete(&self) -> bool {
-        self.last_save.as_ref().is_some_and(LastSave::is_complete)
+    /// Keeps the exit status of a process, in case it outlives its parent and the watchdog reaps it.
+    pub fn watch_exit(&mut self, pid: Pid) {
+        self.watched.insert(pid, None);
+    }
+
+    pub fn watched_exit(&self, pid: Pid) -> Option<ExitStatus> {
+        *self.watched.get(&pid)?
+    }
+
+    pub fn watched_exits(&self) -> impl Iterator<Item = ExitStatus> {
+        self.watched.values().flatten().copied()
     }
 
     /// Sends SIGTERM to the [strays](crate::process::sessions) that have not received it yet.
@@ -202,6 +210,10 @@ impl ProcessTree {
         self.ended
     }
 
+    pub fn main_status(&self) -> Option<ExitStatus> {
+        self.ended.map(|(status, _)| ExitStatus::from_raw(status))
+    }
+
     /// The resource usage of all reaped processes except the main one.
     pub fn orphan_usage(&self) -> Usage {
         self.descendants.used.get()
@@ -243,8 +255,8 @@ impl ProcessTree {
     }
 
     fn record_exit(&mut self, pid: Pid, status: i32) {
-        if let Some(last_save) = &mut self.last_save {
-            last_save.record_exit(pid, status);
+        if let Some(watched) = self.watched.get_mut(&pid) {
+            *watched = Some(ExitStatus::from_raw(status));
         }
     }
 }

@@ -23,6 +23,11 @@ use crate::{
     process::{exit::Usage, start_error::StartError},
 };
 
+/// The answer to [`Order::Probe`] if the job is not being stopped.
+pub const PROBE_RUNNING: u8 = b'\n';
+/// The answer to [`Order::Probe`] if a stop waits for [`Order::Proceed`].
+pub const PROBE_STOPPING: u8 = b's';
+
 /// An order or a report, and the attempt that it is about. A watchdog ignores orders about an attempt that it no longer
 /// has: otherwise a late [`Order::Extend`] would prolong the next job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,14 +63,21 @@ pub enum Order {
     /// The agent is stopping: SIGTERM, then SIGKILL after the job's own grace period, or after `within_ms` if that is
     /// shorter.
     HandBack {
-        /// The longest time between the two signals.
+        /// The longest time until SIGKILL.
         within_ms: u64,
     },
     /// Start a process that runs a [command](crate::process::terminal::command) inside the job. The attached socket
     /// becomes its stdin. The watchdog writes one line to that socket: empty on success, or else the error.
     Enter,
-    /// Write a byte to the attached socket if the main process runs and the job has not been told to stop.
+    /// Write [`PROBE_RUNNING`] or [`PROBE_STOPPING`] to the attached socket, if the main process runs and has had no
+    /// signal.
     Probe,
+    /// Serve requests to [pause](super::checkpoint::pause) the job on the attached socket.
+    Pause,
+    /// The inodes of the logs and databases among the checkpoint's open files.
+    Logs(Vec<u64>),
+    /// The agent needs no more time for the checkpoint before a stop.
+    Proceed,
     /// SIGKILL at once.
     Kill(Cause),
     /// Forget the end of the attempt, because its result is on disk.
@@ -134,12 +146,31 @@ pub struct JobEnd {
     /// The job's run time. Watchdogs of earlier releases do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_ms: Option<u64>,
-    /// Whether processes outlived the main process, and had to be killed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub killed_others: bool,
-    /// Whether the programs of a stopped job with a checkpoint have exited with 0, even if their shell has not.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_last_save_complete: bool,
+    #[serde(default, skip_serializing_if = "LastSave::is_unknown")]
+    pub last_save: LastSave,
+}
+
+/// What the watchdog has seen of the last save of a job with checkpoints, besides the job's exit status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LastSave {
+    #[default]
+    Unknown,
+    /// The job was about to be stopped, but has exited before its SIGTERM.
+    NotRequested,
+    /// The job's shell has died of SIGTERM, and all its programs have exited with 0.
+    Finished,
+    /// A signal has killed the writer of a log or a database.
+    LogsInterrupted,
+    /// A signal has killed the writer of an unfinished file.
+    WriterKilled,
+    /// After its SIGTERM, a program has died of a signal that the watchdog has not sent.
+    Crashed,
+}
+
+impl LastSave {
+    fn is_unknown(&self) -> bool {
+        *self == Self::Unknown
+    }
 }
 
 /// Additional facts about the end of a job whose process talks to the watchdog over a socket, either to be reused for
@@ -167,11 +198,6 @@ impl WarmEnd {
 }
 
 impl JobEnd {
-    /// Whether the job or all its programs have exited with 0, and none of its processes was killed.
-    pub fn is_clean(&self) -> bool {
-        (self.status().success() || self.is_last_save_complete) && !self.killed_others && !self.out_of_memory
-    }
-
     pub fn status(&self) -> ExitStatus {
         ExitStatus::from_raw(self.status)
     }
@@ -205,6 +231,7 @@ mod tests {
     #[test]
     fn the_json_of_orders_is_stable() {
         assert_round_trip::<Addressed<String, Order>>(r#"{"attempt":"a", "message":"Launch"}"#);
+        assert_round_trip::<Vec<Order>>(r#"["Pause", {"Logs":[1]}, "Proceed"]"#);
         assert_round_trip::<Vec<Order>>(
             r#"["Withdraw", "Probe", "Adopt", {"Extend":{"secs":1, "nanos":0}}, {"Terminate":{"reason":"r",
                 "grace_ms":2}}, {"HandBack":{"within_ms":3}}, "Enter", {"Kill":"LeaseLost"}, "Forget", "Evict",
@@ -222,9 +249,10 @@ mod tests {
             r#"{"Ended":{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1,
                 "system_ms":2, "largest_kib":3}, "group_killed":true, "outlived_by":{"secs":4, "nanos":0},
                 "warm":{"stays":true, "keep_files":["f"], "is_reused":true, "is_unread":true, "violation":"v"},
-                "ran_ms":5, "killed_others":true, "is_last_save_complete":true}}"#,
+                "ran_ms":5, "last_save":"Finished"}}"#,
         );
 
+        assert_round_trip::<Vec<LastSave>>(r#"["NotRequested", "LogsInterrupted", "WriterKilled", "Crashed"]"#);
         assert_round_trip::<Vec<Cause>>(
             r#"["Itself", {"Cancelled":"r"}, "Timeout", "HandedBack", "LeaseLost", "Unguarded"]"#,
         );

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use futures::{StreamExt as _, stream};
 use hodei_bundle::{Digest, Outputs, Pattern};
 use hodei_proto::v1::{
-    Bundle, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse, PlacedBundle,
+    Bundle, CheckpointKind, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse, PlacedBundle,
     ReadBundlesRequest, ReadBundlesResponse, SaveCheckpointRequest, SaveCheckpointResponse, UploadRequest,
     UploadResponse, file_service_server::FileService, upload_response,
 };
@@ -35,8 +35,10 @@ pub struct Bundles {
     /// The answer to every upload.
     pub refusal: Option<Status>,
     /// The digests that each attempt has recorded, oldest first.
-    pub checkpoints: BTreeMap<AttemptKey, Vec<String>>,
+    pub checkpoints: BTreeMap<AttemptKey, Vec<(String, CheckpointKind)>>,
     pub checkpoint_errors: BTreeMap<AttemptKey, String>,
+    /// The attempts whose saves have failed for a whole interval.
+    pub failing_checkpoints: Vec<AttemptKey>,
 }
 
 impl Bundles {
@@ -87,7 +89,8 @@ impl FileService for Service {
         &self,
         request: Request<SaveCheckpointRequest>,
     ) -> Result<Response<SaveCheckpointResponse>, Status> {
-        let SaveCheckpointRequest { attempt, digest, error, .. } = request.into_inner();
+        let kind = request.get_ref().kind();
+        let SaveCheckpointRequest { attempt, digest, error, is_failing, .. } = request.into_inner();
         let key = AttemptKey::from_wire(attempt.as_ref()).unwrap();
         if self.cluster.seen.lock().results.contains_key(&key) {
             return Err(Status::failed_precondition("the attempt has ended"));
@@ -96,8 +99,9 @@ impl FileService for Service {
         self.cluster.change_bundles(|bundles| {
             if digest.is_empty() {
                 bundles.checkpoint_errors.insert(key, error);
+                bundles.failing_checkpoints.extend(is_failing.then_some(key));
             } else {
-                bundles.checkpoints.entry(key).or_default().push(digest);
+                bundles.checkpoints.entry(key).or_default().push((digest, kind));
             }
         });
         Ok(Response::new(SaveCheckpointResponse {}))

@@ -196,6 +196,7 @@ impl Cluster {
             heartbeat,
             lost_after_ms,
             keeps_all_outputs: true,
+            keeps_unconfirmed: true,
             ..RunJob::default()
         }
     }

@@ -138,8 +138,7 @@ pub fn end() -> AttemptOutcome {
         outlived_by: None,
         warm: Default::default(),
         ran_ms: None,
-        killed_others: false,
-        is_last_save_complete: false,
+        last_save: Default::default(),
     })
 }
 

@@ -88,6 +88,10 @@ pub struct Job {
     pub lost_after: Duration,
     /// The job's checkpoints, newest first.
     pub resume_from: Vec<Checkpoint>,
+    /// Whether the last attempt has failed with a checkpoint on probation, which `resume_from` now lacks.
+    pub is_fallback: bool,
+    /// See [`CheckpointDir::keeps_unconfirmed`].
+    pub keeps_unconfirmed: bool,
     /// See [`Intent::always_uploads`].
     pub always_uploads: bool,
 }
@@ -249,7 +253,7 @@ impl Plan {
         if let Ok(user) = &user {
             let ids = user.as_ref().map(|user| &user.ids);
             intent.outputs = Outputs::of(&self.job.spec, ids);
-            intent.checkpoint = CheckpointDir::of(&self.job.spec, ids).map(Box::new);
+            intent.checkpoint = CheckpointDir::of(&self.job.spec, ids, self.job.keeps_unconfirmed).map(Box::new);
             intent.always_uploads = self.job.always_uploads && intent.has_uploads();
         }
 
@@ -315,7 +319,7 @@ impl Plan {
             is_isolated: sandbox.is_some(),
             no_new_privs: sandbox.is_some_and(|sandbox| sandbox.no_new_privs),
             memory_permille: oom_score::requested_permille(self.job.requested.memory_mb, self.settings.memory_mb),
-            has_checkpoint: self.has_checkpoint(),
+            checkpoint: CheckpointDir::watchdog_settings(&self.job.spec),
         };
 
         let name = self.key.full_name();

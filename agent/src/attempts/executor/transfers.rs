@@ -92,7 +92,7 @@ impl Executor {
         self.await_fetch(attempt, fetch, &stop).await
     }
 
-    /// Prepares the job's checkpoint directory, if it has one, and records what the job starts with.
+    /// Prepares the job's checkpoint directories, if it has any, and records what the job starts with.
     pub(super) async fn restore_checkpoint(
         &self,
         attempt: &Attempt,
@@ -100,6 +100,12 @@ impl Executor {
         intent: &mut Intent,
     ) -> Result<(), StartError> {
         let Some(dir) = &mut intent.checkpoint else { return Ok(()) };
+        if plan.job.is_fallback {
+            attempt.remark(
+                "the last attempt failed soon after it had resumed, so its checkpoint is set aside as unconfirmed",
+            );
+        }
+
         let stop = CancellationToken::new();
         let restore = Box::pin(self.files.restore(attempt, &plan.dirs.private, dir, &plan.job.resume_from, &stop));
         self.await_fetch(attempt, restore, &stop).await?;

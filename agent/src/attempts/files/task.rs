@@ -97,7 +97,7 @@ impl Task {
         stop: &CancellationToken,
     ) -> Result<TaskOutput, TransferError> {
         let Some(user) = user else { return self.run(file, stop) };
-        helper::run((program, COMMAND), Some(user), self, file, stop)?.map_err(|status| {
+        helper::run((program, COMMAND), Some(user), self, (file, None), stop)?.map_err(|status| {
             TransferError::Transient(format!("the file transfer helper exited unexpectedly ({status})"))
         })?
     }
@@ -121,7 +121,7 @@ impl Task {
 
 #[must_use]
 pub fn main() -> ExitCode {
-    helper::main(|task: Task, file| task.run(&file, &CancellationToken::new()), TransferError::Permanent)
+    helper::main(|task: Task, file, _| task.run(&file, &CancellationToken::new()), TransferError::Permanent)
 }
 
 /// Resolves a working directory that the job has named. Symlinks are safe here, because tasks have only the job's rights.

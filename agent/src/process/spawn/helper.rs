@@ -1,12 +1,12 @@
 //! A helper: a process that works on files for the agent, as the job's user and outside the job.
 //!
-//! Its stdin is a socket. One message brings the task and the file, and one carries the result back. The process
+//! Its stdin is a socket. One message brings the task, its file and perhaps another socket, and one carries the result back. The process
 //! changes its user after its exec, so other processes of that user can neither trace it nor reach its descriptors.
 
 use std::{
     fs::File,
     io,
-    os::{fd::AsFd as _, unix::process::CommandExt as _},
+    os::{fd::AsFd, unix::process::CommandExt as _},
     process::{Command, ExitCode, ExitStatus, Stdio},
     time::Duration,
 };
@@ -28,12 +28,16 @@ pub fn run<Answer: DeserializeOwned>(
     (program, subcommand): (&Program, &str),
     user: Option<&User>,
     task: &impl Serialize,
-    file: &File,
+    (file, connection): (&File, Option<Socket>),
     stop: &CancellationToken,
 ) -> io::Result<Result<Answer, ExitStatus>> {
     let (socket, theirs) = Socket::pair()?;
     let request = disk::memory_file(c"hodei-launch", &serde_json::to_vec(&(user, task))?)?;
-    socket.send(subcommand.as_bytes(), &[request.as_fd(), file.as_fd()])?;
+    let descriptors: Vec<_> =
+        [request.as_fd(), file.as_fd()].into_iter().chain(connection.as_ref().map(Socket::as_fd)).collect();
+    socket.send(subcommand.as_bytes(), &descriptors)?;
+    // From now on, the connection closes when the helper exits.
+    drop(connection);
 
     let mut child = {
         let mut command = Command::new(&program.0);
@@ -61,15 +65,17 @@ pub fn run<Answer: DeserializeOwned>(
 
 /// The main function of a helper. `refused` builds the error that is returned if the user cannot be changed.
 pub fn main<Task: DeserializeOwned, Output: Serialize, Error: Serialize + From<io::Error>>(
-    work: impl FnOnce(Task, File) -> Result<Output, Error>,
+    work: impl FnOnce(Task, File, Option<Socket>) -> Result<Output, Error>,
     refused: impl FnOnce(String) -> Error,
 ) -> ExitCode {
     // Survive the SIGTERM of a machine shutdown: the outputs of a job that has succeeded are still needed.
     let _ = SigSet::from(Signal::SIGTERM).thread_block();
 
     let serve = |agent: &Socket| {
-        let descriptors = agent.receive()?.and_then(|request| <[_; 2]>::try_from(request.descriptors).ok());
-        let [request, file] = descriptors.ok_or_else(|| io::Error::other("received no task"))?;
+        let mut descriptors = agent.receive()?.into_iter().flat_map(|request| request.descriptors);
+        let (Some(request), Some(file)) = (descriptors.next(), descriptors.next()) else {
+            return Err(io::Error::other("received no task").into());
+        };
         let (user, task): (Option<User>, _) =
             serde_json::from_slice(&disk::read_all(&request.into())?).map_err(io::Error::other)?;
 
@@ -77,7 +83,10 @@ pub fn main<Task: DeserializeOwned, Output: Serialize, Error: Serialize + From<i
         let changed = user.as_ref().map_or(Ok(()), become_user).and_then(|()| die_with_parent());
         changed.map_err(|error| refused(format!("cannot run as the job's user: {error}")))?;
 
-        if agent.is_open() { work(task, file.into()) } else { Err(io::Error::other("the agent is gone").into()) }
+        if !agent.is_open() {
+            return Err(io::Error::other("the agent is gone").into());
+        }
+        work(task, file.into(), descriptors.next().map(Socket::inherited))
     };
 
     let answer = |agent: Socket| agent.send(&serde_json::to_vec(&serve(&agent))?, &[]);

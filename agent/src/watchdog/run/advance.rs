@@ -6,11 +6,12 @@ use super::{KilledJob, Phase, Watchdog};
 use crate::{
     host::{cgroup::Cgroup, clock::BootTime},
     watchdog::{
+        checkpoint::Checkpointing,
         ends::EndedAttempt,
         final_report::AttemptOutcome,
         job::Job,
         silence::SilenceDetector,
-        termination::{DueSignal, MAX_GRACE_PERIOD, Termination},
+        termination::{MAX_GRACE_PERIOD, Termination},
         tree::POLL_BACKOFF,
         wire::{Cause, JobEnd},
     },
@@ -62,17 +63,19 @@ impl Watchdog {
             self.signals.await_sigterm(now.duration_since(job.started_at), termination.next_due());
         }
         if self.signals.has_sigterm {
-            termination.hand_back(MAX_GRACE_PERIOD, now);
+            termination.hand_back(termination.shutdown_limit(), now);
         }
 
         if has_ended {
             return self.handle_main_exit(job, termination, now);
         }
 
-        match termination.due_signal(now) {
-            Some(DueSignal::Terminate) => job.tree.terminate(job.has_checkpoint),
-            Some(DueSignal::Kill) => job.tree.kill(),
-            None => {}
+        job.signal(&mut termination, now);
+        // A machine's shutdown has probably signalled the job already, so it is too late for a checkpoint.
+        if self.signals.has_sigterm
+            && let Some(checkpointing) = &mut job.checkpointing
+        {
+            checkpointing.hurry(now);
         }
 
         // The attempt of a warm process ends when the process has reported an exit code and is frozen.
@@ -100,13 +103,17 @@ impl Watchdog {
     /// Decides how long the job's other processes may run, now that its main process has exited.
     fn handle_main_exit(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         crate::failpoint!("watchdog::before-reap");
+        if let Some(checkpointing) = &mut job.checkpointing {
+            checkpointing.main_exited(now);
+        }
+
         if *termination.cause() != Cause::Exited {
             return self.check_stopping(job, termination, now);
         }
 
         if job.tree.has_only_main() {
             // No process is left that could fork, so there is nothing to kill.
-            let end = job.reap(Cause::Exited);
+            let end = job.reap(Cause::Exited, termination.has_killed());
             return self.finish_job(job, end, termination.deadline());
         }
 
@@ -126,16 +133,18 @@ impl Watchdog {
     /// grace period or of the lease, because a shell dies of SIGTERM at once while its child may write a checkpoint.
     fn check_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: BootTime) {
         let is_finished = termination.has_killed() || job.tree.has_only_main();
-        if !is_finished && termination.due_signal(now) == Some(DueSignal::Terminate) {
-            job.tree.terminate(job.has_checkpoint);
+        if !is_finished {
+            job.signal(&mut termination, now);
         }
 
-        // Call `has_killed` again, because `due_signal` above may just have found that the grace period is over.
+        // Call `has_killed` again, because `signal` above may just have found that the grace period is over.
         if is_finished || termination.has_killed() {
-            return self.kill_remaining(job, termination.cause().clone(), termination.deadline(), now);
+            return self.kill_remaining(job, termination.cause().clone(), &termination, now);
         }
 
-        job.tree.terminate_strays();
+        if !job.checkpointing.as_ref().is_some_and(Checkpointing::is_stopping) {
+            job.tree.terminate_strays();
+        }
         self.report_start(&mut job);
         self.phase = Phase::Stopping(job, termination);
     }
@@ -151,15 +160,15 @@ impl Watchdog {
     ) {
         let must_kill = termination.due_signal(now).is_some() || silence.has_expired(&job.output, now);
         if must_kill || job.tree.has_only_main() {
-            return self.kill_remaining(job, Cause::Exited, termination.deadline(), now);
+            return self.kill_remaining(job, Cause::Exited, &termination, now);
         }
         self.phase = Phase::Lingering(job, termination, silence);
     }
 
-    fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, lease_deadline: BootTime, now: BootTime) {
-        let killed_others = !job.tree.has_only_main();
-        job.tree.kill();
-        let end = JobEnd { killed_others, ..job.reap(cause) };
+    fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, termination: &Termination, now: BootTime) {
+        job.kill(termination.cause());
+        let end = job.reap(cause, termination.has_killed());
+        let lease_deadline = termination.deadline();
         self.check_killed(KilledJob { job, end, lease_deadline, backoff: POLL_BACKOFF, check_at: now }, now);
     }
 

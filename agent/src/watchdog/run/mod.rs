@@ -27,6 +27,7 @@ use nix::{
 
 use super::{
     SOCKET,
+    checkpoint::Checkpointing,
     dialogue::Dialogue,
     ends::{EndedAttempt, UnconfirmedEnds},
     final_report::AttemptOutcome,
@@ -256,6 +257,11 @@ impl Watchdog {
         if let Some(job_socket) = dialogue.and_then(Dialogue::poll_fd) {
             add(job_socket);
         }
+        if let Phase::Running(job, _) = &self.phase
+            && let Some(pause_socket) = job.checkpointing.as_ref().and_then(Checkpointing::poll_fd)
+        {
+            add(pause_socket);
+        }
 
         match poll(&mut sources, timeout.unwrap_or(PollTimeout::NONE)) {
             Ok(_) | Err(Errno::EINTR) => {}
@@ -291,8 +297,14 @@ impl Watchdog {
             Phase::Idle => self.ends.next_sync().into_iter().chain(self.frozen.as_ref().map(|(_, until)| *until)).min(),
         };
 
+        let checkpoint_check = match &self.phase {
+            Phase::Running(job, _) | Phase::Stopping(job, _) => {
+                job.checkpointing.as_ref().and_then(Checkpointing::next_check)
+            }
+            _ => None,
+        };
         let reports_check = self.adoption_deadline.map(|_| BootTime::now().plus(REPORTS_POLL_INTERVAL));
-        due.into_iter().chain(reports_check).min()
+        due.into_iter().chain(checkpoint_check).chain(reports_check).min()
     }
 
     /// Kills the job, because without a guardian its processes could outlive the watchdog.

@@ -12,10 +12,11 @@ use crate::{
     host::{clock::BootTime, socket::ReceivedMessage},
     process::start_error::StartError,
     watchdog::{
+        checkpoint::Checkpointing,
         ends::EndedAttempt,
         final_report::AttemptOutcome,
         launch::OrderEffect,
-        wire::{Addressed, Cause, Order, Report},
+        wire::{Addressed, Cause, Order, PROBE_RUNNING, PROBE_STOPPING, Report},
     },
 };
 
@@ -74,6 +75,9 @@ impl Watchdog {
             Order::Adopt => self.adoption_deadline = Some(BootTime::now().plus(FINAL_REPORTS_TIMEOUT)),
             Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
             Order::Probe => self.answer_probe(&attempt, descriptors),
+            Order::Pause | Order::Logs(_) | Order::Proceed if attempt == self.attempt => {
+                self.apply_checkpoint_order(message, descriptors);
+            }
             Order::Forget => self.ends.forget(&attempt),
             Order::Evict => self.evict(),
             // The job is about to start, so there is no need to withdraw it.
@@ -97,14 +101,28 @@ impl Watchdog {
     /// Handles [`Order::Probe`].
     fn answer_probe(&mut self, attempt: &str, mut descriptors: Vec<OwnedFd>) {
         let Phase::Running(job, termination) = &mut self.phase else { return };
-        let is_stopping = self.signals.has_sigterm || *termination.cause() != Cause::Exited;
-        if attempt != self.attempt || is_stopping || job.tree.main_has_ended() {
+        let is_stopping = *termination.cause() != Cause::Exited;
+        let is_undisturbed = job.checkpointing.as_ref().map_or(!is_stopping, Checkpointing::is_undisturbed);
+        if attempt != self.attempt || self.signals.has_sigterm || !is_undisturbed || job.tree.main_has_ended() {
             return;
         }
 
         // The socket is empty, so this does not block.
         if let Some(socket) = descriptors.pop() {
-            let _ = File::from(socket).write_all(b"\n");
+            let _ = File::from(socket).write_all(&[if is_stopping { PROBE_STOPPING } else { PROBE_RUNNING }]);
+        }
+    }
+
+    fn apply_checkpoint_order(&mut self, order: Order, mut descriptors: Vec<OwnedFd>) {
+        let is_running = matches!(self.phase, Phase::Running(..));
+        let (Phase::Running(job, _) | Phase::Stopping(job, _)) = &mut self.phase else { return };
+        let Some(checkpointing) = &mut job.checkpointing else { return };
+
+        match (order, descriptors.pop()) {
+            (Order::Pause, Some(socket)) if is_running => checkpointing.accept_pause(socket),
+            (Order::Logs(inodes), _) => checkpointing.set_logs(inodes),
+            (Order::Proceed, _) => checkpointing.proceed(BootTime::now()),
+            _ => {}
         }
     }
 

@@ -11,6 +11,7 @@ use crate::{
         start_error::StartError,
     },
     watchdog::{
+        checkpoint::Checkpointing,
         dialogue::Dialogue,
         ends::EndedAttempt,
         final_report::AttemptOutcome,
@@ -105,13 +106,15 @@ impl Watchdog {
                 .map_err(|error| StartError::shortage("cannot create memory for the output", &error))?,
         };
 
+        let checkpointing = launch.checkpoint.map(|settings| Checkpointing::new(&settings, &launch.private));
         let private = has_secrets.then_some(launch.private);
-        let job =
-            Job::start(launch.image, options, buffers, private, dialogue, launch.has_checkpoint, BootTime::now())?;
+        let job = Job::start(launch.image, options, buffers, private, dialogue, checkpointing, BootTime::now())?;
         crate::failpoint!("watchdog::after-spawn");
 
         let timeout = launch.setup_timeout.or(launch.timeout);
-        Ok((job, Termination::new(launch.deadline, timeout, launch.grace, BootTime::now())))
+        let termination = Termination::new(launch.deadline, timeout, launch.grace, BootTime::now());
+        let termination = if job.checkpointing.is_some() { termination.staged() } else { termination };
+        Ok((job, termination))
     }
 
     /// Runs the attempt in the frozen process. If that fails, the agent retries the attempt with a new process.

@@ -1,23 +1,30 @@
-//! Saves a job's checkpoint directory on the nodes, and restores it for the next attempt.
+//! Saves a job's checkpoint directories on the nodes, and restores them for the next attempt.
 //!
-//! A half-written checkpoint must never replace a good one, and the job does not say when it has finished writing.
-//! Content counts as *complete* in two cases:
-//!
-//! - An inspection finds no file open for writing, the job has not been told to stop yet, and it does not fail within
-//!   the next ten seconds. The delay is needed because a writer that has crashed also leaves closed files.
-//! - The job exits with 0, and none of its processes had to be killed.
+//! A checkpoint is the directories at one instant, as shared storage would have them after a kill. The job does not say
+//! when it has finished a save, so the agent picks an instant between saves:
 //!
 //! ```text
 //! seconds   0        5        10       15       20
-//! job       ── writes a ─┤ computes ────── renames b over a ──────►
-//! agent              a is     opens a,          the job still runs:
-//!                    open     and packs it      uploads and records a
+//! job       ── writes a ─┤ computes, and appends to its log ────────►
+//! agent              a is     5 quiet seconds:  the job still runs:
+//!                    open     packs a and log   uploads and records them
 //! ```
 //!
-//! [`saver`] decides what to save and when, and `save` carries one save out. `restore` prepares the directory before
-//! the job starts. Whatever touches the directory is a [`task`].
+//! The [`saver`] inspects the directories, and `activity` derives from these inspections which open files are logs, and
+//! whether the job is quiet. The `schedule` then says when a checkpoint is due. `capture` takes the instant, with a
+//! `copy` of each file that keeps changing, and `save` takes it to the nodes. `failures` tells the job's owner if that
+//! does not work. `restore` prepares the directories before the job starts. Whatever touches them is a [`task`].
+//!
+//! The [watchdog](crate::watchdog::checkpoint) freezes and stops the job. What the job leaves at its end is always
+//! uploaded, and [`FinalContent`](crate::store::checkpoint::FinalContent) says how far it counts.
 
+mod activity;
+mod capture;
+mod copy;
+mod directories;
+mod failures;
 mod restore;
 mod save;
 pub mod saver;
+mod schedule;
 pub mod task;

@@ -1,4 +1,4 @@
-//! Prepares the checkpoint directory before the job starts.
+//! Prepares the checkpoint directories before the job starts.
 
 use std::{
     path::Path,
@@ -8,7 +8,10 @@ use std::{
 use hodei_proto::v1::{Checkpoint, PlacedBundle};
 use tokio_util::sync::CancellationToken;
 
-use super::task::{Action, Directory, Processes, SaveError};
+use super::{
+    activity::Activity,
+    task::{Action, Helper, Processes, SaveError},
+};
 use crate::{
     attempts::{
         attempt::Attempt,
@@ -18,7 +21,7 @@ use crate::{
 };
 
 impl Files {
-    /// Creates the directory, or replaces it with the first of `checkpoints` that can be read. Says in the job's log
+    /// Creates the directories, or fills them with the first of `checkpoints` that can be read. Says in the job's log
     /// which one that is, and notes in `dir` that the content is not new. The job's other inputs must be unpacked.
     pub async fn restore(
         &self,
@@ -28,40 +31,49 @@ impl Files {
         checkpoints: &[Checkpoint],
         stop: &CancellationToken,
     ) -> Result<(), TransferError> {
-        let directory = Directory::new(private, dir, &self.program);
-        if checkpoints.is_empty() {
-            directory.run(Action::Create).await?;
-            attempt.remark("starting without a checkpoint");
-        } else {
-            let restored = self.unpack_newest(attempt, &directory, dir, checkpoints, stop).await?;
-            attempt.remark(&format!("resuming from {}", describe(restored, attempt)));
+        let helper = Helper::new(private, dir, &self.program);
+        let restored = match checkpoints {
+            [] => None,
+            _ => Some(self.unpack_newest(attempt, &helper, dir, checkpoints, stop).await?),
+        };
+        if restored.is_none() {
+            helper.run(Action::Create).await?;
         }
 
         // Content that cannot be inspected cannot be saved either. The first periodic inspection says why.
-        let content = directory.run(Action::Inspect(Processes::Absent)).await;
-        dir.known = content.ok().map(|content| content.fingerprint);
+        let content = helper.inspect(Processes::Absent, Activity::default()).await.ok().map(|(content, _)| content);
+        let has_sent_files = content.as_ref().is_some_and(|content| content.files > 0);
+        dir.known = content.map(|content| content.fingerprint);
+
+        attempt.remark(&match restored {
+            Some(restored) => format!("resuming from {}", describe(restored, attempt)),
+            None if has_sent_files => {
+                format!("no checkpoint is saved yet; starting from the files that were sent in {}", dir.name())
+            }
+            None => "starting without a checkpoint".to_owned(),
+        });
         Ok(())
     }
 
     async fn unpack_newest<'a>(
         &self,
         attempt: &Attempt,
-        directory: &Directory,
+        helper: &Helper,
         dir: &CheckpointDir,
         checkpoints: &'a [Checkpoint],
         stop: &CancellationToken,
     ) -> Result<&'a Checkpoint, TransferError> {
-        let destination = Destination { private: directory.private(), user: dir.user.as_ref(), kept: &[] };
+        let destination = Destination { private: helper.private(), user: dir.user.as_ref(), kept: &[] };
         let mut cause = String::new();
 
         for checkpoint in checkpoints {
             cause = "no node has it".to_owned();
             if !checkpoint.lost {
-                directory.run(Action::Clear).await?;
+                helper.run(Action::Clear).await?;
                 let placed = PlacedBundle {
                     bundle: checkpoint.bundle.clone(),
                     job_id: checkpoint.job_id.clone(),
-                    folder: dir.path.clone(),
+                    folder: dir.bundle_root().to_owned(),
                     ..PlacedBundle::default()
                 };
                 match self.fetch_uncached(attempt, placed, destination, stop).await {

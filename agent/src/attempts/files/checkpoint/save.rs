@@ -1,12 +1,16 @@
-//! The steps of one save: packing the directory, uploading the bundle, and recording it in the cluster's state.
+//! The steps of one save: packing the directories, uploading the bundle, and recording it in the cluster's state.
 
 use std::{fs::File, io, sync::Arc};
 
-use hodei_proto::v1::{Bundle, SaveCheckpointRequest};
+use hodei_proto::v1::{Bundle, CheckpointKind, SaveCheckpointRequest};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::task::{Action, Content, Directory, Processes, SaveError};
+use super::{
+    activity::Activity,
+    schedule::Demand,
+    task::{Action, Content, Helper, Instant, SaveError, Space},
+};
 use crate::{
     attempts::{
         attempt::Attempt,
@@ -19,6 +23,7 @@ use crate::{
     },
     host::{
         blocking_queue::blocking, clock::BootTime, disk::memory_file, metrics::free_memory, shortage::spare_disk_space,
+        socket::Socket,
     },
     store::checkpoint::Fingerprint,
 };
@@ -32,44 +37,68 @@ const FREE_MEMORY_DIVISOR: u64 = 4;
 pub(super) struct Uploader {
     pub files: Arc<Files>,
     pub attempt: Arc<Attempt>,
-    pub directory: Directory,
+    pub helper: Helper,
 }
 
 pub(super) struct PackedCheckpoint {
     pub fingerprint: Fingerprint,
+    /// `None` if the job had ended.
+    pub instant: Option<Instant>,
     bundle: Bundle,
     content: outputs::Content,
 }
 
-impl Uploader {
-    /// Packs the directory, whose files had `expected_bytes` when they were inspected.
-    pub async fn pack(&self, processes: Processes, expected_bytes: u64) -> Result<PackedCheckpoint, SaveError> {
-        let uploader = self.clone();
-        let stop = CancellationToken::new();
-        let _stop_on_drop = stop.clone().drop_guard();
-        blocking(move || uploader.pack_blocking(processes, expected_bytes, &stop)).await
-    }
-
-    fn pack_blocking(
-        &self,
-        processes: Processes,
-        expected_bytes: u64,
-        stop: &CancellationToken,
-    ) -> Result<PackedCheckpoint, SaveError> {
-        let (file, max_bytes) = self.create_bundle_file(expected_bytes)?;
-        let Content { fingerprint, files, bytes, bundle, .. } =
-            self.directory.run_with(Action::Pack(processes, max_bytes), &file, stop)?;
+impl PackedCheckpoint {
+    /// Blocking.
+    fn new(content: Content, file: File) -> Result<Self, SaveError> {
+        let Content { fingerprint, files, bytes, bundle, instant, .. } = content;
         let Some((digest, size)) = bundle.filter(|_| files > 0) else {
             return Err(SaveError::Busy("the job has removed its files".to_owned()));
         };
 
         let bundle = Bundle { digest, size, unpacked: bytes, files: u32::try_from(files).unwrap_or(u32::MAX) };
-        Ok(PackedCheckpoint { fingerprint, bundle, content: outputs::Content::of(file, size)? })
+        Ok(Self { fingerprint, instant, bundle, content: outputs::Content::of(file, size)? })
+    }
+}
+
+impl Uploader {
+    /// Packs what the job has left. Its files had `expected_bytes` when they were inspected.
+    pub async fn pack(&self, expected_bytes: u64) -> Result<PackedCheckpoint, SaveError> {
+        self.run(Action::Pack, None, expected_bytes).await
+    }
+
+    /// Packs the directories of the running job. `pause` is the connection over which the job can be frozen.
+    pub async fn capture(
+        self,
+        activity: Activity,
+        demand: Demand,
+        pause: Option<Socket>,
+        inspected_bytes: u64,
+    ) -> Result<PackedCheckpoint, SaveError> {
+        let copied_bytes: u64 = activity.changing(BootTime::now()).map(|entry| entry.size).sum();
+        self.run(move |space| Action::Capture(space, activity, demand), pause, inspected_bytes + copied_bytes).await
+    }
+
+    async fn run(
+        &self,
+        action: impl FnOnce(Space) -> Action + Send + 'static,
+        pause: Option<Socket>,
+        expected_bytes: u64,
+    ) -> Result<PackedCheckpoint, SaveError> {
+        let uploader = self.clone();
+        let stop = CancellationToken::new();
+        let _stop_on_drop = stop.clone().drop_guard();
+        blocking(move || {
+            let (file, space) = uploader.create_bundle_file(expected_bytes)?;
+            let content = uploader.helper.run_with(action(space), &file, pause, &stop)?;
+            PackedCheckpoint::new(content, file)
+        })
+        .await
     }
 
     /// Creates the file to pack into, and returns how large it may grow. It is in memory if the disk is nearly full and
     /// memory has more space. Blocking.
-    fn create_bundle_file(&self, expected_bytes: u64) -> io::Result<(File, u64)> {
+    fn create_bundle_file(&self, expected_bytes: u64) -> io::Result<(File, Space)> {
         let Files { work, cache, .. } = &*self.files;
         if spare_disk_space(work) < expected_bytes {
             cache.clear();
@@ -82,14 +111,20 @@ impl Uploader {
         let prefers_disk = disk_bytes >= ample_bytes.min(memory_bytes);
 
         if prefers_disk && let Ok(file) = scratch_file(work) {
-            return Ok((file, disk_bytes));
+            return Ok((file, Space { bytes: disk_bytes, is_on_disk: true }));
         }
-        Ok((memory_file(c"hodei-checkpoint", &[])?, memory_bytes))
+        Ok((memory_file(c"hodei-checkpoint", &[])?, Space { bytes: memory_bytes, is_on_disk: false }))
     }
 
     /// Uploads and records a checkpoint. A retry repeats both steps, because the nodes may have lost the bundle.
-    pub async fn store(&self, packed: &PackedCheckpoint, purpose: Purpose) -> Result<(), TransferError> {
-        let request = SaveCheckpointRequest { digest: packed.bundle.digest.clone(), ..self.new_request() };
+    pub async fn store(
+        &self,
+        packed: &PackedCheckpoint,
+        kind: CheckpointKind,
+        purpose: Purpose,
+    ) -> Result<(), TransferError> {
+        let digest = packed.bundle.digest.clone();
+        let request = SaveCheckpointRequest { digest, kind: kind.into(), ..self.new_request() };
         let mut tries = self.files.nodes.retry_state(&self.attempt).with_purpose(purpose);
         loop {
             let stored = match outputs::upload(&mut tries, &packed.bundle, &packed.content).await {
@@ -105,8 +140,8 @@ impl Uploader {
 
     /// Tries once to set the error that `job get` shows. No save may be in progress, or the cluster would ignore it as
     /// the older request.
-    pub async fn report(&self, error: &str) -> Result<(), Status> {
-        let request = SaveCheckpointRequest { error: self.attempt.masked(error), ..self.new_request() };
+    pub async fn report(&self, error: &str, is_failing: bool) -> Result<(), Status> {
+        let request = SaveCheckpointRequest { error: self.attempt.masked(error), is_failing, ..self.new_request() };
         let mut tries = self.files.nodes.retry_state(&self.attempt);
         let reported = call(&mut tries, &request).await;
         if reported.is_err() {

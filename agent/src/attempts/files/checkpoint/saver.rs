@@ -1,253 +1,311 @@
-//! Decides which content of a checkpoint directory is saved, and tells the job's owner if none is.
+//! Saves the checkpoints of one attempt: periodically, before a stop, and at its end.
 //!
-//! The executor calls [`Saver::watch`] while the job runs, then [`Saver::job_ended`] and [`Saver::finish`].
+//! The executor calls [`Saver::watch`] while the job runs, then [`Saver::job_ended`] and [`Saver::finish`]. A checkpoint
+//! of a running job passes three stages, each of which holds at most one:
+//!
+//! ```text
+//! capturing ──► captured ── the job survives ten seconds, or is stopped ──► uploading
+//! ```
+//!
+//! The delay is needed because a writer that has crashed also leaves closed files.
 
 use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Duration};
 
-use hodei_proto::ROUND_ENDED;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, timeout},
-};
+use hodei_proto::{ROUND_ENDED, v1::CheckpointKind};
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use super::{
-    save::Uploader,
-    task::{Action, Content, Directory, Processes, SaveError},
+    activity::Activity,
+    failures::Failures,
+    save::{PackedCheckpoint, Uploader},
+    schedule::{self, Demand, MAX_QUIET_WAIT, Schedule},
+    task::{Content, Helper, Processes, SaveError},
 };
 use crate::{
     attempts::{
         attempt::Attempt,
-        files::{Files, TransferError, nodes::Purpose},
+        files::{Files, TransferError, nodes::Purpose, task::truncated},
     },
+    host::clock::BootTime,
     process::terminal::interactive,
     store::checkpoint::{CheckpointDir, FinalContent, Fingerprint},
     watchdog::{
-        handle::OrderSender,
-        wire::{Cause, JobEnd},
+        handle::{JobStatus, OrderSender},
+        wire::{Cause, JobEnd, Order},
     },
 };
 
-const INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the job must survive an inspection for the content to be complete.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Replaces [`POLL_INTERVAL`] while a stop waits for its checkpoint.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two inspections if no file is unfinished and no checkpoint waits. Otherwise each poll inspects.
+const IDLE_INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the job must survive content for it to count.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
-/// The longest delay after a failed save.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many inodes of logs fit into an order.
+const MAX_LOGS: usize = 512;
 
-/// Saves the checkpoints of one attempt. Dropping it cancels a save in progress.
+/// Dropping it cancels the saves in progress.
 pub struct Saver {
     uploader: Uploader,
     dir: CheckpointDir,
-    /// The last new content that an inspection has found.
-    latest: Option<Observation>,
-    health: watch::Sender<JobHealth>,
-    /// The periodic save in progress. It returns what it has saved, or `None` if the content was not complete.
-    saving: Option<AbortOnDropHandle<Result<Option<Fingerprint>, SaveError>>>,
-    last_save_at: Instant,
-    next_save_at: Instant,
-    /// Since when the job has been in the way of saves.
-    busy_since: Option<Instant>,
-    /// Why the last save has failed or is overdue, and when the log said so.
-    error: Option<(String, Instant)>,
-    /// The error that the cluster has; empty for none.
-    reported_error: String,
+    activity: Activity,
+    schedule: Schedule,
+    failures: Failures,
+    health: JobHealth,
+    inspect_at: BootTime,
+    /// The content of the last inspection, and since when it has had no unfinished file.
+    observed: Option<(Fingerprint, BootTime)>,
+    /// The newest content that is captured, uploading or known.
+    taken: Option<Fingerprint>,
+    capturing: Option<AbortOnDropHandle<Result<PackedCheckpoint, SaveError>>>,
+    /// With the time since which the job has had this content.
+    captured: Option<(PackedCheckpoint, BootTime)>,
+    uploading: Option<AbortOnDropHandle<Result<Fingerprint, SaveError>>>,
+    /// Whether the stop needs no further checkpoint.
+    is_ready_to_stop: bool,
+    /// The logs that the watchdog knows.
+    sent_logs: Vec<u64>,
     /// Whether the log has the warning about another rank's changes, or about a link.
     has_warned: bool,
 }
 
-/// Content without writers, and when it was first seen.
-#[derive(Clone)]
-struct Observation {
-    fingerprint: Fingerprint,
-    at: Instant,
-}
-
-/// The evidence for whether observed content is complete.
+/// The evidence for whether captured content counts.
 #[derive(Clone, Copy)]
 struct JobHealth {
-    /// The latest time at which the job was running, and had not been told to stop.
-    running_at: Instant,
-    has_ended: bool,
-    has_failed: bool,
+    /// The latest time at which the job was running, and had not had a signal.
+    running_at: BootTime,
+    /// Whether Hodei stops the job, or the job has ended without a failure.
+    is_ending_well: bool,
 }
 
 impl JobHealth {
-    fn confirms(&self, observed_at: Instant) -> bool {
-        let delay = if self.has_ended && !self.has_failed { Duration::ZERO } else { CONFIRMATION_DELAY };
-        observed_at + delay <= self.running_at
+    fn confirms(self, content_since: BootTime) -> bool {
+        if self.is_ending_well { content_since <= self.running_at } else { self.has_survived(content_since) }
+    }
+
+    fn has_survived(self, content_since: BootTime) -> bool {
+        content_since.plus(CONFIRMATION_DELAY) <= self.running_at
     }
 }
 
 impl Saver {
     pub fn new(files: &Arc<Files>, attempt: &Arc<Attempt>, private: &Path, dir: &CheckpointDir) -> Self {
-        let directory = Directory::new(private, dir, &files.program);
-        let now = Instant::now();
+        let helper = Helper::new(private, dir, &files.program);
+        let uploader = Uploader { files: Arc::clone(files), attempt: Arc::clone(attempt), helper };
         Self {
-            uploader: Uploader { files: Arc::clone(files), attempt: Arc::clone(attempt), directory },
+            failures: Failures::new(uploader.clone(), dir.interval),
+            uploader,
             dir: dir.clone(),
-            latest: None,
-            health: watch::Sender::new(JobHealth { running_at: now, has_ended: false, has_failed: false }),
-            saving: None,
-            last_save_at: now,
-            next_save_at: now,
-            busy_since: None,
-            error: None,
-            reported_error: String::new(),
+            activity: Activity::default(),
+            schedule: Schedule::new(dir.interval),
+            health: JobHealth { running_at: BootTime::default(), is_ending_well: false },
+            inspect_at: BootTime::now().plus(POLL_INTERVAL),
+            observed: None,
+            taken: dir.known.clone(),
+            capturing: None,
+            captured: None,
+            uploading: None,
+            is_ready_to_stop: false,
+            sent_logs: Vec::new(),
             has_warned: false,
         }
     }
 
-    /// Inspects the directory and starts the periodic saves. Cancel-safe.
+    /// Takes the checkpoints of the running job. Cancel-safe.
     pub async fn watch(&mut self, watchdog: &OrderSender) -> Infallible {
+        let mut stops = self.uploader.attempt.stop_requests();
+        let mut status = JobStatus::Running;
+
         while self.dir.may_save || !self.has_warned {
-            sleep(INSPECTION_INTERVAL).await;
-            if self.saving.as_ref().is_some_and(AbortOnDropHandle::is_finished) {
-                self.await_save().await;
+            let interval = if status == JobStatus::AboutToStop { STOP_POLL_INTERVAL } else { POLL_INTERVAL };
+            tokio::select! {
+                () = sleep(interval) => {}
+                Ok(()) = stops.changed() => {}
             }
 
-            // Ask the watchdog after the inspection. Its answer proves that no signal has interrupted a writer before.
-            let inspected = self.uploader.directory.run(Action::Inspect(Processes::Running)).await;
-            let inspected_at = Instant::now();
-            if !watchdog.is_undisturbed().await || interactive::was_kept(self.uploader.directory.private()) {
-                continue;
-            }
-            self.health.send_modify(|health| health.running_at = inspected_at);
-
-            // The report comes between two saves, which may follow each other without a pause.
-            let due = self.handle_inspection(inspected, inspected_at);
-            if self.saving.is_none() {
-                self.report_error().await;
-                if let Some((observation, bytes)) = due {
-                    self.start_save(observation, bytes);
-                }
+            // A job that is kept for inspection has failed, and its user may change the files.
+            if interactive::was_kept(self.uploader.helper.private()) {
+                watchdog.send(&Order::Proceed);
+            } else {
+                status = self.poll(watchdog).await;
             }
         }
         pending().await
     }
 
-    /// Decides which content is complete. `end` is `None` if the watchdog has died. Returns the record with which the
-    /// next agent process could [finish](Self::finish).
-    pub fn job_ended(&mut self, end: Option<&JobEnd>) -> CheckpointDir {
-        self.health.send_modify(|health| {
-            health.has_ended = true;
-            health.has_failed = end.is_none_or(is_failure);
-        });
-
-        let confirmed = self.latest.take().filter(|latest| self.health.borrow().confirms(latest.at));
-        self.dir.final_content = match confirmed {
-            _ if end.is_some_and(JobEnd::is_clean) => FinalContent::Any,
-            Some(latest) => FinalContent::Inspected(latest.fingerprint),
-            None => FinalContent::Nothing,
-        };
-        self.dir.clone()
-    }
-
-    /// Completes the save in progress, and saves what the job has left if that is new and complete.
-    pub async fn finish(&mut self) {
-        self.await_save().await;
-
-        // `Busy` now means that the job has removed the directory, which it may do.
-        if let Err(SaveError::Failed(error)) = self.save_final_content().await
-            && self.dir.may_save
-        {
-            self.error = None;
-            self.set_error(format!("the last checkpoint was not saved: {error}"));
+    async fn poll(&mut self, watchdog: &OrderSender) -> JobStatus {
+        if self.capturing.as_ref().is_some_and(AbortOnDropHandle::is_finished) {
+            self.await_capture().await;
         }
-        self.report_error().await;
-    }
-
-    async fn save_final_content(&mut self) -> Result<(), SaveError> {
-        let content = self.uploader.directory.run(Action::Inspect(Processes::Absent)).await?;
-        if !self.should_save(&content) {
-            return Ok(());
+        if self.uploading.as_ref().is_some_and(AbortOnDropHandle::is_finished) {
+            self.await_upload().await;
         }
 
-        let is_complete = match &self.dir.final_content {
-            FinalContent::Nothing => false,
-            FinalContent::Inspected(fingerprint) => *fingerprint == content.fingerprint,
-            FinalContent::Any => true,
-        };
-        if !is_complete {
-            let cause = "a program of the job did not exit with 0, or was killed";
-            let path = &self.dir.path;
-            let remark = format!("the last changes of {path} are not saved, because they may be incomplete: {cause}");
-            self.uploader.attempt.remark(&remark);
-            return Ok(());
-        }
+        let mut status = self.probe(watchdog).await;
+        let needs_checkpoint = status == JobStatus::AboutToStop && !self.is_ready_to_stop && self.capturing.is_none();
+        if needs_checkpoint || BootTime::now() >= self.inspect_at {
+            let inspected = self.inspect(watchdog).await;
 
-        let packed = self.uploader.pack(Processes::Absent, content.bytes).await?;
-        self.uploader.store(&packed, Purpose::FinalCheckpoint).await?;
-        self.mark_saved(packed.fingerprint);
-        Ok(())
-    }
-
-    /// Returns the content and its size if it is time to save it.
-    fn handle_inspection(&mut self, inspected: Result<Content, SaveError>, at: Instant) -> Option<(Observation, u64)> {
-        let content = match inspected {
-            Ok(content) if content.files == 0 => Err(SaveError::Busy(format!("{} is empty", self.dir.path))),
-            inspected => inspected,
-        };
-        let content = match content {
-            Ok(content) => content,
-            Err(error) => {
-                self.handle_error(error);
-                return None;
+            // Ask the watchdog again. Its answer proves that no signal has interrupted a writer before the inspection.
+            status = self.probe(watchdog).await;
+            if status != JobStatus::Disturbed {
+                self.handle_inspection(inspected, status, watchdog);
             }
+            let is_idle = self.activity.unfinished().is_none() && !self.schedule.is_waiting();
+            self.inspect_at = BootTime::now().plus(if is_idle { IDLE_INSPECTION_INTERVAL } else { Duration::ZERO });
+        }
+
+        if status == JobStatus::AboutToStop && self.is_ready_to_stop {
+            watchdog.send(&Order::Proceed);
+        }
+
+        // The report comes between two uploads, which may follow each other without a pause.
+        if self.uploading.is_none() && status == JobStatus::Running {
+            self.failures.report().await;
+        }
+        self.upload_if_confirmed();
+        status
+    }
+
+    async fn probe(&mut self, watchdog: &OrderSender) -> JobStatus {
+        let asked_at = BootTime::now();
+        let status = watchdog.probe().await;
+        if status != JobStatus::Disturbed {
+            self.health = JobHealth { running_at: asked_at, is_ending_well: status == JobStatus::AboutToStop };
+        }
+        status
+    }
+
+    /// Updates the activity, and tells the watchdog which files are logs.
+    async fn inspect(&mut self, watchdog: &OrderSender) -> Result<Content, SaveError> {
+        let (content, activity) = self.uploader.helper.inspect(Processes::Running, self.activity.clone()).await?;
+        self.activity = activity;
+
+        let logs: Vec<u64> = self.activity.logs().take(MAX_LOGS).collect();
+        if logs != self.sent_logs {
+            watchdog.send(&Order::Logs(logs.clone()));
+            self.sent_logs = logs;
+        }
+
+        let unchanged = self.observed.take().filter(|(fingerprint, _)| *fingerprint == content.fingerprint);
+        if self.activity.unfinished().is_none() {
+            self.observed = unchanged.or_else(|| Some((content.fingerprint.clone(), BootTime::now())));
+        }
+        Ok(content)
+    }
+
+    /// Starts a capture if one is due.
+    fn handle_inspection(&mut self, inspected: Result<Content, SaveError>, status: JobStatus, watchdog: &OrderSender) {
+        let is_stopping = status == JobStatus::AboutToStop;
+        if self.capturing.is_some() || (is_stopping && self.is_ready_to_stop) {
+            return;
+        }
+        let Some(content) = self.new_content(inspected) else {
+            self.schedule.nothing_is_new();
+            self.is_ready_to_stop = is_stopping;
+            return;
         };
 
-        if !self.should_save(&content) {
-            self.busy_since = None;
-            self.error = None;
-            return None;
-        }
+        let now = BootTime::now();
+        let demand = if is_stopping {
+            schedule::is_quiet(&self.activity, now).then_some(Demand::Quiet)
+        } else if self.captured.is_none() && self.uploading.is_none() {
+            self.schedule.demand(&self.activity, now)
+        } else {
+            None
+        };
 
-        let unchanged = self.latest.take().filter(|latest| latest.fingerprint == content.fingerprint);
-        let observation = unchanged.unwrap_or(Observation { fingerprint: content.fingerprint, at });
-        self.latest = Some(observation.clone());
-        if at < self.next_save_at {
-            self.busy_since = None;
-            return None;
+        match (demand, self.activity.unfinished()) {
+            (Some(demand), _) => {
+                let pause = watchdog.open_pause().ok();
+                let capture = self.uploader.clone().capture(self.activity.clone(), demand, pause, content.bytes);
+                self.capturing = Some(AbortOnDropHandle::new(tokio::spawn(capture.in_current_span())));
+            }
+            (None, Some(path)) if self.schedule.is_waiting() => {
+                let cause = format!("{} is open for writing", truncated(path.to_owned()));
+                self.failures.record_wait(&cause, MAX_QUIET_WAIT);
+            }
+            (None, _) if self.schedule.is_waiting() => {}
+            (None, _) => self.failures.end_wait(),
         }
-        Some((observation, content.bytes))
+    }
+
+    /// The inspected content if it is to be saved. Otherwise records why it is not.
+    fn new_content(&mut self, inspected: Result<Content, SaveError>) -> Option<Content> {
+        match inspected {
+            Ok(content) if self.should_save(&content) => return Some(content),
+            _ if !self.dir.may_save => {}
+            Ok(content) if content.files == 0 => {
+                self.failures.record_wait(&format!("{} is empty", self.dir.name()), Duration::ZERO);
+            }
+            Ok(_) if self.taken == self.dir.known => self.failures.clear(),
+            Ok(_) => {}
+            Err(SaveError::Busy(cause)) => self.failures.record_wait(&cause, Duration::ZERO),
+            Err(error) => self.failures.record(error),
+        }
+        None
     }
 
     /// Whether the content is new, not empty, and this attempt's to save. Warns of what a save would leave out.
     fn should_save(&mut self, content: &Content) -> bool {
-        if content.files == 0 || self.dir.known.as_ref() == Some(&content.fingerprint) {
+        if content.files == 0 || self.taken.as_ref() == Some(&content.fingerprint) {
             return false;
         }
 
+        let name = self.dir.name();
         if !self.dir.may_save {
-            self.warn_once(&format!(
-                "this rank has changed {}, but only rank 0's checkpoints are saved",
-                self.dir.path
-            ));
+            self.warn_once(&format!("this rank has changed {name}, but only rank 0's checkpoints are saved"));
         } else if let Some(link) = &content.dangling_link {
-            self.warn_once(&format!("the link {link} is saved without its target, which is not in {}", self.dir.path));
+            self.warn_once(&format!("the link {link} is saved without its target, which is not in {name}"));
         }
         self.dir.may_save
     }
 
-    fn start_save(&mut self, observation: Observation, bytes: u64) {
-        let save = save_if_confirmed(self.uploader.clone(), observation, bytes, self.health.subscribe());
-        self.saving = Some(AbortOnDropHandle::new(tokio::spawn(save.in_current_span())));
-        self.last_save_at = Instant::now();
+    async fn await_capture(&mut self) {
+        let Some(capturing) = self.capturing.take() else { return };
+        let packed = match join(capturing).await {
+            Ok(packed) => packed,
+            Err(error) => {
+                self.is_ready_to_stop = self.health.is_ending_well && matches!(error, SaveError::Failed(_));
+                return self.handle_error(error);
+            }
+        };
+
+        let instant = packed.instant.expect("a capture has an instant");
+        let observed = self.observed.as_ref().filter(|(fingerprint, _)| *fingerprint == packed.fingerprint);
+        let since = observed.map_or(instant.at, |(_, since)| instant.at.min(*since));
+        self.schedule.taken(instant.at, instant.was_quiet);
+        self.is_ready_to_stop = self.health.is_ending_well && instant.was_quiet;
+        self.taken = Some(packed.fingerprint.clone());
+        self.captured = Some((packed, since));
     }
 
-    /// Waits for the save in progress, if there is one, and schedules the next.
-    async fn await_save(&mut self) {
-        let Some(saving) = self.saving.take() else { return };
-        match saving.await.unwrap_or_else(|error| Err(TransferError::Transient(error.to_string()).into())) {
-            Ok(Some(fingerprint)) => {
-                self.next_save_at = self.last_save_at + self.dir.interval;
-                self.mark_saved(fingerprint);
-            }
-            Ok(None) => {}
+    fn upload_if_confirmed(&mut self) {
+        let may_upload = self.uploading.is_none();
+        let Some((packed, _)) = self.captured.take_if(|(_, since)| may_upload && self.health.confirms(*since)) else {
+            return;
+        };
+
+        let uploader = self.uploader.clone();
+        let upload = async move {
+            let had_open_files = packed.instant.is_some_and(|instant| instant.had_open_files);
+            let kind = if had_open_files { CheckpointKind::OnProbation } else { CheckpointKind::Closed };
+            uploader.store(&packed, kind, Purpose::PeriodicCheckpoint).await?;
+            Ok(packed.fingerprint)
+        };
+        self.uploading = Some(AbortOnDropHandle::new(tokio::spawn(upload.in_current_span())));
+    }
+
+    async fn await_upload(&mut self) {
+        let Some(uploading) = self.uploading.take() else { return };
+        match join(uploading).await {
+            Ok(fingerprint) => self.mark_saved(fingerprint),
             Err(error) => {
-                if matches!(error, SaveError::Failed(_)) {
-                    self.next_save_at = Instant::now() + self.dir.interval.min(RETRY_DELAY);
+                if self.captured.is_none() {
+                    self.taken.clone_from(&self.dir.known);
                 }
                 self.handle_error(error);
             }
@@ -257,44 +315,77 @@ impl Saver {
     fn mark_saved(&mut self, fingerprint: Fingerprint) {
         tracing::info!("saved a checkpoint");
         self.dir.known = Some(fingerprint);
-        self.busy_since = None;
-
-        // The save has cleared the cluster's error.
-        self.reported_error.clear();
-        if self.error.take().is_some() {
-            self.uploader.attempt.remark("a checkpoint is saved now");
-        }
+        self.failures.record_save();
     }
 
     fn handle_error(&mut self, error: SaveError) {
-        match error {
-            _ if !self.dir.may_save => {}
-            SaveError::Failed(error) => self.set_error(format!("cannot save a checkpoint: {error}")),
-            SaveError::Busy(cause) => {
-                if self.busy_since.get_or_insert_with(Instant::now).elapsed() >= self.dir.interval {
-                    self.set_error(format!("a checkpoint is overdue: {cause}"));
-                }
-            }
+        if matches!(error, SaveError::Failed(_)) {
+            self.schedule.failed(BootTime::now());
         }
+        self.failures.record(error);
     }
 
-    /// An error replaces another at most once in an interval, because each inspection may name another file.
-    fn set_error(&mut self, message: String) {
-        let is_news = |(last, at): &(String, Instant)| *last != message && at.elapsed() >= self.dir.interval;
-        if self.error.as_ref().is_none_or(is_news) {
-            self.uploader.attempt.remark(&format!("warning: {message}"));
-            self.error = Some((message, Instant::now()));
-        }
+    /// Decides how far the job's final content counts. `end` is `None` if the watchdog has died. Returns the record with
+    /// which the next agent process could [finish](Self::finish).
+    pub fn job_ended(&mut self, end: Option<&JobEnd>) -> CheckpointDir {
+        self.health.is_ending_well = end.is_some_and(|end| !is_failure(end));
+        self.dir.final_content = end.map_or(FinalContent::Unconfirmed, FinalContent::after);
+        self.dir.clone()
     }
 
-    /// Tells the cluster if the error has changed. After a failure, the next inspection tries again.
-    async fn report_error(&mut self) {
-        let error = self.error.as_ref().map(|(message, _)| message.clone()).unwrap_or_default();
-        if error != self.reported_error
-            && let Ok(Ok(())) = timeout(REPORT_TIMEOUT, self.uploader.report(&error)).await
+    /// Completes the saves in progress, and saves what the job has left if that is new.
+    pub async fn finish(&mut self) {
+        // Two captures may be pending if the job was stopped.
+        self.await_upload().await;
+        self.upload_if_confirmed();
+        self.await_capture().await;
+        self.await_upload().await;
+        self.upload_if_confirmed();
+        self.await_upload().await;
+        self.captured = None;
+        self.taken.clone_from(&self.dir.known);
+
+        // `Busy` now means that the job has removed the directory, which it may do.
+        if let Err(SaveError::Failed(error)) = self.save_final_content().await
+            && self.dir.may_save
         {
-            self.reported_error = error;
+            self.failures.record_final(format!("the last checkpoint was not saved: {error}"));
         }
+        self.failures.report().await;
+    }
+
+    async fn save_final_content(&mut self) -> Result<(), SaveError> {
+        let had_open_files = self.activity.open_file().is_some();
+        let (content, activity) = self.uploader.helper.inspect(Processes::Absent, self.activity.clone()).await?;
+        if !self.should_save(&content) {
+            return Ok(());
+        }
+
+        // Content that the job has survived counts as if a checkpoint had been due then.
+        let was_survived = self.health.has_survived(activity.changed_at);
+        let kind = match &self.dir.final_content {
+            FinalContent::Complete => CheckpointKind::Closed,
+            FinalContent::Inspected(fingerprint) if *fingerprint == content.fingerprint => CheckpointKind::Closed,
+            _ if was_survived && !had_open_files => CheckpointKind::Closed,
+            FinalContent::OnProbation => CheckpointKind::OnProbation,
+            _ if was_survived => CheckpointKind::OnProbation,
+            _ => CheckpointKind::Unconfirmed,
+        };
+
+        let doubt = format!("the last changes of {} may be incomplete", self.dir.name());
+        if kind == CheckpointKind::Unconfirmed && !self.dir.keeps_unconfirmed {
+            self.uploader.attempt.remark(&format!("{doubt}, so they are not saved"));
+            return Ok(());
+        }
+
+        let packed = self.uploader.pack(content.bytes).await?;
+        self.uploader.store(&packed, kind, Purpose::FinalCheckpoint).await?;
+        if kind == CheckpointKind::Unconfirmed {
+            self.uploader.attempt.remark(&format!("{doubt}, so they are kept as an unconfirmed checkpoint"));
+        } else {
+            self.mark_saved(packed.fingerprint);
+        }
+        Ok(())
     }
 
     fn warn_once(&mut self, message: &str) {
@@ -304,33 +395,14 @@ impl Saver {
     }
 }
 
-/// A periodic save. It packs at once, before the job changes the files, and uploads once they prove to be complete.
-async fn save_if_confirmed(
-    uploader: Uploader,
-    inspected: Observation,
-    bytes: u64,
-    mut health: watch::Receiver<JobHealth>,
-) -> Result<Option<Fingerprint>, SaveError> {
-    let packed = uploader.pack(Processes::Running, bytes).await?;
-    let observed_at = if packed.fingerprint == inspected.fingerprint { inspected.at } else { Instant::now() };
-
-    let is_decided = |health: &JobHealth| health.has_ended || health.confirms(observed_at);
-    let is_complete = health.wait_for(is_decided).await.is_ok_and(|health| health.confirms(observed_at));
-    if !is_complete {
-        return Ok(None);
-    }
-
-    uploader.store(&packed, Purpose::PeriodicCheckpoint).await?;
-    Ok(Some(packed.fingerprint))
+async fn join<T>(task: AbortOnDropHandle<Result<T, SaveError>>) -> Result<T, SaveError> {
+    task.await.unwrap_or_else(|error| Err(TransferError::Transient(error.to_string()).into()))
 }
 
 /// Whether a writer may have died in the seconds before this end.
 fn is_failure(end: &JobEnd) -> bool {
-    let was_stopped = match &end.cause {
-        // Another rank may have failed, and taken this rank's writer with it.
-        Cause::Cancelled(reason) => reason != ROUND_ENDED,
-        Cause::Timeout | Cause::HandedBack | Cause::GuardianDied => true,
-        Cause::Exited | Cause::LeaseLost => false,
-    };
+    // Another rank may have failed, and taken this rank's writer with it.
+    let has_round_ended = matches!(&end.cause, Cause::Cancelled(reason) if reason == ROUND_ENDED);
+    let was_stopped = !matches!(end.cause, Cause::Exited | Cause::LeaseLost) && !has_round_ended;
     end.out_of_memory || !(was_stopped || end.status().success())
 }

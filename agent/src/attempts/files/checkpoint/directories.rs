@@ -1,0 +1,198 @@
+//! A job's checkpoint directories, as the [helper](super::task) sees them. All functions block.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Component, Path, PathBuf},
+    slice, thread,
+    time::Duration,
+};
+
+use hodei_bundle::{Error, OpenedDir, OpenedEntry, Selection};
+
+use super::{
+    activity::{Entry, Role},
+    task::{Content, Processes, SaveError},
+};
+use crate::{
+    attempts::files::{
+        TransferError,
+        task::{classify_error, folder, truncated},
+    },
+    host::{
+        job_dir,
+        writers::{is_database, is_journal, is_open_for_writing},
+    },
+};
+
+/// How often an inspection looks again at the open files, and how long it waits each time.
+const CLOSE_POLLS: usize = 20;
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+pub(super) struct Directories {
+    /// The job's working directory.
+    root: PathBuf,
+    /// Relative to `root`. An empty path is `root` itself.
+    paths: Vec<PathBuf>,
+    /// How messages name the directories.
+    name: String,
+}
+
+impl Directories {
+    pub fn new(private: &Path, paths: &[String]) -> Result<Self, SaveError> {
+        let name = paths.join(", ");
+        let paths: Vec<PathBuf> = paths.iter().map(|path| if path == "." { "" } else { path }.into()).collect();
+        if !paths.iter().flat_map(|path| path.components()).all(|name| matches!(name, Component::Normal(_))) {
+            return Err(TransferError::Permanent(format!("{name} is not a plain relative path")).into());
+        }
+        Ok(Self { root: folder(private)?, paths, name })
+    }
+
+    /// Creates the directories and their parents. They replace any links that were sent under their names.
+    pub fn create(&self) -> Result<(), SaveError> {
+        for path in &self.paths {
+            let mut dir = self.root.clone();
+            for name in path {
+                dir.push(name);
+                let created = match fs::symlink_metadata(&dir) {
+                    Ok(found) if found.is_dir() => Ok(()),
+                    Ok(found) if found.is_symlink() => fs::remove_file(&dir).and_then(|()| fs::create_dir(&dir)),
+                    _ => fs::create_dir(&dir),
+                };
+                if let Err(error) = created {
+                    let error = Error::File { action: "create the checkpoint directory", path: dir, error };
+                    return Err(self.classify(&error));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves the directories empty.
+    pub fn clear(&self) -> Result<(), SaveError> {
+        for path in &self.paths {
+            // Create them first, so that the removal follows no link among their parents. One may contain another.
+            self.create()?;
+            for entry in fs::read_dir(self.root.join(path))? {
+                job_dir::remove(&entry?.path())?;
+            }
+        }
+        self.create()
+    }
+
+    pub fn open(&self) -> Result<OpenedDir, SaveError> {
+        for path in &self.paths {
+            for dir in path.ancestors() {
+                match fs::symlink_metadata(self.root.join(dir)) {
+                    Ok(found) if found.is_dir() => {}
+                    // The other directories are still worth saving.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound && self.paths.len() > 1 => {}
+                    // The directory is missing for a moment if the job replaces it as a whole.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        return Err(SaveError::Busy(self.about("does not exist")));
+                    }
+                    _ => {
+                        let message = format!("{} is no longer a directory", path.display());
+                        return Err(TransferError::Permanent(message).into());
+                    }
+                }
+            }
+        }
+
+        let subdirs = if self.paths.len() > 1 { &self.paths[..] } else { &[] };
+        OpenedDir::open(&self.root.join(self.bundle_root()), subdirs).map_err(|error| self.classify(&error))
+    }
+
+    /// The entries as they are now, by the paths that the job knows.
+    pub fn list(&self, opened: &OpenedDir, processes: Processes) -> Result<Vec<(String, Entry)>, SaveError> {
+        let describe = |opened: OpenedEntry<'_>| {
+            let open_file = match opened.file() {
+                Some(file) if processes == Processes::Running && self.is_open(opened.path, file)? => Some(file),
+                _ => None,
+            };
+            let role = match open_file {
+                _ if opened.file().is_some() && is_journal(opened.path) => Role::Journal,
+                Some(file) if is_database(file) => Role::Database,
+                _ => Role::Unknown,
+            };
+
+            let is_open = open_file.is_some();
+            let entry = Entry { inode: opened.inode(), size: opened.size(), ctime: opened.changed_at(), is_open, role };
+            Ok((self.name_of(opened.path), entry))
+        };
+        opened.entries().map(describe).collect()
+    }
+
+    /// Like [`Self::list`], but a file that is closed within a moment does not count as open. So a program that writes
+    /// one file again and again is not mistaken for one that keeps a log.
+    pub fn list_patiently(&self, opened: &OpenedDir) -> Result<Vec<(String, Entry)>, SaveError> {
+        let mut entries = self.list(opened, Processes::Running)?;
+        let mut open: Vec<_> = entries.iter_mut().map(|(_, entry)| entry).zip(opened.entries()).collect();
+        open.retain(|(entry, _)| entry.is_open && entry.role == Role::Unknown);
+
+        for _ in 0..CLOSE_POLLS {
+            if open.is_empty() {
+                break;
+            }
+            thread::sleep(CLOSE_POLL_INTERVAL);
+            open.retain_mut(|(entry, opened)| {
+                entry.is_open = opened.file().is_some_and(|file| is_open_for_writing(file).unwrap_or(true));
+                entry.is_open
+            });
+        }
+        Ok(entries)
+    }
+
+    fn is_open(&self, path: &Path, file: &File) -> Result<bool, SaveError> {
+        is_open_for_writing(file).map_err(|error| {
+            let name = truncated(self.name_of(path));
+            let message = format!("cannot take a file lease to check whether {name} is being written: {error}");
+            TransferError::Permanent(message).into()
+        })
+    }
+
+    pub fn describe(&self, opened: &OpenedDir) -> Content {
+        let selection = opened.selection();
+        let dangling_links = Selection::dangling_links(slice::from_ref(selection));
+        Content {
+            fingerprint: opened.fingerprint().to_string(),
+            files: selection.files(),
+            bytes: selection.bytes(),
+            dangling_link: dangling_links.first().map(|link| truncated(self.name_of(link))),
+            ..Content::default()
+        }
+    }
+
+    pub fn classify(&self, error: &Error) -> SaveError {
+        match error {
+            Error::Changed(_) => self.changed(),
+            Error::Stream(_) if error.is_no_space() => self.no_space(),
+            _ => classify_error(error, &self.root).into(),
+        }
+    }
+
+    pub fn changed(&self) -> SaveError {
+        SaveError::Busy(self.about("changes while it is packed"))
+    }
+
+    pub fn no_space(&self) -> SaveError {
+        TransferError::NoSpace(self.about("cannot be packed, because the worker's disk is too full")).into()
+    }
+
+    fn about(&self, predicate: &str) -> String {
+        format!("{} {predicate}", self.name)
+    }
+
+    /// The directory to which the paths in a bundle are relative.
+    fn bundle_root(&self) -> &Path {
+        match &self.paths[..] {
+            [only] => only,
+            _ => Path::new(""),
+        }
+    }
+
+    /// The path of an entry as the job knows it.
+    fn name_of(&self, entry: &Path) -> String {
+        self.bundle_root().join(entry).display().to_string()
+    }
+}
