@@ -2,7 +2,7 @@
 
 use hodei_state::{
     State,
-    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS},
+    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, PROBATION_LEVEL},
     command::{Command, Envelope, SaveCheckpoint, Submission},
     extensions::Extensions,
     ids::{Caller, JobId},
@@ -44,13 +44,20 @@ impl Dice {
         let attempt = self.attempt(state, job);
         let worker = self.owner(state, attempt).worker;
         let digest = state.bundles().nth(usize::from(self.c % 4)).map(|bundle| bundle.info.digest);
+        let extensions = match self.x % 5 {
+            _ if state.feature_level() < PROBATION_LEVEL => Extensions::default(),
+            0 | 1 => Extensions::default().with(SaveCheckpoint::DOUBT, &Doubt::OnProbation),
+            2 => Extensions::default().with(SaveCheckpoint::DOUBT, &Doubt::Unconfirmed),
+            3 => Extensions::default().with(SaveCheckpoint::FAILING, &()),
+            _ => Extensions::default(),
+        };
         let save = SaveCheckpoint {
             attempt,
             worker,
             sequence: self.number(500).saturating_add(state.stamp().0),
             digest,
             error: digest.is_none().then(|| "é".repeat(usize::from(self.c) * 4)),
-            extensions: Extensions::default(),
+            extensions,
         };
         (Caller::Agent(worker), Command::SaveCheckpoint(Box::new(save)))
     }

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Command, CreateKey, CreatePipeline, JobFinished, PauseSchedule, PutLimit, PutSchedule, PutTemplate, ScheduleFired,
-    StartJob, SubmitWithOptions, UpdateJob,
+    Command, CreateKey, CreatePipeline, JobFinished, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SaveCheckpoint,
+    ScheduleFired, StartJob, SubmitWithOptions, UpdateJob,
 };
 use crate::{
     format::extensions::{CommandFields, Extensions, fields},
     model::{
         array::{Entries, TaskSet},
         ca::CaRequest,
-        checkpoint::{CheckpointOptions, Resume},
+        checkpoint::{CheckpointOptions, Doubt, Resume},
         condition::Condition,
         dependencies::{Dependencies, RollbackTargets},
         files::{Digest, JobFiles, StoredBundle},
@@ -139,6 +139,11 @@ command_fields! {
         5, level 5, pub RETRY_COLD: ();
         /// How long the attempt has run, as its agent has measured it.
         6, level 5, pub RAN_MS: u64;
+    };
+    SaveCheckpoint in SaveCheckpoint(command) => command.extensions, SaveCheckpoint {
+        1, level 8, pub DOUBT: Doubt;
+        /// The error has lasted for a whole interval.
+        2, level 8, pub FAILING: ();
     };
     StartJob in StartJob(command) => command.extensions, StartJob {
         /// The checkpoint from which an ended job resumes when it is run again.
@@ -285,5 +290,5 @@ pub enum ReachTime {}
 
 // Asserts that these types have no extension fields. Commands embed them whole, so such a field would not count towards
 // the command's feature level. Add the field to the command instead.
-const _: fn(Interactive, AttemptUsage, CaRequest, Entries, CheckpointOptions) -> [Extensions; 5] =
-    |a, b, c, d, e| [a.extensions, b.extensions, c.extensions, d.extensions, e.extensions];
+const _: fn(Interactive, AttemptUsage, CaRequest, Entries) -> [Extensions; 4] =
+    |a, b, c, d| [a.extensions, b.extensions, c.extensions, d.extensions];

@@ -23,10 +23,10 @@
 //! [`Command::feature_level`] has no wildcard, so a new variant does not compile until it is given a level. The same
 //! holds for a new field or kind of row.
 
-use super::{Command, SubmitWithOptions};
+use super::{Command, StartJob, SubmitWithOptions};
 use crate::model::{
     array::TaskNumbers,
-    checkpoint::CHECKPOINT_LEVEL,
+    checkpoint::{CHECKPOINT_LEVEL, PROBATION_LEVEL, Resume},
     condition::PATTERNS_LEVEL,
     files::EXCLUSIONS_LEVEL,
     gang,
@@ -59,6 +59,8 @@ impl Command {
             Self::CreateToken(create) => role_level(create.role),
             Self::UseToken(used) => role_level(used.role),
             Self::SubmitJob(submission) => spec_level(&submission.spec),
+            Self::SubmitWithOptions(submission) if has_later_checkpoint_options(submission) => PROBATION_LEVEL,
+            Self::StartJob(start) if start.extensions.get(StartJob::RESUME) == Ok(Some(Resume::Unconfirmed)) => PROBATION_LEVEL,
             Self::SubmitWithOptions(submission) if is_interactive_gang(submission) => gang::INTERACTIVE_LEVEL,
             Self::SubmitWithOptions(submission) if has_pattern(submission) => PATTERNS_LEVEL,
             Self::SubmitWithOptions(submission) if has_exclusions(submission) => EXCLUSIONS_LEVEL,
@@ -189,6 +191,13 @@ fn has_entries_with_gaps(submission: &SubmitWithOptions) -> bool {
     tasks.has_entries && !matches!(tasks.numbers[..], [TaskNumbers { first: 1, step: 1, .. }])
 }
 
+/// Whether the job's checkpoint is not a single subdirectory, or the job resumes from an unconfirmed one.
+fn has_later_checkpoint_options(submission: &SubmitWithOptions) -> bool {
+    let options = submission.extensions.get(SubmitWithOptions::CHECKPOINT);
+    matches!(options, Ok(Some(options)) if options.feature_level() >= PROBATION_LEVEL)
+        || matches!(submission.extensions.get(SubmitWithOptions::RESUME_FROM), Ok(Some((_, Resume::Unconfirmed))))
+}
+
 fn has_pattern(submission: &SubmitWithOptions) -> bool {
     matches!(submission.extensions.get(SubmitWithOptions::CONDITION), Ok(Some(condition)) if condition.has_pattern())
 }
@@ -251,7 +260,7 @@ fn reason_level(reason: &Reason) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{StartJob, SubmitJob};
+    use crate::command::SubmitJob;
     use crate::format::extensions::Extensions;
     use crate::model::{
         ids::JobId,

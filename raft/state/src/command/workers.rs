@@ -77,7 +77,7 @@ pub struct SaveCheckpoint {
     pub digest: Option<Digest>,
     /// Why a save has failed or is overdue.
     pub error: Option<String>,
-    pub extensions: Extensions,
+    pub extensions: Extensions<Self>,
 }
 
 /// Where a part of an attempt's log is.

@@ -2,6 +2,7 @@
 //! next level gets its own.
 
 mod arrays;
+mod checkpoints;
 mod marks;
 mod requests;
 
@@ -29,5 +30,6 @@ pub fn history() -> Vec<(u64, Envelope)> {
     arrays::add(&mut history);
     requests::add(&mut history);
     marks::add(&mut history);
+    checkpoints::add(&mut history);
     history.entries
 }

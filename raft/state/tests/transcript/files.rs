@@ -4,7 +4,7 @@ use std::{error::Error, fmt::Write as _};
 
 use hodei_state::{
     State,
-    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Resume},
+    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, Resume},
     command::{Command, Envelope, JobFinished, SaveCheckpoint, StartJob, SubmitWithOptions},
     extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, Output},
@@ -53,39 +53,50 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
     Ok(Some(Envelope { caller: names::caller(arguments.text("by").unwrap_or("n1"))?, command }))
 }
 
-/// save ATTEMPT W/S SEQUENCE [bundle=B] [error=TEXT]
+/// save ATTEMPT W/S SEQUENCE [bundle=B] [doubt=probation|unconfirmed] [error=TEXT] [failing=true]
 fn save(arguments: &Arguments<'_>) -> Parsed<Envelope> {
     let worker = names::session_ref(arguments.word(1)?)?.worker;
+    let mut extensions = match arguments.text("doubt") {
+        None => Extensions::default(),
+        Some("probation") => Extensions::default().with(SaveCheckpoint::DOUBT, &Doubt::OnProbation),
+        Some("unconfirmed") => Extensions::default().with(SaveCheckpoint::DOUBT, &Doubt::Unconfirmed),
+        Some(_) => return Err("expected doubt=probation or doubt=unconfirmed".into()),
+    };
+    if arguments.text("failing").is_some() {
+        extensions = extensions.with(SaveCheckpoint::FAILING, &());
+    }
+
     let save = SaveCheckpoint {
         attempt: arguments.attempt(arguments.word(0)?)?,
         worker,
         sequence: arguments.number_at(2)?,
         digest: digests(arguments, "bundle")?.pop(),
         error: arguments.text("error").map(str::to_owned),
-        extensions: Extensions::default(),
+        extensions,
     };
     Ok(Envelope { caller: Caller::Agent(worker), command: Command::SaveCheckpoint(Box::new(save)) })
 }
 
-/// [resume=previous|none]
+/// [resume=previous|unconfirmed|none]
 pub(super) fn resume(arguments: &Arguments<'_>) -> Parsed<Extensions<StartJob>> {
     let resume = match arguments.text("resume") {
         None => return Ok(Extensions::default()),
         Some("previous") => Resume::Previous,
         Some("none") => Resume::None,
-        Some(_) => return Err("expected resume=previous or resume=none".into()),
+        Some("unconfirmed") => Resume::Unconfirmed,
+        Some(_) => return Err("expected resume=previous, unconfirmed or none".into()),
     };
     Ok(Extensions::default().with(StartJob::RESUME, &resume))
 }
 
-/// [send=B]… [checkpoint=DIR] [from=J[/PATTERN]]… [output=PATTERN]…
+/// [send=B]… [checkpoint=DIR]… [from=J[/PATTERN]]… [output=PATTERN]…
 pub(super) fn with_files(
     arguments: &Arguments<'_>,
     mut extensions: Extensions<SubmitWithOptions>,
 ) -> Parsed<Extensions<SubmitWithOptions>> {
-    if let Some(directory) = arguments.text("checkpoint").map(str::to_owned) {
-        let options =
-            CheckpointOptions { directory, interval_ms: DEFAULT_INTERVAL_MS, extensions: Extensions::default() };
+    let directories: Vec<_> = arguments.all("checkpoint").map(str::to_owned).collect();
+    if let Some((first, others)) = directories.split_first() {
+        let options = CheckpointOptions::new(first.clone(), others, DEFAULT_INTERVAL_MS);
         extensions = extensions.with(SubmitWithOptions::CHECKPOINT, &options);
     }
 
@@ -171,7 +182,15 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<S
         "checkpoints" => {
             let job = names::job(arguments.word(0)?)?;
             let kept = list(state.checkpoints(job).iter().map(|saved| name(&saved.digest)));
-            kept + &state.checkpoint_error(job).map(|error| format!(", error: {error}")).unwrap_or_default()
+            let unconfirmed =
+                state.unconfirmed_checkpoint(job).map(|left| format!(", unconfirmed {}", name(&left.digest)));
+            let error = state.checkpoint_error(job).map(|error| format!(", error: {error}"));
+            kept + &unconfirmed.unwrap_or_default() + &error.unwrap_or_default()
+        }
+        "failing-saves" => list(state.jobs_with_failing_saves().map(|job| job.to_string())),
+        "newer-retry" => {
+            let newer = state.retry_with_newer_checkpoint(names::job(arguments.word(0)?)?, JobId(0));
+            list(newer.into_iter().map(|job| job.to_string()))
         }
         "resumes" => {
             let checkpoints = state.checkpoints_before(arguments.attempt(arguments.word(0)?)?);

@@ -7,7 +7,7 @@ use hodei_state::{
     command::{AccessCommand, Command, Envelope},
     extensions::Extensions,
     ids::Millis,
-    notification::{DeliveryResult, EndedWork},
+    notification::{DeliveryResult, EndedWork, Notification},
 };
 
 use super::{names, parse::Arguments};
@@ -34,6 +34,9 @@ pub(super) fn show(state: &State, now: Millis) -> String {
     for number in state.notifications_after(0) {
         let notification = state.notification(number).unwrap();
         let work = match notification.work {
+            EndedWork::Job { id, .. } if notification.extensions.has(Notification::SAVES_FAIL) => {
+                format!("job {id} cannot save")
+            }
             EndedWork::Job { id, state, reason } => format!("job {id} {state:?}, {:?}", reason.unwrap()),
             EndedWork::Array { id, state, tasks } => format!("array {id} {state:?}, {} failed", tasks.failed),
             EndedWork::Pipeline { id, state, jobs } => format!("pipeline {id} {state:?}, {} failed", jobs.failed),

@@ -7,6 +7,7 @@ use hodei_state::{
     State, fit,
     gpu_fraction::GpuGroup,
     ids::{Caller, JobId, Millis, Now, WorkerId},
+    index::stop_ms,
     job::{Attempt, Job},
     provider::ProvisionedWorker,
     registry::{Capacity, Worker, WorkerState},
@@ -369,11 +370,12 @@ impl<'a> Judge<'a> {
     fn ends_by(&self, attempt: &Attempt) -> Option<(Millis, Capacity)> {
         let spec = self.state.spec(attempt.id.job)?;
         let cancelled = self.state.job(attempt.id.job).is_some_and(|job| job.cancel.is_some());
+        let stop_ms = stop_ms(&spec, self.state.job_options(attempt.id.job));
         let by = if cancelled || attempt.eviction.is_some() {
-            self.now.stamp.plus(spec.grace_period_ms)
+            self.now.stamp.plus(stop_ms)
         } else {
             let started = attempt.started_at.unwrap_or(self.now.stamp);
-            started.plus(self.state.timeout_ms(attempt.id.job)?).plus(spec.grace_period_ms).max(self.now.stamp)
+            started.plus(self.state.timeout_ms(attempt.id.job)?).plus(stop_ms).max(self.now.stamp)
         };
         Some((by, self.state.unshared_footprint_on(attempt.id.job, &spec, attempt.worker)))
     }

@@ -32,7 +32,7 @@ use hodei_state::{
     State,
     command::Command,
     ids::{AttemptRef, Caller, JobId, Mono, NodeId, Now, WorkerId},
-    index::{LiveAttempt, LiveKey},
+    index::{LiveAttempt, LiveKey, stop_ms},
     invalid::truncate,
     registry::SessionRef,
     score::Usage,
@@ -383,12 +383,12 @@ impl Liveness {
     }
 }
 
-/// Whether an attempt's lease may be extended now. An attempt that must stop is extended only for its grace period,
+/// Whether an attempt's lease may be extended now. An attempt that must stop is extended only for [`stop_ms`],
 /// which starts at the first call that sees the request to stop.
 fn may_extend(state: &State, id: AttemptRef, live: &LiveAttempt, lease: &mut Lease, now: Mono) -> bool {
     if live.must_stop() {
-        let grace_period_ms = state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
-        if now >= lease.stop_seen.get_or_insert(now).plus(grace_period_ms) {
+        let allowed_ms = state.spec(id.job).map_or(0, |spec| stop_ms(&spec, state.job_options(id.job)));
+        if now >= lease.stop_seen.get_or_insert(now).plus(allowed_ms) {
             return false;
         }
     }

@@ -7,11 +7,14 @@ use crate::{
     model::{
         agent,
         array::TaskState,
-        checkpoint::{Checkpoint, CheckpointOptions, Checkpoints, KEPT_CHECKPOINTS, Resume},
+        checkpoint::{
+            Checkpoint, CheckpointOptions, Checkpoints, Doubt, MAX_LOSS_RESETS, PROBATION_LEVEL, Resume, TRIAL_MS,
+        },
         files::unknown_bundle,
         ids::JobId,
-        job::JobState,
+        job::{Attempt, Job, JobState, Reason, RetriesUsed},
         outcome::{Outcome, Refusal},
+        pipeline::JobOptions,
         spec::JobSpec,
     },
     state::State,
@@ -19,6 +22,16 @@ use crate::{
 
 /// An agent's error message is cut to this length.
 const MAX_ERROR_BYTES: usize = 512;
+
+/// How an attempt has ended, as far as its checkpoint's probation depends on it.
+pub(in crate::apply) struct TrialEnd<'a> {
+    pub(in crate::apply) reason: &'a Reason,
+    /// Whether the job was cancelled or evicted.
+    pub(in crate::apply) was_stopped: bool,
+    pub(in crate::apply) can_retry: bool,
+    /// The run time without the uploads, if the agent has reported it.
+    pub(in crate::apply) ran_ms: Option<u64>,
+}
 
 impl State {
     pub(in crate::apply) fn save_checkpoint(&mut self, save: &SaveCheckpoint) -> Result {
@@ -32,12 +45,18 @@ impl State {
             return Err(Refusal::Forbidden { reason: format!("job {} saves no checkpoints", id.job) });
         };
 
+        let doubt = save.extensions.get(SaveCheckpoint::DOUBT)?;
+        let is_failing = save.error.is_some() && save.extensions.has(SaveCheckpoint::FAILING);
+        let is_on_trial = self.elapsed_ms(attempt) < TRIAL_MS;
+
         let mut row = self.checkpoints.get(&key).cloned().unwrap_or_default();
         if (id.attempt, save.sequence) <= row.reported {
             return Ok(Outcome::Unchanged);
         }
         row.reported = (id.attempt, save.sequence);
         row.error = save.error.as_deref().map(|error| truncate(error, MAX_ERROR_BYTES));
+        row.extensions.remove(Checkpoints::FAILING);
+        row = row.with(Checkpoints::FAILING, is_failing.then_some(&()));
 
         if let Some(digest) = save.digest {
             let new = Checkpoint { digest, job: id.job, attempt: id.attempt, saved_at: self.stamp() };
@@ -46,16 +65,74 @@ impl State {
             }
             self.claim_upload(&digest);
 
-            if row.kept.first().is_none_or(|newest| newest.digest != digest) {
-                // A lost checkpoint must not displace an older one that can be read.
-                row.kept.retain(|old| !self.is_checkpoint_lost(old));
-                row.kept.insert(0, new);
-                row.kept.truncate(KEPT_CHECKPOINTS);
+            if doubt == Some(Doubt::Unconfirmed) && !crate::armed!("bug::unconfirmed-restored") {
+                row.extensions.set(Checkpoints::UNCONFIRMED, &new);
+            } else {
+                row.record(new, doubt.is_some(), is_on_trial, |old| self.is_checkpoint_lost(old));
+                if !is_on_trial && self.feature_level() >= PROBATION_LEVEL {
+                    self.reset_lost_machines(id.job, &mut row);
+                }
             }
         }
 
         self.put_checkpoints(key, row);
+        if is_failing {
+            self.notify_once_of_failing_saves(self.array_or_job(id.job));
+        }
         Ok(Outcome::Done)
+    }
+
+    fn elapsed_ms(&self, attempt: &Attempt) -> u64 {
+        let end = attempt.end.as_ref().map_or(self.stamp(), |end| end.at);
+        attempt.started_at.map_or(0, |started_at| end.0.saturating_sub(started_at.0))
+    }
+
+    /// A job that makes progress does not kill its machines, so it gets its retries for lost machines back.
+    fn reset_lost_machines(&mut self, writer: JobId, row: &mut Checkpoints) {
+        let resets = row.loss_resets().unwrap_or(0);
+        if resets >= MAX_LOSS_RESETS || self.job(writer).is_none_or(|job| job.retries.infrastructure == 0) {
+            return;
+        }
+        row.extensions.set(Checkpoints::LOSS_RESETS, &(resets + 1));
+
+        let whole = self.gang_of(writer).unwrap_or(writer);
+        let jobs: Vec<_> = self.gang_members(whole).chain(self.job(whole)).cloned().collect();
+        for job in jobs {
+            self.update_job(Job { retries: RetriesUsed { infrastructure: 0, ..job.retries }, ..job });
+        }
+    }
+
+    fn notify_once_of_failing_saves(&mut self, job: JobId) {
+        let options = self.options_or_default(job);
+        if options.notify().is_some() && !options.extensions.has(JobOptions::NOTIFIED_OF_SAVES) {
+            self.update_job_options(options.with(JobOptions::NOTIFIED_OF_SAVES, &()), None);
+            self.notify_of_failing_saves(job);
+        }
+    }
+
+    /// Judges the checkpoint from which an ending attempt has resumed. Returns whether the job has fallen back to an
+    /// earlier one, and must be requeued without using a retry. For a gang, `attempt` is the one that ended the round.
+    pub(in crate::apply) fn review_probation(&mut self, attempt: &Attempt, end: &TrialEnd<'_>) -> bool {
+        let Some(key) = self.checkpoint_key(attempt.id.job) else { return false };
+        let Some(old) = self.checkpoints.get(&key) else { return false };
+        let mut row = old.clone();
+
+        let writer = (self.checkpoint_writer(attempt.id.job), attempt.id.attempt);
+        let is_early = end.ran_ms.unwrap_or_else(|| self.elapsed_ms(attempt)) < TRIAL_MS;
+        let has_failed_early = is_early && !end.was_stopped && is_program_failure(end.reason);
+        let has_fallen_back =
+            has_failed_early && end.can_retry && row.fall_back(writer, |old| self.is_checkpoint_lost(old));
+
+        if has_failed_early && !has_fallen_back {
+            row.acquit_suspect();
+        } else if !has_failed_early && (!is_early || end.reason.is_success() || row.has_save_by(writer)) {
+            row.release_suspect();
+        }
+
+        if row != *old {
+            self.put_checkpoints(key, row);
+        }
+        has_fallen_back
     }
 
     /// Stores the checkpoint options of a job that was just inserted. A retry also gets the original's checkpoints.
@@ -65,6 +142,10 @@ impl State {
         options: CheckpointOptions,
         resume_from: Option<(JobId, Resume)>,
     ) {
+        // A changed pipeline file may name other directories. The paths in the old bundles must still fit.
+        let fits = |old: &CheckpointOptions| old.bundle_root().is_some() == options.bundle_root().is_some();
+        let resume_from = resume_from.filter(|(original, _)| self.checkpoint_options(*original).is_none_or(fits));
+
         self.put_checkpoint_options(id, options);
         if let Some((original, resume)) = resume_from {
             self.inherit_checkpoints(id, original, resume);
@@ -84,13 +165,13 @@ impl State {
             position.is_some_and(|position| self.task_state(id, position) == TaskState::Succeeded)
         };
         let inherited: Vec<_> = self
-            .checkpoints_by_task(original)
-            .map(|(number, kept)| (number, resume.select(kept).to_vec()))
-            .filter(|(number, kept)| !kept.is_empty() && !is_skipped(*number))
+            .checkpoint_rows(original)
+            .map(|(number, row)| (number, row.inherited(resume)))
+            .filter(|(number, row)| !row.kept.is_empty() && !is_skipped(*number))
             .collect();
 
-        for (number, kept) in inherited {
-            self.put_checkpoints((id, number), Checkpoints { kept, ..Checkpoints::default() });
+        for (number, row) in inherited {
+            self.put_checkpoints((id, number), row);
         }
     }
 
@@ -117,11 +198,17 @@ impl State {
 
     /// Adds the agent version and the storage that a job's checkpoints require, if it saves any.
     pub(in crate::apply) fn spec_with_checkpoint(&self, job: JobId, mut spec: JobSpec) -> JobSpec {
-        if self.checkpoint_options(job).is_some() {
+        if let Some(options) = self.checkpoint_options(job) {
             let needed_mb = (self.input_bytes(job) >> 20).min(MAX_MEMORY_MB);
             spec.resources.storage_mb = spec.resources.storage_mb.max(needed_mb);
-            agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::CHECKPOINTS);
+            agent::require(&mut spec.extras.get_or_insert_default().constraints, options.agent_version());
         }
         spec
     }
+}
+
+/// Whether a broken checkpoint could have caused this end.
+fn is_program_failure(reason: &Reason) -> bool {
+    let has_exited = matches!(reason, Reason::Exited { .. } | Reason::ExitedAfterKill { .. });
+    (has_exited && !reason.is_success()) || matches!(reason, Reason::Signaled { .. } | Reason::OutOfMemory)
 }

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::quick_failures::QUICK_FAILURES_LEVEL;
+use super::{checkpoints::TrialEnd, quick_failures::QUICK_FAILURES_LEVEL};
 use crate::{
     apply::{MAX_REMOVALS, Result},
     format::invalid::check,
@@ -55,6 +55,8 @@ struct Ending<'a> {
     /// Whether the job may have another attempt.
     can_retry: bool,
     retry_cold: bool,
+    /// Whether the job has fallen back from a checkpoint on probation.
+    has_fallen_back: bool,
 }
 
 /// The backoff or failure of a job whose provisioned machines keep shutting down while it runs.
@@ -129,7 +131,10 @@ impl State {
         } else {
             let can_retry = !must_fail && self.may_start_again(&job, &spec.retry);
             let retry_cold = details.retry_cold && !has_succeeded;
-            let ending = Ending { by, reason: &reason, worker, eviction, can_retry, retry_cold };
+            let was_stopped = is_cancelled || eviction.is_some();
+            let trial_end = TrialEnd { reason: &reason, was_stopped, can_retry, ran_ms: details.ran_ms };
+            let has_fallen_back = self.review_probation(&attempt, &trial_end);
+            let ending = Ending { by, reason: &reason, worker, eviction, can_retry, retry_cold, has_fallen_back };
             self.decide_after_attempt(&mut job, &spec.retry, &ending)
         };
         if next == RetryDecision::Requeue {
@@ -177,10 +182,10 @@ impl State {
 
     /// Requeues or finishes a job whose attempt has ended. For gangs, [`State::conclude_round`] does this.
     fn decide_after_attempt(&self, job: &mut Job, retry: &Retry, ending: &Ending<'_>) -> RetryDecision {
-        let Ending { by, reason, worker, eviction, can_retry, retry_cold } = *ending;
+        let Ending { by, reason, worker, eviction, can_retry, retry_cold, has_fallen_back } = *ending;
         let now = self.stamp();
 
-        // Declines, evictions and failures in a reused process are not the job's fault, and have their own rules.
+        // Declines, evictions, broken checkpoints and failures in a reused process are not the job's fault, and have their own rules.
         if job.cancel.is_none() {
             if by == EndedBy::Declined && self.feature_level() >= FREE_DECLINES_LEVEL {
                 return self.requeue_declined(job, eviction, worker, reason);
@@ -188,7 +193,7 @@ impl State {
             if let Some(eviction) = eviction {
                 return self.requeue_evicted(job, retry, eviction, reason.clone(), can_retry);
             }
-            if retry_cold && can_retry && self.warm_key(job.id).is_some() {
+            if has_fallen_back || (retry_cold && can_retry && self.warm_key(job.id).is_some()) {
                 job.state = JobState::Pending;
                 job.not_before = None;
                 return RetryDecision::Requeue;

@@ -1,5 +1,6 @@
 //! Starts and ends the rounds of gangs, and decides their results ([`crate::gang`]).
 
+use super::checkpoints::TrialEnd;
 use std::collections::BTreeSet;
 
 use super::{
@@ -159,7 +160,7 @@ impl State {
 
     /// Decides the next state of the member that caused the round to end, as if it were a single job. That member's
     /// attempt must come first in `round`.
-    fn round_verdict(&self, round: &[Attempt]) -> Option<(Job, RetryDecision)> {
+    fn round_verdict(&mut self, round: &[Attempt]) -> Option<(Job, RetryDecision)> {
         let cause = round.first()?;
         let mut job = self.job(cause.id.job)?.clone();
         let mut retry = self.spec(cause.id.job)?.retry;
@@ -175,7 +176,13 @@ impl State {
         let has_succeeded = round.iter().flat_map(|attempt| &attempt.end).all(|end| end.reason.is_success());
         let eviction = if has_succeeded { None } else { cause.own_eviction() };
 
-        let next = if RoundCause::of(cause) == RoundCause::Declined {
+        let was_stopped = job.cancel.is_some() || eviction.is_some();
+        let has_fallen_back = self.review_probation(cause, &TrialEnd { reason, was_stopped, can_retry, ran_ms: None });
+
+        let next = if has_fallen_back {
+            job.not_before = None;
+            RetryDecision::Requeue
+        } else if RoundCause::of(cause) == RoundCause::Declined {
             self.requeue_declined(&mut job, eviction, cause.worker, reason)
         } else if let Some(eviction) = eviction {
             let (exit_code, signal) = exit_status_of(reason);

@@ -104,8 +104,8 @@ impl State {
         self.check_queued_bytes(&retry.job.spec)?;
         self.check_submitted_timeout(owner, &retry)?;
 
-        let can_resume = resume != Resume::Previous || self.has_previous_checkpoint(original);
-        check(can_resume, "resume", "newest or none, because the job has no previous checkpoint")?;
+        let expected = format!("newest or none, because the job has no {} checkpoint", resume.as_str());
+        check(self.can_resume(original, resume), "resume", &expected)?;
         retry.resume_from = Some((original, resume));
 
         retry.dependencies = self.retried_dependencies(original, retry.dependencies)?;

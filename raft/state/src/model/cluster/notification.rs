@@ -1,4 +1,4 @@
-//! Notifications tell an owner that a job, an array or a pipeline has ended.
+//! Notifications tell an owner that a job, an array or a pipeline has ended, or that a job cannot save checkpoints.
 //!
 //! ```text
 //! the work ends ─► a Notification row ─► the leader runs a command ─► RemoveNotification
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     format::{
-        extensions::Extensions,
+        extensions::{Extensions, RowExtensions, row_fields},
         invalid::{InvalidField, check},
     },
     model::{
@@ -64,8 +64,13 @@ pub struct Notification {
     pub name: Option<String>,
     pub owner: Caller,
     pub ended_at: Millis,
-    pub extensions: Extensions,
+    pub extensions: RowExtensions<Self>,
 }
+
+row_fields!(Notification {
+    /// The job has not ended, but cannot save checkpoints.
+    1, level 8, pub SAVES_FAIL: ();
+});
 
 /// What has ended, and how. A gang counts as a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Checkpoints: the saved content of a job's directory, from which its next attempt or its retry resumes.
+//! Checkpoints: the saved content of a job's directories, from which its next attempt or its retry resumes.
 //!
 //! ```text
 //! agent ── upload ──► bundle ── SaveCheckpoint ──► [newest, previous] ──► next attempt
@@ -8,15 +8,21 @@
 //! Only a live attempt may save, so a lost attempt cannot overwrite its successor's work. The rows of tasks are stored
 //! under their array, because retention may remove a task's job before the array is retried. A gang has only the row of
 //! rank 0. Checkpoints are deleted with their job or array, and are not archived.
+//!
+//! A checkpoint of which the agent is not sure is on [`probation`]. What a crash leaves is *unconfirmed*: it is kept
+//! beside the checkpoints, and restored only on request.
+
+mod probation;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
     format::{
-        extensions::Extensions,
+        extensions::{RowExtensions, row_fields},
         invalid::{InvalidField, check, is_plain_text},
     },
     model::{
+        agent,
         files::Digest,
         ids::{JobId, Millis},
     },
@@ -24,10 +30,21 @@ use crate::{
 
 /// The feature level that introduces checkpoints.
 pub const CHECKPOINT_LEVEL: u32 = 7;
+/// The feature level that introduces several directories, probation, unconfirmed checkpoints and staged stops.
+pub const PROBATION_LEVEL: u32 = 8;
+/// The directory of a checkpoint that has the job's whole directory.
+pub const WHOLE_DIRECTORY: &str = ".";
+/// How long an agent may take to stop a job with checkpoints, besides two grace periods.
+pub(crate) const STAGED_STOP_DELAY_MS: u64 = 15_000;
+/// An attempt that has run for this long has loaded its checkpoint, and has made progress.
+pub(crate) const TRIAL_MS: u64 = 600_000;
+/// How often progress may reset a job's count of lost machines. This bounds the number of its attempts.
+pub(crate) const MAX_LOSS_RESETS: u32 = 1_000;
 pub const DEFAULT_INTERVAL_MS: u64 = 600_000;
 const MIN_INTERVAL_MS: u64 = 10_000;
 const MAX_INTERVAL_MS: u64 = 366 * 24 * 3_600_000;
 const MAX_DIRECTORY_BYTES: usize = 255;
+const MAX_DIRECTORIES: usize = 8;
 /// How many checkpoints a job or a task keeps.
 pub(crate) const KEPT_CHECKPOINTS: usize = 2;
 /// Maximum size of an array with checkpoints, because a single command copies or deletes those of all its tasks.
@@ -40,15 +57,51 @@ pub struct CheckpointOptions {
     pub directory: String,
     /// The minimum time between two periodic saves.
     pub interval_ms: u64,
-    pub extensions: Extensions,
+    pub extensions: RowExtensions<Self>,
 }
 
+row_fields!(CheckpointOptions {
+    /// Further directories. Also set, but empty, for [`WHOLE_DIRECTORY`]. The paths in the bundles of such a job are
+    /// relative to its working directory.
+    1, level 8, OTHER_DIRECTORIES: Vec<String> => other_directories;
+});
+
 impl CheckpointOptions {
+    pub fn new(directory: String, others: &[String], interval_ms: u64) -> Self {
+        let starts_at_job_directory = directory == WHOLE_DIRECTORY || !others.is_empty();
+        let options = Self { directory, interval_ms, extensions: RowExtensions::default() };
+        options.with(Self::OTHER_DIRECTORIES, starts_at_job_directory.then_some(&others.to_vec()))
+    }
+
+    pub fn directories(&self) -> Vec<String> {
+        [self.directory.clone()].into_iter().chain(self.other_directories().unwrap_or_default()).collect()
+    }
+
+    /// The directory to which the paths in a bundle are relative; `None` for the job's working directory.
+    pub fn bundle_root(&self) -> Option<&str> {
+        (!self.extensions.has(Self::OTHER_DIRECTORIES)).then_some(&self.directory)
+    }
+
+    pub fn feature_level(&self) -> u32 {
+        self.fields_level().max(CHECKPOINT_LEVEL)
+    }
+
+    /// The first agent version that can save these directories.
+    pub fn agent_version(&self) -> u32 {
+        if self.bundle_root().is_some() { agent::CHECKPOINTS } else { agent::CHECKPOINT_DIRECTORIES }
+    }
+
     pub fn check(&self) -> Result<(), InvalidField> {
-        let is_inside = self.directory.split('/').all(|name| !["", ".", ".."].contains(&name));
-        check(is_inside, "checkpoint", "a subdirectory of the job's directory, such as ckpt")?;
-        let is_plain = is_plain_text(&self.directory, MAX_DIRECTORY_BYTES);
-        check(is_plain, "checkpoint", "at most 255 bytes without control characters")?;
+        let directories = self.directories();
+        check(directories.len() <= MAX_DIRECTORIES, "checkpoint", "at most 8 directories")?;
+
+        let is_whole = directories == [WHOLE_DIRECTORY] && self.bundle_root().is_none();
+        for directory in directories.iter().filter(|_| !is_whole) {
+            let is_inside = directory.split('/').all(|name| !["", ".", ".."].contains(&name));
+            check(is_inside, "checkpoint", "a subdirectory of the job's directory, such as ckpt")?;
+            let is_plain = is_plain_text(directory, MAX_DIRECTORY_BYTES);
+            check(is_plain, "checkpoint", "at most 255 bytes without control characters")?;
+        }
         check((MIN_INTERVAL_MS..=MAX_INTERVAL_MS).contains(&self.interval_ms), "checkpoint_every", "10 s to 366 days")
     }
 }
@@ -69,17 +122,26 @@ pub enum Resume {
     Newest,
     Previous,
     None,
+    /// Needs [`PROBATION_LEVEL`].
+    Unconfirmed,
 }
 
 impl Resume {
-    /// The part of `kept` that a retry inherits.
-    pub(crate) fn select(self, kept: &[Checkpoint]) -> &[Checkpoint] {
+    pub fn as_str(self) -> &'static str {
         match self {
-            Self::Newest => kept,
-            Self::Previous => kept.get(1..).unwrap_or_default(),
-            Self::None => &[],
+            Self::Newest => "newest",
+            Self::Previous => "previous",
+            Self::None => "none",
+            Self::Unconfirmed => "unconfirmed",
         }
     }
+}
+
+/// Why saved content is less than a reliable checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Doubt {
+    OnProbation,
+    Unconfirmed,
 }
 
 /// The row with the checkpoints of a job or a task.
@@ -91,11 +153,41 @@ pub(crate) struct Checkpoints {
     pub(crate) reported: (u32, u64),
     /// Why a save has failed or is overdue, according to that report.
     pub(crate) error: Option<String>,
-    pub(crate) extensions: Extensions,
+    pub(crate) extensions: RowExtensions<Self>,
 }
 
+row_fields!(Checkpoints {
+    /// Older checkpoints than `kept`, to which the job may have to fall back. Newest first.
+    1, level 8, PINNED: Vec<Checkpoint> => pinned;
+    /// The checkpoints that are on probation.
+    2, level 8, ON_PROBATION: Vec<Digest> => on_probation;
+    /// The newest checkpoint before a fallback, until an attempt shows whether it was to blame.
+    3, level 8, pub(crate) SUSPECT: Checkpoint => suspect;
+    4, level 8, pub(crate) UNCONFIRMED: Checkpoint => unconfirmed;
+    /// How often progress has reset the job's count of lost machines.
+    5, level 8, pub(crate) LOSS_RESETS: u32 => loss_resets;
+    /// The `error` has lasted for a whole interval.
+    6, level 8, pub(crate) FAILING: ();
+});
+
 impl Checkpoints {
+    /// The bundles that the row keeps.
     pub(crate) fn digests(&self) -> Vec<Digest> {
-        self.kept.iter().map(|checkpoint| checkpoint.digest).collect()
+        let mut digests = Vec::new();
+        for checkpoint in self.history().into_iter().chain(self.suspect()).chain(self.unconfirmed()) {
+            if !digests.contains(&checkpoint.digest) {
+                digests.push(checkpoint.digest);
+            }
+        }
+        digests
+    }
+
+    /// Whether the row has the checkpoint that `resume` names.
+    pub(crate) fn offers(&self, resume: Resume) -> bool {
+        match resume {
+            Resume::Newest | Resume::None => true,
+            Resume::Previous => self.kept.len() > 1,
+            Resume::Unconfirmed => self.unconfirmed().is_some(),
+        }
     }
 }

@@ -115,6 +115,10 @@ row_fields!(JobOptions {
     24, level 7, pub(crate) GPU_GROUP: GpuGroup => gpu_group;
     /// The job is a prepared task that waits for its turn ([`crate::array`]).
     25, level 8, pub(crate) PREPARED: ();
+    /// The job has checkpoints, so its agent stops it in stages ([`crate::index::stop_ms`]). Copied to tasks.
+    26, level 8, pub(crate) STAGED_STOP: () => staged_stop;
+    /// The owner has been notified that the job or one of its tasks cannot save checkpoints.
+    27, level 8, pub(crate) NOTIFIED_OF_SAVES: ();
 });
 
 impl JobOptions {

@@ -53,8 +53,10 @@ pub const LIVE_USAGE: u32 = 5;
 pub const CHECKPOINTS: u32 = 6;
 /// The first agent version that takes outputs from a working directory that the job names.
 pub const EXTERNAL_OUTPUTS: u32 = 6;
+/// The first agent version that saves several directories, or the job's whole directory, as one checkpoint.
+pub const CHECKPOINT_DIRECTORIES: u32 = 7;
 /// The agent version of this release.
-pub const NEWEST: u32 = 6;
+pub const NEWEST: u32 = 7;
 
 /// The agent version in a worker's labels, or 0 for agents that predate the label.
 pub fn version(labels: &std::collections::BTreeMap<String, String>) -> u32 {

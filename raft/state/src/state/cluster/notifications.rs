@@ -2,7 +2,7 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use crate::format::extensions::Extensions;
+use crate::format::extensions::RowExtensions;
 use crate::model::{
     access::Profile,
     events::EndReason,
@@ -70,9 +70,26 @@ impl State {
         self.queue_notification(on, work, Some(name), owner);
     }
 
+    /// Queues the notification that a job or an array cannot save checkpoints.
+    pub(crate) fn notify_of_failing_saves(&mut self, id: JobId) {
+        let Some(job) = self.job(id) else { return };
+        let work = EndedWork::Job { id, state: job.state, reason: None };
+        let notification = self.new_notification(work, self.spec(id).and_then(|spec| spec.name), job.owner);
+        self.push_notification(notification.with(Notification::SAVES_FAIL, &()));
+    }
+
     fn queue_notification(&mut self, on: NotifyOn, work: EndedWork, name: Option<String>, owner: Caller) {
-        let is_wanted = on == NotifyOn::Always || !work.has_succeeded();
-        if !is_wanted || self.is_revoked(owner) {
+        if on == NotifyOn::Always || !work.has_succeeded() {
+            self.push_notification(self.new_notification(work, name, owner));
+        }
+    }
+
+    fn new_notification(&self, work: EndedWork, name: Option<String>, owner: Caller) -> Notification {
+        Notification { work, name, owner, ended_at: self.stamp(), extensions: RowExtensions::default() }
+    }
+
+    fn push_notification(&mut self, notification: Notification) {
+        if self.is_revoked(notification.owner) {
             return;
         }
 
@@ -84,8 +101,6 @@ impl State {
 
         let mut counters = self.notification_counts();
         counters.newest += 1;
-        let notification =
-            Notification { work, name, owner, ended_at: self.stamp(), extensions: Extensions::default() };
         self.notifications.put(counters.newest, notification, &mut self.dirty);
         self.notification_counters.put((), counters, &mut self.dirty);
     }

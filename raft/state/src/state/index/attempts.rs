@@ -4,6 +4,7 @@ use std::{iter::successors, ops::Bound};
 
 use super::Indexes;
 use crate::model::{
+    checkpoint::STAGED_STOP_DELAY_MS,
     ids::{AttemptRef, JobId, Millis, SessionId, WorkerId},
     job::{Attempt, AttemptEnd, Eviction, Job, JobState},
     pipeline::JobOptions,
@@ -35,10 +36,20 @@ pub struct LiveAttempt {
     pub preemptible: Option<i32>,
 }
 
-/// The maximum run time of an attempt: the sum of the job's timeout, setup timeout and grace period.
+/// The maximum run time of an attempt: the sum of the job's timeout, its setup timeout and [`stop_ms`].
 pub fn allowed_ms(spec: &JobSpec, options: Option<&JobOptions>) -> Option<u64> {
-    let extra_ms = spec.grace_period_ms.saturating_add(options.and_then(JobOptions::setup_timeout).unwrap_or(0));
+    let extra_ms = stop_ms(spec, options).saturating_add(options.and_then(JobOptions::setup_timeout).unwrap_or(0));
     timeout_ms(spec, options).map(|timeout| timeout.saturating_add(extra_ms))
+}
+
+/// How long an agent may take to stop an attempt. For a job with checkpoints, it first takes a checkpoint. Then the
+/// outermost programs get a grace period, and the other processes get another one.
+pub fn stop_ms(spec: &JobSpec, options: Option<&JobOptions>) -> u64 {
+    if options.and_then(JobOptions::staged_stop).is_some() {
+        spec.grace_period_ms.saturating_mul(2).saturating_add(STAGED_STOP_DELAY_MS)
+    } else {
+        spec.grace_period_ms
+    }
 }
 
 impl LiveAttempt {
@@ -59,7 +70,7 @@ impl LiveAttempt {
         }
     }
 
-    /// Whether the attempt must stop within its grace period. The period does not apply to the upload of outputs.
+    /// Whether the attempt must stop within [`stop_ms`]. That time does not apply to the upload of outputs.
     pub fn must_stop(&self) -> bool {
         (self.is_cancelled || self.is_evicted) && !self.is_uploading
     }

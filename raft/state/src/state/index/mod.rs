@@ -40,7 +40,7 @@ use crate::model::{
 
 pub use self::counts::Counts;
 pub use self::{
-    attempts::{LiveAttempt, LiveKey, allowed_ms},
+    attempts::{LiveAttempt, LiveKey, allowed_ms, stop_ms},
     counts::body_len,
     files::{BundleUse, OutputConsumer, OutputOwner},
 };

@@ -34,14 +34,45 @@ impl State {
 
     /// The checkpoints of a job, a task or a gang, newest first.
     pub fn checkpoints(&self, job: JobId) -> Vec<Checkpoint> {
-        let row = self.checkpoint_key(job).and_then(|key| self.checkpoints.get(&key));
-        row.map(|row| row.kept.clone()).unwrap_or_default()
+        self.checkpoint_row(job).map(|row| row.kept.clone()).unwrap_or_default()
     }
 
-    /// The checkpoints of each task of an array, by task number. Those of a single job have the number 0.
+    /// What the last crash of a job, a task or a gang has left.
+    pub fn unconfirmed_checkpoint(&self, job: JobId) -> Option<Checkpoint> {
+        self.checkpoint_row(job)?.unconfirmed()
+    }
+
+    /// Whether a job has fallen back from a checkpoint on probation, and no attempt has shown yet if that has helped.
+    pub fn has_fallen_back(&self, job: JobId) -> bool {
+        self.checkpoint_row(job).is_some_and(|row| row.suspect().is_some())
+    }
+
+    fn checkpoint_row(&self, job: JobId) -> Option<&Checkpoints> {
+        self.checkpoints.get(&self.checkpoint_key(job)?)
+    }
+
+    /// The rows of an array's tasks, by task number. That of a single job has the number 0.
+    pub(crate) fn checkpoint_rows(&self, owner: JobId) -> impl Iterator<Item = (u32, &Checkpoints)> {
+        self.checkpoints.range((owner, 0)..=(owner, u32::MAX)).map(|((_, number), row)| (*number, row))
+    }
+
+    /// The checkpoints of each task of an array, by task number.
     pub fn checkpoints_by_task(&self, owner: JobId) -> impl Iterator<Item = (u32, &[Checkpoint])> {
-        let rows = self.checkpoints.range((owner, 0)..=(owner, u32::MAX));
-        rows.map(|((_, number), row)| (*number, row.kept.as_slice()))
+        self.checkpoint_rows(owner).map(|(number, row)| (number, row.kept.as_slice()))
+    }
+
+    /// The unconfirmed checkpoints of an array's tasks, by task number.
+    pub fn unconfirmed_by_task(&self, owner: JobId) -> impl Iterator<Item = (u32, Checkpoint)> {
+        self.checkpoint_rows(owner).filter_map(|(number, row)| Some((number, row.unconfirmed()?)))
+    }
+
+    /// Another retry of `original` than `retry` that has saved a newer checkpoint than `original` has.
+    pub fn retry_with_newer_checkpoint(&self, original: JobId, retry: JobId) -> Option<JobId> {
+        let saved_at = |job| self.checkpoints_by_task(job).filter_map(|(_, kept)| Some(kept.first()?.saved_at)).max();
+        self.checkpoint_options(original)?;
+
+        let others = self.retries_of(original).into_iter().map(|(_, other)| other).filter(|other| *other != retry);
+        others.max_by_key(|other| saved_at(*other)).filter(|newest| saved_at(*newest) > saved_at(original))
     }
 
     /// The checkpoints from which an attempt may resume, newest first. A rank that starts late does not get what rank 0
@@ -52,9 +83,9 @@ impl State {
         checkpoints
     }
 
-    /// Whether a job, or any task of an array, has a checkpoint for [`Resume::Previous`].
-    pub fn has_previous_checkpoint(&self, owner: JobId) -> bool {
-        self.checkpoints_by_task(owner).any(|(_, kept)| !Resume::Previous.select(kept).is_empty())
+    /// Whether a job, or any task of an array, has the checkpoint that `resume` names.
+    pub fn can_resume(&self, owner: JobId, resume: Resume) -> bool {
+        Checkpoints::default().offers(resume) || self.checkpoint_rows(owner).any(|(_, row)| row.offers(resume))
     }
 
     /// Whether no member holds a checkpoint's bundle.
@@ -64,10 +95,19 @@ impl State {
 
     /// Why a save of the job's newest attempt has failed or is overdue.
     pub fn checkpoint_error(&self, job: JobId) -> Option<&str> {
-        let row = self.checkpoints.get(&self.checkpoint_key(job)?)?;
+        let row = self.checkpoint_row(job)?;
         let (reporting_attempt, _) = row.reported;
         let newest_attempt = self.job(self.checkpoint_writer(job))?.attempt;
         row.error.as_deref().filter(|_| reporting_attempt == newest_attempt)
+    }
+
+    /// The running jobs whose saves have failed for a whole interval.
+    pub fn jobs_with_failing_saves(&self) -> impl Iterator<Item = JobId> {
+        let is_failing = |job: &JobId| {
+            let has_lasted = self.checkpoint_row(*job).is_some_and(|row| row.extensions.has(Checkpoints::FAILING));
+            has_lasted && self.checkpoint_writer(*job) == *job && self.checkpoint_error(*job).is_some()
+        };
+        self.all_live_attempts().map(|attempt| attempt.id.job).filter(is_failing)
     }
 
     /// The disk space for restoring the largest checkpoint of a job, or of any task of an array, in bytes.

@@ -12,6 +12,7 @@ use crate::command::{Submission, SubmitJob};
 use crate::format::extensions::Extensions;
 use crate::model::{
     array::TaskSet,
+    checkpoint::PROBATION_LEVEL,
     dependencies::{Dependencies, DependencyState},
     ids::JobId,
     job::Job,
@@ -45,6 +46,7 @@ impl State {
             has_captured_env,
             is_exclusive,
             gpu_fraction,
+            checkpoint,
             // `apply` stores these in other rows, or needs them only to accept the job.
             job: _,
             tasks: _,
@@ -53,7 +55,6 @@ impl State {
             resumes: _,
             files: _,
             has_external_outputs: _,
-            checkpoint: _,
             resume_from: _,
             entries: _,
             upstream_tasks: _,
@@ -74,6 +75,7 @@ impl State {
             priority,
             extensions: Extensions::default(),
         };
+        let has_staged_stop = checkpoint.is_some() && self.feature_level() >= PROBATION_LEVEL;
         let options = self
             .with_start_within(options, *start_within_ms)
             .with(JobOptions::CONDITION, condition.as_ref())
@@ -85,6 +87,7 @@ impl State {
             .with(JobOptions::CAPTURED, has_captured_env.then_some(&()))
             .with(JobOptions::GPU_FRACTION, gpu_fraction)
             .with(JobOptions::EXCLUSIVE, is_exclusive.then_some(&()))
+            .with(JobOptions::STAGED_STOP, has_staged_stop.then_some(&()))
             .with(JobOptions::ROLLBACK, undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
 
         if let Some(team) = team {
@@ -178,6 +181,7 @@ impl State {
             .with(JobOptions::SETUP_TIMEOUT, &inherited.setup_timeout())
             .with(JobOptions::GPU_FRACTION, &inherited.gpu_fraction())
             .with(JobOptions::EXCLUSIVE, inherited.is_exclusive().then_some(&()))
+            .with(JobOptions::STAGED_STOP, &inherited.staged_stop())
             .with(JobOptions::MACHINES, &machines)
     }
 }
