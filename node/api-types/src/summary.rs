@@ -14,7 +14,7 @@ use hodei_state::State;
 pub use crate::amounts::{amount_text, size_text};
 use crate::{
     amounts::tenths,
-    convert::{explanation, limits, to_proto},
+    convert::{checkpoints, explanation, limits, to_proto},
     internal::constraint_text,
     jobfile::Gpus,
     json,
@@ -71,18 +71,19 @@ pub fn state_label(state: &str, is_held: bool, is_skipped: bool) -> &str {
 /// Describes the checkpoint from which the job would resume; `None` if the job has no checkpoint directory.
 fn checkpoint_text(job: &v1::Job, now_ms: i64) -> Option<String> {
     let spec = job.spec.as_ref()?;
-    let directory = json::text(&spec.files.as_ref()?.checkpoint)?;
+    let directories = json::text(&checkpoints::directories(spec.files.as_ref()?).join(" and "))?;
+    let age_and_size = |checkpoint: &v1::Checkpoint| {
+        let age_ms = u64::try_from(now_ms - checkpoint.saved_at_ms).unwrap_or(0);
+        let size = match checkpoint.bundle.as_ref().map_or(0, |bundle| bundle.unpacked) {
+            bytes if bytes < (1 << 10) => format!("{bytes} B"),
+            bytes if bytes < (1 << 20) => format!("{} KiB", bytes >> 10),
+            bytes => size_text(bytes.div_ceil(1 << 20)),
+        };
+        format!("{} ago ({size})", duration_text(age_ms))
+    };
 
     let status = match job.checkpoints.iter().find(|checkpoint| !checkpoint.lost) {
-        Some(checkpoint) => {
-            let age_ms = u64::try_from(now_ms - checkpoint.saved_at_ms).unwrap_or(0);
-            let size = match checkpoint.bundle.as_ref()?.unpacked {
-                bytes if bytes < (1 << 10) => format!("{bytes} B"),
-                bytes if bytes < (1 << 20) => format!("{} KiB", bytes >> 10),
-                bytes => size_text(bytes.div_ceil(1 << 20)),
-            };
-            format!("saved {} ago ({size})", duration_text(age_ms))
-        }
+        Some(checkpoint) => format!("saved {}", age_and_size(checkpoint)),
         None if spec.array.is_some() => "one for each task".to_owned(),
         None if job.checkpoints.is_empty() && job.attempt > 1 => {
             format!("not saved; see the log of attempt {}", job.attempt - 1)
@@ -90,7 +91,9 @@ fn checkpoint_text(job: &v1::Job, now_ms: i64) -> Option<String> {
         None if job.checkpoints.is_empty() => "not saved".to_owned(),
         None => "lost".to_owned(),
     };
-    Some(format!("{directory}, {status}"))
+    let unconfirmed = job.unconfirmed_checkpoint.as_ref().filter(|checkpoint| !checkpoint.lost);
+    let unconfirmed = unconfirmed.map(|checkpoint| format!("; an unconfirmed one from {}", age_and_size(checkpoint)));
+    Some(format!("{directories}, {status}{}", unconfirmed.unwrap_or_default()))
 }
 
 fn array_limit(job: &v1::Job) -> Option<String> {

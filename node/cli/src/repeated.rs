@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 /// The options whose value is a file or a directory of the user's work.
-const FILE_OPTIONS: [&str; 4] = ["file", "entries", "each", "checkpoint"];
+const FILE_OPTIONS: [&str; 3] = ["file", "entries", "each"];
 
 /// A warning for each such option that `words` has more than once. `matches` is the result of parsing them.
 pub fn warnings(command: &Command, matches: &ArgMatches, words: &[OsString]) -> Vec<String> {

@@ -104,7 +104,7 @@ class Cluster:
         *,
         outputs: str | Sequence[str] = (),
         exclude_outputs: str | Sequence[str] = (),
-        checkpoint: StrPath | None = None,
+        checkpoint: StrPath | Sequence[StrPath] | None = None,
         checkpoint_every: float | timedelta | str | None = None,
         machines: int | None = None,
         notify: Notify = None,
@@ -112,13 +112,15 @@ class Cluster:
     ) -> Job:
         """Submits a job. `command` is either a list of a program and its arguments, or a string with a Bash script.
 
-        `machines` is the number of machines on which the job runs at the same time. `checkpoint` names a directory of the job. The cluster
-        saves that directory, and restores it for the next attempt.
+        `machines` is the number of machines on which the job runs at the same time. `checkpoint` names one or more directories of the job.
+        The cluster saves them, and restores them for the next attempt.
         """
         _options.check(options, JobOptions)
         spec = _options.merged(_options.job_file(options), {"machines": machines, "notify": _options.notify_on(notify)})
-        if checkpoint is not None:
+        if isinstance(checkpoint, (str, os.PathLike)):
             spec["checkpoint"] = os.fspath(checkpoint)
+        elif checkpoint is not None:
+            spec["checkpoint"] = [os.fspath(directory) for directory in checkpoint]
         if checkpoint_every is not None:
             spec["checkpoint_every"] = _options.duration(checkpoint_every)
 

@@ -29,7 +29,7 @@ pub struct Message {
     pub kind: &'static str,
     pub id: String,
     pub name: Option<String>,
-    /// `Succeeded`, `Failed`, `Cancelled` or `Timeout`.
+    /// `Succeeded`, `Failed`, `Cancelled` or `Timeout`. A job that cannot save checkpoints has not ended.
     pub state: String,
     /// The owner's name, or else `role/id`.
     pub owner: String,
@@ -49,6 +49,7 @@ impl Message {
         };
 
         let verb = match end_state.as_str() {
+            _ if notification.extensions.has(Notification::SAVES_FAIL) => "cannot save checkpoints",
             "Succeeded" => "succeeded",
             "Cancelled" => "was cancelled",
             "Timeout" => "timed out",
@@ -126,5 +127,18 @@ mod tests {
             let message = Message::new(&State::new(), &notification);
             assert_eq!((message.state.as_str(), message.message.as_str()), (state, text));
         }
+    }
+
+    #[test]
+    fn a_job_that_cannot_save_has_not_failed() {
+        let notification = Notification {
+            work: EndedWork::Job { id: JobId(1), state: JobState::Running, reason: None },
+            name: Some("a".to_owned()),
+            owner: Caller::User(UserId(1)),
+            ended_at: Millis(0),
+            extensions: Extensions::default(),
+        };
+        let message = Message::new(&State::new(), &notification.with(Notification::SAVES_FAIL, &()));
+        assert_eq!((message.state.as_str(), message.message.as_str()), ("Running", "job a cannot save checkpoints"));
     }
 }

@@ -40,7 +40,7 @@ pub const CHARGED_TEAM_VARIABLE: &str = "HODEI_CHARGED_TEAM";
 const MAX_ENTRY_BYTES: usize = 32 << 10;
 
 /// The features of a spec that nodes of earlier releases would silently ignore.
-pub const FEATURES: [&str; 14] = [
+pub const FEATURES: [&str; 15] = [
     "queue",
     "limits",
     "start_time",
@@ -55,6 +55,7 @@ pub const FEATURES: [&str; 14] = [
     "captured_env",
     "charged_team",
     "exclusive",
+    "checkpoint_directories",
 ];
 
 /// Which of [`FEATURES`] a spec uses.
@@ -76,6 +77,7 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
         !spec.captured_env.is_empty(),
         !spec.charged_team.is_empty(),
         spec.exclusive,
+        spec.files.as_ref().is_some_and(checkpoints::has_later_directories),
     ];
 
     let used = FEATURES.into_iter().zip(used).filter(|(_, used)| *used);

@@ -10,8 +10,8 @@ use serde::{
     de::{self, value::MapAccessDeserializer},
 };
 
-use super::{JobFile, JobFileError};
-use crate::convert::files;
+use super::{JobFile, JobFileError, Texts};
+use crate::convert::{checkpoints, files};
 
 /// Outputs of an upstream job that this job receives.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -63,6 +63,7 @@ impl JobFile {
             to: to.unwrap_or_default(),
             optional,
         };
+        let mut directories = self.checkpoint.iter().flat_map(Texts::each).map(|(_, directory)| directory.to_owned());
         let files = v1::JobFiles {
             bundles: self.bundles.clone(),
             inputs: self.inputs.iter().cloned().map(input).collect(),
@@ -73,13 +74,24 @@ impl JobFile {
                 .map(|Output { path, optional }| v1::Output { path, optional })
                 .collect(),
             excluded_outputs: self.exclude_outputs.clone(),
-            checkpoint: self.checkpoint.clone().unwrap_or_default(),
+            checkpoint: directories.next().unwrap_or_default(),
+            other_checkpoints: directories.collect(),
             checkpoint_every_ms: self.checkpoint_every.map_or(0, |interval| interval.0),
         };
         (files != v1::JobFiles::default()).then_some(files)
     }
 
+    /// Whether nodes of release 0.7.0 would reject the key `checkpoint`.
+    pub(super) fn has_later_checkpoint(&self) -> bool {
+        matches!(self.checkpoint, Some(Texts::List(_)))
+            || self.files().as_ref().is_some_and(checkpoints::has_later_directories)
+    }
+
     pub(super) fn check_files(&self) -> Result<(), JobFileError> {
+        if self.checkpoint.iter().flat_map(Texts::each).any(|(_, directory)| directory.is_empty()) {
+            return Err(JobFileError::field("checkpoint", "expected a directory"));
+        }
+
         // Reject an empty pattern, which would mean "all files" in the protobuf message.
         if let Some(at) = self.inputs.iter().position(|input| input.path.as_deref() == Some("")) {
             return Err(JobFileError::field(format!("inputs[{at}].path"), "expected a pattern such as dist/*.deb"));

@@ -48,7 +48,7 @@ pub use instant::Instant;
 pub use local::{LocalKeys, parse_local};
 pub use notify::Notify;
 pub use read::{parse, parse_stored};
-pub(crate) use scalar::Texts;
+pub use scalar::Texts;
 pub use scalar::{Cores, Duration, Size};
 
 /// The feature level from which all nodes know the keys `pool`, `team`, `keep_on_failure`, `warm`, `setup_timeout` and
@@ -241,9 +241,9 @@ pub struct JobFile {
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
     pub exclude_outputs: Vec<String>,
-    /// A subdirectory of the job's directory. Its content is saved while the job runs, and restored in the next attempt
-    /// or a retry. Cannot be combined with `working_directory` or `warm`.
-    pub checkpoint: Option<String>,
+    /// One or more subdirectories of the job's directory, or `.` for all of it. Their content is saved while the job
+    /// runs, and restored in the next attempt or a retry. Cannot be combined with `working_directory` or `warm`.
+    pub checkpoint: Option<Texts>,
     /// The minimum time between two saves of `checkpoint`: `10m` by default, at least `10s`.
     pub checkpoint_every: Option<Duration>,
     /// If the same key is used again with the same content, no new job is created.
@@ -577,7 +577,6 @@ impl JobFile {
             ("team", &self.team, "expected a team's name"),
             ("charged_team", &self.charged_team, "expected a team's name"),
             ("queue", &self.queue, "expected a queue's name"),
-            ("checkpoint", &self.checkpoint, "expected a directory"),
             ("working_directory", &self.working_directory, "expected a directory"),
         ];
         match strings.into_iter().find(|(_, value, _)| value.as_deref() == Some("")) {
@@ -594,6 +593,8 @@ impl JobFile {
 
         if self.spelling.first_key().is_some() {
             FLAG_KEYS_LEVEL
+        } else if self.has_later_checkpoint() {
+            hodei_state::checkpoint::PROBATION_LEVEL
         } else if self.notify.is_some() {
             NOTIFICATIONS_LEVEL
         } else if matches!(self.resources.gpus(), Gpus::Fraction(_)) {

@@ -55,7 +55,7 @@ pub(super) fn integers<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -
 /// A string or a list of strings.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema)]
 #[schemars(untagged, inline)]
-pub(crate) enum Texts {
+pub enum Texts {
     One(String),
     List(Vec<String>),
 }

@@ -4,7 +4,10 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::text::{text, time};
+use crate::{
+    convert::checkpoints,
+    text::{text, time},
+};
 
 view! {
     /// A file, a directory or a symbolic link among the inputs or outputs of a job.
@@ -111,5 +114,20 @@ impl From<&v1::Bundle> for Bundle {
     fn from(bundle: &v1::Bundle) -> Self {
         let v1::Bundle { digest, size, unpacked, files } = bundle.clone();
         Self { digest, size, unpacked, files }
+    }
+}
+
+/// A single directory is a string, and several are a list.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum CheckpointDirectories {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl CheckpointDirectories {
+    pub(super) fn of(files: &v1::JobFiles) -> Option<Self> {
+        let mut directories = checkpoints::directories(files);
+        if directories.len() > 1 { Some(Self::Several(directories)) } else { directories.pop().map(Self::One) }
     }
 }

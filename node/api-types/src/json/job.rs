@@ -102,6 +102,9 @@ view! {
         pub checkpoints: Vec<Checkpoint> = job.checkpoints.iter().map(Checkpoint::from).collect(),
         /// Why a save of the newest attempt has failed or is overdue.
         pub checkpoint_error: Option<String> = text(&job.checkpoint_error),
+        /// What a crash has left in the checkpoint directories. It is restored only on request. Absent if there is none.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub unconfirmed_checkpoint: Option<Checkpoint> = job.unconfirmed_checkpoint.as_ref().map(Checkpoint::from),
     }
 }
 

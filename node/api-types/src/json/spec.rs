@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::Number;
 use utoipa::ToSchema;
 
-use super::file::{Input, Output};
+use super::file::{CheckpointDirectories, Input, Output};
 use crate::{
     jobfile::{Gpus, array::ids_text, units::DurationText},
     text::{number, text, time},
@@ -118,10 +118,10 @@ view! {
         /// Patterns for files that are not kept although they match `outputs`. Absent if there are none.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub exclude_outputs: Vec<String> = spec.files.iter().flat_map(|files| &files.excluded_outputs).cloned().collect(),
-        /// The directory that is saved while the job runs, and restored in its next attempt. Absent if there is none.
+        /// The directory or directories that are saved while the job runs, and restored in its next attempt. Absent if there is none.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
-        pub checkpoint: Option<String> = spec.files.as_ref().and_then(|files| text(&files.checkpoint)),
+        pub checkpoint: Option<CheckpointDirectories> = spec.files.as_ref().and_then(CheckpointDirectories::of),
         /// The minimum time between two saves, such as `10m`. Absent without `checkpoint`.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]

@@ -251,6 +251,7 @@ pub fn job(command: Command) -> Job {
             lost: false,
         }],
         checkpoint_error: "ckpt/log is open for writing".into(),
+        unconfirmed_checkpoint: None,
         default_timeout_ms: 0,
         times_out_at_ms: 0,
         spec: Some(spec(command)),

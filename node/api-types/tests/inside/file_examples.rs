@@ -26,6 +26,7 @@ pub fn files() -> JobFiles {
         outputs: vec![Output { path: "report".into(), optional: true }],
         excluded_outputs: vec!["**/*.tmp".into()],
         checkpoint: "ckpt".into(),
+        other_checkpoints: Vec::new(),
         checkpoint_every_ms: 300_000,
     }
 }

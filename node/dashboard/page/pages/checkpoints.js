@@ -47,5 +47,7 @@ function resumeOptions(job) {
     if (hasOneForEachTask(job)) options.push([name, `the ${name} checkpoint of each task`]);
     else if (checkpoint && !checkpoint.lost) options.push([name, `the ${name}, saved ${exact(checkpoint.saved_at)}`]);
   }
+  const unconfirmed = job.unconfirmed_checkpoint;
+  if (unconfirmed && !unconfirmed.lost) options.push(["unconfirmed", `the unconfirmed one, left ${exact(unconfirmed.saved_at)}`]);
   return [...options, ["none", "the beginning"]];
 }

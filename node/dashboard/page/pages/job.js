@@ -183,7 +183,7 @@ function definition(spec) {
       ["Uploads", spec.bundles.map((digest) => digest.slice(0, 12)).join(", ")],
       ["Inputs", spec.inputs.length > 0 && spec.inputs.map(({ job, path, to, optional }) =>
         [el("div", link("jobs", `job_${job}`)), el("small", [path ?? "all files", to && `to ${to}`, optional && "(optional)"].filter(Boolean).join(" "))])],
-      ["Checkpoint", spec.checkpoint && [code(spec.checkpoint), ` at most every ${spec.checkpoint_every}`]],
+      ["Checkpoint", spec.checkpoint && [code([spec.checkpoint].flat().join(", ")), ` at most every ${spec.checkpoint_every}`]],
       ["Outputs", spec.outputs.length > 0 && spec.outputs.map(({ path, optional }) => el("div", code(path), optional && " (optional)"))],
     ]),
     el("h2", script ? "Script" : "Command"),

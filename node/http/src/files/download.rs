@@ -53,6 +53,9 @@ pub struct DownloadQuery {
     /// A job's newest checkpoint instead of its outputs.
     #[serde(default)]
     checkpoint: bool,
+    /// A job's unconfirmed checkpoint, which a crash has left, instead of its outputs.
+    #[serde(default)]
+    unconfirmed: bool,
     /// One file, as the list names it. The request may have `Range`, `If-Range` and `If-None-Match`. Without it, the
     /// response is a tar.
     #[param(example = "dist/app.deb")]
@@ -118,7 +121,12 @@ async fn download(
         return Err(HttpError::invalid("pattern", "either `path` or `pattern`"));
     }
 
-    let selection = Selection { inputs: query.inputs, attempt: query.attempt, checkpoint: query.checkpoint };
+    let selection = Selection {
+        inputs: query.inputs,
+        attempt: query.attempt,
+        checkpoint: query.checkpoint || query.unconfirmed,
+        unconfirmed: query.unconfirmed,
+    };
     let contents = owner.contents(api, call, selection, query.pattern).await?;
 
     // A client that polls for a job's result must not get the file of an interrupted attempt.

@@ -55,6 +55,9 @@ pub struct FileQuery {
     /// A job's newest checkpoint instead of its outputs.
     #[serde(default)]
     checkpoint: bool,
+    /// A job's unconfirmed checkpoint, which a crash has left, instead of its outputs.
+    #[serde(default)]
+    unconfirmed: bool,
     /// Only files whose path matches, with or without the folder of their task or job.
     #[param(example = "dist/*.deb")]
     pattern: Option<String>,
@@ -91,6 +94,8 @@ struct Selection {
     inputs: bool,
     attempt: Option<u32>,
     checkpoint: bool,
+    /// Narrows `checkpoint`.
+    unconfirmed: bool,
 }
 
 /// The job or the pipeline that a path names.
@@ -117,13 +122,18 @@ impl Owner {
         pattern: Option<String>,
     ) -> Result<Contents, HttpError> {
         let patterns = parse_patterns("pattern", pattern.as_slice())?;
-        let Selection { inputs, attempt, checkpoint } = selection;
+        let Selection { inputs, attempt, checkpoint, unconfirmed } = selection;
         if attempt == Some(0) {
             return Err(HttpError::invalid("attempt", "1 or more"));
         }
 
-        let selector =
-            FileSelector { of: Some(self.of.clone()), inputs, attempt_number: attempt.unwrap_or(0), checkpoint };
+        let selector = FileSelector {
+            of: Some(self.of.clone()),
+            inputs,
+            attempt_number: attempt.unwrap_or(0),
+            checkpoint,
+            unconfirmed,
+        };
         let contents = api.files.contents(call, Some(selector)).await;
         Ok(contents.map_err(self.failed())?.matching(patterns))
     }
@@ -165,7 +175,12 @@ async fn list(api: &Api, call: Call, owner: Owner, query: FileQuery) -> Result<J
     let limit = page_size(query.limit)?;
     let start = query.cursor.map(|cursor| cursor.parse()).transpose().map_err(|_| bad_cursor())?;
 
-    let selection = Selection { inputs: query.inputs, attempt: query.attempt, checkpoint: query.checkpoint };
+    let selection = Selection {
+        inputs: query.inputs,
+        attempt: query.attempt,
+        checkpoint: query.checkpoint || query.unconfirmed,
+        unconfirmed: query.unconfirmed,
+    };
     let contents = owner.contents(api, call, selection, query.pattern).await?.starting_at(start.unwrap_or_default());
     let (files, contents) = contents.page(limit, call.deadline).await.map_err(owner.failed())?;
     if !query.partial {

@@ -87,6 +87,10 @@ pub struct Job {
     pub checkpoints: Vec<json::Checkpoint>,
     /// Why a save of the newest attempt has failed or is overdue.
     pub checkpoint_error: Option<String>,
+    /// What a crash has left in the checkpoint directories. It is restored only on request. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub unconfirmed_checkpoint: Option<json::Checkpoint>,
     /// The start deadline: the job ends if it has not started by then.
     pub start_by: Option<String>,
     /// The timeout that applies: that of `spec`, or else the default of the job's limits.
@@ -271,12 +275,9 @@ impl From<&v1::Job> for Job {
             open_needs: job.open_needs,
             values: view.values,
             outputs: view.outputs,
-            checkpoints: view
-                .checkpoints
-                .into_iter()
-                .map(|saved| json::Checkpoint { job: ids::job(&saved.job), ..saved })
-                .collect(),
+            checkpoints: view.checkpoints.into_iter().map(with_prefixed_id).collect(),
             checkpoint_error: view.checkpoint_error,
+            unconfirmed_checkpoint: view.unconfirmed_checkpoint.map(with_prefixed_id),
             start_by: view.start_by,
             timeout: view.timeout,
             times_out_at: view.times_out_at,
@@ -409,6 +410,10 @@ fn shell_quote(word: &str) -> String {
     } else {
         format!("'{}'", word.replace('\'', r"'\''"))
     }
+}
+
+fn with_prefixed_id(checkpoint: json::Checkpoint) -> json::Checkpoint {
+    json::Checkpoint { job: ids::job(&checkpoint.job), ..checkpoint }
 }
 
 #[cfg(test)]

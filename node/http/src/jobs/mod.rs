@@ -270,7 +270,7 @@ pub struct RetryChange {
     /// The timeout of the new job, such as `5d`.
     #[schema(value_type = Option<String>)]
     timeout: Option<jobfile::Duration>,
-    /// The checkpoint from which the new job resumes: `newest` (the default), `previous` or `none`.
+    /// The checkpoint from which the new job resumes: `newest` (the default), `previous`, `unconfirmed` or `none`.
     resume: Option<String>,
 }
 

@@ -104,7 +104,7 @@ pub struct RetryQuery {
     /// Retry even if that may overwrite a later run of the pipeline's group.
     #[serde(default)]
     force: bool,
-    /// The checkpoint from which the jobs resume: `newest` (the default), `previous` or `none`.
+    /// The checkpoint from which the jobs resume: `newest` (the default), `previous`, `unconfirmed` or `none`.
     resume: Option<String>,
     /// The same as `dry_run` in the body.
     #[serde(default)]

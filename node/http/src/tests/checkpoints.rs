@@ -94,7 +94,7 @@ async fn a_checkpoint_reaches_its_owner_and_a_retry_but_no_stranger() {
     for sequence in 1..=2 {
         let digest = upload(&node, &first, sequence).await;
         let request =
-            v1::SaveCheckpointRequest { attempt: first.attempt.clone(), sequence, digest, error: String::new() };
+            v1::SaveCheckpointRequest { attempt: first.attempt.clone(), sequence, digest, ..Default::default() };
         node.api.files.save_checkpoint(as_agent(), request).await.unwrap();
         assert_eq!(node.get(&download).await.1, sequence);
     }

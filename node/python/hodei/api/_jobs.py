@@ -28,7 +28,9 @@ from ._target import StrPath
 
 Self = TypeVar("Self", bound="_Work")
 # The choices for the checkpoint from which a retry starts.
-Resume = Literal["newest", "previous", "none"]
+Resume = Literal["newest", "previous", "unconfirmed", "none"]
+# `True` selects the newest checkpoint, and "unconfirmed" the one that a crash has left.
+Checkpoint = Literal[True, False, "unconfirmed"]
 # The results with which a user can mark a job.
 Mark = Literal["succeeded", "failed"]
 
@@ -128,9 +130,10 @@ class _Work(ABC):
         """
         return self._download_files(self._select_files(pattern), to)
 
-    def _select_files(self, pattern: str | None, *, attempt: int | None = None, checkpoint: bool = False) -> Json:
+    def _select_files(self, pattern: str | None, *, attempt: int | None = None, checkpoint: Checkpoint = False) -> Json:
         """Returns the query parameters that select files. Without `attempt` or `checkpoint`, first waits for the job or pipeline to end."""
-        query = {"pattern": pattern, "attempt": _options.positive("attempt", attempt), "checkpoint": checkpoint}
+        query = {"pattern": pattern, "attempt": _options.positive("attempt", attempt)}
+        query.update({"unconfirmed": True} if checkpoint == "unconfirmed" else {"checkpoint": checkpoint})
         if attempt is None and not checkpoint:
             self.wait()
         return {name: value for name, value in query.items() if value}
@@ -194,7 +197,7 @@ class Job(_Work):
         """The checkpoints that the cluster keeps, the newest first. Each has `attempt`, `saved_at`, `files` and `bytes`."""
         return list(self.info.get("checkpoints") or [])
 
-    def files(self, pattern: str | None = None, *, attempt: int | None = None, checkpoint: bool = False) -> list[str]:
+    def files(self, pattern: str | None = None, *, attempt: int | None = None, checkpoint: Checkpoint = False) -> list[str]:
         """Waits until the job ends, and lists its output files.
 
         If `attempt` or `checkpoint` is given, lists the files of that attempt or checkpoint instead, and does not wait.
@@ -202,7 +205,7 @@ class Job(_Work):
         return self._list_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint))
 
     def download(
-        self, to: StrPath = ".", pattern: str | None = None, *, attempt: int | None = None, checkpoint: bool = False
+        self, to: StrPath = ".", pattern: str | None = None, *, attempt: int | None = None, checkpoint: Checkpoint = False
     ) -> list[Path]:
         """Downloads the files that `files` lists into `to`, and returns their paths. Raises `NotFound` if any are missing."""
         return self._download_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint), to)
@@ -453,7 +456,7 @@ def release(connection: Connection, job: Job) -> None:
 
 def _resume_option(resume: Resume) -> Json:
     if resume not in get_args(Resume):
-        raise ValueError("resume: expected 'newest', 'previous' or 'none'")
+        raise ValueError("resume: expected 'newest', 'previous', 'unconfirmed' or 'none'")
     return {} if resume == "newest" else {"resume": resume}
 
 

@@ -248,9 +248,17 @@ impl Jobs {
         match call.commit(&self.handle, command).await? {
             (Outcome::Submitted { job, existing }, position) => {
                 let id = job.to_string();
-                let retry_of = of.to_string();
                 audit::record_created(&id);
-                Ok(RetryJobResponse { id, retry_of, existing, position: Some(position), memory_mb })
+
+                let newer = state.retry_with_newer_checkpoint(of, job).filter(|_| request.resume() != v1::Resume::None);
+                Ok(RetryJobResponse {
+                    id,
+                    retry_of: of.to_string(),
+                    existing,
+                    position: Some(position),
+                    memory_mb,
+                    newer_checkpoint_job_id: newer.map(|newer| newer.to_string()).unwrap_or_default(),
+                })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of a retry: {other:?}"))),
         }

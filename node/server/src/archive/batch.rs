@@ -299,7 +299,7 @@ impl Batch<'_> {
 
 /// The archive has only a job's final outputs, so its record must not offer other files.
 fn without_intermediate_files(mut job: Job) -> Job {
-    for checkpoint in &mut job.checkpoints {
+    for checkpoint in job.checkpoints.iter_mut().chain(&mut job.unconfirmed_checkpoint) {
         checkpoint.lost = true;
     }
     for attempt in &mut job.attempts {

@@ -10,6 +10,7 @@
 
 pub mod alerts;
 mod archive;
+mod checkpoints;
 mod copies;
 mod job_users;
 mod local;
@@ -184,6 +185,7 @@ impl Doctor {
         findings.extend(copies::examine(&view.state, &reports));
         findings.extend(alerts::examine_settings(&reports));
         findings.extend(notifications::examine(&reports, view.state.dropped_notifications(facts.now)));
+        findings.extend(checkpoints::examine(view.state.jobs_with_failing_saves()));
         findings.extend(releases::examine(&self.finalizer, &view.state));
         findings.extend(peers.warnings.disk_space_warning(me).map(|message| {
             finding("logs_space", Severity::Warning, String::new(), message, "hodei-node cluster retention")

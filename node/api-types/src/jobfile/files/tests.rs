@@ -124,9 +124,21 @@ fn a_checkpoint_is_a_subdirectory_that_old_nodes_cannot_ignore() {
 }
 
 #[test]
+fn several_directories_and_the_whole_directory_need_the_newest_nodes() {
+    for (value, directories) in [("['a', './b/', 'a']", &["a", "b"][..]), ("'./'", &["."]), ("['a', '.']", &["."])] {
+        let spec = spec(&format!("checkpoint = {value}")).unwrap();
+        assert_eq!(features(&spec), ["files", "checkpoint", "checkpoint_directories"]);
+
+        let submission = submit(spec).unwrap();
+        assert_eq!(submission.checkpoint.as_ref().unwrap().directories(), directories);
+        assert_eq!(submission.into_command().feature_level(), 8);
+    }
+}
+
+#[test]
 fn a_bad_checkpoint_names_its_field() {
     let field = |keys: &str| spec(keys).and_then(submit).unwrap_err().split(':').next().unwrap().to_owned();
-    for directory in ["", ".", "/data", "~/ckpt", "a/../..", "ckpt/*", "$HOME/ckpt", &"a".repeat(256)] {
+    for directory in ["", "/data", "~/ckpt", "a/../..", "ckpt/*", "$HOME/ckpt", &"a".repeat(256)] {
         assert_eq!(field(&format!("checkpoint = '{directory}'")), "checkpoint", "{directory}");
     }
     for (key, value) in

@@ -28,6 +28,7 @@ pub enum FileSet {
     /// The outputs of the attempt with this number.
     Attempt(u32),
     Checkpoint,
+    UnconfirmedCheckpoint,
 }
 
 impl Owner {
@@ -40,7 +41,8 @@ impl Owner {
             of: Some(of),
             inputs: set == FileSet::Inputs,
             attempt_number: if let FileSet::Attempt(number) = set { number } else { 0 },
-            checkpoint: set == FileSet::Checkpoint,
+            checkpoint: matches!(set, FileSet::Checkpoint | FileSet::UnconfirmedCheckpoint),
+            unconfirmed: set == FileSet::UnconfirmedCheckpoint,
         }
     }
 

@@ -404,7 +404,7 @@ fn parse_spec(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status>
     files::check_directory(&spec)?;
 
     let has_files = files::of_spec(&spec).is_some();
-    let has_checkpoint = spec.files.as_ref().is_some_and(|files| !files.checkpoint.is_empty());
+    let checkpoint = spec.files.as_ref().map(convert::checkpoints::options).transpose()?.flatten();
     let machines = spec.machines;
     let fraction = convert::gpu_fractions::from_wire(convert::gpu_fractions::hundredths(&spec))?;
     let mut spec = from_proto::spec(spec)?;
@@ -412,7 +412,7 @@ fn parse_spec(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status>
 
     // Add the constraints that the core would add on submission.
     if has_files {
-        let version = if has_checkpoint { agent::CHECKPOINTS } else { agent::FILES };
+        let version = checkpoint.map_or(agent::FILES, |options| options.agent_version());
         agent::require(&mut spec.extras.get_or_insert_default().constraints, version);
     }
     if machines > 0 {

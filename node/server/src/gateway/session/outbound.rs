@@ -7,6 +7,7 @@ use hodei_logs::hub::OpenMode;
 use hodei_proto::v1::{self, node_message::Kind};
 use hodei_state::{
     State,
+    checkpoint::PROBATION_LEVEL,
     files::{ATTEMPT_OUTPUTS_LEVEL, STORED_BUNDLE_LEVEL},
     ids::{AttemptRef, JobId},
     pipeline::JobOptions,
@@ -176,6 +177,8 @@ impl Session {
             owner: owner(state, id.job),
             bundles,
             resume_from: convert::checkpoints::to_wire(state, &state.checkpoints_before(id)),
+            is_fallback: state.has_fallen_back(id.job),
+            keeps_unconfirmed: state.feature_level() >= PROBATION_LEVEL,
             gpu_group: state.gpu_group(id.job).unwrap_or_default(),
             keeps_all_outputs: state.feature_level() >= ATTEMPT_OUTPUTS_LEVEL,
             takes_small_outputs: state.feature_level() >= STORED_BUNDLE_LEVEL,

@@ -27,7 +27,7 @@ use crate::{
         slurm::numbers::{is_batch_job, unused_id},
     },
     exit::{CommandResult, Failure},
-    output::Output,
+    output::{self, Output},
 };
 
 /// Retry jobs that failed, timed out or were cancelled, as new jobs with the same specs.
@@ -128,5 +128,11 @@ async fn retry(client: &Client, message: &RetryJobRequest) -> Result<RetriedJob,
         )));
     }
 
+    if !answer.newer_checkpoint_job_id.is_empty() {
+        output::note(format_args!(
+            "warning: job {} is an earlier retry of this job, and has a newer checkpoint; retry that job to keep its work",
+            answer.newer_checkpoint_job_id
+        ));
+    }
     Ok(RetriedJob::from(&answer))
 }

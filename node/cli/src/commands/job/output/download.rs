@@ -47,6 +47,8 @@ impl Args {
             self.confirm_owner(global, &client, &owner).await?;
         }
 
+        self.files.mention_unconfirmed(&client, &owner).await;
+
         let download = Download { to: self.to, set, patterns };
         let downloaded = download.run(&client, &owner).await?;
         let mut availability = downloaded.check_gone(&owner);

@@ -4,7 +4,10 @@ use hodei_api_types::json;
 use hodei_bundle::Pattern;
 use hodei_client::stdio::text_to_reader;
 use hodei_proto::v1::{File, ListFilesRequest};
-use hodei_state::{checkpoint::CHECKPOINT_LEVEL, files::ATTEMPT_OUTPUTS_LEVEL};
+use hodei_state::{
+    checkpoint::{CHECKPOINT_LEVEL, PROBATION_LEVEL},
+    files::ATTEMPT_OUTPUTS_LEVEL,
+};
 use indicatif::HumanBytes;
 
 use crate::{
@@ -53,9 +56,16 @@ pub struct Files {
     /// The output files of this attempt. By default, those of the newest attempt with files, or of the successful one
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), conflicts_with_all = ["pipeline", "inputs"])]
     attempt: Option<u32>,
-    /// The newest checkpoint instead of the output files, also while the job runs
-    #[arg(long, conflicts_with_all = ["pipeline", "inputs", "attempt"])]
-    checkpoint: bool,
+    /// The newest checkpoint instead of the output files, also while the job runs; =unconfirmed selects what a crash has left
+    #[arg(long, value_name = "WHICH", num_args = 0..=1, require_equals = true, default_missing_value = "newest")]
+    #[arg(conflicts_with_all = ["pipeline", "inputs", "attempt"])]
+    checkpoint: Option<CheckpointChoice>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum CheckpointChoice {
+    Newest,
+    Unconfirmed,
 }
 
 impl Files {
@@ -77,7 +87,11 @@ impl Files {
             feature_level::require(client, ATTEMPT_OUTPUTS_LEVEL, "--attempt").await?;
             return Ok(FileSet::Attempt(number));
         }
-        if self.checkpoint {
+        if self.checkpoint == Some(CheckpointChoice::Unconfirmed) {
+            feature_level::require(client, PROBATION_LEVEL, "--checkpoint=unconfirmed").await?;
+            return Ok(FileSet::UnconfirmedCheckpoint);
+        }
+        if self.checkpoint.is_some() {
             feature_level::require(client, CHECKPOINT_LEVEL, "--checkpoint").await?;
             return Ok(FileSet::Checkpoint);
         }
@@ -87,7 +101,7 @@ impl Files {
     /// Adds a tip to a message about missing outputs, if the job has a checkpoint. `command` is what the user has run.
     pub async fn with_checkpoint_tip(&self, client: &Client, owner: &Owner, command: &str, message: String) -> String {
         let Owner::Job(job) = owner else { return message };
-        if self.inputs || self.checkpoint || !has_checkpoint(client, owner, job).await.unwrap_or_default() {
+        if self.inputs || self.checkpoint.is_some() || !has_checkpoint(client, owner, job).await.unwrap_or_default() {
             return message;
         }
 
@@ -95,9 +109,22 @@ impl Files {
         format!("{message}\ntip: it has a checkpoint; did you mean `{command} {job} --checkpoint`?")
     }
 
+    /// Mentions an unconfirmed checkpoint that is newer than the one that the flags select. A failed lookup is ignored.
+    pub async fn mention_unconfirmed(&self, client: &Client, owner: &Owner) {
+        let (Owner::Job(name), Some(CheckpointChoice::Newest)) = (owner, self.checkpoint) else { return };
+        let Ok(job) = get(client, name, false).await else { return };
+
+        let newest_ms = job.checkpoints.first().map_or(0, |checkpoint| checkpoint.saved_at_ms);
+        if job.unconfirmed_checkpoint.is_some_and(|checkpoint| !checkpoint.lost && checkpoint.saved_at_ms > newest_ms) {
+            output::note(format_args!(
+                "the job has left newer files that may be incomplete; `--checkpoint=unconfirmed` selects them"
+            ));
+        }
+    }
+
     /// The message for a job or pipeline that has no files.
     pub fn no_files_message(&self, owner: &Owner) -> String {
-        let missing = match (self.inputs, self.checkpoint) {
+        let missing = match (self.inputs, self.checkpoint.is_some()) {
             (true, _) => "input files",
             (_, true) => "files in its checkpoint",
             _ => "output files",

@@ -14,7 +14,7 @@ use hodei_api_types::{
     },
     jobfile::{
         Array, Command, Constraint, Cores, Duration, Gpus, Ids, Instant, JobFile, JobFileError, LocalKeys, Notify,
-        Output, Preference, Secret, Shell, Size, Spelling, array::TaskIdsError, units,
+        Output, Preference, Secret, Shell, Size, Spelling, Texts, array::TaskIdsError, units,
     },
 };
 use hodei_proto::v1::{Attended, QueueJobRequest, SubmitJobRequest};
@@ -171,9 +171,9 @@ pub struct Options {
     /// Leave matching files out of the results, such as '**/*.map'; may be repeated
     #[arg(long, value_name = "PATTERN")]
     exclude_output: Vec<String>,
-    /// Save this subdirectory of the job while it runs, and restore it in the next attempt or a retry
+    /// Save this subdirectory of the job while it runs, and restore it in the next attempt or a retry; may be repeated; . saves the whole job directory
     #[arg(long, value_name = "DIR", conflicts_with_all = ["here", "working_directory", "warm"])]
-    checkpoint: Option<String>,
+    checkpoint: Vec<String>,
     /// Minimum time between two saves of the checkpoint (default 10m, at least 10s)
     #[arg(long, value_name = "TIME", value_parser = duration)]
     checkpoint_every: Option<Duration>,
@@ -294,7 +294,7 @@ impl Options {
         let conflicts = [
             ("working_directory", self.working_directory.is_some() || file.working_directory.is_some()),
             ("image", self.image.is_some() || file.image.is_some()),
-            ("checkpoint", self.checkpoint.is_some() || file.checkpoint.is_some()),
+            ("checkpoint", !self.checkpoint.is_empty() || file.checkpoint.is_some()),
         ];
         let conflict = conflicts.into_iter().find(|(_, is_given)| here && *is_given).map(|(key, _)| key);
         let has_uploads = self.here && !self.uploads.placeholders().is_empty();
@@ -408,7 +408,11 @@ impl Options {
         file.outputs.extend(self.output_file.into_iter().map(|path| Output { path, optional: false }));
         file.outputs.extend(self.optional_output_file.into_iter().map(|path| Output { path, optional: true }));
         file.exclude_outputs.extend(self.exclude_output);
-        file.checkpoint = self.checkpoint.or(file.checkpoint);
+        file.checkpoint = match &self.checkpoint[..] {
+            [] => file.checkpoint,
+            [only] => Some(Texts::One(only.clone())),
+            several => Some(Texts::List(several.to_vec())),
+        };
         file.checkpoint_every = self.checkpoint_every.or(file.checkpoint_every);
 
         file.user = self.user.or(file.user);

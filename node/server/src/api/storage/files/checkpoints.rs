@@ -1,8 +1,9 @@
 //! `SaveCheckpoint`: an agent's report of a checkpoint.
 
 use hodei_api_types::convert::{files, from_proto};
-use hodei_proto::v1::{SaveCheckpointRequest, SaveCheckpointResponse};
+use hodei_proto::v1::{CheckpointKind, SaveCheckpointRequest, SaveCheckpointResponse};
 use hodei_state::{
+    checkpoint::{Doubt, PROBATION_LEVEL},
     command::{Command, SaveCheckpoint},
     extensions::Extensions,
     ids::Caller,
@@ -38,9 +39,30 @@ impl Files {
             sequence: request.sequence,
             digest: (!request.digest.is_empty()).then(|| files::digest(&request.digest, "digest")).transpose()?,
             error: (!request.error.is_empty()).then(|| request.error.chars().take(MAX_ERROR_CHARS).collect()),
-            extensions: Extensions::default(),
+            extensions: self.details(&request)?,
         };
         call.commit(&self.handle, Command::SaveCheckpoint(Box::new(save))).await?;
         Ok(SaveCheckpointResponse {})
+    }
+
+    /// The fields of the request that the cluster's feature level can store.
+    fn details(&self, request: &SaveCheckpointRequest) -> Result<Extensions<SaveCheckpoint>, Status> {
+        let doubt = match CheckpointKind::try_from(request.kind) {
+            Ok(CheckpointKind::Closed) => None,
+            Ok(CheckpointKind::OnProbation) => Some(Doubt::OnProbation),
+            Ok(CheckpointKind::Unconfirmed) => Some(Doubt::Unconfirmed),
+            Err(_) => return Err(error::invalid("kind", "a known kind of checkpoint")),
+        };
+
+        // Unconfirmed content must never pass for a checkpoint. An agent sends it only if the cluster has the level.
+        let mut details = Extensions::default();
+        let has_level = self.handle.inspect(|state| state.feature_level() >= PROBATION_LEVEL);
+        if let Some(doubt) = doubt.filter(|doubt| has_level || *doubt == Doubt::Unconfirmed) {
+            details = details.with(SaveCheckpoint::DOUBT, &doubt);
+        }
+        if request.is_failing && has_level {
+            details = details.with(SaveCheckpoint::FAILING, &());
+        }
+        Ok(details)
     }
 }

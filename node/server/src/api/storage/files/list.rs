@@ -180,17 +180,17 @@ impl Files {
         let View { state, .. } = call.view(&self.handle, false).await?;
 
         // A task's checkpoints are stored with its array, and do not need the task's job.
-        if files == Intermediate::Checkpoint
+        if !matches!(files, Intermediate::Attempt(_))
             && let Err(SelectError::NoJob { array, number, state: Some(_) }) =
                 find::select_job(&state, &selector.text, call.caller)
         {
             call.check_read_job(&state, array)?;
-            return Listing::of_checkpoint(state, array, Some(number));
+            return Listing::of_checkpoint(state, array, Some(number), files);
         }
 
         match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, files) {
             (JobLocation::InState(job), Intermediate::Attempt(number)) => Listing::of_attempt(state, job, number),
-            (JobLocation::InState(job), Intermediate::Checkpoint) => Listing::of_checkpoint(state, job, None),
+            (JobLocation::InState(job), _) => Listing::of_checkpoint(state, job, None, files),
             (JobLocation::Archived(archived), Intermediate::Attempt(number)) if number == archived.job.attempt => {
                 self.job_listing(call, selector, Direction::Outputs).await
             }
@@ -230,6 +230,7 @@ impl Files {
 fn intermediate(selector: &FileSelector) -> Result<Option<Intermediate>, Status> {
     let (field, files) = match (selector.attempt_number, selector.checkpoint) {
         (0, false) => return Ok(None),
+        (0, true) if selector.unconfirmed => ("checkpoint", Intermediate::UnconfirmedCheckpoint),
         (0, true) => ("checkpoint", Intermediate::Checkpoint),
         (number, _) => ("attempt", Intermediate::Attempt(number)),
     };

@@ -145,9 +145,10 @@ impl Pipelines {
 
         run.is_changed = previous_plan.is_some() || changes.has_new_uploads;
         run.resume = checkpoints::resume(request.resume)?;
-        let has_previous = |job: &PlannedJob| state.has_previous_checkpoint(planned_job_id(old.id, &job.name));
-        if run.resume == Resume::Previous && !run.plan.jobs.iter().any(has_previous) {
-            return Err(error::invalid("resume", "newest or none, because no job has a previous checkpoint"));
+        let can_resume = |job: &PlannedJob| state.can_resume(planned_job_id(old.id, &job.name), run.resume);
+        if matches!(run.resume, Resume::Previous | Resume::Unconfirmed) && !run.plan.jobs.iter().any(can_resume) {
+            let wanted = if run.resume == Resume::Previous { "a previous" } else { "an unconfirmed" };
+            return Err(error::invalid("resume", &format!("newest or none, because no job has {wanted} checkpoint")));
         }
 
         let warnings = [changes.warnings, handler_warnings(&run), run.kept.warnings.clone()].concat();

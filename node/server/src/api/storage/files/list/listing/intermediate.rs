@@ -11,6 +11,7 @@ use crate::error::{self, code};
 pub enum Intermediate {
     Attempt(u32),
     Checkpoint,
+    UnconfirmedCheckpoint,
 }
 
 impl Listing {
@@ -54,30 +55,43 @@ impl Listing {
         }
     }
 
-    /// The newest checkpoint that is not lost, in the folder from which it was saved. An array has a folder for each
-    /// task, unless `task` selects one.
+    /// The newest checkpoint that is not lost, or the unconfirmed one, in the folder from which it was saved. An array
+    /// has a folder for each task, unless `task` selects one.
     ///
     /// # Errors
     /// The job has no checkpoint.
-    pub fn of_checkpoint(state: State, job: JobId, task: Option<u32>) -> Result<Self, Status> {
+    pub fn of_checkpoint(state: State, job: JobId, task: Option<u32>, files: Intermediate) -> Result<Self, Status> {
         let missing = |reason| error::not_found(code::UNKNOWN_BUNDLE, format!("job {job} {reason}"));
-        let directory = &state.checkpoint_options(job).ok_or_else(|| missing("has no checkpoint directory"))?.directory;
+        let options = state.checkpoint_options(job).ok_or_else(|| missing("has no checkpoint directory"))?;
+        let is_unconfirmed = files == Intermediate::UnconfirmedCheckpoint;
+        let folder = |task_folder: Option<String>| {
+            task_folder.as_deref().into_iter().chain(options.bundle_root()).collect::<Vec<_>>().join("/")
+        };
 
         let mut parts = Vec::new();
         if state.array(job).is_some_and(|array| !array.is_gang()) {
-            let tasks = state.checkpoints_by_task(job).filter(|(number, _)| task.is_none_or(|task| task == *number));
-            for (number, kept) in tasks {
-                let folder = if task.is_some() { directory.clone() } else { format!("{number}/{directory}") };
-                parts.extend(checkpoint_part(&state, job, kept, folder));
+            let by_task: Vec<(u32, Vec<Checkpoint>)> = if is_unconfirmed {
+                state.unconfirmed_by_task(job).map(|(number, checkpoint)| (number, vec![checkpoint])).collect()
+            } else {
+                state.checkpoints_by_task(job).map(|(number, kept)| (number, kept.to_vec())).collect()
+            };
+            for (number, kept) in by_task.into_iter().filter(|(number, _)| task.is_none_or(|task| task == *number)) {
+                parts.extend(checkpoint_part(&state, job, &kept, folder(task.is_none().then(|| number.to_string()))));
             }
         } else {
-            parts.extend(checkpoint_part(&state, job, &state.checkpoints(job), directory.clone()));
+            let kept =
+                if is_unconfirmed { Vec::from_iter(state.unconfirmed_checkpoint(job)) } else { state.checkpoints(job) };
+            parts.extend(checkpoint_part(&state, job, &kept, folder(None)));
         }
 
         // A job that is being cancelled may save once more.
         let stopping = is_stopping(&state, job);
         if parts.is_empty() && !stopping {
-            return Err(missing("has not saved a checkpoint"));
+            return Err(missing(match state.unconfirmed_by_task(job).next() {
+                _ if is_unconfirmed => "has no unconfirmed checkpoint",
+                Some(_) => "has not saved a checkpoint, but has left an unconfirmed one",
+                None => "has not saved a checkpoint",
+            }));
         }
         Ok(Self { stopping, ..Self::new(state, parts, 0) })
     }
