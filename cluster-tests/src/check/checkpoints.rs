@@ -8,6 +8,9 @@
 //! The same two lines in the other order break the rule, too: the cluster has then accepted a save of an attempt that
 //! had ended. A [`Version`] counts as recorded if its save was acknowledged, a user has read it, or an attempt has
 //! resumed from it.
+//!
+//! There are two exceptions. An unconfirmed checkpoint never counts as recorded. And the cluster may pass over a
+//! checkpoint on probation, but only after an attempt has failed to load it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +24,9 @@ struct Job {
     /// The first record that shows each version as recorded.
     recorded: BTreeMap<Version, RecordIndex>,
     resumes: Vec<Resume>,
+    unconfirmed: BTreeSet<Version>,
+    /// The first record in which an attempt fails to load each version.
+    unloadable: BTreeMap<Version, RecordIndex>,
 }
 
 struct Resume {
@@ -41,6 +47,13 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             Training::Written(version) => {
                 job.written.insert(*version);
             }
+            Training::Unconfirmed(version) => {
+                job.unconfirmed.insert(*version);
+            }
+            Training::Unloadable(version) => {
+                job.unloadable.entry(*version).or_insert(at);
+            }
+            Training::Saved(version) if job.unconfirmed.contains(version) => {}
             Training::Saved(version) => job.record(judge, at, *version),
             Training::Rejected(_) => rejected += 1,
             Training::Resumed { found: Content::Damaged(how), .. }
@@ -71,7 +84,16 @@ impl Job {
         if !self.written.contains(&version) {
             judge.invalid(format!("{}: the job has never written {}", judge.line(at), describe(Some(version))));
         }
+        if self.unconfirmed.contains(&version) {
+            judge.invalid(format!("{}: {} is unconfirmed, but is used", judge.line(at), describe(Some(version))));
+        }
         self.recorded.entry(version).or_insert(at);
+    }
+
+    /// The recorded versions that the cluster may not pass over at the record `at`, oldest first.
+    fn binding(&self, at: RecordIndex) -> impl DoubleEndedIterator<Item = (&Version, &RecordIndex)> {
+        let has_failed = move |version| self.unloadable.get(version).is_some_and(|failed_at| *failed_at < at);
+        self.recorded.iter().filter(move |(version, _)| !has_failed(*version))
     }
 
     fn resume(&mut self, judge: &mut Judge<'_>, resume: Resume) {
@@ -83,8 +105,7 @@ impl Job {
 
     /// A read must not return an older checkpoint than the newest one that was recorded when the read began.
     fn read(&mut self, judge: &mut Judge<'_>, at: RecordIndex, asked_ns: u64, found: Option<Version>) {
-        let newest =
-            self.recorded.iter().rfind(|(_, recorded_at)| judge.evidence.record(**recorded_at).t_ns < asked_ns);
+        let newest = self.binding(at).rfind(|(_, recorded_at)| judge.evidence.record(**recorded_at).t_ns < asked_ns);
         if let Some((&newest, &recorded_at)) = newest
             && found < Some(newest)
         {
@@ -99,7 +120,7 @@ impl Job {
 
     fn check_resumes(&self, judge: &mut Judge<'_>) {
         for &Resume { at, attempt, from } in &self.resumes {
-            let newest = self.recorded.iter().rfind(|(version, _)| version.attempt < attempt);
+            let newest = self.binding(at).rfind(|(version, _)| version.attempt < attempt);
             let Some((&missed, &recorded_at)) = newest.filter(|(version, _)| from < Some(**version)) else { continue };
 
             let lines = judge.lines(at, recorded_at);

@@ -14,6 +14,10 @@ pub enum Training {
     Saved(Version),
     /// The cluster has rejected a save because its attempt had ended.
     Rejected(Version),
+    /// The agent reports this checkpoint as unconfirmed.
+    Unconfirmed(Version),
+    /// The program has failed to load this checkpoint, which the agent has put on probation.
+    Unloadable(Version),
     /// A user has downloaded the newest checkpoint.
     Read { asked_ns: u64, found: Content },
 }

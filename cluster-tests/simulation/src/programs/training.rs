@@ -2,6 +2,9 @@
 //!
 //! Each save is a task that outlives its attempt, as a request in a slow network would. So an attempt that is lost, preempted or
 //! cancelled tries to record one more checkpoint, often after the next attempt has started.
+//!
+//! Some saves are unconfirmed. Others are on probation, and the program fails to load them. The job has no retries for failures,
+//! so it ends unless the cluster falls back for free.
 
 use std::{ops::Range, time::Duration};
 
@@ -11,7 +14,7 @@ use cluster_tests::{
     workload::training,
 };
 use hodei_fleet::process::Gateway;
-use hodei_proto::v1::{AttemptRef, SaveCheckpointRequest, file_service_client::FileServiceClient};
+use hodei_proto::v1::{AttemptRef, CheckpointKind, SaveCheckpointRequest, file_service_client::FileServiceClient};
 use tokio::{sync::oneshot, time::sleep};
 use tonic::{Code, Status};
 
@@ -24,7 +27,7 @@ const RECORD_DELAY: Duration = Duration::from_millis(900);
 const LATE_DELAY_MS: Range<u64> = 0..3_000;
 
 impl Attempt {
-    /// Saves one checkpoint after the other, until the attempt is killed.
+    /// Saves one checkpoint after the other, until the attempt is killed. Returns if it cannot load its checkpoint.
     pub(super) async fn train(&self) {
         let AttemptRef { job_id: job, attempt, .. } = self.id.clone();
         let context = &self.programs.context;
@@ -34,11 +37,21 @@ impl Attempt {
         let found = self
             .retry_transfer(async |channel| training::download(channel, offered, Some(self.id.clone())).await)
             .await;
+        let resumed = found.version();
         note(context, &job, Training::Resumed { attempt, found });
+        if let Some(version) = resumed.filter(|version| self.kind_of(*version) == CheckpointKind::OnProbation) {
+            note(context, &job, Training::Unloadable(version));
+            return self.process.fail();
+        }
 
         for step in 1..u32::MAX {
             let version = Version { attempt, step };
             note(context, &job, Training::Written(version));
+            let kind = self.kind_of(version);
+            if kind == CheckpointKind::Unconfirmed {
+                note(context, &job, Training::Unconfirmed(version));
+            }
+
             let packed = files::pack(training::FILE, training::encode(&job, version));
             self.retry_transfer(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
 
@@ -49,10 +62,21 @@ impl Attempt {
                 gateway: self.process.gateway.clone(),
                 attempt: self.id.clone(),
                 version,
+                kind,
                 digest: packed.bundle.digest,
             };
             self.programs.saves.borrow_mut().spawn_local(save.run(done));
             let _ = finished.await;
+        }
+    }
+
+    /// Every other checkpoint is doubtful, so that an attempt often ends with one.
+    fn kind_of(&self, version: Version) -> CheckpointKind {
+        match (version.attempt + version.step) % 4 {
+            _ if !self.process.run.keeps_unconfirmed => CheckpointKind::Closed,
+            0 => CheckpointKind::OnProbation,
+            2 => CheckpointKind::Unconfirmed,
+            _ => CheckpointKind::Closed,
         }
     }
 }
@@ -63,6 +87,7 @@ struct Save {
     gateway: Gateway,
     attempt: AttemptRef,
     version: Version,
+    kind: CheckpointKind,
     digest: String,
 }
 
@@ -92,6 +117,7 @@ impl Save {
             attempt: Some(self.attempt.clone()),
             sequence: self.version.step.into(),
             digest: self.digest.clone(),
+            kind: self.kind.into(),
             ..SaveCheckpointRequest::default()
         };
         within(FileServiceClient::new(channel).save_checkpoint(RunContext::ask(request))).await.map(drop)
