@@ -10,7 +10,7 @@
 # shellcheck disable=SC2016
 . "$(dirname "$0")/../harness.sh"
 
-readonly pages=(run-jobs/{jobs,gpus,arrays,files,long-jobs,job-files,python} automate/pipelines share/scheduling reference/command-line)
+readonly pages=(run-jobs/{jobs,gpus,arrays,files,long-jobs,manage-jobs,job-files,python} automate/pipelines share/scheduling reference/command-line)
 readonly runner=$repository/cluster-tests/system/docs/manual/run.py
 
 need_root "to give the workers their host names"
