@@ -57,13 +57,15 @@ impl FinalContent {
     pub fn after(end: &JobEnd) -> Self {
         let was_stopped = matches!(end.cause, Cause::Cancelled(_) | Cause::Timeout | Cause::HandedBack);
         let has_succeeded = end.status().success();
+        if end.out_of_memory {
+            return Self::Unconfirmed;
+        }
+
         match end.last_save {
-            _ if end.out_of_memory => Self::Unconfirmed,
-            LastSave::WriterKilled | LastSave::Crashed => Self::Unconfirmed,
             LastSave::Finished => Self::Complete,
             LastSave::Unknown | LastSave::NotRequested if has_succeeded => Self::Complete,
             LastSave::Unknown | LastSave::LogsInterrupted if has_succeeded || was_stopped => Self::OnProbation,
-            LastSave::Unknown | LastSave::NotRequested | LastSave::LogsInterrupted => Self::Unconfirmed,
+            _ => Self::Unconfirmed,
         }
     }
 }

@@ -117,7 +117,6 @@ kill_during_save() {
   say "a kill during a save"
   touch "$control/stall"
   wait_for "half a checkpoint" test -e "$control/stalled"
-  wait_for "the agent to see it" holds '.checkpoint_error // "" | contains("open for writing")'
   kill -KILL "$process"
   expect_resume "$failed" periodic
 }

@@ -70,3 +70,34 @@ async fn a_job_that_is_killed_while_it_saves_resumes_from_its_complete_checkpoin
     cli.ok(&["job", "retry", "work"]).await;
     wait_for_line(&cluster, "found whole").await;
 }
+
+#[tokio::test]
+async fn what_a_crash_leaves_in_several_directories_is_used_only_on_request() {
+    let script = r#"echo "found [$(cat a/model b/log | xargs)]"; echo 1 >a/model; echo 2 >b/log; exit 1"#;
+    let cluster = cluster_with_job(&["--checkpoint", "a", "--checkpoint", "b"], script).await;
+    let cli = cluster.cli();
+    cli.run(&["job", "wait", "work"]).await.expect(1);
+    assert!(cli.ok(&["job", "get", "work"]).await.contains("a and b, not saved; an unconfirmed one"));
+
+    assert!(cli.run(&["job", "download", "work", "--checkpoint"]).await.stderr.contains("--checkpoint=unconfirmed"));
+    cli.ok(&["job", "download", "work", "--checkpoint=unconfirmed"]).await;
+    assert_eq!(fs::read_to_string(cluster.dir().join("b/log")).unwrap(), "2\n");
+
+    cli.ok(&["job", "retry", "work", "--resume", "unconfirmed"]).await;
+    wait_for_line(&cluster, "found [1 2]").await;
+}
+
+#[tokio::test]
+async fn an_attempt_that_cannot_load_the_save_of_a_stop_is_repeated_without_it() {
+    let script = r#"
+        [ ! -e ckpt/broken ] || exit 1
+        [ "$HODEI_ATTEMPT" = 1 ] || exit 0
+        trap "touch ckpt/broken; exit 2" TERM; echo training; sleep 300 & wait"#;
+    let cluster = cluster_with_job(&["--checkpoint", "ckpt"], script).await;
+
+    wait_for_line(&cluster, "training").await;
+    drain(&cluster).await;
+    cluster.cli().ok(&["job", "wait", "work"]).await;
+    assert_eq!(cluster.cli().json(&["job", "get", "work"]).await["attempt"], 3);
+    wait_for_line(&cluster, "set aside as unconfirmed").await;
+}
