@@ -196,7 +196,7 @@ run_advisories() { cluster-tests/system/repository/deny.sh advisories; }
 # These test the programs of the tar, the packages and the wheels. The other steps need failpoints, or none of the programs.
 readonly shipped_suites=(
   api futures gangs examples compose usage upgrade vault archive kubernetes ec2 cloud-run azure-vm lambda slurm sbatch slurm-tools
-  slurm-queries mpi mpi-released interactive long-jobs forge deb lab vm
+  slurm-queries mpi mpi-released interactive long-jobs resume forge deb lab vm
 )
 
 run_build-shipped() { build_programs dist; }

@@ -36,6 +36,7 @@ scripts/sync-providers.py --check
 "$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/cloud-run cluster-tests/system/providers/cloud-run/cloud.py
 "$tools/bin/mypy" --strict --ignore-missing-imports --allow-subclassing-any cluster-tests/system/slurm/slurm-tools/*.py
 "$tools/bin/mypy" --strict --ignore-missing-imports --allow-subclassing-any cluster-tests/system/jobs/long-jobs/*.py
+"$tools/bin/mypy" --strict --ignore-missing-imports --allow-subclassing-any cluster-tests/system/jobs/resume/*.py
 "$tools/bin/mypy" --strict cluster-tests/system/jobs/interactive/server.py
 "$tools/bin/mypy" --strict scripts/failover-picture.py
 "$tools/bin/mypy" --strict cluster-tests/system/docs/manual/*.py

@@ -19,7 +19,8 @@ measure() {
 
 test_agent() {
   measure agent agent::{when_the_node_dies,the_output_of_short_jobs} guardian::killed_ leftovers::remaining_processes \
-    renewal::a_renewal_asks slots::a_late_extension watchdog::{without_an_agent,a_job_with_a_short_lease}
+    renewal::a_renewal_asks slots::a_late_extension watchdog::{without_an_agent,a_job_with_a_short_lease} \
+    checkpoints::open_files::a_gibibyte
 }
 test_raft() { measure raft recovery::a_single_node_is_ready replication::without_a_majority; }
 test_providers() { measure providers docker::bad_images_are_named_soon; }

@@ -60,7 +60,7 @@ impl Command {
             Self::UseToken(used) => role_level(used.role),
             Self::SubmitJob(submission) => spec_level(&submission.spec),
             Self::SubmitWithOptions(submission) if has_later_checkpoint_options(submission) => PROBATION_LEVEL,
-            Self::StartJob(start) if start.extensions.get(StartJob::RESUME) == Ok(Some(Resume::Unconfirmed)) => PROBATION_LEVEL,
+            Self::StartJob(start) if resumes_unconfirmed(start) => PROBATION_LEVEL,
             Self::SubmitWithOptions(submission) if is_interactive_gang(submission) => gang::INTERACTIVE_LEVEL,
             Self::SubmitWithOptions(submission) if has_pattern(submission) => PATTERNS_LEVEL,
             Self::SubmitWithOptions(submission) if has_exclusions(submission) => EXCLUSIONS_LEVEL,
@@ -196,6 +196,10 @@ fn has_later_checkpoint_options(submission: &SubmitWithOptions) -> bool {
     let options = submission.extensions.get(SubmitWithOptions::CHECKPOINT);
     matches!(options, Ok(Some(options)) if options.feature_level() >= PROBATION_LEVEL)
         || matches!(submission.extensions.get(SubmitWithOptions::RESUME_FROM), Ok(Some((_, Resume::Unconfirmed))))
+}
+
+fn resumes_unconfirmed(start: &StartJob) -> bool {
+    start.extensions.get(StartJob::RESUME) == Ok(Some(Resume::Unconfirmed))
 }
 
 fn has_pattern(submission: &SubmitWithOptions) -> bool {

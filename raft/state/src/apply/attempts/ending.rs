@@ -185,7 +185,8 @@ impl State {
         let Ending { by, reason, worker, eviction, can_retry, retry_cold, has_fallen_back } = *ending;
         let now = self.stamp();
 
-        // Declines, evictions, broken checkpoints and failures in a reused process are not the job's fault, and have their own rules.
+        // Declines, evictions, broken checkpoints and failures in a reused process are not the job's fault. They have
+        // their own rules.
         if job.cancel.is_none() {
             if by == EndedBy::Declined && self.feature_level() >= FREE_DECLINES_LEVEL {
                 return self.requeue_declined(job, eviction, worker, reason);

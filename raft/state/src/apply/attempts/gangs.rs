@@ -1,9 +1,9 @@
 //! Starts and ends the rounds of gangs, and decides their results ([`crate::gang`]).
 
-use super::checkpoints::TrialEnd;
 use std::collections::BTreeSet;
 
 use super::{
+    checkpoints::TrialEnd,
     ending::{retry_budget, retry_or_finish},
     scheduling::{CapacityCheck, out_of_date},
 };
