@@ -52,8 +52,14 @@ fn describe_argument(arg: &Arg, path: &str, lines: &mut Vec<String>) {
     names.dedup();
     let takes_value = arg.get_action().takes_values();
     for name in &names {
-        lines.push(format!("{path} {name}{}\n", if takes_value { " VALUE" } else { "" }));
+        if takes_value {
+            lines.push(format!("{path} {name} VALUE\n"));
+        }
+        if is_switch(arg) {
+            lines.push(format!("{path} {name}\n"));
+        }
     }
+
     let mut add = |what: String| lines.push(format!("{path} {}: {what}\n", names[0]));
     let many = arg.get_num_args().is_some_and(|count| count.max_values() > 1);
     if many || matches!(arg.get_action(), ArgAction::Append | ArgAction::Count) {
@@ -86,6 +92,12 @@ fn describe_argument(arg: &Arg, path: &str, lines: &mut Vec<String>) {
     for value in defaults.filter(|value| !value.starts_with('/')) {
         add(format!("is {value} by default"));
     }
+}
+
+/// Whether the flag may stand alone, and never takes the next word as its value.
+fn is_switch(arg: &Arg) -> bool {
+    let is_value_optional = arg.get_num_args().is_some_and(|count| count.min_values() == 0);
+    !arg.get_action().takes_values() || (is_value_optional && arg.is_require_equals_set())
 }
 
 /// Checks that `accepts` parses each command line in the `.uses` files of `program`.

@@ -77,9 +77,10 @@ preempt() {
 }
 
 time_out() {
-  local saved
+  local saved ran
   say "a timeout"
-  hodei job update "$job" --timeout 1s > /dev/null
+  ran=$(($(date +%s) - $(date --date "$(field '.attempts[-1].started_at')" +%s)))
+  hodei job update "$job" --timeout "$((ran + 10))s" > /dev/null
   expect_end timeout
   saved=$(last_number "$saved_line")
 
