@@ -10,6 +10,7 @@
 //! attempts/<job>-<n>/      the stored output of an attempt, and the final report of its watchdog
 //! work/<job>-<n>/          the job's private directory; `files` below it is the job directory
 //! work/first/              the private directory of a container's first job
+//! work/job-<hash>/         the private directory of a job with checkpoints, in all its attempts and retries
 //! work/<id>-<n>/           a private directory that several short jobs use, one after the other
 //! work/of-<uid>/           with `--isolate`: the gate, a directory that holds one user's private directories
 //! work/<id>.tmp/           with `--isolate`: the temporary files of a slot's jobs

@@ -20,6 +20,7 @@ mod reader;
 pub(super) mod script;
 pub mod secrets;
 pub mod slots;
+mod stable_dir;
 pub mod start;
 mod supervised_job;
 pub mod transfers;

@@ -25,6 +25,7 @@ use super::{
     script,
     secrets::Secrets,
     slots::{Slot, Slots, Workspace, group_name},
+    stable_dir,
     warm::{self, Identity},
 };
 use crate::{
@@ -243,6 +244,7 @@ impl Plan {
         {
             self.move_behind_gate(&mut workspace, user.as_ref());
         }
+        let has_dir = user.as_ref().is_ok_and(|user| self.claim_stable_dir(user.as_ref()));
 
         crate::failpoint!("agent::before-intent");
         let mut intent =
@@ -260,7 +262,7 @@ impl Plan {
         let mut allocation = Allocation { slot, workspace, limits };
         match journal.write_intent(&intent) {
             Ok(written) => {
-                let ready = user.and_then(|user| self.prepare_workspace(&mut allocation, user));
+                let ready = user.and_then(|user| self.prepare_workspace(&mut allocation, user, has_dir));
                 Ok((PreparedAttempt { allocation, intent, ready }, written))
             }
             Err(error) => {
@@ -275,6 +277,20 @@ impl Plan {
         let mut private = gate::path(job_dir::work_dir_of(&self.dirs.private), user.map(|user| &user.ids));
         private.extend(self.dirs.private.file_name());
         self.set_private_dir(workspace, private);
+    }
+
+    /// Moves a job with checkpoints to its [stable directory](stable_dir). Returns whether that has been created.
+    fn claim_stable_dir(&mut self, user: Option<&Account>) -> bool {
+        let has_checkpoints = files::of(&self.job.spec).is_some_and(|files| !files.checkpoint.is_empty());
+        if !has_checkpoints || self.dirs.private.ends_with(FIRST_JOB_DIR) {
+            return false;
+        }
+
+        let owner = self.job.owner.as_ref().map_or("", |owner| &owner.id);
+        let ids = user.map(|user| &user.ids);
+        let Some(private) = stable_dir::claim(&self.dirs.private, owner, &self.job.spec, ids) else { return false };
+        self.dirs.private = private;
+        true
     }
 
     /// Changes the path of the private directory, before it is created.
@@ -423,7 +439,12 @@ impl Plan {
     }
 
     /// Confines the job to its GPUs, and creates its private directory and sandbox.
-    fn prepare_workspace(&self, allocation: &mut Allocation, user: Option<Account>) -> Result<Readiness, StartError> {
+    fn prepare_workspace(
+        &self,
+        allocation: &mut Allocation,
+        user: Option<Account>,
+        has_dir: bool,
+    ) -> Result<Readiness, StartError> {
         let Allocation { slot, workspace, .. } = allocation;
         if let Some(isolation) = &self.settings.gpu_isolation {
             let confined = isolation.confine(workspace.cgroup.as_ref(), self.gpus.as_deref().unwrap_or_default());
@@ -434,6 +455,7 @@ impl Plan {
         let is_reused = workspace.warm_state.as_ref().is_some_and(|warm_state| warm_state.is_reused);
         let created = match &mut workspace.warm_state {
             Some(warm_state) => warm_state.prepare_dir(&self.dirs.private, &self.job.spec, ids),
+            None if has_dir => Ok(()),
             None => workspace.prepare_dir(&self.dirs.private, ids),
         };
 
