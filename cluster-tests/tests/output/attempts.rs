@@ -98,6 +98,6 @@ async fn an_attempt_that_cannot_load_the_save_of_a_stop_is_repeated_without_it()
     wait_for_line(&cluster, "training").await;
     drain(&cluster).await;
     cluster.cli().ok(&["job", "wait", "work"]).await;
-    assert_eq!(cluster.cli().json(&["job", "get", "work"]).await["attempt"], 3);
+    assert_eq!(cluster.cli().json(&["job", "get", "work"]).await["attempt"], 4);
     wait_for_line(&cluster, "set aside as unconfirmed").await;
 }

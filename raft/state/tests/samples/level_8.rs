@@ -14,7 +14,7 @@ use hodei_state::{
 use super::{ADMIN, History};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "c165b8f7c8b8827cb2c59f33c507420f";
+pub const HASH: &str = "5923ac695d9035592aaead579ac87bbf";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };

@@ -44,7 +44,7 @@ impl State {
 
     /// Whether a job has fallen back from a checkpoint on probation, and no attempt has shown yet if that has helped.
     pub fn has_fallen_back(&self, job: JobId) -> bool {
-        self.checkpoint_row(job).is_some_and(|row| row.suspect().is_some())
+        self.checkpoint_row(job).is_some_and(|row| row.suspect().is_some_and(|suspect| !row.kept.contains(&suspect)))
     }
 
     fn checkpoint_row(&self, job: JobId) -> Option<&Checkpoints> {

@@ -14,7 +14,7 @@ use hodei_state::{
 
 use crate::samples::{ADMIN, History, NEXT, NODE};
 
-const JOB: JobId = JobId(0x8c0);
+const JOB: JobId = JobId(0x8e0);
 
 pub(super) fn add(history: &mut History) {
     let retry = Retry { failure: 1, ..Retry::default() };
@@ -41,7 +41,7 @@ pub(super) fn add(history: &mut History) {
 
     let start = StartJob {
         job: JOB,
-        request: JobId(0x8c1),
+        request: JobId(0x8e1),
         rerun_if_ended: true,
         spec: None,
         constraints: Vec::new(),

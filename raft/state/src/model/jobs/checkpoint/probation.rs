@@ -11,7 +11,8 @@
 //! ```
 //!
 //! The *history* of a row is its kept and its pinned checkpoints. It always has the newest one that is not on probation.
-//! A fallback uses no retry. It shortens the history, so a job cannot fall back for ever.
+//! A fallback uses no retry. It shortens the history, so a job cannot fall back for ever. One failure may have any cause,
+//! so it takes two to send a job back to its beginning.
 
 use super::{Checkpoint, Checkpoints, KEPT_CHECKPOINTS, Resume};
 use crate::model::{files::Digest, ids::JobId};
@@ -55,8 +56,9 @@ impl Checkpoints {
         self.set_history(&history, &doubtful, is_on_trial.then_some((new.job, new.attempt)));
     }
 
-    /// Sets aside the checkpoint from which an attempt has resumed, and all that the attempt has saved. Does nothing and
-    /// returns false unless that checkpoint is on probation.
+    /// Sets aside the checkpoint from which an attempt has resumed, and all that the attempt has saved. If no checkpoint
+    /// would remain, the first failure only marks the suspect. Does nothing and returns false unless that checkpoint is
+    /// on probation.
     pub(crate) fn fall_back(&mut self, failed: Writer, is_lost: impl Fn(&Checkpoint) -> bool) -> bool {
         let doubtful = self.on_probation().unwrap_or_default();
         let history: Vec<_> = self.history().into_iter().filter(|checkpoint| !is_lost(checkpoint)).collect();
@@ -65,8 +67,13 @@ impl Checkpoints {
             return false;
         }
 
+        let is_first_failure = self.suspect().is_none();
         let suspect = self.suspect().unwrap_or(history[0]);
         self.extensions.set(Self::SUSPECT, &suspect);
+        if is_first_failure && earlier.len() == 1 {
+            return true;
+        }
+
         self.extensions.set(Self::UNCONFIRMED, &suspect);
         self.set_history(&earlier[1..], &doubtful, None);
         true
