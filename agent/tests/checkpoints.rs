@@ -104,6 +104,7 @@ async fn final_content_counts_after_a_success_and_is_unconfirmed_after_a_failure
     for (commands, saved, remark) in [
         ("mkdir ckpt/b; echo 1 >ckpt/b/a; ln -s $PWD/ckpt/b ckpt/last", "b/, b/a: 1, last -> b", ""),
         ("ln -s ../model ckpt/a", "a -> ../model", "the link ckpt/a is saved without its target"),
+        ("ln -s /bin/sh ckpt/a", "a -> /bin/sh", ""),
         ("mkdir ckpt/empty", "", ""),
         ("rmdir ckpt", "", ""),
         ("sleep 600 & echo 1 >ckpt/a", "a: 1", ""),
@@ -121,6 +122,22 @@ async fn final_content_counts_after_a_success_and_is_unconfirmed_after_a_failure
         let rest = stderr.strip_prefix(FRESH_START).unwrap();
         assert!(rest.contains(remark) && rest.is_empty() == remark.is_empty(), "{commands}: {rest}");
     }
+    world.until_cleared().await;
+}
+
+#[tokio::test]
+async fn a_retry_runs_in_the_directory_of_its_original() {
+    let world = World::new();
+
+    // The first job of a container has a constant directory already.
+    world.cluster.result(world.cluster.run(script("true")).await).await;
+
+    let mut saved = Vec::new();
+    for _ in 0..2 {
+        let key = world.cluster.run(job("pwd >ckpt/a")).await;
+        saved.extend(world.final_checkpoints(key).await);
+    }
+    assert_eq!(saved[0], saved[1]);
     world.until_cleared().await;
 }
 

@@ -56,6 +56,23 @@ async fn a_file_that_stays_open_becomes_a_log_and_survives_the_death_of_its_writ
 }
 
 #[tokio::test]
+async fn a_failed_job_that_has_deleted_its_half_result_does_not_get_it_back() {
+    let world = World::new();
+    let commands =
+        |cleanup| format!("echo 1 >ckpt/a; exec 3>ckpt/half; {}; echo 2 >ckpt/a; {cleanup}; exit 2", world.pause());
+    let deletes = world.cluster.run(job(&commands("rm ckpt/half"))).await;
+    let keeps = world.cluster.run(job(&commands("true"))).await;
+
+    for key in [deletes, keeps] {
+        assert_eq!(world.until_saved_slowly(key).await, "on probation a: 1, half: ");
+    }
+    world.proceed();
+
+    assert_eq!(world.final_checkpoints(deletes).await[1..], ["a: 2"]);
+    assert_eq!(world.final_checkpoints(keeps).await[1..], ["unconfirmed a: 2, half: "]);
+}
+
+#[tokio::test]
 async fn files_that_keep_growing_are_copied_at_one_instant() {
     let world = World::new();
     // Each byte goes to the large file first, and then to the small one.

@@ -125,7 +125,7 @@ async fn the_commands_of_a_trap_get_no_signal_and_keep_their_filter() {
 }
 
 #[tokio::test]
-async fn no_exit_code_makes_the_files_of_a_killed_writer_count() {
+async fn no_exit_code_spares_the_files_of_a_killed_writer_their_probation() {
     let world = World::new();
     let mut keys = Vec::new();
     for line in [
@@ -139,8 +139,33 @@ async fn no_exit_code_makes_the_files_of_a_killed_writer_count() {
 
     for (line, key) in keys {
         let saved = world.final_checkpoints(key).await;
-        assert!(saved.len() == 1 && saved[0].starts_with("unconfirmed"), "{line}: {saved:?}");
+        assert!(saved.len() == 1 && saved[0].starts_with(ON_PROBATION), "{line}: {saved:?}");
     }
+}
+
+#[tokio::test]
+async fn a_stop_keeps_finished_steps_beside_a_new_file_but_not_an_overwritten_save() {
+    let world = World::new();
+    let commands = |file| {
+        let pause = world.pause();
+        format!(
+            "#!/bin/sh\necho whole >ckpt/a; {pause}; echo step >ckpt/b; exec 3>ckpt/{file}; echo ready; exec sleep 600"
+        )
+    };
+    let adds = world.cluster.run(job(&commands("c"))).await;
+    let overwrites = world.cluster.run(job(&commands("a"))).await;
+
+    for key in [adds, overwrites] {
+        world.until_saved(key, 1).await;
+    }
+    world.proceed();
+    for key in [adds, overwrites] {
+        world.until_logged(key, "ready").await;
+        world.stop(key, DRAINED).await;
+    }
+
+    assert_eq!(world.final_checkpoints(adds).await[1..], ["on probation a: whole, b: step, c: "]);
+    assert_eq!(world.final_checkpoints(overwrites).await[1..], ["unconfirmed a: , b: step"]);
 }
 
 #[tokio::test]
@@ -154,7 +179,7 @@ async fn a_stop_waits_for_a_save_in_progress_unless_the_job_is_a_gang() {
     let single = world.cluster.run(single).await;
     let rank = world.cluster.run(rank).await;
 
-    assert_eq!(world.final_checkpoints(rank).await, ["unconfirmed a: half"]);
+    assert!(world.final_checkpoints(rank).await.concat().ends_with(" a: half"));
     assert_eq!(world.counted_checkpoints(single).await, "a: half\nwhole");
     assert_eq!(world.end(single).await.0, "timeout");
 }

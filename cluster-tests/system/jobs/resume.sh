@@ -92,7 +92,7 @@ kill_machine() {
   local dead saved
   say "the machine dies"
   dead=$(agent)
-  wait_for "a checkpoint of this attempt" holds ".checkpoints[0] | .job_id == \"$job\" and .attempt == $attempt"
+  wait_for "a checkpoint of this attempt" holds ".checkpoints[0] | .job == \"$job\" and .attempt == $attempt"
 
   # The promise is about time, so only time can test it.
   saved=$(last_number "$saved_line")

@@ -3,6 +3,7 @@
 //!
 //! - A file is *unfinished* while it is open for writing. Once it has been open for long, it counts as a *log*. SQLite's
 //!   files count as logs at once.
+//! - An open file *overwrites* a save if it is shorter than the closed file that had its name before.
 //! - A change *disturbs* the quiet, unless it is a write to an open file, or a closed file only grows.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -52,6 +53,7 @@ struct History {
     entry: Entry,
     open_since: Option<BootTime>,
     is_log: bool,
+    overwrites: bool,
     /// Whether the job appends to the file without keeping it open.
     is_growing: bool,
     changed_at: BootTime,
@@ -61,8 +63,10 @@ impl Activity {
     pub fn observe(&mut self, entries: impl IntoIterator<Item = (String, Entry)>, now: BootTime) {
         let mut previous = std::mem::take(&mut self.entries);
         for (path, entry) in entries {
-            let old = previous.remove(&path).filter(|old| old.entry.inode == entry.inode);
-            let new = History::after(old, entry, now);
+            let same_name = previous.remove(&path);
+            let old = same_name.filter(|old| old.entry.inode == entry.inode);
+            let overwrites = same_name.is_some_and(|old| old.is_overwritten_by(&entry));
+            let new = History { overwrites, ..History::after(old, entry, now) };
             self.entries.insert(path, new);
             if entry.role == Role::Journal {
                 continue;
@@ -94,6 +98,22 @@ impl Activity {
     /// The path of a file that is open for writing, if there is one.
     pub fn open_file(&self) -> Option<&str> {
         self.entries.iter().find(|(_, history)| history.entry.is_open).map(|(path, _)| path.as_str())
+    }
+
+    /// Whether files are unfinished, but none of them overwrites a save. A kill then destroys nothing that was saved.
+    pub fn is_only_adding(&self) -> bool {
+        let mut unfinished = self.entries.values().filter(|history| history.is_unfinished()).peekable();
+        unfinished.peek().is_some() && unfinished.all(|history| !history.overwrites)
+    }
+
+    /// The paths of the files that are open for writing, apart from SQLite's.
+    pub fn open_files(&self) -> impl Iterator<Item = &String> {
+        let open = self.entries.iter().filter(|(_, history)| history.entry.is_open);
+        open.filter(|(_, history)| history.entry.role == Role::Unknown).map(|(path, _)| path)
+    }
+
+    pub fn has(&self, path: &str) -> bool {
+        self.entries.contains_key(path)
     }
 
     /// The inodes of the logs.
@@ -131,7 +151,12 @@ impl History {
 
         let has_grown = changed.is_some_and(|old| !old.entry.is_open && !entry.is_open && entry.size > old.entry.size);
         let is_growing = has_grown || unchanged.is_some_and(|old| old.is_growing);
-        Self { entry, open_since, is_log, is_growing, changed_at: unchanged.map_or(now, |old| old.changed_at) }
+        let changed_at = unchanged.map_or(now, |old| old.changed_at);
+        Self { entry, open_since, is_log, overwrites: false, is_growing, changed_at }
+    }
+
+    fn is_overwritten_by(&self, entry: &Entry) -> bool {
+        entry.is_open && (self.overwrites || (!self.entry.is_open && entry.size < self.entry.size))
     }
 
     fn differs_from(&self, entry: &Entry) -> bool {
@@ -189,6 +214,21 @@ pub mod tests {
         assert!(is_unfinished_after(closed(100, 0), open(100, 0)));
         assert!(is_unfinished_after(open(100, 0), Entry { inode: 2, ..open(100, 0) }));
         assert!(is_unfinished_after(open(20, 1), open(100, 2)));
+    }
+
+    #[test]
+    fn an_unfinished_file_only_adds_unless_it_replaces_a_closed_one() {
+        for (entries, is_only_adding) in [
+            (&[open(5, 0)][..], true),
+            (&[closed(5, 0), open(6, 1)], true),
+            (&[open(5, 0), Entry { inode: 2, ..open(1, 1) }], true),
+            (&[closed(5, 0), open(1, 1), open(9, 2)], false),
+            (&[closed(5, 0), Entry { inode: 2, ..open(1, 1) }], false),
+            (&[closed(5, 0)], false),
+        ] {
+            let inspections: Vec<_> = (0..).zip(entries.iter().copied()).collect();
+            assert_eq!(after(&inspections).is_only_adding(), is_only_adding, "{entries:?}");
+        }
     }
 
     #[test]

@@ -154,13 +154,20 @@ impl Directories {
     pub fn describe(&self, opened: &OpenedDir) -> Content {
         let selection = opened.selection();
         let dangling_links = Selection::dangling_links(slice::from_ref(selection));
+        let dangling_link = dangling_links.iter().find(|link| !self.leaves_job_directory(link));
         Content {
             fingerprint: opened.fingerprint().to_string(),
             files: selection.files(),
             bytes: selection.bytes(),
-            dangling_link: dangling_links.first().map(|link| truncated(self.name_of(link))),
+            dangling_link: dangling_link.map(|link| truncated(self.name_of(link))),
             ..Content::default()
         }
+    }
+
+    /// Whether a link points to a file of the machine, as a virtual environment's `python` does.
+    fn leaves_job_directory(&self, link: &Path) -> bool {
+        let target = fs::read_link(self.root.join(self.bundle_root()).join(link));
+        target.is_ok_and(|target| target.is_absolute() && !target.starts_with(&self.root))
     }
 
     pub fn classify(&self, error: &Error) -> SaveError {

@@ -44,6 +44,8 @@ pub(super) struct PackedCheckpoint {
     pub fingerprint: Fingerprint,
     /// `None` if the job had ended.
     pub instant: Option<Instant>,
+    /// The [open files](Activity::open_files) when the capture began.
+    pub open_files: Vec<String>,
     bundle: Bundle,
     content: outputs::Content,
 }
@@ -57,7 +59,7 @@ impl PackedCheckpoint {
         };
 
         let bundle = Bundle { digest, size, unpacked: bytes, files: u32::try_from(files).unwrap_or(u32::MAX) };
-        Ok(Self { fingerprint, instant, bundle, content: outputs::Content::of(file, size)? })
+        Ok(Self { fingerprint, instant, open_files: Vec::new(), bundle, content: outputs::Content::of(file, size)? })
     }
 }
 
@@ -76,7 +78,10 @@ impl Uploader {
         inspected_bytes: u64,
     ) -> Result<PackedCheckpoint, SaveError> {
         let copied_bytes: u64 = activity.changing(BootTime::now()).map(|entry| entry.size).sum();
-        self.run(move |space| Action::Capture(space, activity, demand), pause, inspected_bytes + copied_bytes).await
+        let open_files = activity.open_files().cloned().collect();
+
+        let capture = move |space| Action::Capture(space, activity, demand);
+        Ok(PackedCheckpoint { open_files, ..self.run(capture, pause, inspected_bytes + copied_bytes).await? })
     }
 
     async fn run(

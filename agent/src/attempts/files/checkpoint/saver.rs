@@ -33,7 +33,7 @@ use crate::{
     store::checkpoint::{CheckpointDir, FinalContent, Fingerprint},
     watchdog::{
         handle::{JobStatus, OrderSender},
-        wire::{Cause, JobEnd, Order},
+        wire::{Cause, JobEnd, LastSave, Order},
     },
 };
 
@@ -46,6 +46,9 @@ const IDLE_INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 /// How many inodes of logs fit into an order.
 const MAX_LOGS: usize = 512;
+const HOW_TO_RESUME: &str = "; `job retry --resume unconfirmed` continues from it";
+/// Shells report the signal that has killed a command as an exit code above this one.
+const MAX_OWN_EXIT_CODE: i32 = 128;
 
 /// Dropping it cancels the saves in progress.
 pub struct Saver {
@@ -64,6 +67,10 @@ pub struct Saver {
     /// With the time since which the job has had this content.
     captured: Option<(PackedCheckpoint, BootTime)>,
     uploading: Option<AbortOnDropHandle<Result<Fingerprint, SaveError>>>,
+    /// The files that the last uploaded checkpoint has copied while they were open.
+    copied_open: Vec<String>,
+    /// Whether the job has ended without a sign that any of its writers was killed.
+    has_ended_orderly: bool,
     /// Whether the stop needs no further checkpoint.
     is_ready_to_stop: bool,
     /// The logs that the watchdog knows.
@@ -108,6 +115,8 @@ impl Saver {
             capturing: None,
             captured: None,
             uploading: None,
+            copied_open: Vec::new(),
+            has_ended_orderly: false,
             is_ready_to_stop: false,
             sent_logs: Vec::new(),
             has_warned: false,
@@ -289,6 +298,7 @@ impl Saver {
             return;
         };
 
+        self.copied_open.clone_from(&packed.open_files);
         let uploader = self.uploader.clone();
         let upload = async move {
             let had_open_files = packed.instant.is_some_and(|instant| instant.had_open_files);
@@ -330,6 +340,14 @@ impl Saver {
     pub fn job_ended(&mut self, end: Option<&JobEnd>) -> CheckpointDir {
         self.health.is_ending_well = end.is_some_and(|end| !is_failure(end));
         self.dir.final_content = end.map_or(FinalContent::Unconfirmed, FinalContent::after);
+        self.has_ended_orderly = end.is_some_and(is_orderly);
+
+        // A young file may be a step's output or a database as well as half a save. The next attempt will show which.
+        let has_lost_writer =
+            self.health.is_ending_well && end.is_some_and(|end| end.last_save == LastSave::WriterKilled);
+        if has_lost_writer && self.dir.keeps_unconfirmed && self.activity.is_only_adding() {
+            self.dir.final_content = FinalContent::OnProbation;
+        }
         self.dir.clone()
     }
 
@@ -366,6 +384,7 @@ impl Saver {
         let kind = match &self.dir.final_content {
             FinalContent::Complete => CheckpointKind::Closed,
             FinalContent::Inspected(fingerprint) if *fingerprint == content.fingerprint => CheckpointKind::Closed,
+            _ if self.has_ended_orderly && self.is_last_checkpoint_outdated(&activity) => CheckpointKind::Closed,
             _ if was_survived && !had_open_files => CheckpointKind::Closed,
             FinalContent::OnProbation => CheckpointKind::OnProbation,
             _ if was_survived => CheckpointKind::OnProbation,
@@ -381,11 +400,20 @@ impl Saver {
         let packed = self.uploader.pack(content.bytes).await?;
         self.uploader.store(&packed, kind, Purpose::FinalCheckpoint).await?;
         if kind == CheckpointKind::Unconfirmed {
-            self.uploader.attempt.remark(&format!("{doubt}, so they are kept as an unconfirmed checkpoint"));
+            self.uploader
+                .attempt
+                .remark(&format!("{doubt}, so they are kept as an unconfirmed checkpoint{HOW_TO_RESUME}"));
         } else {
             self.mark_saved(packed.fingerprint);
         }
         Ok(())
+    }
+
+    /// Whether the last checkpoint has half of a file that only looked like a log: the job has since closed it while it
+    /// ran, or deleted it. Tools such as `make` would take that half for a result. `left` describes the final content.
+    fn is_last_checkpoint_outdated(&self, left: &Activity) -> bool {
+        let is_still_open = |path: &String| self.activity.open_files().any(|open| open == path);
+        self.copied_open.iter().any(|path| !left.has(path) || !is_still_open(path))
     }
 
     fn warn_once(&mut self, message: &str) {
@@ -405,4 +433,11 @@ fn is_failure(end: &JobEnd) -> bool {
     let has_round_ended = matches!(&end.cause, Cause::Cancelled(reason) if reason == ROUND_ENDED);
     let was_stopped = !matches!(end.cause, Cause::Exited | Cause::LeaseLost) && !has_round_ended;
     end.out_of_memory || !(was_stopped || end.status().success())
+}
+
+/// Whether the job has exited or was stopped, and no writer is known to have been killed.
+fn is_orderly(end: &JobEnd) -> bool {
+    let has_exited = end.status().code().is_some_and(|code| code <= MAX_OWN_EXIT_CODE);
+    let has_writers_intact = matches!(end.last_save, LastSave::Unknown | LastSave::NotRequested) && !end.out_of_memory;
+    has_writers_intact && (has_exited || !is_failure(end))
 }
