@@ -169,8 +169,12 @@ impl Job {
 
         let (status, usage) = self.tree.main_exit().unwrap_or_default();
         let outlived_by = self.signalled_at.map(|at| BootTime::now().duration_since(at));
-        let last_save = self.checkpointing.as_ref().map(|it| it.last_save(&self.tree, was_killed)).unwrap_or_default();
-        JobEnd { cause, status, usage, outlived_by, last_save, ..JobEnd::default() }
+        let mut end = JobEnd { cause, status, usage, outlived_by, ..JobEnd::default() };
+        if let Some(checkpointing) = &self.checkpointing {
+            end.last_save = checkpointing.last_save(&self.tree, was_killed);
+            end.terminated_files = checkpointing.terminated_files(&self.tree, was_killed);
+        }
+        end
     }
 
     /// The job's output, if it was passed to an agent.

@@ -148,6 +148,10 @@ pub struct JobEnd {
     pub ran_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "LastSave::is_unknown")]
     pub last_save: LastSave,
+    /// The inodes of the unfinished checkpoint files whose writers have died of the stop's SIGTERM. Empty if SIGKILL or
+    /// a crash may have interrupted a save as well.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub terminated_files: Vec<u64>,
 }
 
 /// What the watchdog has seen of the last save of a job with checkpoints, besides the job's exit status.
@@ -249,7 +253,7 @@ mod tests {
             r#"{"Ended":{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1,
                 "system_ms":2, "largest_kib":3}, "group_killed":true, "outlived_by":{"secs":4, "nanos":0},
                 "warm":{"stays":true, "keep_files":["f"], "is_reused":true, "is_unread":true, "violation":"v"},
-                "ran_ms":5, "last_save":"Finished"}}"#,
+                "ran_ms":5, "last_save":"WriterKilled", "terminated_files":[7]}}"#,
         );
 
         assert_round_trip::<Vec<LastSave>>(r#"["NotRequested", "LogsInterrupted", "WriterKilled", "Crashed"]"#);

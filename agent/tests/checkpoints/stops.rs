@@ -90,6 +90,8 @@ async fn the_end_of_a_program_decides_how_far_its_last_save_counts() {
         ),
         ("exec ./program train exit 1", 600, "on probation a: last"),
         ("exec ./program train true", 2, "on probation a: last"),
+        // As in Snakemake, a step starts before the last SIGTERM, and its output is removed afterwards.
+        ("exec ./program train 'sleep 600 >ckpt/step; rm ckpt/step; exit 1'", 2, "on probation a: last"),
         ("ulimit -c 0; exec ./program train 'kill -ABRT $$'", 600, "unconfirmed a: last"),
         ("exec ./program train 'exec 3>ckpt/half'", 2, "unconfirmed a: last, half: "),
     ] {
@@ -179,7 +181,7 @@ async fn a_stop_waits_for_a_save_in_progress_unless_the_job_is_a_gang() {
     let single = world.cluster.run(single).await;
     let rank = world.cluster.run(rank).await;
 
-    assert!(world.final_checkpoints(rank).await.concat().ends_with(" a: half"));
+    assert_eq!(world.final_checkpoints(rank).await, ["on probation a: half"]);
     assert_eq!(world.counted_checkpoints(single).await, "a: half\nwhole");
     assert_eq!(world.end(single).await.0, "timeout");
 }

@@ -33,6 +33,8 @@ use crate::host::{clock::BootTime, job_dir::FOLDER};
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// The other members of a gang wait for a frozen one, and may time out.
 const MAX_GANG_PAUSE: Duration = Duration::from_secs(10);
+/// How many inodes fit into the report of a job's end.
+const MAX_TERMINATED_FILES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointSettings {
@@ -162,6 +164,13 @@ impl Checkpointing {
             Some(stop) if !was_killed && stop.have_programs_succeeded(tree) => LastSave::Finished,
             _ => LastSave::Unknown,
         }
+    }
+
+    /// See [`JobEnd::terminated_files`](super::wire::JobEnd::terminated_files). Call it like [`Self::last_save`].
+    pub fn terminated_files(&self, tree: &ProcessTree, was_killed: bool) -> Vec<u64> {
+        let has_other_doubt = self.killed == Some(Writing::Unfinished) || stop::has_crashed(tree, was_killed);
+        let stop = self.stop.as_ref().filter(|_| !has_other_doubt);
+        stop.into_iter().flat_map(StagedStop::interrupted_files).copied().take(MAX_TERMINATED_FILES).collect()
     }
 
     pub fn poll_fd(&self) -> Option<BorrowedFd<'_>> {

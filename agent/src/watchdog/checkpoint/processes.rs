@@ -90,22 +90,31 @@ impl Process {
 
 impl CheckpointFiles {
     pub fn written_by(&self, pid: Pid) -> Writing {
+        self.open_files(pid).into_iter().map(|(_, writing)| writing).max().unwrap_or_default()
+    }
+
+    /// The inodes of the unfinished files that a process writes.
+    pub fn unfinished_of(&self, pid: Pid) -> impl Iterator<Item = u64> {
+        self.open_files(pid).into_iter().filter(|(_, writing)| *writing == Writing::Unfinished).map(|(inode, _)| inode)
+    }
+
+    fn open_files(&self, pid: Pid) -> Vec<(u64, Writing)> {
         let read = || {
-            let mut writing = Writing::Nothing;
+            let mut files = Vec::new();
             for descriptor in fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten() {
                 match fs::read_link(descriptor.path()) {
-                    Ok(target) => writing = writing.max(self.classify(pid, &descriptor, &target).unwrap_or_default()),
+                    Ok(target) => files.extend(self.classify(pid, &descriptor, &target)),
                     Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => return None,
                     Err(_) => {}
                 }
             }
-            Some(writing)
+            Some(files)
         };
         read_as_owner(pid, read).unwrap_or_default()
     }
 
-    /// `None` unless the descriptor writes to a file of the checkpoint.
-    fn classify(&self, pid: Pid, descriptor: &fs::DirEntry, target: &Path) -> Option<Writing> {
+    /// The inode and the kind of the descriptor's file; `None` unless it writes to a file of the checkpoint.
+    fn classify(&self, pid: Pid, descriptor: &fs::DirEntry, target: &Path) -> Option<(u64, Writing)> {
         // Check the path first, because `stat` could block on another file system.
         self.directories.iter().find(|directory| target.starts_with(directory))?;
         let file = fs::metadata(descriptor.path()).ok().filter(|file| file.is_file() && file.nlink() > 0)?;
@@ -116,7 +125,7 @@ impl CheckpointFiles {
 
         // A file in append mode is a log, however young it is.
         let is_log = flags & O_APPEND != 0 || is_journal(target) || self.logs.contains(&file.ino());
-        Some(if is_log { Writing::Logs } else { Writing::Unfinished })
+        Some((file.ino(), if is_log { Writing::Logs } else { Writing::Unfinished }))
     }
 }
 

@@ -3,7 +3,7 @@
 //! Each wave is chosen and sent while the job is frozen. So no process forks or opens a file in between, and no shell
 //! starts its next command because its child has died first.
 
-use std::{os::unix::process::ExitStatusExt as _, process::ExitStatus, time::Duration};
+use std::{collections::BTreeSet, os::unix::process::ExitStatusExt as _, process::ExitStatus, time::Duration};
 
 use nix::{
     libc::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV, SIGSYS, SIGTERM, SIGTRAP},
@@ -39,6 +39,8 @@ pub struct StagedStop {
     check_at: BootTime,
     /// The most that a process was writing when it died of SIGTERM.
     interrupted: Writing,
+    /// The inodes of the unfinished files whose writers have died of SIGTERM.
+    interrupted_files: BTreeSet<u64>,
     /// The handlers that have got SIGTERM.
     handlers: Vec<Pid>,
     /// Whether SIGTERM has killed a process that is not a shell.
@@ -54,6 +56,7 @@ impl StagedStop {
             freeze: None,
             check_at: schedule.checkpoint_by,
             interrupted: Writing::Nothing,
+            interrupted_files: BTreeSet::new(),
             handlers: Vec::new(),
             has_killed_program: false,
         }
@@ -69,6 +72,10 @@ impl StagedStop {
 
     pub fn interrupted(&self) -> Writing {
         self.interrupted
+    }
+
+    pub fn interrupted_files(&self) -> &BTreeSet<u64> {
+        &self.interrupted_files
     }
 
     pub fn next_check(&self) -> BootTime {
@@ -139,6 +146,7 @@ impl StagedStop {
         for target in targets {
             if target.on_sigterm == Reaction::Dies {
                 self.interrupted = self.interrupted.max(files.written_by(target.pid));
+                self.interrupted_files.extend(files.unfinished_of(target.pid));
                 self.has_killed_program |= !target.is_shell;
             }
             if target.is_handler() {

@@ -3,7 +3,7 @@
 //!
 //! - A file is *unfinished* while it is open for writing. Once it has been open for long, it counts as a *log*. SQLite's
 //!   files count as logs at once.
-//! - An open file *overwrites* a save if it is shorter than the closed file that had its name before.
+//! - A file *overwrites* a save if it is shorter than the closed file that had its name before.
 //! - A change *disturbs* the quiet, unless it is a write to an open file, or a closed file only grows.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -100,10 +100,9 @@ impl Activity {
         self.entries.iter().find(|(_, history)| history.entry.is_open).map(|(path, _)| path.as_str())
     }
 
-    /// Whether files are unfinished, but none of them overwrites a save. A kill then destroys nothing that was saved.
-    pub fn is_only_adding(&self) -> bool {
-        let mut unfinished = self.entries.values().filter(|history| history.is_unfinished()).peekable();
-        unfinished.peek().is_some() && unfinished.all(|history| !history.overwrites)
+    /// Whether any of the files with these inodes overwrites a save.
+    pub fn overwrites_any(&self, inodes: &[u64]) -> bool {
+        self.entries.values().any(|history| history.overwrites && inodes.contains(&history.entry.inode))
     }
 
     /// The paths of the files that are open for writing, apart from SQLite's.
@@ -156,7 +155,8 @@ impl History {
     }
 
     fn is_overwritten_by(&self, entry: &Entry) -> bool {
-        entry.is_open && (self.overwrites || (!self.entry.is_open && entry.size < self.entry.size))
+        let is_same_write = self.entry.is_open || !self.differs_from(entry);
+        if is_same_write { self.overwrites } else { entry.size < self.entry.size }
     }
 
     fn differs_from(&self, entry: &Entry) -> bool {
@@ -217,17 +217,20 @@ pub mod tests {
     }
 
     #[test]
-    fn an_unfinished_file_only_adds_unless_it_replaces_a_closed_one() {
-        for (entries, is_only_adding) in [
-            (&[open(5, 0)][..], true),
-            (&[closed(5, 0), open(6, 1)], true),
-            (&[open(5, 0), Entry { inode: 2, ..open(1, 1) }], true),
-            (&[closed(5, 0), open(1, 1), open(9, 2)], false),
-            (&[closed(5, 0), Entry { inode: 2, ..open(1, 1) }], false),
-            (&[closed(5, 0)], false),
+    fn a_file_overwrites_a_save_if_it_has_cut_a_closed_one_short() {
+        let replacement = Entry { inode: 2, ..open(1, 1) };
+        for (entries, overwrites) in [
+            (&[open(5, 0)][..], false),
+            (&[closed(5, 0), open(6, 1)], false),
+            (&[open(5, 0), replacement], false),
+            (&[closed(5, 0), replacement], true),
+            (&[closed(5, 0), closed(1, 1)], true),
+            (&[closed(5, 0), open(1, 1), closed(9, 2), closed(9, 2)], true),
+            (&[closed(5, 0), closed(4, 1), open(6, 2)], false),
         ] {
             let inspections: Vec<_> = (0..).zip(entries.iter().copied()).collect();
-            assert_eq!(after(&inspections).is_only_adding(), is_only_adding, "{entries:?}");
+            assert_eq!(after(&inspections).overwrites_any(&[1, 2]), overwrites, "{entries:?}");
+            assert!(!after(&inspections).overwrites_any(&[3]));
         }
     }
 

@@ -71,6 +71,8 @@ pub struct Saver {
     copied_open: Vec<String>,
     /// Whether the job has ended without a sign that any of its writers was killed.
     has_ended_orderly: bool,
+    /// See [`JobEnd::terminated_files`]. Empty unless the cluster can fall back.
+    terminated_files: Vec<u64>,
     /// Whether the stop needs no further checkpoint.
     is_ready_to_stop: bool,
     /// The logs that the watchdog knows.
@@ -117,6 +119,7 @@ impl Saver {
             uploading: None,
             copied_open: Vec::new(),
             has_ended_orderly: false,
+            terminated_files: Vec::new(),
             is_ready_to_stop: false,
             sent_logs: Vec::new(),
             has_warned: false,
@@ -341,12 +344,8 @@ impl Saver {
         self.health.is_ending_well = end.is_some_and(|end| !is_failure(end));
         self.dir.final_content = end.map_or(FinalContent::Unconfirmed, FinalContent::after);
         self.has_ended_orderly = end.is_some_and(is_orderly);
-
-        // A young file may be a step's output or a database as well as half a save. The next attempt will show which.
-        let has_lost_writer =
-            self.health.is_ending_well && end.is_some_and(|end| end.last_save == LastSave::WriterKilled);
-        if has_lost_writer && self.dir.keeps_unconfirmed && self.activity.is_only_adding() {
-            self.dir.final_content = FinalContent::OnProbation;
+        if let Some(end) = end.filter(|_| self.health.is_ending_well && self.dir.keeps_unconfirmed) {
+            self.terminated_files.clone_from(&end.terminated_files);
         }
         self.dir.clone()
     }
@@ -387,7 +386,7 @@ impl Saver {
             _ if self.has_ended_orderly && self.is_last_checkpoint_outdated(&activity) => CheckpointKind::Closed,
             _ if was_survived && !had_open_files => CheckpointKind::Closed,
             FinalContent::OnProbation => CheckpointKind::OnProbation,
-            _ if was_survived => CheckpointKind::OnProbation,
+            _ if was_survived || self.has_cut_only_new_files(&activity) => CheckpointKind::OnProbation,
             _ => CheckpointKind::Unconfirmed,
         };
 
@@ -414,6 +413,12 @@ impl Saver {
     fn is_last_checkpoint_outdated(&self, left: &Activity) -> bool {
         let is_still_open = |path: &String| self.activity.open_files().any(|open| open == path);
         self.copied_open.iter().any(|path| !left.has(path) || !is_still_open(path))
+    }
+
+    /// Whether SIGTERM has interrupted unfinished files, but has destroyed no save. Such a file may be a step's output or
+    /// a young database as well as half a save, and the next attempt will show which.
+    fn has_cut_only_new_files(&self, left: &Activity) -> bool {
+        !self.terminated_files.is_empty() && !left.overwrites_any(&self.terminated_files)
     }
 
     fn warn_once(&mut self, message: &str) {
