@@ -89,7 +89,7 @@ pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<Str
     let mut now = answer_all(cluster, commands).await;
     for ((command, released), (_, now)) in released.iter_mut().zip(&mut now) {
         if command == "cluster status" && released.get("findings").is_some() {
-            drop_local_findings(&mut released["findings"]);
+            drop_passing_findings(&mut released["findings"]);
             await_findings(cluster, &released["findings"], &mut now["findings"]).await;
         }
     }
@@ -98,12 +98,13 @@ pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<Str
     both.flat_map(|((command, released), (_, now))| differences(command, released, now)).collect()
 }
 
-/// Removes the warnings about a worker that shares its machine with a node. They depend on the machine and its boot, so
-/// a later run cannot reproduce them.
-fn drop_local_findings(findings: &mut Value) {
+/// Removes the findings that a later run cannot reproduce. Those about a worker that shares its machine with a node depend
+/// on the machine and its boot. That about missing copies of logs ends as soon as the restarted nodes have made them.
+fn drop_passing_findings(findings: &mut Value) {
     let is_about_worker = |finding: &Value| finding["message"].as_str().is_some_and(|text| text.contains("on worker "));
     if let Some(all) = findings.as_array_mut() {
         all.retain(|finding| finding["code"] != "jobs_read_keys" || !is_about_worker(finding));
+        all.retain(|finding| finding["code"] != "logs_one_copy");
     }
 }
 
@@ -112,7 +113,7 @@ fn drop_local_findings(findings: &mut Value) {
 async fn await_findings(cluster: &Cluster, released: &Value, findings: &mut Value) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        drop_local_findings(findings);
+        drop_passing_findings(findings);
         // Findings have no id and are compared by position. So drop those with codes that the release did not have.
         let is_released =
             |finding: &Value| released.as_array().into_iter().flatten().any(|it| it["code"] == finding["code"]);

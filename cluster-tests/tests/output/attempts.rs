@@ -99,5 +99,5 @@ async fn an_attempt_that_cannot_load_the_save_of_a_stop_is_repeated_without_it()
     drain(&cluster).await;
     cluster.cli().ok(&["job", "wait", "work"]).await;
     assert_eq!(cluster.cli().json(&["job", "get", "work"]).await["attempt"], 4);
-    wait_for_line(&cluster, "set aside as unconfirmed").await;
+    assert!(cluster.cli().run(&["job", "logs", "work"]).await.stderr.contains("set aside as unconfirmed"));
 }
