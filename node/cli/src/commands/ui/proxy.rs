@@ -4,7 +4,11 @@
 //! A request must carry the proxy's own key or an API key. An API key is forwarded to the node, which verifies it and
 //! uses it instead of the user's certificate.
 
-use std::{net::Ipv4Addr, sync::Arc};
+use std::{
+    net::Ipv4Addr,
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use axum::{
     Router,
@@ -162,8 +166,8 @@ impl UpstreamRequest {
             headers.insert(REQUEST_ID_KEY, id.expect("a UUID is ASCII"));
         }
 
-        let path = head.uri.path_and_query().cloned();
-        Self { method: head.method.clone(), uri: path.map_or_else(Uri::default, Uri::from), headers, body }
+        let path = head.uri.path_and_query().cloned().map_or_else(Uri::default, Uri::from);
+        Self { method: head.method.clone(), uri: with_run_time(path, SystemTime::now()), headers, body }
     }
 
     /// Sends the request to one node. A 503 response becomes an error, so that the client tries another node.
@@ -195,6 +199,19 @@ impl UpstreamRequest {
     }
 }
 
+/// Gives a manual run of a schedule the time `now`, unless it has one. Nodes recognize a repeated run by its time.
+fn with_run_time(path: Uri, now: SystemTime) -> Uri {
+    let is_run = matches!(path.path().split('/').collect::<Vec<_>>()[..], ["", "api", "v1", "schedules", _, "run"]);
+    let query = path.query().unwrap_or_default();
+    if !is_run || query.split('&').any(|field| field.starts_with("at_ms=")) {
+        return path;
+    }
+
+    let at_ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let separator = if query.is_empty() { "" } else { "&" };
+    format!("{}?{query}{separator}at_ms={at_ms}", path.path()).parse().unwrap_or(path)
+}
+
 /// Converts the JSON body of a 503 response to a gRPC status.
 fn unavailable(error: &Value) -> Status {
     let text = |field: &str| error[field].as_str().unwrap_or_default().to_owned();
@@ -218,5 +235,17 @@ mod tests {
         let names: Vec<_> = outgoing.headers.keys().map(header::HeaderName::as_str).collect();
         assert_eq!(names, ["content-type", IDEMPOTENCY_KEY, REQUEST_ID_KEY]);
         assert_eq!((bearer(&head.headers), form_key(b"x=1&key=k")), (Some("k"), Some("k")));
+    }
+
+    #[test]
+    fn only_the_run_of_a_schedule_without_a_time_gets_one() {
+        for (path, forwarded) in [
+            ("/api/v1/schedules/a/run", "/api/v1/schedules/a/run?at_ms=0"),
+            ("/api/v1/schedules/a/run?due=b", "/api/v1/schedules/a/run?due=b&at_ms=0"),
+            ("/api/v1/schedules/a/run?at_ms=5", "/api/v1/schedules/a/run?at_ms=5"),
+            ("/api/v1/schedules/run", "/api/v1/schedules/run"),
+        ] {
+            assert_eq!(with_run_time(Uri::from_static(path), UNIX_EPOCH), forwarded);
+        }
     }
 }

@@ -148,7 +148,7 @@ impl Pipelines {
         let can_resume = |job: &PlannedJob| state.can_resume(planned_job_id(old.id, &job.name), run.resume);
         if matches!(run.resume, Resume::Previous | Resume::Unconfirmed) && !run.plan.jobs.iter().any(can_resume) {
             let wanted = if run.resume == Resume::Previous { "a previous" } else { "an unconfirmed" };
-            return Err(error::invalid("resume", &format!("newest or none, because no job has {wanted} checkpoint")));
+            return Err(error::invalid("resume", format!("newest or none, because no job has {wanted} checkpoint")));
         }
 
         let warnings = [changes.warnings, handler_warnings(&run), run.kept.warnings.clone()].concat();
