@@ -41,7 +41,7 @@ const MAX_SMALL_FILE_BYTES: u64 = 1 << 20;
 const MAX_SMALL_COPIES_BYTES: u64 = 32 << 20;
 /// A job that is never quiet should at least leave its directories alone for this long. That bridges the gap between
 /// two files of one save.
-const LULL: Duration = Duration::from_millis(50);
+const MIN_LULL_DURATION: Duration = Duration::from_millis(50);
 /// How long a try waits for a lull, and for any instant without unfinished files.
 const LULL_TIMEOUT: Duration = Duration::from_secs(2);
 const INSTANT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -264,7 +264,7 @@ impl<'a> Capture<'a> {
         let required_quiet = match self.demand {
             Demand::Nothing if waited >= INSTANT_TIMEOUT => return Ok(()),
             Demand::Quiet => QUIET_PERIOD,
-            _ if waited < LULL_TIMEOUT => LULL,
+            _ if waited < LULL_TIMEOUT => MIN_LULL_DURATION,
             _ => Duration::ZERO,
         };
 

@@ -12,9 +12,9 @@ pub(super) struct Failures {
     uploader: Uploader,
     /// The checkpoint's interval.
     interval: Duration,
-    /// Since when the job has been in the way of saves.
+    /// The time since which the job's writes have prevented a save.
     busy_since: Option<Instant>,
-    /// Since when saves have been tried in vain.
+    /// The time of the first failure since the last successful save.
     failing_since: Option<Instant>,
     /// Why the last save has failed or is overdue, and when the log said so.
     error: Option<(String, Instant)>,
