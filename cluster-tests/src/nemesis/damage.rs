@@ -4,6 +4,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use rand::{
@@ -41,6 +42,8 @@ enum FileFilter {
 
 /// The files that a node rewrites, besides the newest segment of the log: the log's mark and the stored state.
 const REWRITTEN_FILES: [&str; 2] = ["wal/mark", "db/db"];
+/// A node that has not written its database for this long has stopped writing it.
+const MAX_DATABASE_AGE: Duration = Duration::from_secs(10);
 /// How many files are tried until one can be damaged.
 const MAX_FILES_TRIED: u32 = 20;
 
@@ -67,6 +70,17 @@ pub(super) const KINDS: &[Kind] = &[
 /// A random node that no fault affects.
 fn any_node(world: &World, rng: &mut SmallRng) -> Option<usize> {
     world.free_nodes().into_iter().choose(rng)
+}
+
+/// A random node that no fault affects, and that still writes its database. After a failed write, such as on a full
+/// disk, a node leaves its database unchanged until its next start.
+fn node_that_writes_state(world: &World, rng: &mut SmallRng) -> Option<usize> {
+    let writes_state = |node: &usize| {
+        let database = world.cluster.nodes[*node].data.join("db/db");
+        let modified = fs::metadata(database).and_then(|metadata| metadata.modified());
+        modified.is_ok_and(|modified| modified.elapsed().unwrap_or_default() < MAX_DATABASE_AGE)
+    };
+    world.free_nodes().into_iter().filter(writes_state).choose(rng)
 }
 
 /// A random file of a node, as a path below its data directory.
@@ -131,7 +145,11 @@ fn damage_file(world: &mut World, rng: &mut SmallRng, part: DataPart, how: How) 
 
 /// Saves the content of a file now, and writes it back when the fault ends. By then the node's other files are newer.
 fn roll_back_file(world: &mut World, rng: &mut SmallRng, part: DataPart) -> Option<Active> {
-    let node = any_node(world, rng)?;
+    let node = match part {
+        DataPart::Log => any_node(world, rng)?,
+        DataPart::State => node_that_writes_state(world, rng)?,
+    };
+
     let data = &world.cluster.nodes[node].data;
     let file = choose_file(data, rng, part, FileFilter::Changing)?;
     let old = fs::read(data.join(&file)).ok()?;
