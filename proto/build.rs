@@ -10,6 +10,7 @@ const FILES: &[&str] = &[
     "hodei/v1/cluster.proto",
     "hodei/v1/common.proto",
     "hodei/v1/file.proto",
+    "hodei/v1/history.proto",
     "hodei/v1/job.proto",
     "hodei/v1/key.proto",
     "hodei/v1/limit.proto",

@@ -1,6 +1,7 @@
 //! The messages and services between clients, agents and nodes, generated from `proto/hodei/v1/*.proto`. Conversion to
 //! and from the core's types is in `node/api-types/src/convert`, so that the core does not depend on this crate.
 
+pub mod history;
 pub mod packed;
 
 /// Messages, clients and servers of package `hodei.v1`.

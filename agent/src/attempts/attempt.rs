@@ -10,14 +10,15 @@ use std::{
 };
 
 use hodei_proto::v1::{
-    AttemptRef, AttemptStatus, JobResult, JobStarted, LogResume, ProcessEnded, Progress, WorkerMessage,
+    AttemptRef, AttemptStatus, JobResult, JobStarted, LogResume, ProcessEnded, Progress, UsageHistory, WorkerMessage,
     attempt_status::Phase as WirePhase, worker_message::Kind,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use super::history::recorder::Recorder;
 use crate::{
-    host::clock::BootTime,
+    host::{clock::BootTime, procfs},
     log::{Log, NextOutput, SpoolRange, mask::Mask, with_attempt},
     process::notes,
     store::{intent::ResourceRequest, key::AttemptKey},
@@ -97,6 +98,24 @@ struct State {
     updated_timeout: Option<Duration>,
 }
 
+/// The usage history of an attempt that has started.
+struct History {
+    started_at: BootTime,
+    recorder: Recorder,
+    /// The duration of the history that the cluster has.
+    saved_ms: u64,
+}
+
+impl History {
+    fn since(started_at: BootTime, unmeasured_ms: u64) -> Self {
+        Self { started_at, recorder: Recorder::new(unmeasured_ms), saved_ms: 0 }
+    }
+}
+
+fn elapsed_ms(since: BootTime) -> u64 {
+    u64::try_from(BootTime::now().duration_since(since).as_millis()).unwrap_or(u64::MAX)
+}
+
 /// One attempt, as this process knows it.
 pub struct Attempt {
     pub key: AttemptKey,
@@ -109,6 +128,7 @@ pub struct Attempt {
     /// Masks the job's secrets. Set at the latest when the capture of its output starts.
     mask: OnceLock<Mask>,
     peak_memory_kib: AtomicU64,
+    history: Mutex<Option<History>>,
     state: Mutex<State>,
     stop: watch::Sender<StopRequest>,
     /// Notified when the attempt leaves [`Phase::Waiting`].
@@ -136,6 +156,9 @@ impl Attempt {
     pub fn adopted(key: AttemptKey, log: Log, pid: u32, request: ResourceRequest, gpus: Vec<String>) -> Self {
         let attempt = Self { request, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
         attempt.state.lock().pid = pid;
+
+        let started_at = procfs::started_after_boot(pid).map(BootTime);
+        *attempt.history.lock() = started_at.map(|at| History::since(at, elapsed_ms(at)));
         attempt
     }
 
@@ -161,6 +184,7 @@ impl Attempt {
             private: OnceLock::new(),
             mask: OnceLock::new(),
             peak_memory_kib: AtomicU64::new(0),
+            history: Mutex::new(None),
             state: Mutex::new(state),
             stop: watch::Sender::new(StopRequest::No),
             wait_ended: Notify::new(),
@@ -320,6 +344,8 @@ impl Attempt {
 
     /// Records that the attempt has a process now.
     pub fn mark_started(&self, pid: u32) {
+        *self.history.lock() = Some(History::since(BootTime::now(), 0));
+
         let mut state = self.state.lock();
         state.phase = Phase::Running;
         state.pid = pid;
@@ -340,6 +366,29 @@ impl Attempt {
     /// The highest [memory sample](Self::record_memory) that this agent process has taken.
     pub fn peak_memory_kib(&self) -> u64 {
         self.peak_memory_kib.load(Ordering::Relaxed)
+    }
+
+    /// Calls `record` with the recorder of the attempt's history, and the milliseconds since the start of its process.
+    /// Does nothing if no start was reported.
+    pub fn record_history(&self, record: impl FnOnce(&mut Recorder, u64)) {
+        if let Some(history) = &mut *self.history.lock() {
+            record(&mut history.recorder, elapsed_ms(history.started_at));
+        }
+    }
+
+    pub fn history(&self) -> Option<UsageHistory> {
+        Some(self.history.lock().as_ref()?.recorder.history(self.gpus()))
+    }
+
+    /// The duration of the history that the cluster has, and of the recorded one, in milliseconds.
+    pub fn history_progress(&self) -> (u64, u64) {
+        self.history.lock().as_ref().map_or((0, 0), |history| (history.saved_ms, history.recorder.duration_ms()))
+    }
+
+    pub fn mark_history_saved(&self, duration_ms: u64) {
+        if let Some(history) = &mut *self.history.lock() {
+            history.saved_ms = history.saved_ms.max(duration_ms);
+        }
     }
 
     /// Whether the attempt's record directory, which holds the agent's files about it, may exist on disk.

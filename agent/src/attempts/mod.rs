@@ -6,6 +6,7 @@ pub mod capacity;
 pub mod executor;
 pub mod files;
 pub mod health;
+pub mod history;
 pub mod lease;
 pub mod lease_keeper;
 pub mod recover;

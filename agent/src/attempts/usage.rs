@@ -1,4 +1,4 @@
-//! Measures the resource usage of running attempts.
+//! Measures the resource usage of running attempts, for their peaks, their [histories](super::history) and requests.
 //!
 //! The kernel keeps only the peak memory of single processes, so the agent samples their sum. The watchdog does not,
 //! because reading another process's memory map may block.
@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::{
     attempt::{Attempt, Phase},
+    history::recorder::ProcessSample,
     roster::Roster,
 };
 use crate::host::{blocking_queue::blocking, gpu_usage, job_processes::JobProcesses};
@@ -25,9 +26,31 @@ const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 const INTERVAL_PER_CPU_TIME: u32 = 30;
 /// The period over which CPU usage is measured. The kernel counts in steps of 10 ms.
 const CPU_WINDOW: Duration = Duration::from_millis(300);
+/// Each sample of the GPUs starts `nvidia-smi`.
+const GPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Records the peak memory of attempts with several processes.
-pub async fn sample_peaks(roster: &Roster) -> Infallible {
+/// Samples the GPUs of the attempts that have some.
+pub async fn sample_gpus(roster: &Roster) -> Infallible {
+    loop {
+        sleep(GPU_SAMPLE_INTERVAL).await;
+        let mut attempts = roster.running();
+        attempts.retain(|attempt| attempt.phase() == Phase::Running && !attempt.gpus().is_empty());
+
+        let ids: Vec<String> = attempts.iter().flat_map(|attempt| attempt.gpus()).cloned().collect();
+        let mut readings = gpu_usage::read(&ids).await.into_iter();
+        for attempt in attempts {
+            let own: Vec<_> = readings.by_ref().take(attempt.gpus().len()).collect();
+            // A mean over only some of the GPUs would mislead.
+            let gpus: Vec<_> = own.into_iter().collect::<Result<_, _>>().unwrap_or_default();
+            if attempt.phase() == Phase::Running {
+                attempt.record_history(|recorder, elapsed_ms| recorder.record_gpus(elapsed_ms, &gpus));
+            }
+        }
+    }
+}
+
+/// Samples the CPU time and the memory of all running attempts.
+pub async fn sample_processes(roster: &Roster) -> Infallible {
     let mut interval = SAMPLE_INTERVAL;
     loop {
         sleep(interval).await;
@@ -43,15 +66,22 @@ fn sample_all(attempts: &[Arc<Attempt>]) -> Duration {
     let cpu_time = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default();
     let before = cpu_time();
     for attempt in attempts {
-        sample_peak(attempt);
+        sample(attempt);
     }
     cpu_time().saturating_sub(before)
 }
 
-fn sample_peak(attempt: &Attempt) {
-    let Some(processes) = processes_of(attempt).filter(JobProcesses::has_multiple) else { return };
-    if processes.resident_kib() > attempt.peak_memory_kib() {
-        attempt.record_memory(processes.memory_kib());
+fn sample(attempt: &Attempt) {
+    let Some(processes) = processes_of(attempt) else { return };
+    let memory_kib = processes.memory_kib();
+    if processes.has_multiple() {
+        attempt.record_memory(memory_kib);
+    }
+
+    // Processes without memory have exited.
+    if memory_kib > 0 {
+        let sample = ProcessSample { cpu_ms: processes.cpu_ms, memory_kib, kernel_peak_kib: processes.largest_peak_kib() };
+        attempt.record_history(|recorder, elapsed_ms| recorder.record_processes(elapsed_ms, sample));
     }
 }
 

@@ -45,7 +45,7 @@ impl JobProcesses {
         self.pids.len() > 1
     }
 
-    /// An upper bound of [`Self::memory_kib`] that is cheap to read.
+    /// The sum of the processes' resident memory, in which a shared page counts once for each process.
     pub fn resident_kib(&self) -> u64 {
         self.pids.iter().copied().filter_map(procfs::resident_kib).sum()
     }

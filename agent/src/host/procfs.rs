@@ -164,6 +164,10 @@ pub fn start_time(pid: i32) -> Option<u64> {
     stat_field(pid, 22)
 }
 
+pub fn started_after_boot(pid: u32) -> Option<std::time::Duration> {
+    start_time(pid.cast_signed()).map(|ticks| std::time::Duration::from_millis(ticks * TICK_MS))
+}
+
 pub fn boot_id() -> String {
     static ID: OnceLock<String> = OnceLock::new();
     let read = || fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();

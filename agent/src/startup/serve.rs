@@ -23,6 +23,7 @@ use crate::{
         capacity::WorkerCapacity,
         executor::{Executor, limits::Limiter, plan::JobSettings, slots::Slots},
         files::{Files, cache::Cache, nodes::Nodes},
+        history::saver::Saver,
         health::HealthCheck,
         lease_keeper::LeaseKeeper,
         recover::{self, ExitedAttempt, LiveAttempt, Recovered},
@@ -191,7 +192,9 @@ async fn run_session<D: Dial>(
         ending = drained => Ok(ending),
         () = drained_early, if options.lifetime != Lifetime::UNLIMITED => Ok(ShutdownMode::Drained),
         never = check_health(shared.executor.health_check.as_ref()) => match never {},
-        never = usage::sample_peaks(&shared.roster) => match never {},
+        never = usage::sample_processes(&shared.roster) => match never {},
+        never = usage::sample_gpus(&shared.roster) => match never {},
+        never = shared.executor.histories.run(&shared.executor.files.nodes, &shared.roster) => match never {},
         never = refresh_mirrors(&shared.executor.settings), if options.isolates => match never {},
     };
 
@@ -341,6 +344,7 @@ fn build_shared(
         .with_gpu_isolation(options.gpu_isolation.clone());
 
     let executor = Executor {
+        histories: Saver::default(),
         dir: Arc::clone(dir),
         settings: Arc::new(settings),
         slots: Arc::new(slots),

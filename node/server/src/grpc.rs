@@ -14,6 +14,7 @@ use hodei_proto::{
         ca_service_server::{CaService, CaServiceServer},
         cluster_service_server::{ClusterService, ClusterServiceServer},
         file_service_server::{FileService, FileServiceServer},
+        history_service_server::{HistoryService, HistoryServiceServer},
         job_execution_service_server::{JobExecutionService, JobExecutionServiceServer},
         key_service_server::{KeyService, KeyServiceServer},
         limit_service_server::{LimitService, LimitServiceServer},
@@ -78,6 +79,7 @@ pub fn routes(services: &Services, raft: &Handle, unready: health::ReadinessChec
     routes.add_service(raft.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES));
     routes.add_service(FileServiceServer::new(files.clone()).accept_compressed(Gzip));
     routes.add_service(JobExecutionServiceServer::new(jobs.clone()).accept_compressed(Gzip));
+    routes.add_service(HistoryServiceServer::new(jobs.clone()).accept_compressed(Gzip));
     routes.add_service(PipelineServiceServer::new(pipelines.clone()).accept_compressed(Gzip));
     routes.add_service(KeyServiceServer::new(keys.clone()).accept_compressed(Gzip));
     routes.add_service(CaServiceServer::new(services.cas.clone()).accept_compressed(Gzip));
@@ -254,6 +256,14 @@ serve! {
         [WatchJobsStream] watch_jobs(call; WatchJobsRequest) -> WatchJobsResponse;
         {QueueJobsStream = Submissions<Streaming<QueueJobsRequest>>}
         queue_jobs(call, rights; Streaming<QueueJobsRequest>);
+    }
+}
+
+serve! {
+    HistoryService for Jobs {
+        get_job_history(call; GetJobHistoryRequest) -> GetJobHistoryResponse;
+        get_timeline(call; GetTimelineRequest) -> GetTimelineResponse;
+        save_history(call; SaveHistoryRequest) -> SaveHistoryResponse;
     }
 }
 

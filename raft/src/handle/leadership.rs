@@ -5,11 +5,12 @@
 //! `max(last stamp, lower median of a majority's clocks)`, so that one wrong clock cannot change the time. Only then
 //! does it publish [`Leadership::Leading`], and the coalescer accepts commands.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use hodei_state::ids::{Millis, Mono, NodeId};
 use openraft::{ServerState, alias::WatchReceiverOf, async_runtime::watch::WatchReceiver, metrics::RaftServerMetrics};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -35,6 +36,20 @@ pub enum Leadership {
     /// This node accepts commands. Decisions of the leader's background tasks are valid for this term only.
     Leading { term: u64 },
 }
+
+/// A term's leader, as this node has seen it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Election {
+    pub term: u64,
+    pub leader: NodeId,
+    /// When this node first saw the leader, by its own wall clock.
+    pub seen_at: Millis,
+}
+
+/// The newest elections, newest first.
+pub(crate) type Elections = Arc<Mutex<VecDeque<Election>>>;
+
+const MAX_ELECTIONS: usize = 20;
 
 /// The clock with which the leader stamps log entries during one term.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +82,7 @@ pub(crate) struct LeadershipTracker {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) term_clock: watch::Sender<Option<TermClock>>,
     pub(crate) leadership: watch::Sender<Leadership>,
+    pub(crate) elections: Elections,
 }
 
 impl LeadershipTracker {
@@ -75,6 +91,7 @@ impl LeadershipTracker {
         loop {
             let observed = self.observe();
             self.publish(observed);
+            self.record_election();
 
             // A newly elected node starts its term clock, unless it is deposed first.
             if let Leadership::Preparing { term } = observed {
@@ -120,6 +137,21 @@ impl LeadershipTracker {
             self.term_clock.send_if_modified(|term_clock| term_clock.take().is_some());
         }
         self.leadership.send_if_modified(|published| std::mem::replace(published, leadership) != leadership);
+    }
+
+    fn record_election(&self) {
+        let (term, leader) = {
+            let metrics = self.metrics.borrow_watched();
+            (metrics.vote.leader_id.term, metrics.current_leader)
+        };
+
+        let mut elections = self.elections.lock();
+        if let Some(leader) = leader
+            && elections.front().is_none_or(|newest| newest.term < term)
+        {
+            elections.push_front(Election { term, leader, seen_at: self.clock.wall() });
+            elections.truncate(MAX_ELECTIONS);
+        }
     }
 
     fn voters(&self) -> Vec<NodeId> {

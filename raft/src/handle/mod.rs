@@ -55,7 +55,7 @@ use tokio::{
 use self::{forward::Forwarder, propose::Proposer, quorum::Quorum, read::ReadIndex};
 pub use self::{
     health::Unhealthy,
-    leadership::Leadership,
+    leadership::{Election, Leadership},
     once::Deduplication,
     propose::MAX_COMMAND,
     start::{start, start_simulated},
@@ -124,6 +124,7 @@ pub(crate) struct Inner {
     pub(crate) peers: Peers,
     pub(crate) quorum: Quorum,
     leadership: watch::Sender<Leadership>,
+    elections: leadership::Elections,
     term_clock: watch::Receiver<Option<leadership::TermClock>>,
     /// Notified when an append stream from the leader fails.
     pub(crate) leader_stream_broken: Arc<Notify>,
@@ -385,6 +386,11 @@ impl Handle {
     /// Subscribes to changes of leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.subscribe()
+    }
+
+    /// The newest elections that this node has seen since its start, newest first.
+    pub fn elections(&self) -> Vec<Election> {
+        self.inner.elections.lock().iter().copied().collect()
     }
 
     /// Subscribes to the submissions that this leader is about to propose on an idle cluster. The subscriber responds

@@ -94,6 +94,7 @@ async fn start_on<F: Fs>(
         clock: config.clock.clone(),
         term_clock,
         leadership: leadership.clone(),
+        elections: Arc::default(),
     };
 
     let inner = Inner {
@@ -105,6 +106,7 @@ async fn start_on<F: Fs>(
         peers,
         quorum,
         leadership,
+        elections: tracker.elections.clone(),
         term_clock: term_clock_receiver,
         leader_stream_broken: Arc::default(),
         transfer: Mutex::default(),

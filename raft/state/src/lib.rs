@@ -98,7 +98,7 @@ pub use format::{extensions, invalid};
 pub use hodei_common::{LACKS_HEALTH, armed, failpoint};
 pub use model::{
     access, agent, array, borrowing, ca, captured, checkpoint, clock_step, condition, delivery, dependencies, events,
-    files, fit, flapping, footprint, gang, gpu_fraction, ids, interactive, job, key, limit, maintenance, mark,
+    files, fit, flapping, footprint, gang, gpu_fraction, history, ids, interactive, job, key, limit, maintenance, mark,
     notification, outcome, pipeline, price, progress, provider, registry, request, retention, schedule, score, secret,
     secret_link, secrets_key, spec, start_time, team, template, timeout, usage,
 };

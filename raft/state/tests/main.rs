@@ -8,6 +8,7 @@ mod fields;
 mod files;
 mod gangs;
 mod golden;
+mod history;
 mod malformed;
 mod notifications;
 mod properties;

@@ -65,6 +65,9 @@ impl Executor {
             .as_ref()
             .and_then(|outcome| outcome::usage(outcome, attempt.peak_memory_kib()))
             .filter(|usage| was_start_reported || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
+        let peak_memory_kib = usage.map_or(0, |usage| usage.peak_memory_kib);
+        attempt.record_history(|recorder, elapsed_ms| recorder.finish(elapsed_ms, peak_memory_kib));
+
         let CapturedLog { end: log, short } = match reader {
             Some(reader) => reader.drain().await,
             None => CapturedLog::default(),
@@ -186,6 +189,9 @@ impl Executor {
             tracing::error!(%error, "cannot write the result to disk; retrying");
             sleep(DISK_RETRY_DELAY).await;
         }
+
+        // A provisioned worker may be deleted as soon as the cluster has the result.
+        self.histories.save_final(&self.files.nodes, attempt).await;
 
         if let Some(short) = short {
             attempt.log.publish_short(short);

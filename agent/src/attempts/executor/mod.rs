@@ -43,6 +43,7 @@ use super::{
     attempt::Attempt,
     files::Files,
     health::HealthCheck,
+    history::saver::Saver,
     lease_keeper::{Leases, TreeHandle},
     roster::Roster,
     round,
@@ -90,6 +91,7 @@ pub struct Executor {
     /// Runs the small disk writes of short jobs.
     pub disk_queue: BlockingQueue,
     pub files: Arc<Files>,
+    pub histories: Saver,
 }
 
 impl Executor {

@@ -154,6 +154,17 @@ impl RetryState<'_> {
         Ok(timeout(STALL_TIMEOUT, calling).await.map_err(|_| stalled())??.into_inner())
     }
 
+    /// Calls a method with one request, and waits for its response.
+    pub async fn call_unary(&mut self, path: &'static str, request: &impl Message) -> Result<(), Status> {
+        let (_, requests) = requests(request);
+        let mut responses = self.call(path, requests).await?;
+        next(&mut responses).await?.ok_or_else(stalled)?;
+
+        // Read the end of the stream. Dropping it earlier would reset it, and nodes close connections with many resets.
+        let _ = next(&mut responses).await;
+        Ok(())
+    }
+
     /// Returns the shared connection to the current node, and opens it if there is none.
     async fn channel(&mut self) -> Result<Channel, Status> {
         let _dial_guard = self.nodes.dialing.lock().await;

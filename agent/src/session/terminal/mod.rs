@@ -72,7 +72,7 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
     let attempt = AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key));
     let is_permitted = allowed || order.attach;
     let result = match attempt {
-        Some(attempt) if order.measure => measure(attempt, &outputs).await,
+        Some(attempt) if order.measure => measure(attempt, &order, &outputs).await,
         _ if !is_permitted => Err(io::Error::other("this worker does not permit `job exec` or `job forward`")),
         None => Err(job_has_ended()),
         Some(attempt) if order.attach => attach(&attempt, &order, &mut inputs, &outputs).await,
@@ -95,9 +95,14 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
     let _ = timeout(FINAL_OUTPUT_TIMEOUT, async { while let Ok(Some(_)) = inputs.message().await {} }).await;
 }
 
-async fn measure(attempt: Arc<Attempt>, outputs: &mpsc::Sender<TerminalOutput>) -> io::Result<TerminalEnd> {
-    let usage = usage::measure(attempt).await.ok_or_else(job_has_ended)?;
-    let _ = outputs.send(TerminalOutput { kind: Some(Kind::Stdout(usage.encode_to_vec())) }).await;
+async fn measure(attempt: Arc<Attempt>, order: &OpenTerminal, outputs: &mpsc::Sender<TerminalOutput>) -> io::Result<TerminalEnd> {
+    let encoded = if order.history {
+        attempt.history().ok_or_else(job_has_ended)?.encode_to_vec()
+    } else {
+        usage::measure(attempt).await.ok_or_else(job_has_ended)?.encode_to_vec()
+    };
+
+    let _ = outputs.send(TerminalOutput { kind: Some(Kind::Stdout(encoded)) }).await;
     Ok(TerminalEnd::default())
 }
 

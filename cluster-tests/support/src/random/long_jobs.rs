@@ -1,10 +1,12 @@
-//! Random commands about jobs that save checkpoints and notify their owners.
+//! Random commands about jobs that save checkpoints and histories, and notify their owners.
 
 use hodei_state::{
     State,
     checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, PROBATION_LEVEL},
-    command::{Command, Envelope, SaveCheckpoint, Submission},
+    command::{Command, Envelope, SaveCheckpoint, SaveHistory, Submission},
     extensions::Extensions,
+    files::{BundleInfo, StoredBundle},
+    history::{HISTORY_LEVEL, HistorySummary},
     ids::{Caller, JobId},
     notification::{DeliveryResult, NotifyOn},
 };
@@ -15,7 +17,7 @@ impl Dice {
     pub fn long_job(&self, state: &State) -> Envelope {
         let node = Caller::Node(1);
         let job = JobId(1 + u128::from(self.a % 12));
-        let (caller, command) = match self.kind % 12 {
+        let (caller, command) = match self.kind % 13 {
             0 => (ADMIN, self.submit_long_job(job)),
             1 | 2 => (node, self.assign(state, job)),
             3..=5 => self.save_checkpoint(state, job),
@@ -23,6 +25,7 @@ impl Dice {
             7 => (ADMIN, Command::RetryJob { job: JobId(1 + u128::from(self.c % 12)), of: job }),
             8 => (node, Command::RemoveJobs { jobs: vec![job] }),
             9 => (node, self.remove_notification(state)),
+            12 if state.feature_level() >= HISTORY_LEVEL => self.save_history(state, job),
             // Only the commands about bundles and results, which submit nothing.
             _ => Self { b: self.b % 9, ..self.clone() }.files(state, job),
         };
@@ -60,6 +63,18 @@ impl Dice {
             extensions,
         };
         (Caller::Agent(worker), Command::SaveCheckpoint(Box::new(save)))
+    }
+
+    /// Few digests, so that attempts share their bundles.
+    fn save_history(&self, state: &State, job: JobId) -> (Caller, Command) {
+        let attempt = self.attempt(state, job);
+        let worker = self.owner(state, attempt).worker;
+        let info = BundleInfo { digest: [0xf0 + self.c % 3; 32], size: 300, unpacked: 200, files: 1 };
+        let bundle = StoredBundle { info, holders: vec![1 + u64::from(self.b % 4)] };
+        let summary = HistorySummary { duration_ms: self.number(500), gpus: vec!["0".to_owned()], gpu_percent: None };
+
+        let save = SaveHistory { attempt, worker, bundle, summary, extensions: Extensions::default() };
+        (Caller::Agent(worker), Command::SaveHistory(Box::new(save)))
     }
 
     fn remove_notification(&self, state: &State) -> Command {

@@ -105,6 +105,7 @@ impl Objects {
                 self.ended.iter().chain([&self.marked]).map(|job| one!(GetJobRequest { job: selector(job) })).collect()
             }
             "ListTasks" => jobs(&|job| one!(ListTasksRequest { array: job })),
+            "GetJobHistory" => jobs(&|job| one!(GetJobHistoryRequest { job: job })),
             "WatchJobs" => jobs(&|job| one!(WatchJobsRequest { jobs: [job] })),
             "GetSchedulingDecision" => vec![one!(GetSchedulingDecisionRequest { job: selector(&self.waiting) })],
             "SchedulingDecisionStream" => jobs(&|job| one!(GetSchedulingDecisionRequest { job: job })),
@@ -160,6 +161,7 @@ impl Objects {
             "Enroll"
             | "ListJobs"
             | "GetAvailableWorkers"
+            | "GetTimeline"
             | "GetQueueStatus"
             | "GetShares"
             | "ExecutionEventStream"

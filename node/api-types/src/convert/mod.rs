@@ -22,6 +22,7 @@ pub mod secrets;
 pub mod shares;
 pub mod submissions;
 pub mod templates;
+pub mod timeline;
 pub mod to_proto;
 pub mod updates;
 pub mod users;

@@ -33,6 +33,21 @@ view! {
         pub upgrade: Option<Upgrade> = status.upgrade.as_ref().map(Upgrade::from),
         /// The findings of `doctor`, the most important first.
         pub findings: Vec<Finding> = status.findings.iter().map(Finding::from).collect(),
+        /// The 20 newest elections that the answering node has seen since its start, newest first.
+        pub elections: Vec<Election> = status.elections.iter().map(Election::from).collect(),
+    }
+}
+
+view! {
+    /// The leader of a term.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Election from election: &v1::Election {
+        /// The Raft term.
+        pub term: u64,
+        /// The leader's id.
+        pub leader: u64,
+        /// When the answering node first saw this leader.
+        pub at: Option<String> = super::time(election.at_ms),
     }
 }
 
@@ -65,6 +80,8 @@ view! {
         pub applied_index: u64,
         /// The release that it runs.
         pub version: String,
+        /// How many agents are connected to it.
+        pub agents: u32,
     }
 }
 

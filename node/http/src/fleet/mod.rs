@@ -1,4 +1,5 @@
-//! Workers, and the providers and pools that provision them.
+//! Workers, their timeline, and the providers and pools that provision them.
 
 pub mod providers;
+pub mod timeline;
 pub mod workers;

@@ -1,5 +1,6 @@
 //! Jobs: list, show, cancel, retry, explain. [`submit`] submits them, and [`start`] starts them.
 
+pub mod history;
 pub mod job;
 pub mod mark;
 pub mod start;

@@ -197,6 +197,13 @@ class Job(_Work):
         """The checkpoints that the cluster keeps, the newest first. Each has `attempt`, `saved_at`, `files` and `bytes`."""
         return list(self.info.get("checkpoints") or [])
 
+    def history(self) -> list[Json]:
+        """The resource usage of the job's attempts over time, oldest first. An attempt that ended within 30 seconds has none.
+
+        Each has `attempt`, `started_at` and `step_ms`, and the series `cores`, `memory_mb`, `gpu_percent` and `gpu_memory_mb`.
+        """
+        return list(self._connection.get(f"{self._path}/history")["items"])
+
     def files(self, pattern: str | None = None, *, attempt: int | None = None, checkpoint: Checkpoint = False) -> list[str]:
         """Waits until the job ends, and lists its output files.
 

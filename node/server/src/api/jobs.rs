@@ -1,12 +1,15 @@
 //! `JobExecutionService`: starts, shows, marks, cancels, retries and watches jobs. [`crate::api::submit`] submits them.
+//! `HistoryService`: shows their past.
 
 mod events;
 mod glob;
+mod history;
 mod list;
 mod mark;
 mod start;
 mod summaries;
 mod tasks;
+mod timeline;
 mod update;
 pub mod wait;
 mod watch;

@@ -119,7 +119,7 @@ impl Terminals {
 
         let attempt = Some(to_proto::attempt_ref(&attempt.id));
         let job = Some(JobSelector { text: id.to_string() });
-        let open = OpenTerminal { job, attempt, measure: false, to_program: false, ..open };
+        let open = OpenTerminal { job, attempt, measure: false, history: false, to_program: false, ..open };
         let inputs = if state.team_of(id).is_some() { self.while_allowed(call, id, inputs) } else { inputs };
         self.relay(gateway, worker.id, open, inputs).await
     }

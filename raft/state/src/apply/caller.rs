@@ -154,6 +154,7 @@ fn required_right(command: &Command) -> Right<'_> {
         Command::PutLimit(put) => Right::Owner(OwnedObject::Limit(&put.name)),
         Command::RemoveLimit(limit) => Right::Owner(OwnedObject::Limit(&limit.name)),
         Command::SaveCheckpoint(save) => Right::Agent(save.worker),
+        Command::SaveHistory(save) => Right::Agent(save.worker),
         Command::OpenSession(open) => Right::Agent(open.on.worker),
         Command::AttachWorker { worker, .. }
         | Command::DetachWorker { worker, .. }

@@ -261,6 +261,7 @@ impl State {
             Command::Retention(command) => self.change_retention(context, command),
             Command::RemoveFiles { extensions: _ } => Ok(self.remove_files()),
             Command::SaveCheckpoint(save) => self.save_checkpoint(save),
+            Command::SaveHistory(save) => self.save_history(save),
             Command::ProcessEnded { attempt, by, extensions: _ } => self.process_ended(*attempt, *by),
             Command::MarkArchived { place, through, extensions: _ } => Ok(self.mark_archived(*place, *through)),
         }

@@ -160,6 +160,7 @@ impl Command {
             Self::StartRound { .. } => 5,
             Self::ChangeScheduler(_) => 6,
             Self::MarkJob(_) => MARK_LEVEL,
+            Self::SaveHistory(_) => crate::model::history::HISTORY_LEVEL,
             Self::Once(once) => once.command.feature_level().max(ONCE_LEVEL),
         }
     }

@@ -116,6 +116,7 @@ impl Command {
             | Self::JobFinished(_)
             | Self::ProcessEnded { .. }
             | Self::SaveCheckpoint(_)
+            | Self::SaveHistory(_)
             | Self::PlaceLog { .. }
             | Self::PlaceBundles { .. }
             | Self::ScheduleFired(_)

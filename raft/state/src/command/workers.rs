@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::extensions::Extensions;
 use crate::model::{
-    files::Digest,
+    files::{Digest, StoredBundle},
+    history::HistorySummary,
     ids::{AttemptRef, NodeId, SessionId, WallTime, WorkerId},
     job::{LogEnd, Reason},
     registry::{AgentInfo, SessionRef},
@@ -78,6 +79,17 @@ pub struct SaveCheckpoint {
     /// Why a save has failed or is overdue.
     pub error: Option<String>,
     pub extensions: Extensions<Self>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SaveHistory {
+    pub attempt: AttemptRef,
+    /// The reporting worker.
+    pub worker: WorkerId,
+    /// The bundle with the samples.
+    pub bundle: StoredBundle,
+    pub summary: HistorySummary,
+    pub extensions: Extensions,
 }
 
 /// Where a part of an attempt's log is.

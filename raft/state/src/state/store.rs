@@ -121,6 +121,7 @@ impl State {
     }
 
     pub(crate) fn put_cluster(&mut self, cluster: Cluster) {
+        self.begin_known_past(cluster.feature_level);
         self.indexes.groups.set_feature_level(cluster.feature_level);
         self.cluster.put((), cluster, &mut self.dirty);
         self.begin_usage();
@@ -174,6 +175,7 @@ impl State {
         if let Some(since) = self.worker(id).and_then(Worker::deletable_since) {
             self.indexes.removed_workers.remove(&(since, id));
             self.workers.remove(&id, &mut self.dirty);
+            self.delete_removed_past(id);
         }
     }
 
@@ -484,7 +486,9 @@ impl State {
         }
 
         let attempts: Vec<_> = self.attempts.range((id, 0)..=(id, u32::MAX)).map(|(key, _)| *key).collect();
-        for key in attempts {
+        for key @ (_, number) in attempts {
+            self.forget_ended_attempt(id, number);
+            self.delete_attempt_history(id, number);
             self.attempts.remove(&key, &mut self.dirty);
             self.indexes.ended_logs.remove(&key);
             if self.attempt_usage.contains(&key) {

@@ -3,6 +3,7 @@
 
 mod arrays;
 mod checkpoints;
+pub mod histories;
 mod marks;
 mod requests;
 
@@ -31,5 +32,6 @@ pub fn history() -> Vec<(u64, Envelope)> {
     requests::add(&mut history);
     marks::add(&mut history);
     checkpoints::add(&mut history);
+    histories::add(&mut history);
     history.entries
 }

@@ -16,7 +16,7 @@ use crate::{
         attempt::Attempt,
         files::{
             Files, TransferError,
-            nodes::{self, Purpose, RetryState},
+            nodes::Purpose,
             outputs, scratch_file,
             task::MAX_MEMORY_BYTES,
         },
@@ -133,14 +133,19 @@ impl Uploader {
         let mut tries = self.files.nodes.retry_state(&self.attempt).with_purpose(purpose);
         loop {
             let stored = match outputs::upload(&mut tries, &packed.bundle, &packed.content).await {
-                Ok(()) => call(&mut tries, &request).await,
+                Ok(()) => tries.call_unary(SAVE_CHECKPOINT, &request).await,
                 Err(status) => Err(status),
             };
             match stored {
-                Ok(()) => return Ok(()),
+                Ok(()) => break,
                 Err(status) => tries.back_off(&status).await?,
             }
         }
+
+        if kind != CheckpointKind::Unconfirmed {
+            self.attempt.record_history(|recorder, _| recorder.record_checkpoint());
+        }
+        Ok(())
     }
 
     /// Tries once to set the error that `job get` shows. No save may be in progress, or the cluster would ignore it as
@@ -148,7 +153,7 @@ impl Uploader {
     pub async fn report(&self, error: &str, is_failing: bool) -> Result<(), Status> {
         let request = SaveCheckpointRequest { error: self.attempt.masked(error), is_failing, ..self.new_request() };
         let mut tries = self.files.nodes.retry_state(&self.attempt);
-        let reported = call(&mut tries, &request).await;
+        let reported = tries.call_unary(SAVE_CHECKPOINT, &request).await;
         if reported.is_err() {
             tries.fail_over();
         }
@@ -162,12 +167,3 @@ impl Uploader {
     }
 }
 
-async fn call(tries: &mut RetryState<'_>, request: &SaveCheckpointRequest) -> Result<(), Status> {
-    let (_, requests) = nodes::requests(request);
-    let mut responses = tries.call(SAVE_CHECKPOINT, requests).await?;
-    nodes::next(&mut responses).await?.ok_or_else(nodes::stalled)?;
-
-    // Read the end of the stream. Dropping it earlier would reset it, and nodes close connections with many resets.
-    let _ = nodes::next(&mut responses).await;
-    Ok(())
-}

@@ -1,14 +1,14 @@
 //! The cluster as this node sees it, the removal of members, and the transfer of leadership.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::convert::to_proto;
 use hodei_proto::v1::{
-    MembersRequest, MembersResponse, NodeStatus, RemoveRequest, RemoveResponse, Retention, SetRetentionRequest,
+    self, MembersRequest, MembersResponse, NodeStatus, RemoveRequest, RemoveResponse, Retention, SetRetentionRequest,
     StatusRequest, StatusResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
-use hodei_raft::MembershipError;
+use hodei_raft::{Election, MembershipError};
 use hodei_state::{State, command::Command, ids::NodeId, notification::NOTIFICATIONS_LEVEL, registry::Member};
 use tokio::time::{sleep, timeout_at};
 use tonic::Status;
@@ -68,6 +68,7 @@ impl Cluster {
             can_notify: view.state.feature_level() >= NOTIFICATIONS_LEVEL
                 && self.peers.warnings.has_any_notify_command(),
             findings,
+            elections: self.handle.elections().into_iter().map(election).collect(),
         })
     }
 
@@ -97,7 +98,17 @@ impl Cluster {
     fn nodes(&self, state: &State) -> Vec<NodeStatus> {
         let raft = self.handle.status();
         let members = state.members().filter(|member| member.removed_at.is_none());
-        members.map(|member| self.node(member, raft.voters.contains(&member.id), raft.applied.index)).collect()
+
+        let mut agents = BTreeMap::<NodeId, u32>::new();
+        for gateway in state.known_workers().filter_map(|worker| worker.gateway) {
+            *agents.entry(gateway).or_default() += 1;
+        }
+
+        let node = |member: &Member| NodeStatus {
+            agents: agents.get(&member.id).copied().unwrap_or(0),
+            ..self.node(member, raft.voters.contains(&member.id), raft.applied.index)
+        };
+        members.map(node).collect()
     }
 
     fn node(&self, member: &Member, voter: bool, applied: u64) -> NodeStatus {
@@ -119,6 +130,7 @@ impl Cluster {
             } else {
                 seen.map(|seen| u64::try_from(seen.at.elapsed().as_millis()).unwrap_or(u64::MAX))
             },
+            ..NodeStatus::default()
         }
     }
 
@@ -233,6 +245,10 @@ impl Cluster {
             .map_err(membership_error)?;
         Ok(TransferLeaderResponse { leader: leadership.leader, term: leadership.term })
     }
+}
+
+fn election(Election { term, leader, seen_at }: Election) -> v1::Election {
+    v1::Election { term, leader, at_ms: seen_at.0.cast_signed() }
 }
 
 fn membership_error(error: MembershipError) -> Status {

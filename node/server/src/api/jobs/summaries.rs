@@ -9,9 +9,9 @@ use hodei_api_types::{
     convert::to_proto,
     summary::{Context, summarize},
 };
-use hodei_proto::v1::{Job, JobState, LiveUsage, OpenTerminal, TerminalOutput, WaitsRequest, terminal_output::Kind};
+use hodei_proto::v1::{Job, JobState, LiveUsage, OpenTerminal, TerminalOutput, UsageHistory, WaitsRequest, terminal_output::Kind};
 use hodei_raft::View;
-use hodei_state::{State, agent};
+use hodei_state::{State, agent, history::HISTORY_LEVEL, job::Attempt};
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -55,25 +55,43 @@ impl Summaries {
         }
     }
 
-    /// Asks the job's agent for the job's current resource usage, over the same path that `job exec` uses. `None`
-    /// unless the job runs and its agent answers in time.
+    /// The current resource usage of a running job, if its agent answers in time.
     async fn measure(&self, state: &State, job: &Job) -> Option<LiveUsage> {
         let attempt = state.attempt(job.id.parse().ok()?, job.attempt)?;
+        let request = OpenTerminal { measure: true, ..OpenTerminal::default() };
+        let answer = self.ask_agent(state, attempt, (agent::LIVE_USAGE_LEVEL, agent::LIVE_USAGE), request).await?;
+        LiveUsage::decode(answer.as_slice()).ok()
+    }
+
+    /// The usage history of a running attempt, if its agent answers in time.
+    pub(super) async fn live_history(&self, state: &State, attempt: &Attempt) -> Option<UsageHistory> {
+        let request = OpenTerminal { measure: true, history: true, ..OpenTerminal::default() };
+        let answer = self.ask_agent(state, attempt, (HISTORY_LEVEL, agent::USAGE_HISTORY), request).await?;
+        UsageHistory::decode(answer.as_slice()).ok()
+    }
+
+    /// Sends a request about a running attempt to its agent, over the same path that `job exec` uses. `None` if the
+    /// cluster lacks the feature level, the agent lacks the version, or no answer comes in time.
+    async fn ask_agent(
+        &self,
+        state: &State,
+        attempt: &Attempt,
+        (level, agent_version): (u32, u32),
+        request: OpenTerminal,
+    ) -> Option<Vec<u8>> {
         let worker = state.worker(attempt.worker)?;
         let is_running = attempt.is_live() && attempt.started_at.is_some();
-        let is_supported =
-            state.feature_level() >= agent::LIVE_USAGE_LEVEL && agent::version(&worker.labels) >= agent::LIVE_USAGE;
+        let is_supported = state.feature_level() >= level && agent::version(&worker.labels) >= agent_version;
         let gateway = worker.gateway.filter(|_| is_running && is_supported)?;
 
-        let request =
-            OpenTerminal { measure: true, attempt: Some(to_proto::attempt_ref(&attempt.id)), ..Default::default() };
-        let measuring = async {
+        let request = OpenTerminal { attempt: Some(to_proto::attempt_ref(&attempt.id)), ..request };
+        let asking = async {
             let mut outputs =
                 self.terminals.relay(gateway, worker.id, request, stream::pending().boxed()).await.ok()?;
             let TerminalOutput { kind: Some(Kind::Stdout(bytes)) } = outputs.recv().await?.ok()? else { return None };
-            LiveUsage::decode(bytes.as_slice()).ok()
+            Some(bytes)
         };
-        timeout(MEASURE_TIMEOUT, measuring).await.ok()?
+        timeout(MEASURE_TIMEOUT, asking).await.ok()?
     }
 }
 

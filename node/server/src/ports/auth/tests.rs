@@ -250,6 +250,9 @@ const EXPECTED: &str = "\
 /hodei.v1.FileService/ListFiles: user admin
 /hodei.v1.FileService/ReadBundles: agent user admin
 /hodei.v1.FileService/SaveCheckpoint: agent
+/hodei.v1.HistoryService/GetJobHistory: user admin
+/hodei.v1.HistoryService/GetTimeline: user admin
+/hodei.v1.HistoryService/SaveHistory: agent
 /hodei.v1.MetricsService/StreamMetrics: user admin
 /hodei.v1.MetricsService/GetAggregatedMetrics: user admin
 /hodei.v1.MetricsService/GetTimeSeriesMetrics: user admin

@@ -5,6 +5,7 @@ pub mod captured;
 pub mod checkpoint;
 pub mod files;
 pub mod gang;
+pub mod history;
 pub mod interactive;
 pub mod job;
 pub mod mark;

@@ -55,6 +55,8 @@ pub const CHECKPOINTS: u32 = 6;
 pub const EXTERNAL_OUTPUTS: u32 = 6;
 /// The first agent version that saves several directories, or the job's whole directory, as one checkpoint.
 pub const CHECKPOINT_DIRECTORIES: u32 = 7;
+/// The first agent version that records the usage of an attempt over time.
+pub const USAGE_HISTORY: u32 = 7;
 /// The agent version of this release.
 pub const NEWEST: u32 = 7;
 

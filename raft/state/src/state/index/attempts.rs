@@ -1,4 +1,4 @@
-//! The indexes of live attempts: their leases, and which of them may be preempted.
+//! The indexes of attempts: the leases of live ones, which of them may be preempted, and when the others have ended.
 
 use std::{iter::successors, ops::Bound};
 
@@ -103,6 +103,17 @@ impl State {
 /// The key of a live attempt: its worker's id, its job's id and its attempt number.
 pub type LiveKey = (WorkerId, JobId, u32);
 
+/// The key of an ended attempt: its worker's id, its end, its job's id and its attempt number.
+pub(crate) type EndedAttemptKey = (WorkerId, Millis, JobId, u32);
+
+impl Attempt {
+    /// The attempt's key in [`Indexes::ended_attempts`]; `None` if it is live, or has never started.
+    pub(crate) fn ended_key(&self) -> Option<EndedAttemptKey> {
+        let end = self.end.as_ref().filter(|_| self.started_at.is_some())?;
+        Some((self.worker, end.at, self.id.job, self.id.attempt))
+    }
+}
+
 impl Indexes {
     /// Updates the indexes for a new or changed attempt. `spec` returns the job's spec and the attempt's footprint. It
     /// is called only for a new attempt, because decoding the spec is expensive.
@@ -114,6 +125,9 @@ impl Indexes {
     ) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
         self.set_ended_log(attempt);
+        if let Some(ended) = attempt.ended_key() {
+            self.ended_attempts.insert(ended);
+        }
 
         // Take the attempt's existing index entry, or create one for a new live attempt.
         let mut entry = self.live.get(&key).copied();

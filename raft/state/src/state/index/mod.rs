@@ -16,6 +16,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub(crate) use self::attempts::EndedAttemptKey;
 use self::{
     admission::Admission,
     files::FileIndexes,
@@ -154,6 +155,8 @@ pub struct Indexes {
     pub declined: OrdSet<JobId>,
     /// Ended attempts whose log is not known to be empty.
     pub(crate) ended_logs: OrdSet<(JobId, u32)>,
+    /// Ended attempts that had a process, by worker and end.
+    pub(crate) ended_attempts: OrdSet<EndedAttemptKey>,
     /// Workers that take jobs and have a free slot.
     pub available: OrdSet<WorkerId>,
     /// Drained workers by the deadline after which their live attempts are evicted.

@@ -200,14 +200,15 @@ impl State {
         })
     }
 
-    /// The bundles that each job or array has besides its uploads and final outputs: checkpoints, and the outputs of
-    /// earlier attempts. Reads all of them.
+    /// The bundles that each job or array has besides its uploads and final outputs: checkpoints, usage histories, and
+    /// the outputs of earlier attempts. Reads all of them.
     pub fn intermediate_bundles(&self) -> BTreeSet<(JobId, Digest)> {
         let checkpoints = self.checkpoints.iter().map(|((owner, _), row)| (*owner, row.digests()));
         let outputs = self.attempt_outputs.iter().map(|(job, row)| (self.array_or_job(*job), row.digests()));
+        let histories = self.attempt_histories.iter().map(|((job, _), row)| (self.array_or_job(*job), vec![row.digest]));
 
         let mut bundles = BTreeSet::new();
-        for (owner, digests) in checkpoints.chain(outputs) {
+        for (owner, digests) in checkpoints.chain(outputs).chain(histories) {
             let final_uses = [false, true].map(|has_succeeded| BundleUse::Output { owner, has_succeeded });
             let is_final =
                 |digest| final_uses.iter().any(|used| self.indexes.files.uses.contains_key(&(digest, *used)));
@@ -666,6 +667,10 @@ impl State {
         for (&(owner, n), row) in rows.checkpoints.iter() {
             check_references(rows.jobs.contains(&owner) && exist(&row.digests()), RowKey::Checkpoints(owner, n))?;
             self.add_uses(&row.digests(), BundleUse::Intermediate(owner));
+        }
+        for (&(job, n), row) in rows.attempt_histories.iter() {
+            check_references(rows.attempts.contains(&(job, n)) && exist(&[row.digest]), RowKey::AttemptHistory(job, n))?;
+            self.add_uses(&[row.digest], BundleUse::Intermediate(job));
         }
 
         for bundle in rows.bundles() {

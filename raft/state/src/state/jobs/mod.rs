@@ -5,6 +5,7 @@ mod attempt_outputs;
 mod checkpoints;
 mod files;
 mod gangs;
+mod history;
 pub(crate) mod location;
 mod options;
 mod prepared_tasks;

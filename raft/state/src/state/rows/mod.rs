@@ -19,6 +19,7 @@ use crate::{
         access, array, ca, checkpoint, clock_step, dependencies,
         events::EventPosition,
         files::{self, Digest},
+        history,
         ids::{
             Caller, JobId, KeyId, Millis, NodeId, PipelineId, RequestId, SecretId, TokenId, UserId, WallTime, WorkerId,
         },
@@ -269,4 +270,8 @@ rows! {
     63, level 8, RequestOutcome(caller: Caller, id: RequestId) => request_outcomes: Table<request::RequestOutcome>;
     /// The progress that a user has reported for an unfinished job.
     64, level 8, Progress(job: JobId) => reported_progress: Table<progress::Progress>;
+    /// The location of an attempt's usage history.
+    65, level 8, AttemptHistory(job: JobId, n: u32) => attempt_histories: Table<history::AttemptHistory>;
+    /// The time up to which a worker's attempts have been removed. The id 0 stands for all workers.
+    66, level 8, RemovedPast(worker: WorkerId) => removed_pasts: Table<history::RemovedPast>;
 }

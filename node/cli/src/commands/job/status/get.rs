@@ -6,7 +6,7 @@ use hodei_proto::v1::{GetJobRequest, Job};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{dependencies, ending::has_ended, show::JobDetails};
+use super::{dependencies, ending::has_ended, history, show::JobDetails};
 use crate::{
     Global,
     client::Client,
@@ -32,15 +32,21 @@ pub struct Args {
     stale: bool,
 }
 
-struct JobAndDependencies {
+struct JobReport {
     job: JobDetails,
     /// The names of the unfinished dependencies, which only a terminal shows.
     dependencies: Option<String>,
+    /// The usage of the newest attempt over time, which only a terminal shows.
+    history: Option<String>,
 }
 
-impl Output for JobAndDependencies {
+impl Output for JobReport {
     fn table(&self) -> String {
-        self.job.table_with(self.dependencies.as_deref())
+        let table = self.job.table_with(self.dependencies.as_deref());
+        match &self.history {
+            Some(history) => format!("{table}\n\n{history}"),
+            None => table,
+        }
     }
 
     fn json(&self) -> impl Serialize {
@@ -66,7 +72,8 @@ impl Args {
             let is_for_people = summary && output::is_terminal();
             let dependencies =
                 if is_for_people { dependencies::unfinished_text(client, &job, self.stale).await } else { None };
-            Ok::<_, Failure>(JobAndDependencies { job: JobDetails(job), dependencies })
+            let history = if is_for_people && !self.stale { history::lines(client, &job).await } else { None };
+            Ok::<_, Failure>(JobReport { job: JobDetails(job), dependencies, history })
         };
         jobs.run_each(global.output, details).await
     }

@@ -5,6 +5,7 @@ pub mod ending;
 pub mod explain;
 pub mod failed_tasks;
 pub mod get;
+mod history;
 pub(super) mod list;
 pub mod show;
 pub(super) mod tasks;

@@ -144,7 +144,7 @@ impl Files {
             let mut files = Vec::new();
             for ((job, task, path), bundle) in selected.into_iter().zip(bundles) {
                 let Ok(bundle) = bundle else { continue };
-                let Some(content) = content(bundle, Path::new(&path)) else { continue };
+                let Some(content) = file_of_bundle(bundle, Path::new(&path)) else { continue };
                 files.push(TaskFile { job, task, content });
             }
             files
@@ -154,7 +154,7 @@ impl Files {
 }
 
 /// Extracts one file from a bundle. Blocks the thread.
-fn content(bundle: Bytes, path: &Path) -> Option<Vec<u8>> {
+pub(in crate::api) fn file_of_bundle(bundle: Bytes, path: &Path) -> Option<Vec<u8>> {
     let mut reader = Reader::new(Cursor::new(bundle)).ok()?;
     let mut content = Vec::new();
     let entry = reader.index().find(path).filter(|entry| entry.kind == Kind::File)?.clone();

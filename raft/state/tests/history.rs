@@ -1,0 +1,96 @@
+//! Usage histories and the past of workers, continuing the samples of level 8.
+
+use hodei_state::{
+    State,
+    command::{Command, Envelope},
+    extensions::Extensions,
+    ids::{Caller, Millis, WorkerId},
+    invariants,
+    outcome::{Outcome, Refusal},
+};
+
+use crate::samples::{
+    NEXT, NODE,
+    level_8::{
+        self,
+        histories::{KEPT, REMOVED, save},
+    },
+};
+
+struct Replica {
+    state: State,
+    index: u64,
+}
+
+impl Replica {
+    fn after(entries: &[(u64, Envelope)]) -> Self {
+        let mut state = State::new();
+        for (index, (at, envelope)) in (1..).zip(entries) {
+            state.apply(index, 0, Millis(*at), envelope);
+        }
+        Self { state, index: entries.len() as u64 }
+    }
+
+    fn apply(&mut self, caller: Caller, command: Command) -> Outcome {
+        self.index += 1;
+        let at = self.state.stamp().plus(1_000);
+        let outcome = self.state.apply(self.index, 0, at, &Envelope { caller, command });
+        assert_eq!(invariants::check(&self.state), []);
+        outcome
+    }
+
+    /// The minutes of the histories whose bundles survive a garbage collection.
+    fn kept_bundles(&mut self) -> Vec<u8> {
+        self.apply(NODE, Command::RemoveFiles { extensions: Extensions::default() });
+        (0..10).filter(|minutes| self.state.bundle(&[0x90 + minutes; 32]).is_some()).collect()
+    }
+}
+
+#[test]
+fn only_the_longest_history_of_an_existing_job_keeps_its_bundle() {
+    let mut replica = Replica::after(&level_8::history());
+    let attempt = replica.state.attempt(KEPT, 1).unwrap().id;
+    assert_eq!(replica.kept_bundles(), [3]);
+
+    let overtaken = replica.apply(Caller::Agent(NEXT.worker), save(attempt, 2));
+    assert_eq!(overtaken, Outcome::Unchanged);
+    assert_eq!(replica.kept_bundles(), [3]);
+
+    replica.apply(NODE, Command::RemoveJobs { jobs: vec![KEPT] });
+    assert_eq!(replica.kept_bundles(), [0_u8; 0]);
+}
+
+#[test]
+fn only_the_worker_of_an_attempt_saves_its_history() {
+    let mut replica = Replica::after(&level_8::history());
+    let attempt = replica.state.attempt(KEPT, 1).unwrap().id;
+    let other = replica.state.workers().map(|worker| worker.id).find(|id| *id != NEXT.worker).unwrap();
+
+    let Command::SaveHistory(mut own_name) = save(attempt, 4) else { unreachable!() };
+    own_name.worker = other;
+    let as_itself = replica.apply(Caller::Agent(other), Command::SaveHistory(own_name));
+    let as_the_owner = replica.apply(Caller::Agent(other), save(attempt, 4));
+
+    assert_eq!(as_itself, Outcome::Refused(Refusal::StaleFence { attempt }));
+    assert!(matches!(as_the_owner, Outcome::Refused(_)), "{as_the_owner:?}");
+    assert_eq!(replica.kept_bundles(), [3]);
+}
+
+#[test]
+fn the_past_of_a_worker_is_unknown_up_to_the_end_of_its_newest_removed_job() {
+    let entries = level_8::history();
+    let before = Replica::after(&entries[..entries.len() - 1]).state;
+    let after = Replica::after(&entries).state;
+    let removed_end = before.job(REMOVED).unwrap().finished_at.unwrap();
+    let jobs_since = |state: &State, since| -> Vec<_> {
+        state.ended_attempts_on(NEXT.worker, since).map(|attempt| attempt.id.job).collect()
+    };
+
+    assert_eq!(jobs_since(&before, removed_end), [KEPT, REMOVED]);
+    assert_eq!(jobs_since(&before, removed_end.plus(1)), [KEPT]);
+    assert!(before.past_known_since(NEXT.worker) < removed_end);
+
+    assert_eq!(jobs_since(&after, removed_end), [KEPT]);
+    assert_eq!(after.past_known_since(NEXT.worker), removed_end);
+    assert!(after.past_known_since(WorkerId(0xdead)) < removed_end, "other workers are not affected");
+}
