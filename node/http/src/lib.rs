@@ -80,6 +80,7 @@ fn all_routes() -> OpenApiRouter<Api> {
         .routes(routes!(tasks::list))
         .routes(routes!(runs::run))
         .routes(routes!(runs::check))
+        .routes(routes!(runs::declared_params))
         .routes(routes!(runs::retry))
         .routes(routes!(runs::cancel))
         .routes(routes!(runs::jobs))

@@ -94,7 +94,7 @@ pub use self::{
     scheduler::{Scheduler, Share},
     secret::{PutSecret, RemovedSecret, Secret, SecretUse},
     spec::Spec,
-    template::{PutTemplate, Removed, Template, TemplateFile},
+    template::{Param, PutTemplate, Removed, Template, TemplateFile},
     token::{CreatedToken, IssuedIdentity, Token},
     user::{
         PutTeam, Rights, SecretUsers, Team, TransferredWork, User, UserAccount, UserDefaultTeam, UserEmail, UserRef,

@@ -82,8 +82,11 @@ impl Run {
         // Apply the labels, notification, environment and uploads of this run.
         plan.labels.extend(source.labels.clone());
         plan.notify = notify_on(&source.notify)?.or(plan.notify);
+        // A job that uses values has its variables expanded when it is sent, which must leave these as they are.
+        let escaped_env: BTreeMap<String, String> =
+            source.env.iter().map(|(name, value)| (name.clone(), value.replace("${", "$${"))).collect();
         for job in &mut plan.jobs {
-            add_env(&mut job.spec, &source.env);
+            add_env(&mut job.spec, if job.uses_values { &escaped_env } else { &source.env });
             if job.when != RunWhen::Never {
                 files::add_bundles(&mut job.spec, &source.bundles);
             }

@@ -12,7 +12,10 @@ use hodei_api_types::{convert::checkpoints::parse_resume, error, json};
 use hodei_proto::v1::{
     self, CancelPipelineRequest, GetPipelineRequest, RetryPipelineRequest, RunPipelineRequest, RunPipelineResponse,
 };
-use hodei_server::api::Call;
+use hodei_server::api::{
+    Call,
+    workflows::pipelines::{Pipelines, RunOptions},
+};
 use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -66,11 +69,18 @@ pub struct NewRun {
     /// the file's `notify`.
     #[serde(default)]
     notify: String,
+    /// Variables for every job, also in a retry. A job's own `env` wins. No name may start with `HODEI_`.
+    #[serde(default)]
+    env: BTreeMap<String, String>,
+    /// Start nothing, but fail if the cluster would reject the run now, for example for a missing secret.
+    #[serde(default)]
+    dry_run: bool,
 }
 
-impl From<NewRun> for RunPipelineRequest {
-    fn from(NewRun { file, template, params, bundles, team, charged_team, labels, replace, notify }: NewRun) -> Self {
-        Self {
+impl NewRun {
+    fn into_parts(self) -> (RunPipelineRequest, RunOptions) {
+        let Self { file, template, params, bundles, team, charged_team, labels, replace, notify, env, dry_run } = self;
+        let request = RunPipelineRequest {
             file,
             template,
             params,
@@ -80,9 +90,25 @@ impl From<NewRun> for RunPipelineRequest {
             labels,
             replace,
             notify,
-            ..Self::default()
-        }
+            ..RunPipelineRequest::default()
+        };
+        (request, RunOptions { env, is_dry_run: dry_run })
     }
+}
+
+/// A pipeline file to inspect.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct InspectedFile {
+    /// The text of a pipeline file in TOML, YAML or JSON, at most 1 MiB.
+    file: String,
+}
+
+/// The parameters of a pipeline file.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DeclaredParams {
+    /// The parameters, in the order of their names.
+    params: Vec<json::Param>,
 }
 
 /// How to cancel.
@@ -192,7 +218,8 @@ impl From<&v1::PipelineJob> for PipelineJob {
 
 /// Run a pipeline file.
 #[utoipa::path(
-    post, path = "/pipelines/run", tag = "pipelines", request_body = NewRun, responses((status = 201, body = Pipeline)),
+    post, path = "/pipelines/run", tag = "pipelines", request_body = NewRun,
+    responses((status = 201, body = Pipeline), (status = 200, description = "With `dry_run`", body = PipelineCheck)),
     params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same pipeline"))
 )]
 pub async fn run(
@@ -200,11 +227,19 @@ pub async fn run(
     call: Call,
     headers: HeaderMap,
     Body(new): Body<NewRun>,
-) -> Result<(StatusCode, Json<Pipeline>), HttpError> {
+) -> Result<Response, HttpError> {
     let id = Uuid::now_v7().to_string();
     let idempotency_key = creation_key(call, &headers)?.unwrap_or_default();
-    let request = RunPipelineRequest { id: id.clone(), idempotency_key, ..new.into() };
-    respond_with_pipeline(&api, call, &id, api.pipelines.run_pipeline(call, request).await).await
+    let (request, options) = new.into_parts();
+    let request = RunPipelineRequest { id: id.clone(), idempotency_key, ..request };
+
+    let is_dry_run = options.is_dry_run;
+    let response = api.pipelines.run_with_options(call, request, options).await;
+    if is_dry_run {
+        let RunPipelineResponse { jobs, warnings, .. } = response?;
+        return Ok(Json(PipelineCheck { jobs, warnings }).into_response());
+    }
+    Ok(respond_with_pipeline(&api, call, &id, response).await?.into_response())
 }
 
 /// Check a pipeline file without running it.
@@ -214,9 +249,17 @@ pub async fn check(
     call: Call,
     Body(new): Body<NewRun>,
 ) -> Result<Json<PipelineCheck>, HttpError> {
-    let request = RunPipelineRequest { check_only: true, ..new.into() };
-    let RunPipelineResponse { jobs, warnings, .. } = api.pipelines.run_pipeline(call, request).await?;
+    let (request, options) = new.into_parts();
+    let request = RunPipelineRequest { check_only: true, ..request };
+    let RunPipelineResponse { jobs, warnings, .. } = api.pipelines.run_with_options(call, request, options).await?;
     Ok(Json(PipelineCheck { jobs, warnings }))
+}
+
+/// List the parameters that a pipeline file declares.
+#[utoipa::path(post, path = "/pipelines/params", tag = "pipelines", request_body = InspectedFile, responses((status = 200, body = DeclaredParams)))]
+pub async fn declared_params(_: Call, Body(inspected): Body<InspectedFile>) -> Result<Json<DeclaredParams>, HttpError> {
+    let declared = Pipelines::declared_params(&inspected.file)?;
+    Ok(Json(DeclaredParams { params: declared.iter().map(json::Param::from).collect() }))
 }
 
 /// Retry the unsuccessful jobs of an ended pipeline, as a new pipeline.

@@ -95,3 +95,50 @@ async fn a_cancel_as_replaced_stops_a_pipeline_unless_it_deploys() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_gives_its_variables_to_jobs_that_do_not_set_them() {
+    let node = Node::start().await;
+    let file = "name = 'p'\njobs.a = {run = 'x', env = {OWN = 'job'}}";
+
+    let body = json!({"file": file, "env": {"CI": "true", "OWN": "run"}});
+    let (status, run) = node.post("/api/v1/pipelines/run", "", &body).await;
+    assert_eq!(status, 201, "{run}");
+    let jobs = node.jobs("pipeline=p").await;
+    let (_, job) = node.get(&format!("/api/v1/jobs/{}", jobs[0]["id"].as_str().unwrap())).await;
+    assert_eq!(job["spec"]["env"], json!({"CI": "true", "OWN": "job"}), "{job}");
+
+    let body = json!({"file": file, "env": {"HODEI_SCHEDULE": "nightly"}});
+    let (_, error) = node.post("/api/v1/pipelines/run", "", &body).await;
+    assert_eq!(error["details"]["field"], "env.HODEI_SCHEDULE", "{error}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dry_run_checks_the_cluster_and_starts_nothing() {
+    let node = Node::start().await;
+    let file = "name = 'p'\njobs.a.run = 'x'";
+
+    let (status, checked) = node.post("/api/v1/pipelines/run", "", &json!({"file": file, "dry_run": true})).await;
+    assert_eq!((status.as_u16(), checked), (200, json!({"jobs": 1})));
+
+    let body = json!({"file": file, "team": "missing", "dry_run": true});
+    let (status, error) = node.post("/api/v1/pipelines/run", "", &body).await;
+    assert!(status.is_client_error(), "{error}");
+    assert_eq!(node.get("/api/v1/pipelines").await.1["items"], json!([]));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_parameters_of_a_file_are_listed_without_values() {
+    let node = Node::start().await;
+    let file = "name = 'p'\nparams.event.one_of = ['push', 'tag']\njobs.a.run = 'x'";
+
+    let (_, declared) = node.post("/api/v1/pipelines/params", "", &json!({ "file": file })).await;
+    let event =
+        json!({"name": "event", "type": "string", "description": null, "default": null, "one_of": ["push", "tag"]});
+    assert_eq!(declared, json!({ "params": [event] }));
+
+    assert_eq!(node.post("/api/v1/pipelines/params", "", &json!({"file": "make"})).await.0, 400);
+    node.stop().await;
+}

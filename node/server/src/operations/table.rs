@@ -206,7 +206,7 @@ pub const OPERATIONS: &[Operation] = &[
     read("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", USERS, Public).outlasts_quorum(),
     read("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", USERS, Public).outlasts_quorum(),
     Operation { rpc: None, ..read("", USERS, Public) }
-        .at(&[route("POST", "/jobs/check"), route("POST", "/pipelines/check"), short("GET", "/metrics"), route("GET", "/openapi.json")]),
+        .at(&[route("POST", "/jobs/check"), route("POST", "/pipelines/check"), route("POST", "/pipelines/params"), short("GET", "/metrics"), route("GET", "/openapi.json")]),
 ];
 
 const fn read(rpc: &'static str, access: Access, disclosure: Disclosure) -> Operation {

@@ -27,7 +27,10 @@ use hodei_state::{
 };
 use tonic::Status;
 
-pub use self::{run::StoredFileOptions, start::start_job};
+pub use self::{
+    run::{RunOptions, StoredFileOptions},
+    start::start_job,
+};
 use crate::{
     api::{
         Call,

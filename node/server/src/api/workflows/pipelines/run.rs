@@ -21,7 +21,9 @@ use hodei_api_types::{
     jobfile::Dialect,
     pipelinefile::{self, PlannedJob, Run, Version},
 };
-use hodei_proto::v1::{CancelPipelineRequest, PipelineSource, Position, RunPipelineRequest, RunPipelineResponse};
+use hodei_proto::v1::{
+    CancelPipelineRequest, PipelineSource, Position, RunPipelineRequest, RunPipelineResponse, TemplateParam,
+};
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
@@ -68,6 +70,15 @@ pub struct StoredFileOptions {
     pub is_dry_run: bool,
 }
 
+/// The choices for a run that [`RunPipelineRequest`] lacks.
+#[derive(Default)]
+pub struct RunOptions {
+    /// Variables for each job that does not set them itself, also in a retry.
+    pub env: BTreeMap<String, String>,
+    /// Only check whether the run would be accepted, and write nothing.
+    pub is_dry_run: bool,
+}
+
 /// The attributes of a new pipeline that do not come from its file. An empty team name means none.
 pub(super) struct NewPipeline<'a> {
     pub id: PipelineId,
@@ -84,7 +95,33 @@ impl Pipelines {
     /// repeating the request resumes the submission.
     #[boxed]
     pub async fn run_pipeline(&self, call: Call, request: RunPipelineRequest) -> Result<RunPipelineResponse, Status> {
-        self.run(call, request, BTreeMap::new(), None).await
+        self.run(call, request, RunOptions::default(), None).await
+    }
+
+    /// As [`Self::run_pipeline`], with further options.
+    #[boxed]
+    pub async fn run_with_options(
+        &self,
+        call: Call,
+        request: RunPipelineRequest,
+        options: RunOptions,
+    ) -> Result<RunPipelineResponse, Status> {
+        // With `HODEI_SCHEDULE`, the pipeline would pass for the run of a schedule.
+        if let Some(name) = options.env.keys().find(|name| name.starts_with("HODEI_")) {
+            return Err(error::invalid(format!("env.{name}"), "a name that does not start with HODEI_"));
+        }
+        self.run(call, request, options, None).await
+    }
+
+    /// The parameters that a pipeline file declares. Unlike a check, this needs no values for them.
+    ///
+    /// # Errors
+    /// The file is too large, or its top level is invalid.
+    pub fn declared_params(file: &str) -> Result<Vec<TemplateParam>, Status> {
+        if file.len() > MAX_FILE_BYTES {
+            return Err(error::invalid("file", "at most 1 MiB"));
+        }
+        pipelinefile::params(file).map_err(bad_file)
     }
 
     /// Runs the pipeline file of a schedule, which an earlier release may have stored. Each job gets the variables
@@ -96,18 +133,19 @@ impl Pipelines {
         env: BTreeMap<String, String>,
         stored: StoredFileOptions,
     ) -> Result<RunPipelineResponse, Status> {
-        self.run(call, request, env, Some(stored)).await
+        self.run(call, request, RunOptions { env, is_dry_run: false }, Some(stored)).await
     }
 
-    /// Parses the request's file or template, and starts it as a pipeline unless the request is `check_only`. Each job
-    /// gets the variables `env`. `stored` is set if the file comes from a schedule.
+    /// Parses the request's file or template, and starts it as a pipeline unless the request is `check_only`.
+    /// `stored` is set if the file comes from a schedule.
     async fn run(
         &self,
         call: Call,
         request: RunPipelineRequest,
-        env: BTreeMap<String, String>,
+        options: RunOptions,
         mut stored: Option<StoredFileOptions>,
     ) -> Result<RunPipelineResponse, Status> {
+        let RunOptions { env, is_dry_run } = options;
         let RunPipelineRequest {
             id,
             mut file,
@@ -171,6 +209,11 @@ impl Pipelines {
             check_run(&run)?;
             let jobs = count(run.plan.jobs.len());
             return Ok(RunPipelineResponse { jobs, warnings, ..RunPipelineResponse::default() });
+        }
+
+        if is_dry_run {
+            let author = stored.and_then(|stored| stored.author);
+            stored = Some(StoredFileOptions { author, has_current_dialect: !may_be_legacy, is_dry_run });
         }
 
         let new = NewPipeline {
@@ -262,7 +305,8 @@ impl Pipelines {
         validate::pipeline(&create).map_err(from_proto::FieldError::from)?;
 
         if stored.is_some_and(|stored| stored.is_dry_run) {
-            return dry_run(&self.handle, call, Some(&create), &jobs).await.map(|()| RunPipelineResponse::default());
+            dry_run(&self.handle, call, Some(&create), &jobs).await?;
+            return Ok(RunPipelineResponse { jobs: count(jobs.len()), ..RunPipelineResponse::default() });
         }
         dry_run(&self.handle, call, Some(&create), &jobs[..jobs.len().min(MAX_DRY_RUN_JOBS)]).await?;
 
