@@ -68,6 +68,9 @@ view! {
         pub bundles: Vec<String>,
         /// Whether this retry or an earlier one has changed the file or the uploads of the first run.
         pub changed: bool,
+        /// Likely mistakes in its file. Absent if there are none, and in lists.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub warnings: Vec<String>,
         /// The number of its jobs.
         pub job_count: u32 = pipeline.jobs,
         /// The number of its jobs that have ended.

@@ -53,6 +53,7 @@ pub fn pipeline() -> GetPipelineResponse {
         notify: "always".into(),
         result: "failed".into(),
         changed: true,
+        warnings: vec!["jobs.test.run: likely a mistake".into()],
     };
     let jobs = vec![pipeline_job()];
     GetPipelineResponse { pipeline: Some(pipeline), jobs, position: position(), next_page_token: "7.1".into() }

@@ -117,6 +117,7 @@ export function pipeline(view) {
         ["Parameters", tags(pipeline.params)], ["Labels", tags(pipeline.labels, labelFilter)],
         ["Template", pipeline.template && link("templates", pipeline.template, pipeline.template)],
         ["Schedule", pipeline.schedule && link("schedules", pipeline.schedule, pipeline.schedule)],
+        ["Warnings", pipeline.warnings?.map((warning) => el("div", warning))],
         ["Changed", pipeline.changed ? "by a retry with other files" : null],
         ["Runs again", pipeline.retry_of_pipeline_id && link("pipelines", pipeline.retry_of_pipeline_id)], ["Id", code(pipeline.id)]]),
       graph(drawn, (status) => route.to(`pipelines/${id}`, { status })),

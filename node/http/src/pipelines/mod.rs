@@ -59,7 +59,7 @@ pub struct Pipeline {
     pub replace: Option<String>,
     /// When the owner gets a message about the pipeline's end: `always` or `failure`; null: never.
     pub notify: Option<String>,
-    /// Likely mistakes in the pipeline file. Only in the response that starts the pipeline.
+    /// Likely mistakes in the pipeline file. Absent in lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// Its owner, as `role/id`.
@@ -186,7 +186,7 @@ impl From<&v1::Pipeline> for Pipeline {
             labels: view.labels,
             replace: view.replace,
             notify: view.notify,
-            warnings: Vec::new(),
+            warnings: view.warnings,
             created_by: view.created_by,
             created_by_name: view.created_by_name,
             team: view.team,

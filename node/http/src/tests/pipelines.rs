@@ -142,3 +142,17 @@ async fn the_parameters_of_a_file_are_listed_without_values() {
     assert_eq!(node.post("/api/v1/pipelines/params", "", &json!({"file": "make"})).await.0, 400);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipeline_keeps_the_warnings_about_its_file() {
+    let node = Node::start().await;
+    let file = json!({"version": 2, "name": "p", "jobs": {"test": {"run": "#!/bin/bash\nfalse\ntrue"}}});
+    let body = json!({"file": file.to_string()});
+    let (_, checked) = node.post("/api/v1/pipelines/check", "", &body).await;
+    assert!(checked["warnings"].is_array(), "{checked}");
+
+    let (_, run) = node.post("/api/v1/pipelines/run", "", &body).await;
+    let (_, shown) = node.get(&format!("/api/v1/pipelines/{}", run["id"].as_str().unwrap())).await;
+    assert_eq!(shown["warnings"], checked["warnings"], "{shown}");
+    node.stop().await;
+}

@@ -57,7 +57,10 @@ impl Output for PipelineAndJobs {
             ("+duration", output::duration_between(pipeline.started_at.as_ref(), pipeline.finished_at.as_ref())),
         ];
 
-        let mut sections = vec![output::fields(11, fields)];
+        let mut lines = vec![output::fields(11, fields)];
+        lines.extend(pipeline.warnings.iter().map(|warning| output::wrapped_field(11, "warning", warning)));
+
+        let mut sections = vec![lines.join("\n")];
         if !self.jobs.is_empty() {
             let header = ["JOB", "NAME", "-STATE", "+STATE", "+DURATION", "-REASON", "AFTER", "~SUBMITTED", "+REASON?"];
             // A pipe keeps the order that scripts expect, newest first, unless the jobs form a graph.

@@ -102,6 +102,7 @@ impl Pipelines {
             shown.params = source.params;
             shown.template = source.template;
             shown.bundles = source.bundles;
+            shown.warnings = source.warnings;
         }
 
         Ok(GetPipelineResponse {

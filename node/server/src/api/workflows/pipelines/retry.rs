@@ -170,6 +170,7 @@ impl Pipelines {
             if plan.has_notifications() && !previous.has_notifications() {
                 notifier::check_configured(&self.warnings)?;
             }
+            source.warnings.clone_from(&plan.warnings);
             changes.warnings.append(&mut plan.warnings);
             changes.plan = Some(plan);
             source.file.clone_from(file);

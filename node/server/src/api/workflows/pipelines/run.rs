@@ -58,6 +58,9 @@ const MAX_CONCURRENT_SUBMISSIONS: usize = 512;
 /// How many jobs get a dry run before a pipeline is created. If a later job is refused, the pipeline is cancelled.
 const MAX_DRY_RUN_JOBS: usize = 1_000;
 const MAX_WARNINGS: usize = 10;
+/// From this feature level on, the warnings about a file are stored with its pipeline.
+const STORED_WARNINGS_LEVEL: u32 = 8;
+const MAX_STORED_WARNINGS: usize = 100;
 
 /// Options for running a file that is stored in a template or a schedule.
 #[derive(Clone, Copy)]
@@ -197,6 +200,7 @@ impl Pipelines {
             labels,
             replace,
             notify,
+            warnings: warnings.clone(),
             ..PipelineSource::default()
         };
         let run = Run::new(plan, source).map_err(bad_file)?;
@@ -298,7 +302,7 @@ impl Pipelines {
             templates::check_secret_users(&state, spec, call.caller, stored.and_then(|stored| stored.author))?;
         }
 
-        let (file, digest) = encode_source(&run, team)?;
+        let (file, digest) = encode_source(&run, team, level)?;
         let mut create = run.create_command(id, idempotency_key, digest, level);
         create.extensions = with_team(create.extensions, CreatePipeline::TEAM, team)?;
         create.extensions = with_charged_team(create.extensions, charged_team)?;
@@ -428,13 +432,22 @@ fn check_run(run: &Run) -> Result<(), Status> {
 }
 
 /// Returns the source to store with a pipeline, and the digest that identifies a repeated request.
-fn encode_source(run: &Run, team: &str) -> Result<(Vec<u8>, [u8; 32]), Status> {
-    // The digest omits dialect and template, which earlier releases do not store, so it is stable across an upgrade.
-    let mut source = PipelineSource { is_current_dialect: false, template: String::new(), ..run.source.clone() };
+fn encode_source(run: &Run, team: &str, level: u32) -> Result<(Vec<u8>, [u8; 32]), Status> {
+    // The digest omits the fields that earlier releases do not store, so it is stable across an upgrade.
+    let mut source = PipelineSource {
+        is_current_dialect: false,
+        template: String::new(),
+        warnings: Vec::new(),
+        ..run.source.clone()
+    };
     let digest = Sha256::new().chain_update(source.encode_to_vec()).chain_update(team).finalize().into();
 
     source.is_current_dialect = run.plan.dialect == Dialect::Current;
     source.template.clone_from(&run.source.template);
+    if level >= STORED_WARNINGS_LEVEL {
+        source.warnings = run.source.warnings.iter().take(MAX_STORED_WARNINGS).cloned().collect();
+    }
+
     let encoded = source.encode_to_vec();
     if encoded.len() > MAX_SOURCE_BYTES {
         let message = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
