@@ -6,7 +6,7 @@ import {
   words,
 } from "../lib/all.js";
 import { wrong } from "./submit.js";
-import { paramFields, paramLines } from "./templates.js";
+import { isListed, paramFields, paramLines } from "./templates.js";
 import { teamField } from "./users.js";
 
 const EXAMPLE = `name = "backup"
@@ -195,7 +195,7 @@ function form(view, known) {
   attempt(async () => {
     test();
     await choose(work?.template, work?.params);
-    const names = (await view.get("templates")).items.map((one) => one.name).filter((name) => name !== work?.template);
+    const names = (await view.get("templates")).items.filter(isListed).map((one) => one.name).filter((name) => name !== work?.template);
     template.append(...names.map((name) => el("option", { value: name }, `the template ${name}`)));
   });
   return element;

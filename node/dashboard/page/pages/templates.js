@@ -24,6 +24,9 @@ const HINTS = { duration: "10m", size: "4GiB" };
 // Parameters have names of their own beside the other fields of a form.
 const PREFIX = "param.";
 
+/** A template whose name starts with a dot is hidden. @param {Schema<"Template">} template */
+export const isListed = (template) => !template.name.startsWith(".");
+
 /**
  * Fields for parameters, and a function that reads them. A field that nobody has changed keeps what was `given`, or else stays
  * with the file's default. @param {Schema<"TemplateParam">[]} params @param {Record<string, string>} given
@@ -77,7 +80,7 @@ async function maySave(view, name, { isNew }) {
 export function templates(view) {
   const form = editor(view, null, EXAMPLE, (name) => route.go(`templates/${name}`));
   view.keep(async () => {
-    const { items } = await view.get("templates");
+    const items = (await view.get("templates")).items.filter(isListed);
     view.show(head("Templates"),
       items.length ? table("Templates", ["Template.main", "Version.num", "Since.num", "By.wide"], items, "name", (one) => [
         [link("templates", one.name, one.name, "name"), one.team && el("small", `team ${one.team}`)], one.version, ago(one.at), who(one, "by"),

@@ -37,7 +37,7 @@ impl Writable for NewTemplate {
 /// The newest version of each template.
 #[utoipa::path(
     get, path = "/templates", tag = "templates",
-    responses((status = 200, description = "As `hodei-node template list -o json`", body = Page<json::Template>))
+    responses((status = 200, description = "As `hodei-node template list --all -o json`", body = Page<json::Template>))
 )]
 pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, HttpError> {
     let response = api.templates.list_templates(call, ListTemplatesRequest {}).await?;

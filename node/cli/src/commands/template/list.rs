@@ -8,12 +8,17 @@ use crate::{Global, exit::CommandResult, output};
 /// List the newest version of each template.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node template list")]
-pub struct Args {}
+pub struct Args {
+    /// Also list the hidden templates, whose names start with a dot
+    #[arg(long)]
+    all: bool,
+}
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&ListTemplatesRequest {}).await?;
-        let templates: Vec<_> = answer.templates.iter().map(Template::from).collect();
+        let listed = answer.templates.iter().filter(|template| self.all || !template.name.starts_with('.'));
+        let templates: Vec<_> = listed.map(Template::from).collect();
         output::print_list(global.output, &templates, ["NAME", "VERSION", "SINCE", "BY", "TEAM?"], row, |template| {
             &template.name
         })
