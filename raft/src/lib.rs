@@ -69,8 +69,8 @@ pub mod wal;
 pub use config::{Config, Dialer, FoundingId, StorageConfig};
 pub use error::{Fatal, MembershipError, NotDone, ProposeError, ReadError, StartError};
 pub use handle::{
-    ClusterFull, Deduplication, Election, Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Unhealthy, UpcomingEntry,
-    View, start, start_simulated,
+    ClusterFull, Deduplication, Election, Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Unhealthy,
+    UpcomingEntry, View, start, start_simulated,
 };
 pub use machine::{
     INLINE_LIMIT, JobWatch, Topic,

@@ -80,7 +80,8 @@ fn sample(attempt: &Attempt) {
 
     // Processes without memory have exited.
     if memory_kib > 0 {
-        let sample = ProcessSample { cpu_ms: processes.cpu_ms, memory_kib, kernel_peak_kib: processes.largest_peak_kib() };
+        let sample =
+            ProcessSample { cpu_ms: processes.cpu_ms, memory_kib, kernel_peak_kib: processes.largest_peak_kib() };
         attempt.record_history(|recorder, elapsed_ms| recorder.record_processes(elapsed_ms, sample));
     }
 }

@@ -7,6 +7,7 @@ mod events;
 mod exec;
 mod forward;
 mod held;
+mod history;
 pub mod http;
 mod lifecycle;
 mod names;

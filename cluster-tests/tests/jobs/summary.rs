@@ -6,7 +6,7 @@ use cluster_tests::{Cluster, wait};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A stand-in, which prints what NVIDIA documents for this query.
-const NVIDIA_SMI: &str = r#"#!/bin/sh
+pub(super) const NVIDIA_SMI: &str = r#"#!/bin/sh
 [ "$*" = "--query-gpu=index,uuid,utilization.gpu,memory.used,memory.total --format=csv,noheader,nounits" ] || exit 2
 echo "0, GPU-0a6f1b2c-0000-0000-0000-000000000000, 5, 100, 81920"
 echo "1, GPU-1b7e2c3d-0000-0000-0000-000000000000, 87, 30720, 81920"

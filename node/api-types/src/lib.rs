@@ -1,7 +1,7 @@
 //! The user-facing formats (JSON objects, job and pipeline files, units, errors), and their conversion to and from the
 //! gRPC messages and the types of the core.
 
-mod amounts;
+pub mod amounts;
 pub mod clock;
 pub mod convert;
 pub mod cron;

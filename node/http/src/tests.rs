@@ -6,6 +6,7 @@ mod audit;
 mod cas;
 mod checkpoints;
 mod files;
+mod history;
 mod keys;
 mod limits;
 mod metrics;

@@ -98,6 +98,15 @@ def test_the_reason_of_an_older_node_is_worded_from_its_kind(reason: dict[str, o
     assert reason_text(reason) == text
 
 
+def test_a_running_job_has_a_history(cluster):
+    job = cluster.run(["sleep", "600"])
+    try:
+        eventually(lambda: any(any(attempt["memory_mb"]) for attempt in job.history()))
+        assert [(attempt["attempt"], attempt["live"]) for attempt in job.history()] == [(1, True)]
+    finally:
+        job.cancel()
+
+
 def test_a_wait_times_out_and_a_job_is_cancelled(cluster):
     job = cluster.run(["sleep", "1000"])
     with pytest.raises(TimeoutError):

@@ -180,6 +180,8 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::Notification(_)
         | RowKey::NotificationCounters
         | RowKey::RequestOutcome(..)
+        | RowKey::AttemptHistory(..)
+        | RowKey::RemovedPast(_)
         | RowKey::ArchiveMark
         | RowKey::Retention
         | RowKey::ClockSteps

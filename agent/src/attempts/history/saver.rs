@@ -117,7 +117,11 @@ async fn save(nodes: &Nodes, attempt: &Attempt, time_limit: Duration) -> Result<
 fn is_refusal(code: Code) -> bool {
     matches!(
         code,
-        Code::Unimplemented | Code::FailedPrecondition | Code::PermissionDenied | Code::InvalidArgument | Code::NotFound
+        Code::Unimplemented
+            | Code::FailedPrecondition
+            | Code::PermissionDenied
+            | Code::InvalidArgument
+            | Code::NotFound
     )
 }
 

@@ -95,7 +95,11 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
     let _ = timeout(FINAL_OUTPUT_TIMEOUT, async { while let Ok(Some(_)) = inputs.message().await {} }).await;
 }
 
-async fn measure(attempt: Arc<Attempt>, order: &OpenTerminal, outputs: &mpsc::Sender<TerminalOutput>) -> io::Result<TerminalEnd> {
+async fn measure(
+    attempt: Arc<Attempt>,
+    order: &OpenTerminal,
+    outputs: &mpsc::Sender<TerminalOutput>,
+) -> io::Result<TerminalEnd> {
     let encoded = if order.history {
         attempt.history().ok_or_else(job_has_ended)?.encode_to_vec()
     } else {

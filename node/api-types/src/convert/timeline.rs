@@ -211,11 +211,15 @@ mod tests {
     #[test]
     fn short_attempts_merge_unless_a_visible_gap_separates_them() {
         let failed = Span { failed: 1, ..span(600, Some(900)) };
-        let spans = vec![span(0, Some(500)), failed, span(5_000, Some(5_100)), span(100, Some(9_000)), span(9_000, None)];
+        let spans =
+            vec![span(0, Some(500)), failed, span(5_000, Some(5_100)), span(100, Some(9_000)), span(9_000, None)];
 
         let merged = merge_short(spans, PERIOD, 10);
 
-        assert_eq!(outline(&merged), [(0, Some(900), 2), (100, Some(9_000), 1), (5_000, Some(5_100), 1), (9_000, None, 1)]);
+        assert_eq!(
+            outline(&merged),
+            [(0, Some(900), 2), (100, Some(9_000), 1), (5_000, Some(5_100), 1), (9_000, None, 1)]
+        );
         assert_eq!((merged[0].attempt, merged[0].failed), (None, 1));
         assert!(merged[2].attempt.is_some(), "a short attempt that stands alone keeps its name");
     }

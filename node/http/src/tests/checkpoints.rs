@@ -20,12 +20,12 @@ use super::{
     small_files::{bundle, order},
 };
 
-async fn commit(node: &Node, command: Command) {
+pub(super) async fn commit(node: &Node, command: Command) {
     node.handle.propose(Envelope { caller: Caller::Admin(ADMIN), command }, deadline::after(None)).await.unwrap();
 }
 
 /// Starts a single node with one job. Returns the job's path.
-async fn start(spec: Value) -> (Node, Agent, String) {
+pub(super) async fn start(spec: Value) -> (Node, Agent, String) {
     let node = Node::with_worker_labels([("hodei.agent".to_owned(), agent::CHECKPOINTS.to_string())].into()).await;
     commit(&node, Command::RemoveNode { node: 2 }).await;
     commit(&node, Command::RemoveNode { node: 3 }).await;
@@ -46,11 +46,11 @@ async fn upload(node: &Node, run: &v1::RunJob, number: u64) -> String {
     bundle.unwrap().digest
 }
 
-fn as_agent() -> Call {
+pub(super) fn as_agent() -> Call {
     Call::new(Caller::Agent(WORKER), deadline::after(None))
 }
 
-async fn exit(agent: &mut Agent, run: &v1::RunJob, code: i32, outputs: String) {
+pub(super) async fn exit(agent: &mut Agent, run: &v1::RunJob, code: i32, outputs: String) {
     let reason = Some(v1::Reason { kind: "exited".into(), exit_code: Some(code), ..Default::default() });
     agent
         .say(Up::JobResult(v1::JobResult { attempt: run.attempt.clone(), reason, outputs, ..Default::default() }))

@@ -50,7 +50,9 @@ pub use scheduler::SchedulerChange;
 pub use schedules::{FireSchedule, PauseSchedule, PutSchedule, PutTemplate, ScheduleFired, SettleRuns};
 pub use secrets::{AddSecretsKey, LinkSecret, PutSecret, Reseal};
 pub use submit::{AddEntries, Submission, SubmitJob, SubmitWithOptions};
-pub use workers::{DrainWithOptions, DrainWorker, JobFinished, LogPartLocation, OpenSession, SaveCheckpoint, SaveHistory};
+pub use workers::{
+    DrainWithOptions, DrainWorker, JobFinished, LogPartLocation, OpenSession, SaveCheckpoint, SaveHistory,
+};
 
 /// Maximum size in memory of a decoded batch of commands. A log entry carries at most about 1 MiB of commands, plus one
 /// submission of up to 1 MiB. The rest allows for the overhead of the decoded structures.

@@ -11,7 +11,9 @@ mod workers;
 mod workflows;
 
 pub use cluster::{clock_step, events, notification, registry, request, retention};
-pub use jobs::{array, captured, checkpoint, files, gang, history, interactive, job, mark, progress, spec, start_time, timeout};
+pub use jobs::{
+    array, captured, checkpoint, files, gang, history, interactive, job, mark, progress, spec, start_time, timeout,
+};
 pub use scheduling::{borrowing, fit, footprint, gpu_fraction, limit, score, usage};
 pub use security::{access, ca, key, secret, secret_link, secrets_key, team};
 pub use workers::{agent, delivery, flapping, maintenance, price, provider};

@@ -31,11 +31,11 @@ use hodei_state::{
 /// The rolling hash after the whole history.
 pub const HASH: &str = "0d7594ee518a8229360c37df28f94793";
 
-const NODE: Caller = Caller::Node(1);
+pub const NODE: Caller = Caller::Node(1);
 const ADMIN: Caller = Caller::Admin(UserId(0xad));
 const WORKER: WorkerId = WorkerId(0x31);
 const SESSION: SessionRef = SessionRef { worker: WORKER, session: SessionId(0x51) };
-const NEXT: SessionRef = SessionRef { worker: WORKER, session: SessionId(0x52) };
+pub const NEXT: SessionRef = SessionRef { worker: WORKER, session: SessionId(0x52) };
 
 /// Stamps and envelopes. The log index of an envelope is its position in the list, from 1.
 pub fn history() -> Vec<(u64, Envelope)> {

@@ -14,12 +14,7 @@ use super::{
 use crate::{
     attempts::{
         attempt::Attempt,
-        files::{
-            Files, TransferError,
-            nodes::Purpose,
-            outputs, scratch_file,
-            task::MAX_MEMORY_BYTES,
-        },
+        files::{Files, TransferError, nodes::Purpose, outputs, scratch_file, task::MAX_MEMORY_BYTES},
     },
     host::{
         blocking_queue::blocking, clock::BootTime, disk::memory_file, metrics::free_memory, shortage::spare_disk_space,
@@ -166,4 +161,3 @@ impl Uploader {
         SaveCheckpointRequest { attempt: Some(self.attempt.wire.clone()), sequence, ..Default::default() }
     }
 }
-

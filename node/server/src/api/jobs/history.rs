@@ -51,7 +51,8 @@ impl Jobs {
             return Err(error::not_allowed("only agents may save histories"));
         };
         let attempt = from_proto::attempt(request.attempt.as_ref())?;
-        let mut history = UsageHistory { attempt: 0, started_at_ms: 0, live: false, ..request.history.unwrap_or_default() };
+        let mut history =
+            UsageHistory { attempt: 0, started_at_ms: 0, live: false, ..request.history.unwrap_or_default() };
         history.check().map_err(|(field, expected)| error::invalid(format!("history.{field}"), expected))?;
 
         // `apply` repeats these checks, but by then the bundle would be on the disks.
@@ -59,7 +60,8 @@ impl Jobs {
         if state.feature_level() < HISTORY_LEVEL {
             return Err(error::failed_precondition("histories need feature level 8"));
         }
-        if state.attempt(attempt.job, attempt.attempt).is_none_or(|known| known.id != attempt || known.worker != worker) {
+        if state.attempt(attempt.job, attempt.attempt).is_none_or(|known| known.id != attempt || known.worker != worker)
+        {
             return Err(error::not_allowed("the attempt is not one of this worker"));
         }
 
@@ -151,7 +153,8 @@ impl Jobs {
         let mut chunks = self.files.bundles.read(vec![Span::whole(bundle.info, None)]);
         let bytes = timeout(READ_TIMEOUT, chunks.next()).await.ok().flatten().ok_or_else(unavailable)??;
 
-        let content = spawn_blocking(move || file_of_bundle(bytes, Path::new(FILE_NAME))).await.map_err(error::internal)?;
+        let content =
+            spawn_blocking(move || file_of_bundle(bytes, Path::new(FILE_NAME))).await.map_err(error::internal)?;
         let history = content.and_then(|content| UsageHistory::decode(content.as_slice()).ok());
         Ok(history.filter(|history| history.check().is_ok()))
     }
@@ -160,6 +163,7 @@ impl Jobs {
 /// Packs an encoded history into a bundle. Blocks the thread.
 fn pack(content: Vec<u8>) -> Result<(BundleInfo, Bytes), Status> {
     let mut bytes = Vec::new();
-    let summary = hodei_bundle::from_contents(&[(FILE_NAME.to_owned(), content)], &mut bytes).map_err(error::internal)?;
+    let summary =
+        hodei_bundle::from_contents(&[(FILE_NAME.to_owned(), content)], &mut bytes).map_err(error::internal)?;
     Ok((bundle_info_from_summary(summary), bytes.into()))
 }

@@ -9,7 +9,9 @@ use hodei_api_types::{
     convert::to_proto,
     summary::{Context, summarize},
 };
-use hodei_proto::v1::{Job, JobState, LiveUsage, OpenTerminal, TerminalOutput, UsageHistory, WaitsRequest, terminal_output::Kind};
+use hodei_proto::v1::{
+    Job, JobState, LiveUsage, OpenTerminal, TerminalOutput, UsageHistory, WaitsRequest, terminal_output::Kind,
+};
 use hodei_raft::View;
 use hodei_state::{State, agent, history::HISTORY_LEVEL, job::Attempt};
 use prost::Message as _;

@@ -56,7 +56,8 @@ impl Query {
             Ok(ms) => Ok((ms > 0).then_some(Millis(ms))),
             Err(_) => Err(error::invalid(field, "a time after 1970")),
         };
-        let now = Millis(clock::unix_seconds().unsigned_abs().saturating_add(1).saturating_mul(1_000)).max(state.stamp());
+        let now =
+            Millis(clock::unix_seconds().unsigned_abs().saturating_add(1).saturating_mul(1_000)).max(state.stamp());
         let until = time("until", request.until_ms)?.unwrap_or(now);
         let since = time("since", request.since_ms)?.unwrap_or(Millis(until.0.saturating_sub(DEFAULT_PERIOD_MS)));
         if since >= until {
@@ -96,14 +97,16 @@ impl Query {
     }
 
     fn selects(&self, state: &State, worker: &Worker) -> bool {
-        let is_on_page = self.after.as_ref().is_none_or(|(hostname, id)| (hostname, *id) < (&worker.hostname, worker.id));
+        let is_on_page =
+            self.after.as_ref().is_none_or(|(hostname, id)| (hostname, *id) < (&worker.hostname, worker.id));
         if let Some(requested) = self.worker {
             return is_on_page && worker.id == requested;
         }
 
         // A worker that is gone matters only if it has run something.
         let has_run = || state.ended_attempts_on(worker.id, self.period.since).next().is_some();
-        let is_relevant = worker.registered_at < self.period.until && (worker.state != WorkerState::Terminated || has_run());
+        let is_relevant =
+            worker.registered_at < self.period.until && (worker.state != WorkerState::Terminated || has_run());
         is_on_page && is_relevant && (worker.capacity.gpu > 0 || !self.with_gpus)
     }
 }

@@ -205,7 +205,8 @@ impl State {
     pub fn intermediate_bundles(&self) -> BTreeSet<(JobId, Digest)> {
         let checkpoints = self.checkpoints.iter().map(|((owner, _), row)| (*owner, row.digests()));
         let outputs = self.attempt_outputs.iter().map(|(job, row)| (self.array_or_job(*job), row.digests()));
-        let histories = self.attempt_histories.iter().map(|((job, _), row)| (self.array_or_job(*job), vec![row.digest]));
+        let histories =
+            self.attempt_histories.iter().map(|((job, _), row)| (self.array_or_job(*job), vec![row.digest]));
 
         let mut bundles = BTreeSet::new();
         for (owner, digests) in checkpoints.chain(outputs).chain(histories) {
@@ -669,7 +670,10 @@ impl State {
             self.add_uses(&row.digests(), BundleUse::Intermediate(owner));
         }
         for (&(job, n), row) in rows.attempt_histories.iter() {
-            check_references(rows.attempts.contains(&(job, n)) && exist(&[row.digest]), RowKey::AttemptHistory(job, n))?;
+            check_references(
+                rows.attempts.contains(&(job, n)) && exist(&[row.digest]),
+                RowKey::AttemptHistory(job, n),
+            )?;
             self.add_uses(&[row.digest], BundleUse::Intermediate(job));
         }
 

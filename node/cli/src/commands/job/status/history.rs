@@ -63,7 +63,8 @@ fn line(series: &[i32], aggregate: Aggregate, limit: u64, text: &dyn Fn(u64) -> 
     };
     let bars: String = series.chunks(series.len().div_ceil(MAX_BARS)).map(bar).collect();
 
-    let mean_text = mean(series).filter(|_| aggregate == Aggregate::Mean).map(|mean| format!("mean {}, ", text(mean.into())));
+    let mean_text =
+        mean(series).filter(|_| aggregate == Aggregate::Mean).map(|mean| format!("mean {}, ", text(mean.into())));
     let limit_text = (limit > 0).then(|| format!(" of {}", text(limit)));
     Some(format!("{bars}  {}peak {}{}", mean_text.unwrap_or_default(), text(highest), limit_text.unwrap_or_default()))
 }
