@@ -36,7 +36,7 @@ async fn a_history_outlasts_a_restart_of_the_agent_the_attempt_and_a_node() {
     fs::write(&program, NVIDIA_SMI).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     cluster.env.push(("PATH".to_owned(), format!("{}:{}", cluster.dir().display(), env::var("PATH").unwrap())));
-    let agent = cluster.agent(&[0], &["--gpus", "1,", "--slots", "2"]).await;
+    let agent = cluster.agent(&[0], &["--gpus", "1,"]).await;
 
     let short = cluster.submit(&[], &["sleep", "1"]).await;
     let stop = cluster.dir().join("stop");

@@ -18,11 +18,12 @@ const MIN_DURATION_MS: u64 = 30_000;
 const MIN_INTERVAL_MS: u64 = 2 * 60_000;
 const MAX_INTERVAL_MS: u64 = 15 * 60_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(20);
 const SAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a result waits for the last save.
 const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Beyond this many ended attempts whose histories wait for a node, the oldest is dropped.
-const MAX_UNSAVED: usize = 1_000;
+const MAX_UNSAVED: usize = 256;
 
 /// The ended attempts whose last save has failed, oldest first.
 #[derive(Default)]
@@ -51,7 +52,9 @@ impl Saver {
         loop {
             sleep(POLL_INTERVAL).await;
             // One failure ends the pass, because the other saves would fail too.
-            let _ = self.save_due(nodes, roster).await;
+            if self.save_due(nodes, roster).await.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
         }
     }
 

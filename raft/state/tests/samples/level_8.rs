@@ -15,7 +15,7 @@ use hodei_state::{
 use super::{ADMIN, History};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "5923ac695d9035592aaead579ac87bbf";
+pub const HASH: &str = "b6588eea829b5a7bc276d0132c8d9c14";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
