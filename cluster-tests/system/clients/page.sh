@@ -2,7 +2,8 @@
 # Checks the dashboard: its types against docs/openapi.json, lints, and tests in a browser with a cluster and real jobs.
 #
 # usage: cluster-tests/system/clients/page.sh [TEST…]    for example: cluster-tests/system/clients/page.sh log
-#        cluster-tests/system/clients/page.sh lint       only lints and checks types, which needs no build and no browser
+#        cluster-tests/system/clients/page.sh lint       only checks the format, types and lints, which needs no build and no browser
+#        cluster-tests/system/clients/page.sh format     formats the sources and the tests
 #
 # HODEI_CHROMIUM: the browser, if it is not /usr/bin/chromium.
 # HODEI_PAGE_FILES=node/dashboard/page: takes scripts and styles from there, which tries a changed page without a build.
@@ -11,7 +12,11 @@
 
 readonly tests=node/dashboard/page-tests
 
+format() { prettier --log-level warn --ignore-path "$tests/.gitignore" "$1" 'node/dashboard/{page,page-tests}/**/*.{js,ts,css,html}'; }
+
 lint() {
+  say "==> format"
+  format --check || die "run $0 format"
   say "==> types"
   openapi-typescript docs/openapi.json --output "$tests/openapi.d.ts" > "$work/types.log"
   tsc -p "$tests/tsconfig.json"
@@ -20,10 +25,16 @@ lint() {
 }
 
 need_npm "$PWD/$tests"
-if [[ $* == lint ]]; then
-  lint
-  exit
-fi
+case $* in
+  lint)
+    lint
+    exit
+    ;;
+  format)
+    format --write
+    exit
+    ;;
+esac
 
 need_all pgrep:procps "${HODEI_CHROMIUM:-chromium}:chromium"
 need_programs
