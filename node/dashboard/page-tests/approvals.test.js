@@ -36,6 +36,13 @@ use("a held job is approved or rejected with a reason, and shows who did it", ""
   await decide("Reject", "not on a Friday");
 
   const ended = await Promise.all([first, second, handler].map(({ id }) => end(id)));
-  assert.deepEqual(ended.map(({ status, attempts }) => [status, attempts.length]), [["COMPLETED", 0], ["FAILED", 0], ["COMPLETED", 1]]);
+  assert.deepEqual(
+    ended.map(({ status, attempts }) => [status, attempts.length]),
+    [
+      ["COMPLETED", 0],
+      ["FAILED", 0],
+      ["COMPLETED", 1],
+    ],
+  );
   await cancel(withOutputs);
 });

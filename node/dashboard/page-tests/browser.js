@@ -13,7 +13,10 @@ const FILES = process.env.HODEI_PAGE_FILES;
 
 /** A browser without a window. */
 export const browser = () =>
-  chromium.launch({ executablePath: process.env.HODEI_CHROMIUM ?? "/usr/bin/chromium", args: process.getuid?.() === 0 ? ["--no-sandbox"] : [] });
+  chromium.launch({
+    executablePath: process.env.HODEI_CHROMIUM ?? "/usr/bin/chromium",
+    args: process.getuid?.() === 0 ? ["--no-sandbox"] : [],
+  });
 
 /**
  * A page that is signed in. It fails the test if a script fails or the browser refuses something.
@@ -60,9 +63,14 @@ export const until = (page, condition, argument) => page.waitForFunction(conditi
 export const lines = (page) => page.locator(".log .text").allTextContents();
 
 /** Waits until a log has exactly these lines. @param {import("playwright-core").Page} page @param {string[]} wanted */
-export const shows = (page, wanted) => until(page, (wanted) => {
-  const shown = [...document.querySelectorAll(".log .text")].map((text) => text.textContent);
-  return shown.length === wanted.length && shown.every((text, n) => text === wanted[n]);
-}, wanted).catch(async () => {
-  throw new Error(`the log shows ${JSON.stringify(await lines(page))} and not ${JSON.stringify(wanted)}`);
-});
+export const shows = (page, wanted) =>
+  until(
+    page,
+    (wanted) => {
+      const shown = [...document.querySelectorAll(".log .text")].map((text) => text.textContent);
+      return shown.length === wanted.length && shown.every((text, n) => text === wanted[n]);
+    },
+    wanted,
+  ).catch(async () => {
+    throw new Error(`the log shows ${JSON.stringify(await lines(page))} and not ${JSON.stringify(wanted)}`);
+  });

@@ -31,7 +31,7 @@ export async function api(path, body, method = body ? "POST" : "GET") {
 
 /** Asks again until `wanted` takes the answer. @param {() => Promise<any>} ask @param {(answer: any) => any} wanted */
 export async function eventually(ask, wanted) {
-  for (const end = Date.now() + PATIENCE; ; ) {
+  for (const end = Date.now() + PATIENCE; ;) {
     const answer = await ask();
     if (wanted(answer)) return answer;
     if (Date.now() > end) throw new Error(`still not ${wanted}: ${JSON.stringify(answer)}`);
@@ -39,11 +39,7 @@ export async function eventually(ask, wanted) {
   }
 }
 
-const REACHED = {
-  submitted: () => true,
-  running: (job) => job.started_at,
-  ended: (job) => job.completed_at,
-};
+const REACHED = { submitted: () => true, running: (job) => job.started_at, ended: (job) => job.completed_at };
 
 /**
  * Submits a job, and returns it as soon as it has come so far. A text is a script.

@@ -38,7 +38,10 @@ describe("controls", { concurrency: 3 }, () => {
       await links.nth(60).focus();
       for (let n = 60; n > 30; n--) {
         await page.keyboard.press("k");
-        const [top, below] = await page.evaluate(() => [document.activeElement?.getBoundingClientRect().top ?? 0, document.getElementById("top")?.getBoundingClientRect().bottom ?? 0]);
+        const [top, below] = await page.evaluate(() => [
+          document.activeElement?.getBoundingClientRect().top ?? 0,
+          document.getElementById("top")?.getBoundingClientRect().bottom ?? 0,
+        ]);
         assert.ok(top >= below, `row ${n} at ${width} pixels: ${top} < ${below}`);
       }
     }

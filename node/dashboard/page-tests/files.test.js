@@ -40,7 +40,10 @@ test("the files of a pipeline and its jobs are listed and downloaded", async () 
     const { next_cursor: cursor } = await api(`jobs/${jobs.fit}/files?limit=1`);
     await page.go(`jobs/${jobs.fit}?tab=files&cursor=${cursor}`);
     await lists("2/result.txt");
-    assert.deepEqual((await api(`jobs/${jobs.fit}[2]/files`)).items.map((file) => file.path), ["result.txt"]);
+    assert.deepEqual(
+      (await api(`jobs/${jobs.fit}[2]/files`)).items.map((file) => file.path),
+      ["result.txt"],
+    );
   } finally {
     await chromium.close();
   }

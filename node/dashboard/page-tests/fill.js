@@ -46,30 +46,61 @@ run = 'echo "to $TARGET"'
 export async function fill() {
   const million = await run({ name: "million", command: MILLION }, "submitted");
   const [nightly, large] = await Promise.all([
-    api("pipelines", { name: "nightly", description: "Builds and tests everything" }), api("pipelines", { name: "large" }),
+    api("pipelines", { name: "nightly", description: "Builds and tests everything" }),
+    api("pipelines", { name: "large" }),
   ]);
   const made = await Promise.all([
-    run({ name: "build", command: "for n in $(seq 40); do echo compiling part $n; done", labels: { team: "web", urgent: "" }, pipeline_id: nightly.id, hold: false }),
-    run({ name: "test", command: "echo 12 tests; echo 'assertion failed: 1 = 2' >&2; exit 3", labels: { team: "web" }, description: "All tests", pipeline_id: nightly.id, hold: false }),
+    run({
+      name: "build",
+      command: "for n in $(seq 40); do echo compiling part $n; done",
+      labels: { team: "web", urgent: "" },
+      pipeline_id: nightly.id,
+      hold: false,
+    }),
+    run({
+      name: "test",
+      command: "echo 12 tests; echo 'assertion failed: 1 = 2' >&2; exit 3",
+      labels: { team: "web" },
+      description: "All tests",
+      pipeline_id: nightly.id,
+      hold: false,
+    }),
     run({ name: "publish", command: "echo published", pipeline_id: nightly.id }, "submitted"),
     run({ name: "silent", command: "true" }),
     run(spec("missing", { shell: { cmd: "no-such-program", args: ["--fast"] } })),
-    run(spec("retried", script('echo "attempt $HODEI_ATTEMPT"; [ "$HODEI_ATTEMPT" = 2 ]'), { retry: { failure: 1, backoff_initial: "100ms" } })),
+    run(
+      spec("retried", script('echo "attempt $HODEI_ATTEMPT"; [ "$HODEI_ATTEMPT" = 2 ]'), {
+        retry: { failure: 1, backoff_initial: "100ms" },
+      }),
+    ),
     run(spec("late", script("echo begins; sleep 60"), { timeout: "1s" })),
-    run(spec("waiting", script("echo never"), { constraints: [{ attribute: "label.zone", operator: "=", value: "elsewhere" }] }), "submitted"),
+    run(
+      spec("waiting", script("echo never"), { constraints: [{ attribute: "label.zone", operator: "=", value: "elsewhere" }] }),
+      "submitted",
+    ),
     run({ name: "held", command: "echo later", hold: true }, "submitted"),
     run(spec("scan", script('echo "task $HODEI_TASK_ID"; [ "$HODEI_TASK_ID" != 7 ]'), { array: { count: 12 } })),
     running("running", "echo one; echo two >&2"),
     running("cancelled").then(async (job) => {
       await cancel(job);
-      return eventually(() => api(`jobs/${job.id}`), (job) => job.completed_at);
+      return eventually(
+        () => api(`jobs/${job.id}`),
+        (job) => job.completed_at,
+      );
     }),
   ]);
-  await Promise.all(Array.from({ length: MANY }, (_, n) => run({ name: `part-${n}`, command: "true", pipeline_id: large.id }, "submitted")));
+  await Promise.all(
+    Array.from({ length: MANY }, (_, n) => run({ name: `part-${n}`, command: "true", pipeline_id: large.id }, "submitted")),
+  );
   const release = await api("pipelines/run", { file: RELEASE });
-  await eventually(() => api(`pipelines/${release.id}`), (pipeline) => pipeline.status === "FAILED");
+  await eventually(
+    () => api(`pipelines/${release.id}`),
+    (pipeline) => pipeline.status === "FAILED",
+  );
   await Promise.all([
-    api("templates/deploy", { file: DEPLOY }, "PUT"), api("schedules/hourly", { cron: "0 * * * *", file: 'run = "true"' }, "PUT"), api("limits/queue:ci", { running: 3, weight: 2 }, "PUT"),
+    api("templates/deploy", { file: DEPLOY }, "PUT"),
+    api("schedules/hourly", { cron: "0 * * * *", file: 'run = "true"' }, "PUT"),
+    api("limits/queue:ci", { running: 3, weight: 2 }, "PUT"),
   ]);
   await api("schedules/hourly/run", {});
   const { items: workers } = await api("workers");

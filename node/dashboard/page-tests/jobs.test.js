@@ -52,8 +52,15 @@ describe("jobs", { concurrency: 3 }, () => {
 
   use("what runs again is the same job", "", async (page) => {
     const spec = given({
-      env: { QUIET: "", WORDS: "a 'b' $c" }, retry: { infrastructure: 0, failure: 1, exit_codes: [3] }, labels: { urgent: "" }, priority: -2, queue: "lab", limits: ["quiet", "words"],
-      constraints: [{ attribute: "label.zone", operator: "not_exists" }], resources: { cpu_cores: 0.5, memory_mb: 64 }, timeout: "90s",
+      env: { QUIET: "", WORDS: "a 'b' $c" },
+      retry: { infrastructure: 0, failure: 1, exit_codes: [3] },
+      labels: { urgent: "" },
+      priority: -2,
+      queue: "lab",
+      limits: ["quiet", "words"],
+      constraints: [{ attribute: "label.zone", operator: "not_exists" }],
+      resources: { cpu_cores: 0.5, memory_mb: 64 },
+      timeout: "90s",
     });
     const job = await run({ spec, description: "Tells nothing", pipeline_id: things.nightly, hold: false });
     await page.go(`jobs/${job.id}`);
@@ -66,8 +73,14 @@ describe("jobs", { concurrency: 3 }, () => {
 
     await page.go(`jobs/${job.id}?tab=definition`);
     const command = (await page.locator(".command code").textContent()) ?? "";
-    const id = execFileSync("bash", ["-c", command.replace("hodei-node", '"$HODEI_NODE"')], { encoding: "utf8" }).trim().split(/\s/).at(-1);
-    const typed = await eventually(() => api(`jobs/${id}`), () => true);
+    const id = execFileSync("bash", ["-c", command.replace("hodei-node", '"$HODEI_NODE"')], { encoding: "utf8" })
+      .trim()
+      .split(/\s/)
+      .at(-1);
+    const typed = await eventually(
+      () => api(`jobs/${id}`),
+      () => true,
+    );
     assert.deepEqual([typed.spec, typed.pipeline_id], [job.spec, job.pipeline_id], command);
   });
 
@@ -87,7 +100,10 @@ describe("jobs", { concurrency: 3 }, () => {
   use("a schedule's form changes only what was typed, and asks before it replaces", "", async (page) => {
     const file = 'name = "p"\nparams.a.default = "x"\nparams.b.default = "y"\njobs.a.run = "true"';
     await api("templates/kept", { file }, "PUT");
-    for (const work of [{ file, template: null }, { file: null, template: "kept" }]) {
+    for (const work of [
+      { file, template: null },
+      { file: null, template: "kept" },
+    ]) {
       const given = { ...work, bundles: [], params: { a: "two\nlines" } };
       await api("schedules/kept", { cron: "0 3 29 2 *", work: given }, "PUT");
       await page.go("schedules");
@@ -95,7 +111,15 @@ describe("jobs", { concurrency: 3 }, () => {
       await page.locator(work.file ? "label.pairs" : ".params").waitFor();
       await page.locator("[name=cron]").fill("0 4 29 2 *");
       await page.getByRole("button", { name: "Save" }).click();
-      assert.deepEqual((await eventually(() => api("schedules/kept"), ({ cron }) => cron === "0 4 29 2 *")).work, given);
+      assert.deepEqual(
+        (
+          await eventually(
+            () => api("schedules/kept"),
+            ({ cron }) => cron === "0 4 29 2 *",
+          )
+        ).work,
+        given,
+      );
     }
     await page.go("schedules");
     await page.getByText("Add a schedule").click();
@@ -136,7 +160,10 @@ describe("jobs", { concurrency: 3 }, () => {
     await page.go("templates/odd");
     await page.locator("[name='param.end']").selectOption("");
     await page.locator("[name='param.hosts']").fill("a\nc");
-    const [sent] = await Promise.all([page.waitForRequest(/pipelines\/run/), page.getByRole("button", { name: "Run", exact: true }).click()]);
+    const [sent] = await Promise.all([
+      page.waitForRequest(/pipelines\/run/),
+      page.getByRole("button", { name: "Run", exact: true }).click(),
+    ]);
     assert.deepEqual(sent.postDataJSON().params, { end: "", hosts: "a\nc" });
     await page.locator(".head .status").waitFor();
     await api("templates/odd", undefined, "DELETE");
@@ -145,7 +172,9 @@ describe("jobs", { concurrency: 3 }, () => {
   use("a refusal can be read", "limits", async (page) => {
     await page.getByLabel("limit", { exact: true }).fill("a/b");
     await page.getByRole("button", { name: "Set" }).click();
-    const colours = await page.locator(".notice.bad").evaluate((notice) => [getComputedStyle(notice).color, getComputedStyle(notice).backgroundColor]);
+    const colours = await page
+      .locator(".notice.bad")
+      .evaluate((notice) => [getComputedStyle(notice).color, getComputedStyle(notice).backgroundColor]);
     assert.notEqual(...colours);
   });
 
@@ -184,7 +213,11 @@ describe("jobs", { concurrency: 3 }, () => {
   use("new jobs appear at once, and a selection is cancelled and retried", "jobs", async (page) => {
     const made = await Promise.all(["first-new", "second-new"].map((name) => running(name)));
     const choose = async () => {
-      for (const { id } of made) await page.locator("tr", { has: page.locator(`a[href*="${id}"]`) }).getByRole("checkbox").check();
+      for (const { id } of made)
+        await page
+          .locator("tr", { has: page.locator(`a[href*="${id}"]`) })
+          .getByRole("checkbox")
+          .check();
     };
     await choose();
     await page.getByRole("button", { name: "Cancel 2" }).click();

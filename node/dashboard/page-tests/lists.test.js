@@ -11,10 +11,12 @@ describe("lists", { concurrency: 3 }, () => {
   use("filters stand in the address, and older jobs are one link away", "jobs", async (page) => {
     await page.getByRole("link", { name: "Older" }).click();
     await page.getByRole("link", { name: "Newest" }).waitFor();
-    assert.ok(await page.locator("tbody tr").count() > 30);
+    assert.ok((await page.locator("tbody tr").count()) > 30);
     await page.getByRole("button", { name: "Failed" }).click();
     await until(page, () => location.hash === "#/jobs?status=FAILED%2CTIMEOUT");
-    await until(page, () => [...document.querySelectorAll("tbody tr .status")].every((status) => /Failed|Timeout/.test(status.textContent)));
+    await until(page, () =>
+      [...document.querySelectorAll("tbody tr .status")].every((status) => /Failed|Timeout/.test(status.textContent)),
+    );
     await page.keyboard.press("/");
     await page.keyboard.type("no-such-job");
     await page.keyboard.press("Enter");
@@ -28,7 +30,14 @@ describe("lists", { concurrency: 3 }, () => {
       await page.keyboard.press("Enter");
     };
     const worker = things.worker.slice(-8);
-    for (const [path, name, value] of [["jobs", "worker", worker], ["jobs", "pipeline", "nightly"], ["jobs", "label", "urgent="], ["events", "job", things.build.slice(-8)], ["events", "job", "build"], ["events", "worker", worker]]) {
+    for (const [path, name, value] of [
+      ["jobs", "worker", worker],
+      ["jobs", "pipeline", "nightly"],
+      ["jobs", "label", "urgent="],
+      ["events", "job", things.build.slice(-8)],
+      ["events", "job", "build"],
+      ["events", "worker", worker],
+    ]) {
       await filter(path, name, value);
       await until(page, (value) => decodeURIComponent(location.hash).includes(`=${value}`), value);
       await page.locator("tbody tr").first().waitFor();
@@ -51,7 +60,8 @@ describe("lists", { concurrency: 3 }, () => {
       await until(page, hasPolls, 3);
     }
 
-    const hasRuns = (count) => [...document.querySelectorAll("tbody small")].filter((note) => note.textContent.startsWith("poll ·")).length === count;
+    const hasRuns = (count) =>
+      [...document.querySelectorAll("tbody small")].filter((note) => note.textContent.startsWith("poll ·")).length === count;
     await page.go("events?kind=schedule");
     await until(page, hasRuns, 1);
     // Events arrive in order, so the stream has omitted the fourth run once it shows the next event.
@@ -77,7 +87,10 @@ describe("lists", { concurrency: 3 }, () => {
   });
 
   use("a limit's timeout is set and removed", "limits", async (page) => {
-    for (const [text, state] of [["36m", "visible"], ["any", "detached"]]) {
+    for (const [text, state] of [
+      ["36m", "visible"],
+      ["any", "detached"],
+    ]) {
       await page.locator("input[name=name]").fill("timed");
       await page.locator("input[name=max_timeout]").fill(text);
       await page.getByRole("button", { name: "Set", exact: true }).click();
@@ -121,7 +134,9 @@ describe("lists", { concurrency: 3 }, () => {
   });
 
   use("a worker's bars show what is taken, and its label finds it", "", async (page) => {
-    const { items: [first, second] } = await api("workers");
+    const {
+      items: [first, second],
+    } = await api("workers");
     const total = { ...first.resources.total, slots: 4 };
     const busy = { ...first, labels: { zone: "b" }, resources: { ...first.resources, total, free: { ...total, slots: 1 } } };
     await page.route(/\/v1\/workers$/, (route) => route.fulfill({ json: { items: [second, busy], next_cursor: null } }));
@@ -130,7 +145,13 @@ describe("lists", { concurrency: 3 }, () => {
     await page.getByRole("link", { name: "zone=b" }).click();
     const row = page.getByRole("table", { name: "Workers" }).locator("tbody tr:only-child");
     await row.getByText("3/4").waitFor();
-    assert.equal(await row.getByRole("meter", { name: "Slots" }).locator("i").evaluate((i) => i.style.getPropertyValue("--part")), "0.75");
+    assert.equal(
+      await row
+        .getByRole("meter", { name: "Slots" })
+        .locator("i")
+        .evaluate((i) => i.style.getPropertyValue("--part")),
+      "0.75",
+    );
   });
 
   use("what runs comes first on a worker's page", "", async (page) => {
@@ -148,7 +169,10 @@ describe("lists", { concurrency: 3 }, () => {
     await page.setViewportSize({ width: 390, height: 844 });
     for (const list of ["jobs?name=cancelled", "pipelines?name=nightly", "schedules", "workers", "limits"]) {
       await page.go(list);
-      const width = await page.locator("td.main").first().evaluate((cell) => cell.offsetWidth);
+      const width = await page
+        .locator("td.main")
+        .first()
+        .evaluate((cell) => cell.offsetWidth);
       assert.ok(width >= 110, `${list}: a name has ${width} pixels`);
     }
   });
@@ -165,7 +189,11 @@ describe("lists", { concurrency: 3 }, () => {
       return route.fulfill({ json: { items: [{ labels: { state: "running" }, points }] } });
     });
 
-    for (const [minutes, range] of [[2, "5 min ago"], [70, "2 h ago"], [1000, "24 h ago"]]) {
+    for (const [minutes, range] of [
+      [2, "5 min ago"],
+      [70, "2 h ago"],
+      [1000, "24 h ago"],
+    ]) {
       age = minutes * 60_000;
       await page.go("limits");
       await page.go("");
@@ -182,7 +210,10 @@ describe("lists", { concurrency: 3 }, () => {
     await until(page, () => location.hash.includes("user=") && document.querySelectorAll("tbody tr").length === 2);
     await page.locator("tbody tr", { hasText: "train" }).getByRole("cell", { name: "3 GPUs", exact: true }).waitFor();
     await page.locator("tbody tr", { hasText: "train" }).getByText("fits no worker: it needs 3 GPUs").waitFor();
-    await page.locator("tbody tr", { hasText: "count" }).getByRole("link", { name: (await api(`workers/${things.worker}`)).hostname }).waitFor();
+    await page
+      .locator("tbody tr", { hasText: "count" })
+      .getByRole("link", { name: (await api(`workers/${things.worker}`)).hostname })
+      .waitFor();
     await cancel({ id: waits });
     await page.context().close();
   });
@@ -190,7 +221,11 @@ describe("lists", { concurrency: 3 }, () => {
   use("a running job shows what it uses beside its request", "", async (page) => {
     const job = await api("jobs", { spec: { run: "sleep 600", resources: { memory_mb: 64 } } });
     await page.go(`jobs/${job.id}`);
-    await page.locator(".sparks figure", { hasText: /Memory[\d.]+ MiB of 64 MiB/ }).locator("rect").nth(1).waitFor();
+    await page
+      .locator(".sparks figure", { hasText: /Memory[\d.]+ MiB of 64 MiB/ })
+      .locator("rect")
+      .nth(1)
+      .waitFor();
     await page.locator(".facts", { hasText: /Requested64 MiBUsing[\d.]+ cores/ }).waitFor();
     await cancel(job);
     await page.locator(".sparks").waitFor({ state: "detached" });
@@ -223,7 +258,7 @@ describe("lists", { concurrency: 3 }, () => {
     await page.go("events");
     await page.getByRole("link", { name: "Older" }).click();
     await page.getByRole("link", { name: "Newest" }).waitFor();
-    assert.ok(await page.locator("tbody tr").count() > 30);
+    assert.ok((await page.locator("tbody tr").count()) > 30);
   });
 
   use("what does not exist is said so", "jobs/nothing", async (page) => {
@@ -295,7 +330,10 @@ describe("arrays and pipelines", { concurrency: 3 }, () => {
   use("the tasks of a large array are in pages, and its bar follows them", "", async (page) => {
     const { wait, open } = gate();
     const content = `[ "$HODEI_TASK_ID" = 1 ] || ${wait.replace("until", "! until")}`;
-    const job = await run({ name: "wide", spec: { command: { script: { content } }, array: { count: 130, max_parallel: 1, max_fails: 1 } } }, "submitted");
+    const job = await run(
+      { name: "wide", spec: { command: { script: { content } }, array: { count: 130, max_parallel: 1, max_fails: 1 } } },
+      "submitted",
+    );
     await page.go(`jobs/${job.id}?tab=tasks`);
     await page.locator(".tasks", { hasText: "1 succeeded, 1 running, 128 waiting" }).waitFor();
     assert.equal(await page.locator("tbody tr").count(), 100);
@@ -306,8 +344,14 @@ describe("arrays and pipelines", { concurrency: 3 }, () => {
   });
 
   use("a pipeline is a graph of its jobs", `pipelines/${things.release}`, async (page) => {
-    const nodes = await page.locator(".node").evaluateAll((nodes) => nodes.map((node) => [node.offsetLeft, node.textContent.replace(/, .*/, "")]));
-    const column = (left) => nodes.filter((node) => node[0] === left).map(([, text]) => text).toSorted();
+    const nodes = await page
+      .locator(".node")
+      .evaluateAll((nodes) => nodes.map((node) => [node.offsetLeft, node.textContent.replace(/, .*/, "")]));
+    const column = (left) =>
+      nodes
+        .filter((node) => node[0] === left)
+        .map(([, text]) => text)
+        .toSorted();
     const lefts = [...new Set(nodes.map(([left]) => left))].toSorted((a, b) => a - b);
     assert.deepEqual(lefts.map(column), [["compileSucceeded"], ["check3 succeeded", "signFailed"], ["uploadSkipped"], ["tellSucceeded"]]);
     await page.locator(".node.failed").focus();
@@ -333,7 +377,8 @@ describe("arrays and pipelines", { concurrency: 3 }, () => {
   use("a pipeline file is checked, runs, is cancelled and retried", "pipelines", async (page) => {
     await page.getByText("Run a pipeline file").click();
     const { wait, open } = gate();
-    const file = (after) => `name = "typed"\n[params]\nword = {type = "string"}\n[jobs.first]\nrun = """${wait}"""\n[jobs.second]\ndepends_on = ["${after}"]\nrun = "sleep 600"\n`;
+    const file = (after) =>
+      `name = "typed"\n[params]\nword = {type = "string"}\n[jobs.first]\nrun = """${wait}"""\n[jobs.second]\ndepends_on = ["${after}"]\nrun = "sleep 600"\n`;
     const said = page.locator(".run [role=status]");
     await page.getByLabel("File in TOML").fill(file("nothing"));
     await page.getByLabel("Parameters").fill("word");

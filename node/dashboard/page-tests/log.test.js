@@ -15,12 +15,17 @@ let chromium;
 
 before(async () => {
   // `fill.js` has begun with this log, because it takes the longest.
-  await eventually(() => api(`jobs/${things.million}`), (job) => job.completed_at);
+  await eventually(
+    () => api(`jobs/${things.million}`),
+    (job) => job.completed_at,
+  );
   chromium = await browser();
 });
 after(async () => {
   await chromium.close();
-  console.log(`\n${figures.map(([what, value, limit]) => `${what.padEnd(44)} ${String(value).padStart(12)}   limit ${limit}`).join("\n")}\n`);
+  console.log(
+    `\n${figures.map(([what, value, limit]) => `${what.padEnd(44)} ${String(value).padStart(12)}   limit ${limit}`).join("\n")}\n`,
+  );
 });
 
 /** Notes a figure and checks it. `value` must not be above `limit`. */
@@ -43,12 +48,19 @@ async function best(limit, measure) {
 async function longestTask(page, work) {
   if (!BENCH) return work();
   await chromium.startTracing(page, { categories: ["toplevel"] });
-  const trace = await work().then(() => chromium.stopTracing(), async (failure) => {
-    await chromium.stopTracing();
-    throw failure;
-  });
+  const trace = await work().then(
+    () => chromium.stopTracing(),
+    async (failure) => {
+      await chromium.stopTracing();
+      throw failure;
+    },
+  );
   const { traceEvents: events } = JSON.parse(String(trace));
-  const main = new Set(events.filter((event) => event.name === "thread_name" && event.args.name === "CrRendererMain").map((event) => `${event.pid}.${event.tid}`));
+  const main = new Set(
+    events
+      .filter((event) => event.name === "thread_name" && event.args.name === "CrRendererMain")
+      .map((event) => `${event.pid}.${event.tid}`),
+  );
   const tasks = events.filter((event) => event.tdur && main.has(`${event.pid}.${event.tid}`));
   assert.ok(tasks.length > 100, "the trace has the tasks of the page");
   return Math.max(...tasks.map((task) => task.tdur)) / 1000;
@@ -62,42 +74,55 @@ async function show(job) {
   session.on("Network.dataReceived", ({ dataLength }) => received.push(dataLength));
   await session.send("Network.enable");
   const loaded = () => received.splice(0).reduce((sum, bytes) => sum + bytes, 0) / 1000;
-  const ms = await page.evaluate(async ([address, last]) => {
-    const began = performance.now();
-    location.hash = address;
-    while (![...document.querySelectorAll(".log .no")].some((number) => number.textContent === last)) await new Promise(requestAnimationFrame);
-    return performance.now() - began;
-  }, [`#/jobs/${job.id}`, String(job.attempts[0].log_count)]);
+  const ms = await page.evaluate(
+    async ([address, last]) => {
+      const began = performance.now();
+      location.hash = address;
+      while (![...document.querySelectorAll(".log .no")].some((number) => number.textContent === last))
+        await new Promise(requestAnimationFrame);
+      return performance.now() - began;
+    },
+    [`#/jobs/${job.id}`, String(job.attempts[0].log_count)],
+  );
   return { page, ms, loaded };
 }
 
 /** Milliseconds from an action until the text of a line is in view. */
-const reach = (page, action, n) => page.evaluate(async ([action, n, timeout]) => {
-  const box = document.querySelector(".lines");
-  const began = performance.now();
-  if (action === "drag") box.scrollTop = (n / 1_000_000) * (box.scrollHeight - box.clientHeight);
-  else document.querySelector(action).click();
-  const seen = () => [...document.querySelectorAll(".log .line")].some((line) => {
-    const { top, bottom } = line.getBoundingClientRect();
-    const { top: upper, bottom: lower } = box.getBoundingClientRect();
-    const near = Math.abs(Number(line.querySelector(".no").textContent) - n) <= 100;
-    return near && top >= upper - 1 && bottom <= lower + 1 && line.querySelector(".text").textContent;
-  });
-  while (!seen()) {
-    if (performance.now() - began > timeout) throw new Error(`line ${n} did not come into view`);
-    await new Promise(requestAnimationFrame);
-  }
-  return performance.now() - began;
-}, [action, n, PATIENCE]);
+const reach = (page, action, n) =>
+  page.evaluate(
+    async ([action, n, timeout]) => {
+      const box = document.querySelector(".lines");
+      const began = performance.now();
+      if (action === "drag") box.scrollTop = (n / 1_000_000) * (box.scrollHeight - box.clientHeight);
+      else document.querySelector(action).click();
+      const seen = () =>
+        [...document.querySelectorAll(".log .line")].some((line) => {
+          const { top, bottom } = line.getBoundingClientRect();
+          const { top: upper, bottom: lower } = box.getBoundingClientRect();
+          const near = Math.abs(Number(line.querySelector(".no").textContent) - n) <= 100;
+          return near && top >= upper - 1 && bottom <= lower + 1 && line.querySelector(".text").textContent;
+        });
+      while (!seen()) {
+        if (performance.now() - began > timeout) throw new Error(`line ${n} did not come into view`);
+        await new Promise(requestAnimationFrame);
+      }
+      return performance.now() - began;
+    },
+    [action, n, PATIENCE],
+  );
 
 test("a million lines", async () => {
   const job = await api(`jobs/${things.million}`);
   assert.equal(job.attempts[0].log_count, 1_000_000);
-  time("the end shows after", await best(300, async () => {
-    const { page, ms } = await show(job);
-    await page.context().close();
-    return ms;
-  }), 300);
+  time(
+    "the end shows after",
+    await best(300, async () => {
+      const { page, ms } = await show(job);
+      await page.context().close();
+      return ms;
+    }),
+    300,
+  );
 
   const { page, loaded } = await show(job);
   figure("loaded to show the end", loaded(), 500, "KB");
@@ -105,21 +130,25 @@ test("a million lines", async () => {
   const longest = await longestTask(page, async () => {
     let slowest = 0;
     for (const n of [500_000, 10_000, 990_000, 123_456, 750_000, 30_000]) {
-      slowest = Math.max(slowest, await best(150, (again) => {
-        jumps++;
-        return reach(page, "drag", n + again * 1500);
-      }));
+      slowest = Math.max(
+        slowest,
+        await best(150, (again) => {
+          jumps++;
+          return reach(page, "drag", n + again * 1500);
+        }),
+      );
     }
     time("any line shows after", slowest, 150);
   });
   figure("loaded to show any line", loaded() / jumps, 500, "KB");
   figure("rows in the DOM", await page.locator(".log .line").count(), 500, "");
 
-  const at = () => page.evaluate(() => {
-    const box = document.querySelector(".lines").getBoundingClientRect();
-    const line = [...document.querySelectorAll(".log .line")].find((line) => line.getBoundingClientRect().bottom > box.top + 1);
-    return Number(line.querySelector(".no").textContent) * 18 - (line.getBoundingClientRect().top - box.top);
-  });
+  const at = () =>
+    page.evaluate(() => {
+      const box = document.querySelector(".lines").getBoundingClientRect();
+      const line = [...document.querySelectorAll(".log .line")].find((line) => line.getBoundingClientRect().bottom > box.top + 1);
+      return Number(line.querySelector(".no").textContent) * 18 - (line.getBoundingClientRect().top - box.top);
+    });
   // A short scroll moves by pixels, once the bar is where the lines are.
   await page.evaluate(() => new Promise((resolve) => setTimeout(resolve, 300)));
   const before = await at();
@@ -148,7 +177,10 @@ test("a million lines", async () => {
 });
 
 test("10,000 lines a second arrive live, and the end stays in view", async () => {
-  const job = await run("block=$(printf 'x%.0s' {1..100}); block=$(for n in {1..500}; do echo $block; done); for n in {1..60}; do echo \"$block\"; sleep 0.05; done; exec sleep 600", "running");
+  const job = await run(
+    "block=$(printf 'x%.0s' {1..100}); block=$(for n in {1..500}; do echo $block; done); for n in {1..60}; do echo \"$block\"; sleep 0.05; done; exec sleep 600",
+    "running",
+  );
   const page = await open(chromium, `jobs/${job.id}`);
   const longest = await longestTask(page, async () => {
     await page.locator(".log .no", { hasText: /^30000$/ }).waitFor();
@@ -168,7 +200,9 @@ test("wrapped lines keep their place and their end", async () => {
   await page.getByRole("button", { name: "Wrap" }).click();
   await until(page, () => (document.querySelector(".log .line:last-child")?.getBoundingClientRect().height ?? 0) > 30);
   const below = await page.evaluate(() => {
-    const [box, last] = [".lines", ".log .line:last-child"].map((name) => document.querySelector(name)?.getBoundingClientRect().bottom ?? 0);
+    const [box, last] = [".lines", ".log .line:last-child"].map(
+      (name) => document.querySelector(name)?.getBoundingClientRect().bottom ?? 0,
+    );
     return Math.round(box - last);
   });
   assert.ok(Math.abs(below) <= 16, `the end is ${below} pixels above the edge`);
@@ -177,7 +211,12 @@ test("wrapped lines keep their place and their end", async () => {
   await until(page, () => {
     const box = document.querySelector(".lines").getBoundingClientRect();
     const last = Number(document.querySelector(".log .line:last-child .no").textContent);
-    return last < 2000 && [...document.querySelectorAll(".log .line")].some((line) => line.getBoundingClientRect().top <= box.top && line.getBoundingClientRect().bottom > box.top);
+    return (
+      last < 2000 &&
+      [...document.querySelectorAll(".log .line")].some(
+        (line) => line.getBoundingClientRect().top <= box.top && line.getBoundingClientRect().bottom > box.top,
+      )
+    );
   });
   await page.context().close();
 });

@@ -11,11 +11,35 @@ const [directory = "look", ...only] = process.argv.slice(2);
 mkdirSync(directory, { recursive: true });
 
 const PAGES = {
-  overview: "", jobs: "jobs", pipelines: "pipelines", workers: "workers", events: "events", cluster: "cluster", security: "security", audit: "audit",
-  users: "users", submit: "submit",
-  ...Object.fromEntries(["running", "test", "waiting", "held", "silent", "missing", "retried", "cancelled", "scan"].map((name) => [name, `jobs/${things[name]}`])),
-  attempts: `jobs/${things.retried}?tab=attempts`, definition: `jobs/${things.test}?tab=definition`, placement: `jobs/${things.running}?tab=placement`,
-  pipeline: `pipelines/${things.nightly}`, graph: `pipelines/${things.release}`, templates: "templates", template: "templates/deploy", schedules: "schedules", schedule: "schedules/hourly", limits: "limits", usage: "usage", logs: `logs?pipeline=${things.release}`, worker: `workers/${things.worker}`,
+  overview: "",
+  jobs: "jobs",
+  pipelines: "pipelines",
+  workers: "workers",
+  events: "events",
+  cluster: "cluster",
+  security: "security",
+  audit: "audit",
+  users: "users",
+  submit: "submit",
+  ...Object.fromEntries(
+    ["running", "test", "waiting", "held", "silent", "missing", "retried", "cancelled", "scan"].map((name) => [
+      name,
+      `jobs/${things[name]}`,
+    ]),
+  ),
+  attempts: `jobs/${things.retried}?tab=attempts`,
+  definition: `jobs/${things.test}?tab=definition`,
+  placement: `jobs/${things.running}?tab=placement`,
+  pipeline: `pipelines/${things.nightly}`,
+  graph: `pipelines/${things.release}`,
+  templates: "templates",
+  template: "templates/deploy",
+  schedules: "schedules",
+  schedule: "schedules/hourly",
+  limits: "limits",
+  usage: "usage",
+  logs: `logs?pipeline=${things.release}`,
+  worker: `workers/${things.worker}`,
 };
 
 const chromium = await browser();

@@ -20,24 +20,29 @@ function use(name, work, { path = "", ...options } = {}) {
   });
 }
 
-const hide = (page, hidden) => page.evaluate((hidden) => {
-  Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
-  document.dispatchEvent(new Event("visibilitychange"));
-}, hidden);
+const hide = (page, hidden) =>
+  page.evaluate((hidden) => {
+    Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
+    document.dispatchEvent(new Event("visibilitychange"));
+  }, hidden);
 const wait = async (condition) => {
-  for (const end = Date.now() + PATIENCE; !condition() && Date.now() < end; ) await new Promise((resolve) => setTimeout(resolve, 50));
+  for (const end = Date.now() + PATIENCE; !condition() && Date.now() < end;) await new Promise((resolve) => setTimeout(resolve, 50));
   assert.ok(condition(), String(condition));
 };
 
 describe("keys", { concurrency: 2 }, () => {
-  use("the key leaves the address bar, and links in other tabs are signed in", async (page) => {
-    assert.equal(new URL(page.url()).hash, "#/jobs");
-    const other = await page.context().newPage();
-    await other.goto(`${cluster.url}#/workers`);
-    await other.getByRole("heading", { name: "Workers" }).waitFor();
-    await page.getByRole("button", { name: "Sign out" }).click();
-    await other.getByRole("heading", { name: "Sign in" }).waitFor();
-  }, { path: "jobs" });
+  use(
+    "the key leaves the address bar, and links in other tabs are signed in",
+    async (page) => {
+      assert.equal(new URL(page.url()).hash, "#/jobs");
+      const other = await page.context().newPage();
+      await other.goto(`${cluster.url}#/workers`);
+      await other.getByRole("heading", { name: "Workers" }).waitFor();
+      await page.getByRole("button", { name: "Sign out" }).click();
+      await other.getByRole("heading", { name: "Sign in" }).waitFor();
+    },
+    { path: "jobs" },
+  );
 
   test("an ended key leads to sign-in and back", async () => {
     const [first, second] = await Promise.all(["first", "second"].map((name) => api("keys", { name, scope: "user" })));
@@ -108,14 +113,21 @@ describe("streams", { concurrency: 3 }, () => {
     await page.getByText("Offline").waitFor();
     await page.getByText("The server does not answer.").first().waitFor();
     job.resume();
-    await eventually(() => api(`jobs/${job.id}`), ({ attempts }) => attempts[0].log_count > 15);
+    await eventually(
+      () => api(`jobs/${job.id}`),
+      ({ attempts }) => attempts[0].log_count > 15,
+    );
     await page.unrouteAll({ behavior: "ignoreErrors" });
     await shows(page, job.lines);
   });
 
-  use("everything works below a path", async (page) => {
-    await page.locator(".log .line").first().waitFor();
-  }, { path: `jobs/${things.build}`, below: "tools/hodei/" });
+  use(
+    "everything works below a path",
+    async (page) => {
+      await page.locator(".log .line").first().waitFor();
+    },
+    { path: `jobs/${things.build}`, below: "tools/hodei/" },
+  );
 });
 
 describe("a large cluster", { concurrency: 3 }, () => {
@@ -125,32 +137,37 @@ describe("a large cluster", { concurrency: 3 }, () => {
     await page.getByText("Polling").waitFor();
   });
 
-  use("workers that fill more than a page can be searched", async (page) => {
-    assert.equal(await page.getByPlaceholder("host or id").count(), 0);
-    await page.route(/\/api\/v1\/workers/, (route) => {
-      const url = new URL(route.request().url());
-      url.searchParams.set("limit", "2");
-      return route.continue({ url: url.href });
-    });
-    await page.go("");
-    await page.go("workers");
-    await page.getByRole("link", { name: "Next" }).waitFor();
-    const find = async (text) => {
-      await page.getByPlaceholder("host or id").fill(text);
-      await page.keyboard.press("Enter");
-    };
-    await find("nobody");
-    await page.getByText("No worker can be shown.").waitFor();
-    await find(things.worker.slice(-8));
-    const rows = page.getByRole("table", { name: "Workers" }).locator("tbody tr");
-    await rows.locator(`a[href*="${things.worker}"]`).waitFor();
-    assert.equal(await rows.count(), 1);
-  }, { path: "workers" });
+  use(
+    "workers that fill more than a page can be searched",
+    async (page) => {
+      assert.equal(await page.getByPlaceholder("host or id").count(), 0);
+      await page.route(/\/api\/v1\/workers/, (route) => {
+        const url = new URL(route.request().url());
+        url.searchParams.set("limit", "2");
+        return route.continue({ url: url.href });
+      });
+      await page.go("");
+      await page.go("workers");
+      await page.getByRole("link", { name: "Next" }).waitFor();
+      const find = async (text) => {
+        await page.getByPlaceholder("host or id").fill(text);
+        await page.keyboard.press("Enter");
+      };
+      await find("nobody");
+      await page.getByText("No worker can be shown.").waitFor();
+      await find(things.worker.slice(-8));
+      const rows = page.getByRole("table", { name: "Workers" }).locator("tbody tr");
+      await rows.locator(`a[href*="${things.worker}"]`).waitFor();
+      assert.equal(await rows.count(), 1);
+    },
+    { path: "workers" },
+  );
 
   use("a page without a match does not deny that older jobs match", async (page) => {
     await page.route(/\/api\/v1\/jobs\?/, (route) => route.fulfill({ json: { items: [], next_cursor: "1.0" } }));
     for (const [address, text] of [
-      ["jobs?status=FAILED", "Older jobs are on the next page."], ["", "None of the newest jobs has failed."],
+      ["jobs?status=FAILED", "Older jobs are on the next page."],
+      ["", "None of the newest jobs has failed."],
       [`workers/${things.worker}`, "It has run none of the newest jobs."],
     ]) {
       await page.go(address);

@@ -8,7 +8,8 @@ import { browser, open, shows } from "./browser.js";
 import { api, counting, run } from "./cluster.js";
 
 /** Sends a signal to the node with this id, which is found by its data directory. */
-const signal = (node, name) => execFileSync("pkill", ["--signal", name, "--parent", process.env.HODEI_DEV_PID, "--full", `/node${node}( |$)`]);
+const signal = (node, name) =>
+  execFileSync("pkill", ["--signal", name, "--parent", process.env.HODEI_DEV_PID, "--full", `/node${node}( |$)`]);
 
 test("a log is shown although a node that has it is away", async (context) => {
   const chromium = await browser();

@@ -24,7 +24,11 @@ describe("owners", { concurrency: 3 }, () => {
       await page.go("schedules/report");
       await page.locator("[name=cron]").fill(cron);
     };
-    const saved = (cron) => eventually(() => api("schedules/report"), (schedule) => schedule.cron === cron);
+    const saved = (cron) =>
+      eventually(
+        () => api("schedules/report"),
+        (schedule) => schedule.cron === cron,
+      );
 
     await save(ines.page, "0 4 29 2 *");
     await ines.page.getByRole("button", { name: "Save" }).click();
@@ -78,7 +82,11 @@ describe("owners", { concurrency: 3 }, () => {
     const [failed, succeeded] = await Promise.all(["false", "true"].map(submit));
     const pipeline = paul.hodei(["pipeline", "submit", "-f", "-"], PIPELINE);
 
-    const actions = [[`pipelines/${pipeline}`, "Retry"], [`jobs/${succeeded.id}`, "Run again"], [`jobs/${failed.id}`, "Retry"]];
+    const actions = [
+      [`pipelines/${pipeline}`, "Retry"],
+      [`jobs/${succeeded.id}`, "Run again"],
+      [`jobs/${failed.id}`, "Retry"],
+    ];
     for (const [path, button] of actions) {
       await admin.go(path);
       await answer(admin, button, "This work belongs to paul", "Close");
@@ -109,7 +117,7 @@ async function runShownCommand(page, job) {
 
 describe("the same from the command line", { concurrency: 3 }, () => {
   use("a script keeps its interpreter", "", async (page) => {
-    const job = await run("#!/usr/bin/awk -f\nBEGIN { print \"trained\" }");
+    const job = await run('#!/usr/bin/awk -f\nBEGIN { print "trained" }');
     assert.equal((await runShownCommand(page, job)).output, "trained");
   });
 

@@ -10,12 +10,35 @@ import { run, things } from "./cluster.js";
 
 const AXE = await readFile(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const EVIL = `<img src=x onerror="window.hacked=1"><b class=evil>`;
-const LISTS = ["", "jobs", "pipelines", "templates", "schedules", "limits", "usage", "logs", "workers", "events", "cluster", "users", "security", "audit", "submit"];
+const LISTS = [
+  "",
+  "jobs",
+  "pipelines",
+  "templates",
+  "schedules",
+  "limits",
+  "usage",
+  "logs",
+  "workers",
+  "events",
+  "cluster",
+  "users",
+  "security",
+  "audit",
+  "submit",
+];
 const JOBS = ["running", "waiting", "held", "test", "silent", "missing", "retried", "cancelled", "late", "scan"];
 const PAGES = [
-  ...LISTS, ...JOBS.map((name) => `jobs/${things[name]}`), ...["placement", "attempts", "definition"].map((tab) => `jobs/${things.test}?tab=${tab}`),
-  `jobs/${things.test}?line=1`, `pipelines/${things.nightly}`, `pipelines/${things.release}`, `workers/${things.worker}`,
-  "templates/deploy", "schedules/hourly", `logs?pipeline=${things.release}`,
+  ...LISTS,
+  ...JOBS.map((name) => `jobs/${things[name]}`),
+  ...["placement", "attempts", "definition"].map((tab) => `jobs/${things.test}?tab=${tab}`),
+  `jobs/${things.test}?line=1`,
+  `pipelines/${things.nightly}`,
+  `pipelines/${things.release}`,
+  `workers/${things.worker}`,
+  "templates/deploy",
+  "schedules/hourly",
+  `logs?pipeline=${things.release}`,
 ];
 
 let chromium;
@@ -24,8 +47,13 @@ after(() => chromium.close());
 
 /** Finds what assistive technology cannot use, or only bad contrasts, and what is wider than the screen. */
 async function check(page, name, runOnly = undefined) {
-  const found = await page.evaluate(async (runOnly) => (await window.axe.run(document, { resultTypes: ["violations"], runOnly })).violations
-    .filter(({ impact }) => impact === "serious" || impact === "critical").map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`), runOnly);
+  const found = await page.evaluate(
+    async (runOnly) =>
+      (await window.axe.run(document, { resultTypes: ["violations"], runOnly })).violations
+        .filter(({ impact }) => impact === "serious" || impact === "critical")
+        .map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`),
+    runOnly,
+  );
   assert.deepEqual(found, [], name);
   const wide = await page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth);
   assert.ok(wide <= 0, `${name} is ${wide} pixels wider than the screen`);
@@ -33,7 +61,12 @@ async function check(page, name, runOnly = undefined) {
 
 describe("pages", { concurrency: 2 }, () => {
   // The structure is the same in both themes, so half of the runs look at colours and widths only.
-  for (const [colorScheme, width, only] of /** @type {const} */ ([["light", 1440], ["dark", 1440, "color-contrast"], ["light", 390, "color-contrast"], ["dark", 390]])) {
+  for (const [colorScheme, width, only] of /** @type {const} */ ([
+    ["light", 1440],
+    ["dark", 1440, "color-contrast"],
+    ["light", 390, "color-contrast"],
+    ["dark", 390],
+  ])) {
     test(`pages, ${colorScheme}, ${width} pixels wide`, async () => {
       const page = await open(chromium, "", { colorScheme, viewport: { width, height: 844 }, bypassCSP: true });
       await page.evaluate(AXE);
@@ -51,10 +84,13 @@ describe("pages", { concurrency: 2 }, () => {
   test("an empty cluster says what to do", async () => {
     const page = await open(chromium, "", { bypassCSP: true });
     // The answers of the node, without what is in their lists.
-    await page.route(/\/api\/v1\/(jobs|pipelines|templates|schedules|limits|usage|workers|events|providers|pools|keys|secrets|audit|teams)(\?|$)/, async (route) => {
-      const response = await route.fetch();
-      await route.fulfill({ response, json: { ...await response.json(), items: [], next_cursor: null } });
-    });
+    await page.route(
+      /\/api\/v1\/(jobs|pipelines|templates|schedules|limits|usage|workers|events|providers|pools|keys|secrets|audit|teams)(\?|$)/,
+      async (route) => {
+        const response = await route.fetch();
+        await route.fulfill({ response, json: { ...(await response.json()), items: [], next_cursor: null } });
+      },
+    );
     await page.evaluate(AXE);
     for (const address of LISTS) {
       await page.go(address);
@@ -67,15 +103,19 @@ describe("pages", { concurrency: 2 }, () => {
 
   test("markup in any field stays text", async () => {
     const job = await run({
-      name: EVIL, command: `echo '${EVIL}'; printf '\\033[31m%s\\033[0m\\n' '${EVIL}'; printf 'gone\\r%s\\n' '${EVIL}'`,
-      description: EVIL, environment: { EVIL }, labels: { evil: EVIL },
+      name: EVIL,
+      command: `echo '${EVIL}'; printf '\\033[31m%s\\033[0m\\n' '${EVIL}'; printf 'gone\\r%s\\n' '${EVIL}'`,
+      description: EVIL,
+      environment: { EVIL },
+      labels: { evil: EVIL },
     });
     const page = await open(chromium, `jobs/${job.id}`);
     await shows(page, [EVIL, EVIL, EVIL]);
     assert.equal(await page.locator("h1").textContent(), `Jobs ${EVIL}`);
 
     // The answers of the node, with markup in every text but for those that the page looks up: states, kinds, times and ids.
-    const fixed = /^(status|state|kind|phase|verdict|role|.*_at|at|as_of|until|since|deadline|free_by|not_before|.*id|position|execution|operator|output_policy|standing|blocker|scope|stream|timestamp|leader|pull|next_cursor|.*day|counted_since)$/;
+    const fixed =
+      /^(status|state|kind|phase|verdict|role|.*_at|at|as_of|until|since|deadline|free_by|not_before|.*id|position|execution|operator|output_policy|standing|blocker|scope|stream|timestamp|leader|pull|next_cursor|.*day|counted_since)$/;
     const spoil = (value, name = "") => {
       if (typeof value === "string") return fixed.test(name) ? value : value + EVIL;
       if (!value || typeof value !== "object") return value;
@@ -106,7 +146,9 @@ describe("pages", { concurrency: 2 }, () => {
       const { seen, worst } = await page.evaluate(() => {
         const rgb = (text) => (text.match(/[\d.]+/g) ?? []).map(Number);
         const light = (colour) => {
-          const [red, green, blue] = rgb(colour).map((part) => (part / 255 <= 0.04045 ? part / 255 / 12.92 : ((part / 255 + 0.055) / 1.055) ** 2.4));
+          const [red, green, blue] = rgb(colour).map((part) =>
+            part / 255 <= 0.04045 ? part / 255 / 12.92 : ((part / 255 + 0.055) / 1.055) ** 2.4,
+          );
           return 0.2126 * red + 0.7152 * green + 0.0722 * blue;
         };
         const ground = (element) => {

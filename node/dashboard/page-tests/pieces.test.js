@@ -48,7 +48,11 @@ test("each line is one row, in whichever order its pieces are loaded", () => {
     const hits = [...entries.keys()].filter(() => random() < 0.1);
     for (const hit of hits.toReversed()) {
       complete(log, hit);
-      assert.deepEqual(pieces.of(hit), lines.find((line) => line.includes(hit)), `seed ${seed}`);
+      assert.deepEqual(
+        pieces.of(hit),
+        lines.find((line) => line.includes(hit)),
+        `seed ${seed}`,
+      );
     }
 
     rows.chosen = hits;
@@ -58,7 +62,11 @@ test("each line is one row, in whichever order its pieces are loaded", () => {
     for (const n of entries.keys()) log.load(n);
     rows.chosen = null;
     rows.update();
-    assert.deepEqual(Array.from({ length: rows.count }, (_, row) => pieces.of(rows.entry(row))), lines, `seed ${seed}`);
+    assert.deepEqual(
+      Array.from({ length: rows.count }, (_, row) => pieces.of(rows.entry(row))),
+      lines,
+      `seed ${seed}`,
+    );
     for (const [row, line] of lines.entries()) assert.equal(rows.rowOf(line.at(-1)), row, `seed ${seed}`);
   }
 });

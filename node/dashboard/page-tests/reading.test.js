@@ -11,7 +11,10 @@ describe("logs", { concurrency: 3 }, () => {
   use("a log shows colours and progress, and goes on with the next attempt", "", async (page) => {
     const { wait, open } = gate();
     const content = `printf '10 %%\\r20 %%\\r\\033[1;31mfailed\\033[0m at 20 %%\\n'; echo "attempt $HODEI_ATTEMPT"; ${wait}; [ "$HODEI_ATTEMPT" = 2 ]; echo ends`;
-    const job = await run({ spec: { command: { script: { content: `exec >&2; ${content}` } }, retry: { failure: 1, backoff_initial: "100ms" } } }, "running");
+    const job = await run(
+      { spec: { command: { script: { content: `exec >&2; ${content}` } }, retry: { failure: 1, backoff_initial: "100ms" } } },
+      "running",
+    );
     await page.go(`jobs/${job.id}`);
     await page.locator(".bold", { hasText: /^failed$/ }).waitFor();
     await shows(page, ["failed at 20 %", "attempt 1"]);
@@ -31,7 +34,10 @@ describe("logs", { concurrency: 3 }, () => {
     const [first, second] = [gate(), gate()];
     // The agent sends this in pieces of 64 KiB.
     const hours = `echo begins; printf '\\r%-50s' {1..5000}`;
-    const job = await running("bar", `${hours}; printf '\\r\\033[K50 %%'; ${first.wait}; printf '\\r90 %%'; ${second.wait}; printf '\\r\\ndos\\r\\n'`);
+    const job = await running(
+      "bar",
+      `${hours}; printf '\\r\\033[K50 %%'; ${first.wait}; printf '\\r90 %%'; ${second.wait}; printf '\\r\\ndos\\r\\n'`,
+    );
     await page.go(`jobs/${job.id}`);
     await shows(page, ["begins", "50 %"]);
     first.open();
@@ -78,7 +84,10 @@ describe("logs", { concurrency: 3 }, () => {
     const { wait, open } = gate();
     const print = "for n in $(seq 3000); do [ $((n % 1000)) = 0 ] && echo needle $n || echo line $n; done";
     const job = await run(`${print}; ${wait}; echo 'an error' >&2`, "running");
-    await eventually(() => api(`executions/${job.execution.id}/logs/lines?tail=1`), ({ items }) => items[0]?.sequence === 3000);
+    await eventually(
+      () => api(`executions/${job.execution.id}/logs/lines?tail=1`),
+      ({ items }) => items[0]?.sequence === 3000,
+    );
     open();
     await end(job.id);
 
@@ -99,7 +108,9 @@ describe("logs", { concurrency: 3 }, () => {
     await page.getByLabel("Streams").selectOption("stderr");
     await shows(page, ["an error"]);
     await page.getByLabel("Streams").selectOption("stdout");
-    await until(page, () => /^3,000 of 3,001 lines/.test(document.querySelector(".log .foot")?.textContent?.replace(/^Attempt \d of \d/, "") ?? ""));
+    await until(page, () =>
+      /^3,000 of 3,001 lines/.test(document.querySelector(".log .foot")?.textContent?.replace(/^Attempt \d of \d/, "") ?? ""),
+    );
     const downloaded = page.waitForEvent("download");
     await page.getByRole("button", { name: "Download" }).click();
     assert.equal((await downloaded).suggestedFilename(), `${job.execution.id}_1.log`);
@@ -141,7 +152,10 @@ describe("logs", { concurrency: 3 }, () => {
   use("a line is one row, however it arrives", "", async (page) => {
     const gates = [gate(), gate(), gate()];
     const [first, second, third] = gates.map(({ wait }) => wait);
-    const job = await running("pieces", `printf 'login '; ${first}; echo slow >&2; ${second}; printf '... '; ${third}; echo passed; echo end`);
+    const job = await running(
+      "pieces",
+      `printf 'login '; ${first}; echo slow >&2; ${second}; printf '... '; ${third}; echo passed; echo end`,
+    );
     const whole = ["login ... passed", "slow", "end"];
 
     await page.go(`jobs/${job.id}`);

@@ -18,23 +18,40 @@ declare global {
   type Child = Node | string | number | null | undefined | false | Child[];
 
   /** The paths of the API that have a method, as the page writes them: `jobs/${id}`. */
-  type ApiPath<Method extends string> = { [Path in keyof paths]: paths[Path] extends Record<Method, { responses: object }> ? Written<Path> : never }[keyof paths];
+  type ApiPath<Method extends string> = {
+    [Path in keyof paths]: paths[Path] extends Record<Method, { responses: object }> ? Written<Path> : never;
+  }[keyof paths];
   type Written<Path> = Path extends `/api/v1/${infer Rest}` ? Filled<Rest> : never;
   type Filled<Path extends string> = Path extends `${infer Before}{${string}}${infer After}` ? `${Before}${string}${Filled<After>}` : Path;
 
   /** The operation behind a path. Two patterns are the same if each takes the other: `jobs/${string}` also takes `jobs/1/explain`. */
   type Operation<Method extends string, Asked extends string> = {
-    [Path in keyof paths]: [Asked] extends [Written<Path>] ? [Written<Path>] extends [Asked] ? paths[Path] extends Record<Method, infer Found> ? Found : never : never : never;
+    [Path in keyof paths]: [Asked] extends [Written<Path>]
+      ? [Written<Path>] extends [Asked]
+        ? paths[Path] extends Record<Method, infer Found>
+          ? Found
+          : never
+        : never
+      : never;
   }[keyof paths];
   type Answer<Method extends string, Asked extends string> =
-    Operation<Method, Asked> extends { responses: { 200: { content: { "application/json": infer Body } } } } ? Body
-    : Operation<Method, Asked> extends { responses: { 201: { content: { "application/json": infer Body } } } } ? Body : null;
-  type Query<Asked extends string> = Operation<"get", Asked> extends { parameters: { query?: infer Found } }
-    ? { [Name in keyof Found]?: Found[Name] | null | "" } : Record<string, never>;
+    Operation<Method, Asked> extends { responses: { 200: { content: { "application/json": infer Body } } } }
+      ? Body
+      : Operation<Method, Asked> extends { responses: { 201: { content: { "application/json": infer Body } } } }
+        ? Body
+        : null;
+  type Query<Asked extends string> =
+    Operation<"get", Asked> extends { parameters: { query?: infer Found } }
+      ? { [Name in keyof Found]?: Found[Name] | null | "" }
+      : Record<string, never>;
 
   /** Asks for JSON. */
   type Get = <Asked extends ApiPath<"get">>(path: Asked, query?: Query<Asked>, signal?: AbortSignal) => Promise<Answer<"get", Asked>>;
-  type Optional = <Asked extends ApiPath<"get">>(path: Asked, query?: Query<Asked>, signal?: AbortSignal) => Promise<Answer<"get", Asked> | null>;
+  type Optional = <Asked extends ApiPath<"get">>(
+    path: Asked,
+    query?: Query<Asked>,
+    signal?: AbortSignal,
+  ) => Promise<Answer<"get", Asked> | null>;
   type Post = <Asked extends ApiPath<"post">>(path: Asked, body?: any, once?: string) => Promise<Answer<"post", Asked>>;
 
   /** What a page gets, to show itself in. */

@@ -24,11 +24,16 @@ export function use(name, path, work) {
 }
 
 export const shownJob = async (page) => api(`jobs/${/jobs\/(job_[\w-]+)/.exec(page.url())?.[1]}`);
-export const end = (id) => eventually(() => api(`jobs/${id}`), (job) => job.completed_at);
+export const end = (id) =>
+  eventually(
+    () => api(`jobs/${id}`),
+    (job) => job.completed_at,
+  );
 export const given = (spec) => ({ command: { shell: { cmd: "true" } }, ...spec });
 
 /** Runs the command line as the administrator, and returns its result. */
-export const hodei = (args, input = "") => execFileSync(process.env.HODEI_NODE, ["-o", "quiet", ...args], { input, encoding: "utf8" }).trim();
+export const hodei = (args, input = "") =>
+  execFileSync(process.env.HODEI_NODE, ["-o", "quiet", ...args], { input, encoding: "utf8" }).trim();
 
 /** A new user, with a command line and a page. */
 export async function enrol(name) {

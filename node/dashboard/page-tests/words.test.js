@@ -18,12 +18,19 @@ describe("words", { concurrency: 3 }, () => {
     await page.locator(".facts", { hasText: "Depends onsilent" }).waitFor();
 
     await page.go(`events?job=${things.late}`);
-    await page.locator("td.about", { hasText: "job late" }).filter({ hasText: `worker ${hostname}` }).first().waitFor();
+    await page
+      .locator("td.about", { hasText: "job late" })
+      .filter({ hasText: `worker ${hostname}` })
+      .first()
+      .waitFor();
   });
 
   use("a reason has the node's words, and an older node's fields get the same", `jobs/${things.late}?tab=attempts`, async (page) => {
     const job = await api(`jobs/${things.late}?summary=true`);
-    for (const [text, shown] of [[undefined, "timed out"], ["worded by the node", "worded by the node"]]) {
+    for (const [text, shown] of [
+      [undefined, "timed out"],
+      ["worded by the node", "worded by the node"],
+    ]) {
       const attempts = job.attempts.map((attempt) => ({ ...attempt, reason: { ...attempt.reason, text } }));
       await page.route(/\/v1\/jobs\/[^/]+$/, (route) => route.fulfill({ json: { ...job, attempts } }));
       await page.go("limits");
@@ -51,8 +58,12 @@ describe("words", { concurrency: 3 }, () => {
   use("the pages of the audit log have each line once", "", async (page) => {
     // More lines than one response has were written within two seconds, three in each millisecond.
     const burst = Date.now() - 3_600_000;
-    const lines = Array.from({ length: 1500 }, (_, n) =>
-      ({ at: new Date(burst + Math.floor(n / 3)).toISOString(), did: "LimitService/PutLimit", on: String(n), result: "done" }));
+    const lines = Array.from({ length: 1500 }, (_, n) => ({
+      at: new Date(burst + Math.floor(n / 3)).toISOString(),
+      did: "LimitService/PutLimit",
+      on: String(n),
+      result: "done",
+    }));
     await page.route(/\/v1\/audit/, (route) => {
       const { since, until = "9", limit, cursor = 0 } = Object.fromEntries(new URL(route.request().url()).searchParams);
       const rest = lines.filter(({ at }) => at >= since && at < until).slice(Number(cursor));

@@ -79,7 +79,9 @@ function navigate() {
 /** @returns {View} */
 function view(path, query, signal) {
   const self = {
-    path, query, signal,
+    path,
+    query,
+    signal,
     get: /** @type {Get} */ ((path, query) => get(path, query, signal)),
     optional: /** @type {Optional} */ ((path, query) => optional(path, query, signal)),
     show: (...children) => signal.aborted || show(content, ...children),
@@ -123,16 +125,19 @@ function view(path, query, signal) {
 function trouble(failure) {
   const shown = document.getElementById("trouble");
   if (!failure) return shown?.remove();
-  const text = failure.code === "NO_QUORUM"
-    ? "Most nodes of the cluster do not answer, so nothing can be changed. Trying again."
-    : `${failure.message} Trying again.`;
+  const text =
+    failure.code === "NO_QUORUM"
+      ? "Most nodes of the cluster do not answer, so nothing can be changed. Trying again."
+      : `${failure.message} Trying again.`;
   if (shown) shown.textContent = text;
   else content.before(el("p", { id: "trouble", role: "alert" }, text));
 }
 
 const NEWS = {
-  live: ["Live", "Changes arrive at once"], polling: ["Polling", "Changes arrive within some seconds"],
-  offline: ["Offline", "The server does not answer"], idle: ["", ""],
+  live: ["Live", "Changes arrive at once"],
+  polling: ["Polling", "Changes arrive within some seconds"],
+  offline: ["Offline", "The server does not answer"],
+  idle: ["", ""],
 };
 
 function frame() {
@@ -144,12 +149,14 @@ function frame() {
   const pageLink = (path) => isOffered(path) && navLink(`#/${path}`, PAGES[path][0], path === active);
   const siblings = Object.values(GROUPS).find((paths) => paths.includes(active)) ?? [];
   const inside = session.key() !== null;
-  show(top,
+  show(
+    top,
     el("a", { href: "#/", class: "brand" }, el("img", { src: "icon.svg", alt: "", width: 20, height: 20 }), "Hodei"),
     inside && el("nav", { "aria-label": "Pages" }, Object.entries(GROUPS).map(groupLink)),
     inside && el("span", { class: `news ${liveState()}`, title }, word),
     inside && button("Keys", help, { class: "plain wide", title: "Keys that work on every page" }),
-    inside && button("Sign out", signOut, { class: "plain", title: "Forget the key on this machine" }));
+    inside && button("Sign out", signOut, { class: "plain", title: "Forget the key on this machine" }),
+  );
   group.hidden = !inside || Boolean(below) || siblings.length < 2;
   show(group, !group.hidden && el("nav.tabs", { "aria-label": "Pages of the group" }, siblings.map(pageLink)));
   // A narrow screen shows only some of the tabs.

@@ -54,10 +54,11 @@ export async function request(method, path, { body, headers, signal } = /** @typ
 export const get = async (path, query = /** @type {any} */ ({}), signal = undefined) =>
   (await request("GET", path + search(query), { signal })).json();
 
-const unless = (asked, status, instead) => asked.catch((failure) => {
-  if (failure.status !== status) throw failure;
-  return instead(failure);
-});
+const unless = (asked, status, instead) =>
+  asked.catch((failure) => {
+    if (failure.status !== status) throw failure;
+    return instead(failure);
+  });
 
 /** A change that may be repeated. @type {(method: string, path: string, body?: any) => Promise<any>} */
 export const send = async (method, path, body) => (await request(method, path, { body })).json();
@@ -107,7 +108,11 @@ export async function all(/** @type {any} */ path, signal, cursor = "") {
 
 /** Posts a form, because a link would have the key in its address. */
 export function download(path, query) {
-  const form = el("form", { method: "post", action: BASE + path + search(query), hidden: true }, el("input", { name: "key", value: session.key() }));
+  const form = el(
+    "form",
+    { method: "post", action: BASE + path + search(query), hidden: true },
+    el("input", { name: "key", value: session.key() }),
+  );
   document.body.append(form);
   form.submit();
   form.remove();

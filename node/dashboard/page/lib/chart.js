@@ -16,13 +16,36 @@ export function chart(title, slots, series, ends = [slots[0], slots.at(-1)]) {
       const height = (values[n] / top) * HEIGHT;
       return height > 0 && svg("rect", { class: tone, x: n * step, y: (y -= height), width: step * 0.85, height });
     });
-    return svg("g", svg("title", `${slot}: ${series.map(({ name, values }) => `${name} ${count(values[n])}`).join(", ")}`),
-      svg("rect.ground", { x: n * step, y: 0, width: step, height: HEIGHT }), parts);
+    return svg(
+      "g",
+      svg("title", `${slot}: ${series.map(({ name, values }) => `${name} ${count(values[n])}`).join(", ")}`),
+      svg("rect.ground", { x: n * step, y: 0, width: step, height: HEIGHT }),
+      parts,
+    );
   });
   const totals = series.map(({ name, values }) => `${name}: at most ${count(Math.max(0, ...values))}`);
-  return el("figure.chart.panel",
-    el("figcaption", title, el("span.legend", series.map(({ name, tone }) => el("span", { class: tone }, name)))),
+  return el(
+    "figure.chart.panel",
+    el(
+      "figcaption",
+      title,
+      el(
+        "span.legend",
+        series.map(({ name, tone }) => el("span", { class: tone }, name)),
+      ),
+    ),
     el("small", count(Math.round(top))),
-    el("div.plot", svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}. ${totals.join(", ")}` }, bars)),
-    el("div.ends", ends.map((end) => el("span", end))));
+    el(
+      "div.plot",
+      svg(
+        "svg",
+        { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}. ${totals.join(", ")}` },
+        bars,
+      ),
+    ),
+    el(
+      "div.ends",
+      ends.map((end) => el("span", end)),
+    ),
+  );
 }

@@ -8,9 +8,20 @@ const NEEDS_OWN_FILE = /^(#!|[-+])|\$\{?0|BASH_SOURCE/;
 
 /** The fields of a spec that need no flag if they have these values. */
 const DEFAULTS = {
-  priority: 0, preemptible: false, exclusive: false, output_policy: "block", lost_after: "2m", grace_period: "10s", checkpoint_every: "10m",
-  "resources.gpu": 0, "retry.failure": 0, "retry.timeout": 0, "retry.infrastructure": 3, "retry.preemption": 3,
-  "retry.backoff_initial": "1s", "retry.backoff_max": "1m",
+  priority: 0,
+  preemptible: false,
+  exclusive: false,
+  output_policy: "block",
+  lost_after: "2m",
+  grace_period: "10s",
+  checkpoint_every: "10m",
+  "resources.gpu": 0,
+  "retry.failure": 0,
+  "retry.timeout": 0,
+  "retry.infrastructure": 3,
+  "retry.preemption": 3,
+  "retry.backoff_initial": "1s",
+  "retry.backoff_max": "1m",
 };
 
 export const pairs = (map) => Object.entries(map ?? {}).map(([name, value]) => `${name}=${value}`);
@@ -109,7 +120,8 @@ export function given(spec) {
   if (Array.isArray(spec)) return spec.map(given);
   if (!spec || typeof spec !== "object") return spec;
 
-  const kept = Object.entries(spec).map(([name, value]) => [name, given(value)])
+  const kept = Object.entries(spec)
+    .map(([name, value]) => [name, given(value)])
     .filter(([, value]) => value !== null && (typeof value !== "object" || Object.keys(value).length > 0));
   return Object.fromEntries(kept);
 }
@@ -117,7 +129,8 @@ export function given(spec) {
 /** The flags for the options of a job, or null if one option has none. */
 function flags(options) {
   const fields = Object.entries(options).flatMap(([key, value]) =>
-    (["resources", "retry"].includes(key) ? Object.entries(value).map(([inner, one]) => [`${key}.${inner}`, one]) : [[key, value]]));
+    ["resources", "retry"].includes(key) ? Object.entries(value).map(([inner, one]) => [`${key}.${inner}`, one]) : [[key, value]],
+  );
 
   const written = [];
   for (const [path, value] of fields) {

@@ -24,8 +24,7 @@ function fill(make, name, inside) {
     else if (name === "mount") {
       node.mounts = value;
       node.classList.add("mount");
-    }
-    else if (name === "value") {
+    } else if (name === "value") {
       node.value = value ?? "";
       node.given = node.value;
     } else if (name === "checked" || name === "indeterminate") node[name] = Boolean(value);

@@ -40,8 +40,7 @@ export const size = (mib) => (mib >= 1024 ? `${trim(mib / 1024)} GiB` : `${trim(
 export const bytes = (value) => (value < 1024 ? `${value} B` : value < 2 ** 20 ? `${trim(value / 1024)} KiB` : size(value / 2 ** 20));
 
 /** A cost: 1,234.50, or 0.00035. */
-export const money = (value) =>
-  value.toLocaleString("en", { minimumFractionDigits: 2, maximumFractionDigits: value < 0.01 ? 6 : 2 });
+export const money = (value) => value.toLocaleString("en", { minimumFractionDigits: 2, maximumFractionDigits: value < 0.01 ? 6 : 2 });
 
 export const cores = (millis) => trim(millis / 1000);
 

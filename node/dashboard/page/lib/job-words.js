@@ -33,7 +33,9 @@ export function reason(reason) {
   if (reason.text) return reason.text;
 
   const kinds = {
-    exited: `exit code ${reason.exit_code}`, signaled: `signal ${reason.signal}`, taken_back: "evicted",
+    exited: `exit code ${reason.exit_code}`,
+    signaled: `signal ${reason.signal}`,
+    taken_back: "evicted",
     timeout: reason.deadline === "start" ? "not started in time" : "timed out",
   };
   const by = reason.by ? ` by ${who(reason, "by")}` : "";
@@ -43,8 +45,11 @@ export function reason(reason) {
 const ATTRIBUTE_NAMES = { "label.hodei.pool": "pool", "label.hodei.gpu": "GPU model" };
 
 /** Constraints for people, without those that Hodei adds by itself. */
-export const constraints = (all) => (all ?? []).filter((one) => !internalNeed(one))
-  .map((one) => condition({ ...one, attribute: ATTRIBUTE_NAMES[one.attribute] ?? one.attribute })).join(", ");
+export const constraints = (all) =>
+  (all ?? [])
+    .filter((one) => !internalNeed(one))
+    .map((one) => condition({ ...one, attribute: ATTRIBUTE_NAMES[one.attribute] ?? one.attribute }))
+    .join(", ");
 
 function amount(what, amount) {
   if (what === "cpu_millis") return `${cores(amount)} ${amount === 1000 ? "core" : "cores"}`;

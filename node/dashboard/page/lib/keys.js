@@ -7,9 +7,14 @@ import * as route from "./route.js";
 const GO = { o: "", j: "jobs", p: "pipelines", t: "templates", s: "schedules", l: "limits", w: "workers", e: "events", c: "cluster" };
 
 const HELP = [
-  ["/", "Filter, or search in a log"], ["j k", "Next and previous row"], ["Enter", "Open the row"], ["x", "Select the row"],
-  ["g then o j p t s l w e c", "Go to Overview, Jobs, Pipelines, Templates, Schedules, Limits, Workers, Events, Cluster"], ["c", "Submit a job"],
-  ["End Home", "In a log: follow its end, go to its beginning"], ["?", "This list"],
+  ["/", "Filter, or search in a log"],
+  ["j k", "Next and previous row"],
+  ["Enter", "Open the row"],
+  ["x", "Select the row"],
+  ["g then o j p t s l w e c", "Go to Overview, Jobs, Pipelines, Templates, Schedules, Limits, Workers, Events, Cluster"],
+  ["c", "Submit a job"],
+  ["End Home", "In a log: follow its end, go to its beginning"],
+  ["?", "This list"],
 ];
 
 const OFF = "hodei.keys-off";
@@ -52,10 +57,24 @@ function row(step) {
 
 export function help() {
   const toggle = (event) => (event.target.checked ? localStorage.removeItem(OFF) : localStorage.setItem(OFF, "yes"));
-  dialog("Keys", () => undefined,
+  dialog(
+    "Keys",
+    () => undefined,
     el("h2", "Keys"),
-    el("dl.facts", HELP.map(([keys, what]) =>
-      el("div", el("dt", keys.split(" ").map((key) => (key === "then" ? " then " : [el("kbd", key), " "]))), el("dd", what)))),
+    el(
+      "dl.facts",
+      HELP.map(([keys, what]) =>
+        el(
+          "div",
+          el(
+            "dt",
+            keys.split(" ").map((key) => (key === "then" ? " then " : [el("kbd", key), " "])),
+          ),
+          el("dd", what),
+        ),
+      ),
+    ),
     el("label", el("input", { type: "checkbox", checked: !localStorage.getItem(OFF), onchange: toggle }), " Use these keys"),
-    el("form", { method: "dialog", class: "actions" }, el("button", "Close")));
+    el("form", { method: "dialog", class: "actions" }, el("button", "Close")),
+  );
 }

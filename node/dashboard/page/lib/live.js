@@ -40,11 +40,14 @@ export async function follow({ path, signal, onMessage, poll, wakesOnly = false,
       setState("polling");
       if (document.hidden) await pause(POLL_HIDDEN, signal);
       if (signal.aborted) break;
-      await poll().then(() => failed(null), (failure) => {
-        if (signal.aborted) return;
-        setState("offline");
-        failed(failure);
-      });
+      await poll().then(
+        () => failed(null),
+        (failure) => {
+          if (signal.aborted) return;
+          setState("offline");
+          failed(failure);
+        },
+      );
       if (!document.hidden && !ended()) await pause(POLL_SHOWN, signal);
       continue;
     }
@@ -53,7 +56,8 @@ export async function follow({ path, signal, onMessage, poll, wakesOnly = false,
     document.addEventListener("visibilitychange", hide);
     try {
       const over = await read(path(), {
-        lastId, signal: AbortSignal.any([signal, shown.signal]),
+        lastId,
+        signal: AbortSignal.any([signal, shown.signal]),
         onOpen() {
           wait = RETRY_FIRST;
           setState("live");
@@ -75,7 +79,7 @@ export async function follow({ path, signal, onMessage, poll, wakesOnly = false,
       else if (failure.code === "SILENT") {
         pollUntil = Date.now() + POLL_FOR;
         continue;
-      // The events after that position are no longer kept: begin anew.
+        // The events after that position are no longer kept: begin anew.
       } else if (failure.status === 410) lastId = null;
       else {
         failed(failure);
@@ -93,12 +97,17 @@ export async function follow({ path, signal, onMessage, poll, wakesOnly = false,
 }
 
 /** Ends early if the tab is shown or hidden, or with `signal`. */
-const pause = (ms, signal) => new Promise((resolve) => {
-  const over = new AbortController();
-  const done = () => resolve(over.abort());
-  setTimeout(done, ms);
-  for (const [target, event] of [[document, "visibilitychange"], [signal, "abort"]]) target.addEventListener(event, done, { signal: over.signal });
-});
+const pause = (ms, signal) =>
+  new Promise((resolve) => {
+    const over = new AbortController();
+    const done = () => resolve(over.abort());
+    setTimeout(done, ms);
+    for (const [target, event] of [
+      [document, "visibilitychange"],
+      [signal, "abort"],
+    ])
+      target.addEventListener(event, done, { signal: over.signal });
+  });
 
 /** Calls `load` once at a time, and at most once in `rest` milliseconds. */
 export function calmly(load, rest) {

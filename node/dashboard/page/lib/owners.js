@@ -39,7 +39,10 @@ async function mayRunAsCaller(owners, verb) {
 /** A job with a captured environment keeps its owner. @param {Job[]} jobs */
 export function mayRerunJobs(jobs, verb) {
   const foreign = jobs.filter((job) => job.submitted_by !== caller.id && !job.spec?.captured_env?.length);
-  return mayRunAsCaller(foreign.map((job) => who(job, "submitted_by")), verb);
+  return mayRunAsCaller(
+    foreign.map((job) => who(job, "submitted_by")),
+    verb,
+  );
 }
 
 /** @param {Schema<"Pipeline">} pipeline */

@@ -4,10 +4,12 @@ import { el } from "./dom.js";
 import { cores, count, size } from "./format.js";
 import { ended } from "./status.js";
 
-export const head = (title, beside = null, ...actions) =>
-  el("div.head", el("h1", title), beside, el("div.actions", actions));
+export const head = (title, beside = null, ...actions) => el("div.head", el("h1", title), beside, el("div.actions", actions));
 
-const part = (kind) => (title, ...children) => el("section", { class: kind }, el("h2", title), children);
+const part =
+  (kind) =>
+  (title, ...children) =>
+    el("section", { class: kind }, el("h2", title), children);
 export const section = part(null);
 export const panel = part("panel");
 
@@ -22,9 +24,27 @@ export function table(label, columns, items, key, cells) {
     const [name, ...kinds] = Array.isArray(column) ? column : column.split(".");
     return { name, props: { class: kinds.join(" "), hidden: kinds.includes("optional") && !rows.some((row) => row[n]) } };
   });
-  const element = el("table", { "aria-label": label },
-    el("thead", el("tr", heads.map(({ name, props }) => el("th", { scope: "col", ...props }, name)))),
-    el("tbody", rows.map((row, at) => el("tr", { key: key ? items[at][key] : at }, row.map((cell, n) => el("td", heads[n].props, cell))))));
+  const element = el(
+    "table",
+    { "aria-label": label },
+    el(
+      "thead",
+      el(
+        "tr",
+        heads.map(({ name, props }) => el("th", { scope: "col", ...props }, name)),
+      ),
+    ),
+    el(
+      "tbody",
+      rows.map((row, at) =>
+        el(
+          "tr",
+          { key: key ? items[at][key] : at },
+          row.map((cell, n) => el("td", heads[n].props, cell)),
+        ),
+      ),
+    ),
+  );
 
   // The keyboard can scroll a wide table only if something in it takes the focus.
   return el("div.scroll", { tabindex: element.querySelector("a, button, input") ? null : 0 }, element);
@@ -38,32 +58,42 @@ export const anchor = (href, text, kind = "") => el("a", { href, class: kind }, 
 
 export const navLink = (href, text, isCurrent, kind = "") => el("a", { href, class: kind, "aria-current": isCurrent && "page" }, text);
 
-export const empty = (title, ...hint) =>
-  el("div.empty", el("p.strong", title), hint.length ? el("p", hint) : null);
+export const empty = (title, ...hint) => el("div.empty", el("p.strong", title), hint.length ? el("p", hint) : null);
 
 /** Stands in place of the content of a `redacted` object. */
 export const privateTo = (owner, team, content) =>
   el("p.lead", el("strong", `Private to ${owner}${team ? ` and the team ${team}` : ""}.`), ` You cannot read its ${content}.`);
 
 export const facts = (pairs) =>
-  el("dl.facts",
-    pairs.filter(([, value]) => (value ?? "") !== "" && value !== false)
-      .map(([name, value]) => el("div", { key: name }, el("dt", name), el("dd", value))));
+  el(
+    "dl.facts",
+    pairs
+      .filter(([, value]) => (value ?? "") !== "" && value !== false)
+      .map(([name, value]) => el("div", { key: name }, el("dt", name), el("dd", value))),
+  );
 
 /** In every bar, the filled part is the part that is taken. */
 export function takenBar(label, used, total) {
   const part = total > 0 ? Math.min(1, used / total) : 0;
   const values = { "aria-valuemin": 0, "aria-valuemax": total, "aria-valuenow": used };
-  return el("span", { class: part > 0.9 ? "bar full" : "bar", role: "meter", "aria-label": label, ...values },
-    el("i", { vars: { "--part": part } }));
+  return el(
+    "span",
+    { class: part > 0.9 ? "bar full" : "bar", role: "meter", "aria-label": label, ...values },
+    el("i", { vars: { "--part": part } }),
+  );
 }
 
 const meter = (label, used, total, write = count) =>
   el("div.meter", el("span", label), el("span.num", `${write(used)} of ${write(total)} taken`), takenBar(label, used, total));
 
 export const meters = (used, total) =>
-  /** @type {any[]} */ ([["Slots", "slots"], ["Cores", "cpu_millis", cores], ["Memory", "memory_mb", size], ["Disk", "storage_mb", size], ["GPUs", "gpu"]])
-    .map(([name, key, write]) => total[key] > 0 && meter(name, used[key], total[key], write));
+  /** @type {any[]} */ ([
+    ["Slots", "slots"],
+    ["Cores", "cpu_millis", cores],
+    ["Memory", "memory_mb", size],
+    ["Disk", "storage_mb", size],
+    ["GPUs", "gpu"],
+  ]).map(([name, key, write]) => total[key] > 0 && meter(name, used[key], total[key], write));
 
 const TONES = { succeeded: "good", failed: "bad", cancelled: "quiet", running: "busy" };
 
@@ -71,41 +101,68 @@ const TONES = { succeeded: "good", failed: "bad", cancelled: "quiet", running: "
 export function progress({ status, array: { tasks, succeeded, failed, cancelled, running, open, waiting } }) {
   // Tasks that an ended array has not started never will.
   const over = ended(status) ? open : 0;
-  const parts = Object.entries({ succeeded, failed, cancelled: cancelled + over, running, waiting: waiting + open - over }).filter(([, some]) => some);
+  const parts = Object.entries({ succeeded, failed, cancelled: cancelled + over, running, waiting: waiting + open - over }).filter(
+    ([, some]) => some,
+  );
   const text = parts.map(([state, some]) => `${count(some)} ${state}`).join(", ");
-  return el("span", { class: running ? "tasks moving" : "tasks", title: text },
-    el("span.bar", parts.map(([state, some]) => TONES[state] && el("i", { class: TONES[state], vars: { "--part": some / tasks } }))), el("small", text));
+  return el(
+    "span",
+    { class: running ? "tasks moving" : "tasks", title: text },
+    el(
+      "span.bar",
+      parts.map(([state, some]) => TONES[state] && el("i", { class: TONES[state], vars: { "--part": some / tasks } })),
+    ),
+    el("small", text),
+  );
 }
 
 export const heading = (list, title, ...rest) => head([anchor(`#/${list.toLowerCase()}`, list, "up"), " ", title], ...rest);
 
-export const tags = (labels, link) => Object.keys(labels ?? {}).length > 0 && el("span.tags", Object.entries(labels).map(([name, value]) => {
-  const text = value === "" ? name : `${name}=${value}`;
-  return el(link ? "a" : "span", { class: "tag", title: text, href: link?.(name, value) }, text);
-}));
+export const tags = (labels, link) =>
+  Object.keys(labels ?? {}).length > 0 &&
+  el(
+    "span.tags",
+    Object.entries(labels).map(([name, value]) => {
+      const text = value === "" ? name : `${name}=${value}`;
+      return el(link ? "a" : "span", { class: "tag", title: text, href: link?.(name, value) }, text);
+    }),
+  );
 
 export const startAgent = () => ["Start an agent on a machine: ", code("hodei-agent --server NODE:50051 --token TOKEN")];
 
 export const choice = (label, options, value, change) =>
-  el("div.choice", { role: "group", "aria-label": label }, options.map(([word, one]) =>
-    button(word, () => change(one), { "aria-pressed": value === null ? null : String(value === one) })));
+  el(
+    "div.choice",
+    { role: "group", "aria-label": label },
+    options.map(([word, one]) => button(word, () => change(one), { "aria-pressed": value === null ? null : String(value === one) })),
+  );
 
 export const field = (name, control, props = {}) => el("label", props, el("span", name), control);
 
 export const select = (options, value, props) =>
-  el("select", props, options.map(([one, word]) => el("option", { value: one, selected: one === value }, word)));
+  el(
+    "select",
+    props,
+    options.map(([one, word]) => el("option", { value: one, selected: one === value }, word)),
+  );
 
 export const input = (label, name, props = {}) => field(label, el("input", { name, autocomplete: "off", ...props }));
 
 export const textarea = (props) => el("textarea.editor", { spellcheck: "false", ...props });
 
 export const command = (text) =>
-  el("div.command", el("code", { tabindex: 0 }, text),
-    button("Copy", (event) => copy(event.currentTarget, text), { class: "small" }));
+  el(
+    "div.command",
+    el("code", { tabindex: 0 }, text),
+    button("Copy", (event) => copy(event.currentTarget, text), { class: "small" }),
+  );
 
 async function copy(button, text) {
   const word = button.textContent;
-  const done = await navigator.clipboard?.writeText(text).then(() => true, () => false);
+  const done = await navigator.clipboard?.writeText(text).then(
+    () => true,
+    () => false,
+  );
   button.textContent = done ? "Copied" : "Not allowed";
   setTimeout(() => (button.textContent = word), 1200);
 }
@@ -157,7 +214,11 @@ export function rowForm(label, verb, act, ...fields) {
 
 /** A button that asks before it acts. In a row of a table, it names its `subject`. */
 export const askingButton = (verb, question, act, subject = "") =>
-  button(verb, async () => await ask(question, verb) && attempt(act), subject ? { class: "small", "aria-label": `${verb} ${subject}` } : {});
+  button(
+    verb,
+    async () => (await ask(question, verb)) && attempt(act),
+    subject ? { class: "small", "aria-label": `${verb} ${subject}` } : {},
+  );
 
 export async function attempt(action) {
   try {
@@ -171,15 +232,32 @@ export async function attempt(action) {
 }
 
 export function dialog(label, closed, ...children) {
-  const element = el("dialog", { "aria-label": label, onclose: () => {
-    closed(element.returnValue);
-    element.remove();
-  } }, children);
+  const element = el(
+    "dialog",
+    {
+      "aria-label": label,
+      onclose: () => {
+        closed(element.returnValue);
+        element.remove();
+      },
+    },
+    children,
+  );
   document.body.append(element);
   element.showModal();
 }
 
 /** Asks a question with two buttons: `verb` agrees, and `refusal` changes nothing. @returns {Promise<boolean>} */
-export const ask = (question, verb, refusal = "Keep it") => new Promise((resolve) => dialog(question, (value) => resolve(value === "yes"),
-  el("form", { method: "dialog" }, el("p", question), el("div.actions",
-    el("button", { value: "no" }, refusal), el("button", { value: "yes", class: "danger" }, verb)))));
+export const ask = (question, verb, refusal = "Keep it") =>
+  new Promise((resolve) =>
+    dialog(
+      question,
+      (value) => resolve(value === "yes"),
+      el(
+        "form",
+        { method: "dialog" },
+        el("p", question),
+        el("div.actions", el("button", { value: "no" }, refusal), el("button", { value: "yes", class: "danger" }, verb)),
+      ),
+    ),
+  );

@@ -19,9 +19,16 @@ const SHAPES = {
 
 // Shape and colour → states.
 const LOOKS = {
-  "done good": "COMPLETED AVAILABLE WORKING HEALTHY", "failed bad": "FAILED", "late bad": "TIMEOUT", "running busy": "RUNNING ACTIVE BUSY",
-  "waiting wait": "PENDING CREATING CONNECTING", "waiting busy": "SCHEDULED", "held quiet": "HELD", "held wait": "DRAINING MAINTENANCE",
-  "stopped quiet": "CANCELLED TERMINATING TERMINATED DISABLED", "warning wait": "SET_ASIDE LACKING",
+  "done good": "COMPLETED AVAILABLE WORKING HEALTHY",
+  "failed bad": "FAILED",
+  "late bad": "TIMEOUT",
+  "running busy": "RUNNING ACTIVE BUSY",
+  "waiting wait": "PENDING CREATING CONNECTING",
+  "waiting busy": "SCHEDULED",
+  "held quiet": "HELD",
+  "held wait": "DRAINING MAINTENANCE",
+  "stopped quiet": "CANCELLED TERMINATING TERMINATED DISABLED",
+  "warning wait": "SET_ASIDE LACKING",
   "warning bad": "DISCONNECTED TROUBLE UNREACHABLE LOST",
 };
 
@@ -32,8 +39,11 @@ export const waiting = (status) => ["PENDING", "SCHEDULED", "HELD"].includes(sta
 export function shape(state) {
   const look = Object.keys(LOOKS).find((look) => LOOKS[look].split(" ").includes(state)) ?? "off quiet";
   const [name, tone] = look.split(" ");
-  return svg("svg", { class: `shape ${tone}`, viewBox: "0 0 16 16", "aria-hidden": "true" },
-    SHAPES[name].map((path) => svg("path", { d: path, "fill-rule": "evenodd" })));
+  return svg(
+    "svg",
+    { class: `shape ${tone}`, viewBox: "0 0 16 16", "aria-hidden": "true" },
+    SHAPES[name].map((path) => svg("path", { d: path, "fill-rule": "evenodd" })),
+  );
 }
 
 /** What was skipped counts as cancelled or completed. */
@@ -44,5 +54,4 @@ const WORDS = { COMPLETED: "Succeeded", AVAILABLE: "Ready" };
 
 export const stateWord = (state) => WORDS[state] ?? sentence(state.toLowerCase());
 
-export const status = (state, word = stateWord(state)) =>
-  el("span.status", shape(state), el("span", word));
+export const status = (state, word = stateWord(state)) => el("span.status", shape(state), el("span", word));

@@ -21,7 +21,8 @@ const MAX_CARRIED = 12;
 export function carry(before, line) {
   if (!line.includes("\x1b[")) return before;
   let codes = before;
-  for (const [code, numbers] of line.matchAll(/\x1b\[([\d;:]*)m/g)) codes = /^0*$/.test(numbers) ? [] : [...codes.slice(1 - MAX_CARRIED), code];
+  for (const [code, numbers] of line.matchAll(/\x1b\[([\d;:]*)m/g))
+    codes = /^0*$/.test(numbers) ? [] : [...codes.slice(1 - MAX_CARRIED), code];
   return codes;
 }
 
@@ -68,7 +69,10 @@ function colours(style, codes) {
     } else if (FLAGS[code]) style.flags.add(FLAGS[code]);
     else if (ENDS[code]) for (const flag of ENDS[code]) style.flags.delete(flag);
     else if (code === 38 || code === 48) {
-      const [colour, used] = numbers[n + 1] === 5 ? [indexed(Math.min(255, numbers[n + 2] || 0)), 2] : [[0, 1, 2].map((part) => Math.min(255, numbers[n + 2 + part] || 0)), 4];
+      const [colour, used] =
+        numbers[n + 1] === 5
+          ? [indexed(Math.min(255, numbers[n + 2] || 0)), 2]
+          : [[0, 1, 2].map((part) => Math.min(255, numbers[n + 2 + part] || 0)), 4];
       style[code === 38 ? "colour" : "ground"] = colour;
       n += used;
     } else {
@@ -100,7 +104,7 @@ function penOf({ flags, colour, ground }) {
 
 function runs(cells) {
   const nodes = [];
-  for (let from = 0; from < cells.length; ) {
+  for (let from = 0; from < cells.length;) {
     const pen = cells[from]?.[1] ?? PLAIN;
     let text = "";
     let to = from;

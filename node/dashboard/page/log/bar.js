@@ -8,36 +8,69 @@ export function bar(viewer) {
   let timer = 0;
   const typed = () => element.querySelector("input").value;
 
-  const update = () => show(element,
-    el("label.find", el("span.hidden", "Search the log"), el("input", {
-      type: "search", placeholder: "Search the whole log", "data-key": "/", "aria-invalid": viewer.find.problem ? "true" : null,
-      oninput: () => {
-        clearTimeout(timer);
-        timer = setTimeout(() => viewer.search(typed(), viewer.find.regex), 200);
-      },
-      onkeydown: (event) => {
-        if (event.key !== "Enter") return;
-        event.preventDefault();
-        if (typed() === viewer.find.text) viewer.step(event.shiftKey ? -1 : 1);
-      },
-    })),
-    toggle("Search with a regular expression", "Regex", viewer.find.regex, () => viewer.search(typed(), !viewer.find.regex)),
-    el("span.hits", { role: "status" }, hits(viewer.find)),
-    [["Previous hit", "↑", -1], ["Next hit", "↓", 1]].map(([label, word, step]) =>
-      button(word, () => viewer.step(step), { "aria-label": label, repeats: true, disabled: !viewer.find.hits.length })),
-    toggle("Show only lines with a hit", "Only hits", viewer.only, () => {
-      viewer.only = !viewer.only;
-      viewer.choose();
-    }),
-    el("span.space"),
-    select([["", "Both streams"], ["stdout", "Output"], ["stderr", "Errors"]], viewer.stream, { "aria-label": "Streams", onchange: async (event) => {
-      viewer.stream = event.target.value;
-      await viewer.choose();
-      if (viewer.find.text) viewer.search(viewer.find.text, viewer.find.regex);
-    } }),
-    select([["", "No times"], ["passed", "Time passed"], ["clock", "Time of day"]], viewer.taste.times, { "aria-label": "Times", onchange: (event) => viewer.prefer({ times: event.target.value }) }),
-    toggle("Wrap long lines", "Wrap", viewer.taste.wrap, () => viewer.prefer({ wrap: !viewer.taste.wrap })),
-    button("Download", () => viewer.download(), { title: "The log as it was written, byte for byte" }));
+  const update = () =>
+    show(
+      element,
+      el(
+        "label.find",
+        el("span.hidden", "Search the log"),
+        el("input", {
+          type: "search",
+          placeholder: "Search the whole log",
+          "data-key": "/",
+          "aria-invalid": viewer.find.problem ? "true" : null,
+          oninput: () => {
+            clearTimeout(timer);
+            timer = setTimeout(() => viewer.search(typed(), viewer.find.regex), 200);
+          },
+          onkeydown: (event) => {
+            if (event.key !== "Enter") return;
+            event.preventDefault();
+            if (typed() === viewer.find.text) viewer.step(event.shiftKey ? -1 : 1);
+          },
+        }),
+      ),
+      toggle("Search with a regular expression", "Regex", viewer.find.regex, () => viewer.search(typed(), !viewer.find.regex)),
+      el("span.hits", { role: "status" }, hits(viewer.find)),
+      [
+        ["Previous hit", "↑", -1],
+        ["Next hit", "↓", 1],
+      ].map(([label, word, step]) =>
+        button(word, () => viewer.step(step), { "aria-label": label, repeats: true, disabled: !viewer.find.hits.length }),
+      ),
+      toggle("Show only lines with a hit", "Only hits", viewer.only, () => {
+        viewer.only = !viewer.only;
+        viewer.choose();
+      }),
+      el("span.space"),
+      select(
+        [
+          ["", "Both streams"],
+          ["stdout", "Output"],
+          ["stderr", "Errors"],
+        ],
+        viewer.stream,
+        {
+          "aria-label": "Streams",
+          onchange: async (event) => {
+            viewer.stream = event.target.value;
+            await viewer.choose();
+            if (viewer.find.text) viewer.search(viewer.find.text, viewer.find.regex);
+          },
+        },
+      ),
+      select(
+        [
+          ["", "No times"],
+          ["passed", "Time passed"],
+          ["clock", "Time of day"],
+        ],
+        viewer.taste.times,
+        { "aria-label": "Times", onchange: (event) => viewer.prefer({ times: event.target.value }) },
+      ),
+      toggle("Wrap long lines", "Wrap", viewer.taste.wrap, () => viewer.prefer({ wrap: !viewer.taste.wrap })),
+      button("Download", () => viewer.download(), { title: "The log as it was written, byte for byte" }),
+    );
   update();
   return { element, update };
 }

@@ -4,12 +4,15 @@ const rgb = (colour) => [colour >> 16, (colour >> 8) & 255, colour & 255];
 
 /** Black, red, green, yellow, blue, magenta, cyan, white, and the same in bright. */
 const FIRST = [
-  0x000000, 0xcd3131, 0x0dbc79, 0xe5e510, 0x2472c8, 0xbc3fbc, 0x11a8cd, 0xe5e5e5,
-  0x666666, 0xf14c4c, 0x23d18b, 0xf5f543, 0x3b8eea, 0xd670d6, 0x29b8db, 0xffffff,
+  0x000000, 0xcd3131, 0x0dbc79, 0xe5e510, 0x2472c8, 0xbc3fbc, 0x11a8cd, 0xe5e5e5, 0x666666, 0xf14c4c, 0x23d18b, 0xf5f543, 0x3b8eea,
+  0xd670d6, 0x29b8db, 0xffffff,
 ].map(rgb);
 
 // The text of style.css, and the grounds on which lines stand: plain, under the pointer, marked.
-const THEMES = [[0x1b1f24, 0xffffff, 0xeef2f8, 0xfff1ca], [0xe2e6eb, 0x101317, 0x1f2630, 0x392f0d]].map((theme) => theme.map(rgb));
+const THEMES = [
+  [0x1b1f24, 0xffffff, 0xeef2f8, 0xfff1ca],
+  [0xe2e6eb, 0x101317, 0x1f2630, 0x392f0d],
+].map((theme) => theme.map(rgb));
 const READABLE = 4.5;
 
 export function indexed(n) {

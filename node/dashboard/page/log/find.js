@@ -27,7 +27,7 @@ export class Find {
     /** @type {number[]} */
     const hits = [];
     try {
-      for (let from = text === "" ? null : 1; from; ) {
+      for (let from = text === "" ? null : 1; from;) {
         const answer = await get(`executions/${execution}/logs/numbers`, { q: text, regex, visible: !text, stream, from }, signal);
         if (mine !== this.#newest) return false;
         for (const sequence of answer.items) hits.push(sequence - 1);

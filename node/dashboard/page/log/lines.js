@@ -66,7 +66,7 @@ export class Lines {
   /** Fetches what is not at hand. @param {number[]} wanted */
   need(wanted) {
     const missing = [...new Set(wanted)].filter((n) => n < this.total && !this.at(n) && !this.#asked.has(n)).toSorted((a, b) => a - b);
-    for (let from = 0; from < missing.length; ) {
+    for (let from = 0; from < missing.length;) {
       let to = from;
       while (to + 1 < missing.length && missing[to + 1] - missing[to] < NEAR && missing[to + 1] - missing[from] < BLOCK) to++;
       this.#fetch(missing[from], missing[to] - missing[from] + 1);

@@ -42,18 +42,26 @@ export class Viewer {
     this.marked = marked;
     this.lines = new Lines(execution, signal, () => this.#soon());
     this.rows = new Rows(this.lines);
-    this.block = el("div.block", { onclick: (event) => {
-      if (event.target.className === "no") this.mark(Number(event.target.textContent) - 1, event.shiftKey);
-    } });
+    this.block = el("div.block", {
+      onclick: (event) => {
+        if (event.target.className === "no") this.mark(Number(event.target.textContent) - 1, event.shiftKey);
+      },
+    });
     this.spacer = el("div.spacer", this.block);
-    this.box = el("div.lines", { tabindex: 0, role: "region", "aria-label": "Log", onkeydown: (event) => this.#key(event), vars: { "--line": `${HEIGHT}px` } }, this.spacer);
+    this.box = el(
+      "div.lines",
+      { tabindex: 0, role: "region", "aria-label": "Log", onkeydown: (event) => this.#key(event), vars: { "--line": `${HEIGHT}px` } },
+      this.spacer,
+    );
     this.nothing = el("div.nothing", { hidden: true });
     this.said = el("span");
     this.more = button("Follow", () => this.toEnd(), { class: "small", hidden: true });
     this.bar = bar(this);
     this.element = el("div.log", this.bar.element, this.nothing, this.box, el("div.foot", attempts, this.said, this.more));
     this.scroller = new Scroller(this.box, this.spacer, this.block, {
-      height: HEIGHT, row: (n) => lineRow(this, this.line(n)), drawn: () => this.#drawn(),
+      height: HEIGHT,
+      row: (n) => lineRow(this, this.line(n)),
+      drawn: () => this.#drawn(),
     });
     this.#look();
     const size = new ResizeObserver(() => this.scroller.resized());
@@ -245,7 +253,7 @@ export class Viewer {
 
   #foot() {
     const { total, problem } = this.lines;
-    const isFiltered = this.stream || this.only && this.find.text;
+    const isFiltered = this.stream || (this.only && this.find.text);
     const all = total - this.lines.pieces.continuations;
     const shown = isFiltered ? `${count(this.rows.count)} of ${plural(all, "line")}` : plural(this.rows.count, "line");
     const text = [(total || !this.unknown) && shown, this.unknown || problem, this.ending].filter(Boolean).join(" · ");
@@ -277,11 +285,14 @@ function lineRow(viewer, n) {
   const isMarked = numbers.some((piece) => piece >= from && piece <= to);
   const classes = ["line", first?.stream, isMarked && "marked", numbers.includes(viewer.hit) && "hit"].filter(Boolean).join(" ");
 
-  const row = el("div", { class: classes },
+  const row = el(
+    "div",
+    { class: classes },
     el("span.no", n + 1),
     viewer.taste.times && el("span.at", first ? time(viewer, first.timestamp) : ""),
     first?.stream === "stderr" && el("span.kind", { title: "stderr" }, "!"),
-    el("span.text", waits ? "" : text(viewer, n, pieces)));
+    el("span.text", waits ? "" : text(viewer, n, pieces)),
+  );
   return Object.assign(row, { line: n, pieces: numbers.length, waits });
 }
 

@@ -1,12 +1,33 @@
 // The audit log, newest first, for administrators.
 
 import {
-  ago, all, el, empty, filterChoice, filtered, filterField, filters, head, link, may, now, pager, plural, sentence, short, table, who,
+  ago,
+  all,
+  el,
+  empty,
+  filterChoice,
+  filtered,
+  filterField,
+  filters,
+  head,
+  link,
+  may,
+  now,
+  pager,
+  plural,
+  sentence,
+  short,
+  table,
+  who,
   words,
 } from "../lib/all.js";
 import { userName } from "./users.js";
 
-const PERIODS = [["Last day", "1"], ["Last week", "7"], ["Last year", "365"]];
+const PERIODS = [
+  ["Last day", "1"],
+  ["Last week", "7"],
+  ["Last year", "365"],
+];
 const DAY_MS = 86_400_000;
 const PAGE_LINES = 100;
 /** The length of the first time window that is read, and the factor by which windows grow and shrink. */
@@ -18,15 +39,36 @@ const MIN_WINDOW_MS = 1_000;
 
 /** The requests whose RPC or route does not spell out what they do. */
 const REQUESTS = {
-  QueueJob: "submit job", QueueJobs: "submit jobs", Remove: "remove node", Renew: "renew certificate", Open: "open terminal of job",
-  Upload: "upload files", UpdateWorkerStatus: "change worker", UnregisterWorker: "remove worker", SetPriority: "set priority of job",
-  AddEntries: "add entries to job", StartRestored: "start restored jobs", PutResourceLimit: "save limit", Register: "register worker",
-  CompleteJob: "approve job", "POST /jobs/{id}/complete": "approve job",
-  FailJob: "reject job", "POST /jobs/{id}/fail": "reject job", UpdateProgress: "set progress of job",
-  "POST /jobs": "submit job", "POST /execute": "submit job", "POST /assign-job": "start job", "POST /jobs/{id}/execute": "start job",
-  "POST /jobs/{id}/priority": "set priority of job", "POST /bundles": "upload files", "POST /secrets/links": "link secret",
-  "POST /secrets/users": "set secret users", "POST /users/{id}/tokens": "create token", "POST /cluster/test-alert": "test alerts",
-  "PUT /teams/{name}/members/{user}": "set team member", "DELETE /teams/{name}/members/{user}": "set team member",
+  QueueJob: "submit job",
+  QueueJobs: "submit jobs",
+  Remove: "remove node",
+  Renew: "renew certificate",
+  Open: "open terminal of job",
+  Upload: "upload files",
+  UpdateWorkerStatus: "change worker",
+  UnregisterWorker: "remove worker",
+  SetPriority: "set priority of job",
+  AddEntries: "add entries to job",
+  StartRestored: "start restored jobs",
+  PutResourceLimit: "save limit",
+  Register: "register worker",
+  CompleteJob: "approve job",
+  "POST /jobs/{id}/complete": "approve job",
+  FailJob: "reject job",
+  "POST /jobs/{id}/fail": "reject job",
+  UpdateProgress: "set progress of job",
+  "POST /jobs": "submit job",
+  "POST /execute": "submit job",
+  "POST /assign-job": "start job",
+  "POST /jobs/{id}/execute": "start job",
+  "POST /jobs/{id}/priority": "set priority of job",
+  "POST /bundles": "upload files",
+  "POST /secrets/links": "link secret",
+  "POST /secrets/users": "set secret users",
+  "POST /users/{id}/tokens": "create token",
+  "POST /cluster/test-alert": "test alerts",
+  "PUT /teams/{name}/members/{user}": "set team member",
+  "DELETE /teams/{name}/members/{user}": "set team member",
   "DELETE /keys/{id}": "revoke key",
 };
 const METHOD_VERBS = { GET: "read", POST: "create", PUT: "save", PATCH: "update", DELETE: "remove" };
@@ -43,14 +85,17 @@ export function audit(view) {
 
   view.keep(async () => {
     const [page, users] = await Promise.all([
-      readNewest(view, { on, who: party }, since, Number(cursor) || null), all("users", view.signal).catch(() => []),
+      readNewest(view, { on, who: party }, since, Number(cursor) || null),
+      all("users", view.signal).catch(() => []),
     ]);
-    view.show(head("Audit log"),
+    view.show(
+      head("Audit log"),
       filters(filterChoice("Period", "days", PERIODS, "1"), filterField("on", { "data-key": "/" }), filterField("who")),
       [...page.silentNodes].map(([node, reason]) => el("p.lead", `The lines of node ${node} are missing: ${reason}`)),
       page.removedNodes.size > 0 && el("p.quiet", `The lines of removed nodes are missing: ${[...page.removedNodes].join(", ")}`),
       page.lines.length ? auditTable(page.lines, users) : empty("No line matches these filters.", page.problem),
-      pager(page.olderThan));
+      pager(page.olderThan),
+    );
   }, null);
 }
 
@@ -105,12 +150,16 @@ function requestWords(did) {
   if (Object.hasOwn(REQUESTS, name)) return REQUESTS[name];
 
   const [method, path] = name.split(" ");
-  if (!path) return name.replace(/^Put/, "Save").replace(/\B[A-Z]/g, " $&").toLowerCase();
+  if (!path)
+    return name
+      .replace(/^Put/, "Save")
+      .replace(/\B[A-Z]/g, " $&")
+      .toLowerCase();
 
   const [collection = "", ...rest] = path.split("/").filter((part) => part && !part.startsWith("{"));
   const isList = method === "GET" && !path.includes("{");
   const noun = (isList ? collection : collection.replace(/s$/, "")).replaceAll("-", " ");
-  const verb = method === "POST" && rest.length ? rest.pop() : METHOD_VERBS[method] ?? method;
+  const verb = method === "POST" && rest.length ? rest.pop() : (METHOD_VERBS[method] ?? method);
   return [verb, noun, ...rest].join(" ");
 }
 
@@ -136,18 +185,19 @@ function objectText(on, request, users) {
 const COLUMNS = ["When.num.wide", "Who", "Request.main", "Result", "From.wide"];
 
 /** @param {Schema<"AuditLine">[]} lines @param {Schema<"User">[]} users */
-const auditTable = (lines, users) => table("Audit log", COLUMNS, lines, null, (line) => {
-  const request = requestText(line);
-  return [
-    ago(line.at),
-    [line.name ?? who(line, "who") ?? "unknown", line.by === "ca_key" && el("small", "with the key of the CA")],
-    [
-      el("span", { title: line.did }, sentence(request)),
-      line.on && el("small", objectText(line.on, request, users)),
-      line.requests && el("small", plural(line.requests, "request")),
-      el("small.narrow", ago(line.at)),
-    ],
-    words(line.result.toLowerCase()),
-    line.from,
-  ];
-});
+const auditTable = (lines, users) =>
+  table("Audit log", COLUMNS, lines, null, (line) => {
+    const request = requestText(line);
+    return [
+      ago(line.at),
+      [line.name ?? who(line, "who") ?? "unknown", line.by === "ca_key" && el("small", "with the key of the CA")],
+      [
+        el("span", { title: line.did }, sentence(request)),
+        line.on && el("small", objectText(line.on, request, users)),
+        line.requests && el("small", plural(line.requests, "request")),
+        el("small.narrow", ago(line.at)),
+      ],
+      words(line.result.toLowerCase()),
+      line.from,
+    ];
+  });

@@ -27,11 +27,20 @@ export function resumeButton(job) {
       if (answer === "retry") startRetry("jobs", job.id, () => mayRerunJobs([job], "Retry"), changes);
     };
 
-    dialog("Retry", closed, el("form", { method: "dialog" },
-      el("div.filters", field("Resume from", resume), field("Timeout", timeout)),
-      el("div.actions",
-        button("Close", (event) => event.target.closest("dialog").close("")),
-        el("button", { value: "retry", class: "primary" }, "Retry"))));
+    dialog(
+      "Retry",
+      closed,
+      el(
+        "form",
+        { method: "dialog" },
+        el("div.filters", field("Resume from", resume), field("Timeout", timeout)),
+        el(
+          "div.actions",
+          button("Close", (event) => event.target.closest("dialog").close("")),
+          el("button", { value: "retry", class: "primary" }, "Retry"),
+        ),
+      ),
+    );
   };
   return button("Retry", open, { class: "primary" });
 }

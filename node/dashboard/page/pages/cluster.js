@@ -1,8 +1,30 @@
 // The nodes of the cluster, what needs attention, and API keys.
 
 import {
-  actionsColumn, ago, all, askingButton, code, command, count, el, empty, facts, field, head, input, may, plural, post, rowForm, section,
-  select, send, span, status, table, who,
+  actionsColumn,
+  ago,
+  all,
+  askingButton,
+  code,
+  command,
+  count,
+  el,
+  empty,
+  facts,
+  field,
+  head,
+  input,
+  may,
+  plural,
+  post,
+  rowForm,
+  section,
+  select,
+  send,
+  span,
+  status,
+  table,
+  who,
 } from "../lib/all.js";
 
 /** @param {View} view */
@@ -19,13 +41,23 @@ export function cluster(view) {
       head("Cluster", status(state, text)),
       el("ul.warnings", cluster.findings.filter(isShown).map(finding)),
       nodes(cluster),
-      facts([["Term", count(cluster.term)], ["Feature level", cluster.feature_level], ["Rights", cluster.rights], ["Id", code(cluster.cluster_id)]]),
-      section("API keys", made && el("div.made", { role: "status" }, el("p", "Copy the key now. It is not shown again."), command(made)),
+      facts([
+        ["Term", count(cluster.term)],
+        ["Feature level", cluster.feature_level],
+        ["Rights", cluster.rights],
+        ["Id", code(cluster.cluster_id)],
+      ]),
+      section(
+        "API keys",
+        made && el("div.made", { role: "status" }, el("p", "Copy the key now. It is not shown again."), command(made)),
         valid.length ? keyTable(valid, load) : empty("You have no API keys.", "Programs and browsers sign in with one."),
-        may("user") && form(async (fields) => {
-          made = (await post("keys", fields)).key;
-          await load();
-        })));
+        may("user") &&
+          form(async (fields) => {
+            made = (await post("keys", fields)).key;
+            await load();
+          }),
+      ),
+    );
   };
   view.keep(load, "node");
 }
@@ -33,29 +65,75 @@ export function cluster(view) {
 /** @param {Cluster} cluster */
 function nodes(cluster) {
   const newest = Math.max(...cluster.nodes.map((node) => node.applied_index));
-  return table("Nodes", ["Status.state", "Node.num", "Address.main", "Role.wide", "Behind.num", "Heard from.num.wide", "Version.wide"],
-    cluster.nodes, "id", (node) => [
+  return table(
+    "Nodes",
+    ["Status.state", "Node.num", "Address.main", "Role.wide", "Behind.num", "Heard from.num.wide", "Version.wide"],
+    cluster.nodes,
+    "id",
+    (node) => [
       status(node.healthy ? "HEALTHY" : "UNREACHABLE", node.healthy ? "Healthy" : "Unhealthy"),
-      node.id, node.address, node.id === cluster.leader ? "leader" : node.role, count(newest - node.applied_index),
-      typeof node.heard_ms_ago !== "number" ? "never" : `${span(node.heard_ms_ago)} ago`, node.version,
-    ]);
+      node.id,
+      node.address,
+      node.id === cluster.leader ? "leader" : node.role,
+      count(newest - node.applied_index),
+      typeof node.heard_ms_ago !== "number" ? "never" : `${span(node.heard_ms_ago)} ago`,
+      node.version,
+    ],
+  );
 }
 
-const keyTable = (keys, load) => table("API keys", ["Name.main", "Scope", "Owner.wide", "Created.num.wide", "Expires.num", actionsColumn()],
-  keys, "id", (key) => [
-    key.name, key.scope, who(key, "owner"), ago(key.created_at), key.expires_at ? ago(key.expires_at) : "never",
-    may("user") && askingButton("Revoke", `Revoke the key ${key.name}? Whoever uses it loses access at once.`, async () => {
-      const { descendants } = await send("DELETE", `keys/${key.id}?descendants=false`);
-      await load();
-      const names = descendants.map((child) => child.name).join(", ");
-      return names ? `The key is revoked. It has created keys that are still valid: ${names}` : "The key is revoked";
-    }, key.name),
+const keyTable = (keys, load) =>
+  table("API keys", ["Name.main", "Scope", "Owner.wide", "Created.num.wide", "Expires.num", actionsColumn()], keys, "id", (key) => [
+    key.name,
+    key.scope,
+    who(key, "owner"),
+    ago(key.created_at),
+    key.expires_at ? ago(key.expires_at) : "never",
+    may("user") &&
+      askingButton(
+        "Revoke",
+        `Revoke the key ${key.name}? Whoever uses it loses access at once.`,
+        async () => {
+          const { descendants } = await send("DELETE", `keys/${key.id}?descendants=false`);
+          await load();
+          const names = descendants.map((child) => child.name).join(", ");
+          return names ? `The key is revoked. It has created keys that are still valid: ${names}` : "The key is revoked";
+        },
+        key.name,
+      ),
   ]);
 
-const form = (create) => rowForm("New key", "Create a key", create,
-  input("name", "name", { required: true }),
-  field("may", select([["read", "read"], ["user", "read and run jobs"], ["admin", "do everything"]].slice(0, may("admin") ? 3 : 2), "read", { name: "scope" })),
-  field("expires after", select([["1d", "a day"], ["30d", "30 days"], ["365d", "a year"]], "30d", { name: "ttl" })));
+const form = (create) =>
+  rowForm(
+    "New key",
+    "Create a key",
+    create,
+    input("name", "name", { required: true }),
+    field(
+      "may",
+      select(
+        [
+          ["read", "read"],
+          ["user", "read and run jobs"],
+          ["admin", "do everything"],
+        ].slice(0, may("admin") ? 3 : 2),
+        "read",
+        { name: "scope" },
+      ),
+    ),
+    field(
+      "expires after",
+      select(
+        [
+          ["1d", "a day"],
+          ["30d", "30 days"],
+          ["365d", "a year"],
+        ],
+        "30d",
+        { name: "ttl" },
+      ),
+    ),
+  );
 
 const needsAction = (finding) => finding.severity !== "notice";
 const isShown = (finding) => needsAction(finding) || ["mixed_releases", "upgrade_pending"].includes(finding.code);

@@ -1,8 +1,25 @@
 // The files of a job, an array or a pipeline: outputs, inputs and checkpoints.
 
 import {
-  ago, anchor, button, bytes, choice, code, download, el, empty, ended, field, filterField, filters, pager, plural, route, select,
-  setFilter, table,
+  ago,
+  anchor,
+  button,
+  bytes,
+  choice,
+  code,
+  download,
+  el,
+  empty,
+  ended,
+  field,
+  filterField,
+  filters,
+  pager,
+  plural,
+  route,
+  select,
+  setFilter,
+  table,
 } from "../lib/all.js";
 
 /** A link to the outputs of an attempt, if any are kept. @param {Job} job @param {Attempt} attempt */
@@ -11,7 +28,10 @@ export const attemptFiles = (job, { number, outputs }) =>
 
 /** @param {string} kind @param {Job} [job] */
 function kindChoice(kind, job) {
-  const kinds = [["Outputs", "outputs"], ["Inputs", "inputs"]];
+  const kinds = [
+    ["Outputs", "outputs"],
+    ["Inputs", "inputs"],
+  ];
   if (job?.spec?.checkpoint) kinds.push(["Checkpoint", "checkpoint"]);
 
   const show = (chosen) => {
@@ -63,7 +83,8 @@ export function filesTab(view, list, id) {
   /** @param {Schema<"File">} file */
   const row = (file) => [
     [code(file.kind === "directory" ? `${file.path}/` : file.path), file.target && el("small", `link to ${file.target}`)],
-    file.kind === "file" && bytes(file.size), ago(file.modified_at),
+    file.kind === "file" && bytes(file.size),
+    ago(file.modified_at),
     file.kind === "file" && button("Download", () => save({ path: file.path }), { class: "small", "aria-label": `Download ${file.path}` }),
   ];
 
@@ -72,8 +93,23 @@ export function filesTab(view, list, id) {
     if (kind === "checkpoint") return empty("No checkpoint has been saved.");
     if (unfinished) return empty("There are no files yet.", "Outputs appear here when an attempt has ended.");
     if (!query.inputs && job?.spec?.outputs.length) return empty("No files came out.", "The job names outputs, but none were kept.");
-    return query.inputs ? empty("No files went in.", "Send a directory with ", code("--send DIR"), ", or name the outputs of earlier jobs as ", code("inputs"), ".")
-      : empty("No files came out.", "Name the files to keep with ", code("--output-file PATTERN"), ", or as ", code("outputs"), " in a job file.");
+    return query.inputs
+      ? empty(
+          "No files went in.",
+          "Send a directory with ",
+          code("--send DIR"),
+          ", or name the outputs of earlier jobs as ",
+          code("inputs"),
+          ".",
+        )
+      : empty(
+          "No files came out.",
+          "Name the files to keep with ",
+          code("--output-file PATTERN"),
+          ", or as ",
+          code("outputs"),
+          " in a job file.",
+        );
   };
 
   return {
@@ -92,20 +128,36 @@ export function filesTab(view, list, id) {
     },
 
     /** @param {Job} [job] */
-    draw: (job) => el("div", { key: "files" },
-      filters(
-        kindChoice(kind, job),
-        job && kind === "outputs" && attemptChoice(job),
-        filterField("pattern", { placeholder: "dist/*.deb" }),
-        page?.items.length ? button(query.pattern ? "Download these" : "Download all", () => save({ pattern: query.pattern, partial: Boolean(page?.unfinished || page?.incomplete) }), { title: "As a tar" }) : null),
-      problem && empty(query.checkpoint ? "No checkpoint is available." : "The files cannot be listed.", problem),
-      page && (page.items.length ? [
-        el("p.quiet", [
-          job && totals(kind, job, page.attempt),
-          page.unfinished > 0 && `More may come from ${plural(page.unfinished, "unfinished job")}.`,
-        ]),
-        table("Files", ["Name.main", "Size.num", "Modified.num.wide", "Download"], page.items, null, row),
-      ] : page.next_cursor ? empty("No file so far matches the pattern.", "The next page may have some.") : nothing(page, job)),
-      page && pager(page.next_cursor, "First", "Next")),
+    draw: (job) =>
+      el(
+        "div",
+        { key: "files" },
+        filters(
+          kindChoice(kind, job),
+          job && kind === "outputs" && attemptChoice(job),
+          filterField("pattern", { placeholder: "dist/*.deb" }),
+          page?.items.length
+            ? button(
+                query.pattern ? "Download these" : "Download all",
+                () => save({ pattern: query.pattern, partial: Boolean(page?.unfinished || page?.incomplete) }),
+                { title: "As a tar" },
+              )
+            : null,
+        ),
+        problem && empty(query.checkpoint ? "No checkpoint is available." : "The files cannot be listed.", problem),
+        page &&
+          (page.items.length
+            ? [
+                el("p.quiet", [
+                  job && totals(kind, job, page.attempt),
+                  page.unfinished > 0 && `More may come from ${plural(page.unfinished, "unfinished job")}.`,
+                ]),
+                table("Files", ["Name.main", "Size.num", "Modified.num.wide", "Download"], page.items, null, row),
+              ]
+            : page.next_cursor
+              ? empty("No file so far matches the pattern.", "The next page may have some.")
+              : nothing(page, job)),
+        page && pager(page.next_cursor, "First", "Next"),
+      ),
   };
 }

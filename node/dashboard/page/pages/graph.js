@@ -19,7 +19,8 @@ const MAX_BOXES = 200;
 /** `filtered` is the address of the pipeline's jobs with some statuses. @param {PipelineJob[]} jobs */
 export function graph(jobs, filtered) {
   const boxes = fold(jobs, filtered);
-  if (boxes.length > MAX_BOXES || (boxes.length === jobs.length && !jobs.some((job) => job.depends_on.length || job.allowed_failure))) return null;
+  if (boxes.length > MAX_BOXES || (boxes.length === jobs.length && !jobs.some((job) => job.depends_on.length || job.allowed_failure)))
+    return null;
 
   const layers = place(boxes);
   const available = pageWidth();
@@ -40,10 +41,16 @@ export function graph(jobs, filtered) {
   const cells = layers.flat();
   const lines = cells.flatMap((cell) => cell.from.map((from) => line(from, cell)));
   return [
-    el("div.scroll.graph", { role: "group", "aria-label": "Jobs and what they depend on" },
-      el("div", { vars: { width: `${size.width}px`, height: `${size.height}px` } },
+    el(
+      "div.scroll.graph",
+      { role: "group", "aria-label": "Jobs and what they depend on" },
+      el(
+        "div",
+        { vars: { width: `${size.width}px`, height: `${size.height}px` } },
         svg("svg", { ...size, "aria-hidden": "true" }, svg("path", { d: lines.join("") })),
-        cells.filter((cell) => cell.job).map(box))),
+        cells.filter((cell) => cell.job).map(box),
+      ),
+    ),
     size.width > available && el("p.quiet", "Scroll sideways to see the whole graph."),
   ];
 }
@@ -79,31 +86,55 @@ function fold(jobs, filtered) {
   for (const [name, members] of matrices) if (members.length <= MAX_UNFOLDED) matrices.delete(name);
   const boxOf = (name) => (matrices.has(matrixOf(name)) ? matrixOf(name) : name);
   const after = (members) => [...new Set(members.flatMap((job) => job.depends_on).map(boxOf))];
-  const single = jobs.filter((job) => !matrices.has(matrixOf(job.name))).map((job) => ({
-    key: job.id, name: job.name, state: stateOf(job), href: jobLink(job.id), depends_on: after([job]), detail: detail(job),
-  }));
-  return [...single, ...[...matrices].map(([name, members]) => {
-    const failed = members.filter((job) => ["FAILED", "TIMEOUT"].includes(job.status) && !job.allowed_failure);
-    const states = new Set(members.map((job) => (job.allowed_failure ? "COMPLETED" : stateOf(job))));
-    const state = failed.length ? "FAILED" : ["RUNNING", "SCHEDULED", "PENDING", "HELD", "CANCELLED", "COMPLETED"].find((one) => states.has(one)) ?? "SKIPPED";
-    const text = failed.length ? `${count(failed.length)} of ${count(members.length)} failed: ${failed.map((job) => job.name).join(", ")}`
-      : `${count(members.filter((job) => ended(job.status)).length)} of ${count(members.length)} ended`;
-    const href = failed.length === 1 ? jobLink(failed[0].id) : filtered(failed.length ? "FAILED,TIMEOUT" : "");
-    return { key: name, name, state, href, depends_on: after(members), detail: el("small", { title: text }, text) };
-  })];
+  const single = jobs
+    .filter((job) => !matrices.has(matrixOf(job.name)))
+    .map((job) => ({
+      key: job.id,
+      name: job.name,
+      state: stateOf(job),
+      href: jobLink(job.id),
+      depends_on: after([job]),
+      detail: detail(job),
+    }));
+  return [
+    ...single,
+    ...[...matrices].map(([name, members]) => {
+      const failed = members.filter((job) => ["FAILED", "TIMEOUT"].includes(job.status) && !job.allowed_failure);
+      const states = new Set(members.map((job) => (job.allowed_failure ? "COMPLETED" : stateOf(job))));
+      const state = failed.length
+        ? "FAILED"
+        : (["RUNNING", "SCHEDULED", "PENDING", "HELD", "CANCELLED", "COMPLETED"].find((one) => states.has(one)) ?? "SKIPPED");
+      const text = failed.length
+        ? `${count(failed.length)} of ${count(members.length)} failed: ${failed.map((job) => job.name).join(", ")}`
+        : `${count(members.filter((job) => ended(job.status)).length)} of ${count(members.length)} ended`;
+      const href = failed.length === 1 ? jobLink(failed[0].id) : filtered(failed.length ? "FAILED,TIMEOUT" : "");
+      return { key: name, name, state, href, depends_on: after(members), detail: el("small", { title: text }, text) };
+    }),
+  ];
 }
 
 /** @param {PipelineJob} job */
-const detail = (job) => (job.array && !job.allowed_failure ? progress(job) : el("small",
-  job.allowed_failure ? "Allowed failure" : stateWord(stateOf(job)), job.started_at && [", ", took(job.started_at, job.completed_at)]));
+const detail = (job) =>
+  job.array && !job.allowed_failure
+    ? progress(job)
+    : el(
+        "small",
+        job.allowed_failure ? "Allowed failure" : stateWord(stateOf(job)),
+        job.started_at && [", ", took(job.started_at, job.completed_at)],
+      );
 
 const node = ({ key, name, state, href, depends_on, detail }, vars) =>
-  el("a", { key, class: `node ${state.toLowerCase()}`, href, title: depends_on.length ? `${name}, after ${depends_on.join(", ")}` : name, vars },
-    status(state, name ?? "–"), detail);
+  el(
+    "a",
+    { key, class: `node ${state.toLowerCase()}`, href, title: depends_on.length ? `${name}, after ${depends_on.join(", ")}` : name, vars },
+    status(state, name ?? "–"),
+    detail,
+  );
 
 /** Columns of cells. Where a line passes a column, it has a cell without a job, so that it crosses no job. */
 function place(jobs) {
-  const cells = jobs.toSorted((a, b) => (a.name ?? "").localeCompare(b.name ?? "", "en", { numeric: true }))
+  const cells = jobs
+    .toSorted((a, b) => (a.name ?? "").localeCompare(b.name ?? "", "en", { numeric: true }))
     .map((job) => ({ job, column: -1, row: 0, from: /** @type {any[]} */ ([]), before: new Set() }));
   const named = new Map(cells.map((cell) => [cell.job.name, cell]));
   const columns = /** @type {any[][]} */ ([]);
@@ -118,11 +149,13 @@ function place(jobs) {
     cell.column = Math.max(0, ...needs.map((need) => need.column + 1));
     cell.before = new Set(needs.flatMap((need) => [need, ...need.before]));
     // What another need waits for already has no line of its own.
-    cell.from = needs.filter((need) => !needs.some((other) => other.before.has(need))).map((need) => {
-      let last = need;
-      while (last.column + 1 < cell.column) last = last.next ??= put({ column: last.column + 1, from: [last] });
-      return last;
-    });
+    cell.from = needs
+      .filter((need) => !needs.some((other) => other.before.has(need)))
+      .map((need) => {
+        let last = need;
+        while (last.column + 1 < cell.column) last = last.next ??= put({ column: last.column + 1, from: [last] });
+        return last;
+      });
     return put(cell);
   };
   cells.forEach(visit);

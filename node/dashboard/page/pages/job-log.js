@@ -24,7 +24,11 @@ export function jobLog(view, id) {
   /** @type {Viewer | null} */
   let viewer = null;
 
-  const choice = el("select", { "aria-label": "Attempt", hidden: true, onchange: (event) => route.open(route.to(`jobs/${id}`, { tab: "log", attempt: event.target.value })) });
+  const choice = el("select", {
+    "aria-label": "Attempt",
+    hidden: true,
+    onchange: (event) => route.open(route.to(`jobs/${id}`, { tab: "log", attempt: event.target.value })),
+  });
 
   const open = (attempt) => {
     if (shown === attempt) return;
@@ -65,7 +69,7 @@ export function jobLog(view, id) {
     if (!attempt) return void (over = ended(now.status));
     open(attempt.number);
     const { lines } = /** @type {Viewer} */ (viewer);
-    for (let more = true; more; ) {
+    for (let more = true; more;) {
       const range = lines.total ? { from: lines.total + 1, limit: 1000 } : { tail: TAIL, limit: 1000 };
       const page = await view.get(`executions/${attempt.id}/logs/lines`, range);
       viewer?.receive(page.items);
@@ -100,7 +104,10 @@ export function jobLog(view, id) {
       const log = fixed ? `executions/exec_${bare(id)}_${fixed}` : `jobs/${id}`;
       await follow({
         path: () => `${log}/logs/stream?batch=true&tail=${TAIL}`,
-        signal: view.signal, onMessage: receive, ended: () => over, poll,
+        signal: view.signal,
+        onMessage: receive,
+        ended: () => over,
+        poll,
         failed(failure) {
           trouble = failure?.message ?? "";
           known ||= !failure;
@@ -117,12 +124,17 @@ function nothing(job, attempt, over) {
   if (attempt?.completed_at && (over || attempt.log_count === 0)) return empty("It wrote no output.", reason(attempt.reason));
   if (attempt?.completed_at) return null;
   if (attempt?.started_at) return empty("There is no output yet.", "New lines appear here by themselves.");
-  return ended(job.status) ? empty("The job never started.", reason(job.reason)) : empty("The job has not started.", "Its output appears here by itself.");
+  return ended(job.status)
+    ? empty("The job never started.", reason(job.reason))
+    : empty("The job has not started.", "Its output appears here by itself.");
 }
 
 function ending({ lost, complete, exit_code: code }) {
   return [
     code == null ? "" : `exit code ${code}`,
-    lost ? `${plural(lost, "line")} lost` : "", complete === false ? "the end is missing" : "",
-  ].filter(Boolean).join(" · ");
+    lost ? `${plural(lost, "line")} lost` : "",
+    complete === false ? "the end is missing" : "",
+  ]
+    .filter(Boolean)
+    .join(" · ");
 }

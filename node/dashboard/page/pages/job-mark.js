@@ -6,13 +6,19 @@ import { button, dialog, el, input, jobName, notice, post, submitted } from "../
 
 /** @type {Decision} */
 const APPROVE = {
-  verb: "Approve", route: "complete", done: "approved", style: "primary",
+  verb: "Approve",
+  route: "complete",
+  done: "approved",
+  style: "primary",
   effect: "The job succeeds without running, and the jobs that depend on it start.",
 };
 
 /** @type {Decision} */
 const REJECT = {
-  verb: "Reject", route: "fail", done: "rejected", style: "danger",
+  verb: "Reject",
+  route: "fail",
+  done: "rejected",
+  style: "danger",
   effect: "The job fails without running, and its failure handlers start.",
 };
 
@@ -35,11 +41,18 @@ function openDialog(job, { verb, route, done, effect, style }, changed) {
   };
 
   const close = button("Close", (event) => event.target.closest("dialog").close());
-  dialog(question, () => {}, el("form", { onsubmit: submitted(mark) },
-    el("p", el("strong", question), " ", effect),
-    el("div.settings", input("Reason", "reason", { maxlength: 256, placeholder: "optional" })),
-    problem,
-    el("div.actions", close, el("button", { class: style }, verb))));
+  dialog(
+    question,
+    () => {},
+    el(
+      "form",
+      { onsubmit: submitted(mark) },
+      el("p", el("strong", question), " ", effect),
+      el("div.settings", input("Reason", "reason", { maxlength: 256, placeholder: "optional" })),
+      problem,
+      el("div.actions", close, el("button", { class: style }, verb)),
+    ),
+  );
 }
 
 /** Whether a user can decide about the job now. @param {Job} job */

@@ -13,11 +13,13 @@ function settings({ array, priority, spec, status, timeout }) {
   const isArray = array && !spec?.machines;
   const { cpu_cores: cores, memory_mb: memory, gpu, gpu_fraction: fraction } = spec?.resources ?? {};
   const resources = [
-    ["Cores", "cpu_cores", cores, { ...WHOLE, step: "any" }], ["Memory in MiB", "memory_mb", memory, WHOLE],
+    ["Cores", "cpu_cores", cores, { ...WHOLE, step: "any" }],
+    ["Memory in MiB", "memory_mb", memory, WHOLE],
     ["GPUs", "gpu", fraction ?? gpu, { ...WHOLE, step: 0.01 }],
   ];
   return [
-    ["Timeout", "timeout", timeout, { placeholder: "none, or such as 4d" }], ["Priority", "priority", priority, { type: "number" }],
+    ["Timeout", "timeout", timeout, { placeholder: "none, or such as 4d" }],
+    ["Priority", "priority", priority, { type: "number" }],
     ...(isArray || waiting(status) ? resources : []),
     ...(isArray ? [["Tasks at once", "max_parallel", spec?.array?.max_parallel, { ...WHOLE, placeholder: "any number" }]] : []),
   ];
@@ -52,10 +54,25 @@ function openDialog(job, changed) {
   };
 
   const hint = job.array && !job.spec?.machines ? "Running tasks keep their values." : "The timeout counts from the start of the attempt.";
-  dialog("Update the job", () => {}, el("form", { onsubmit: submitted(save) },
-    el("div.settings", shown.map(([label, key, value, props]) => input(label, key, { value: value ?? "", ...props }))),
-    el("p.quiet", hint), problem,
-    el("div.actions", button("Close", (event) => event.target.closest("dialog").close()), el("button.primary", "Update"))));
+  dialog(
+    "Update the job",
+    () => {},
+    el(
+      "form",
+      { onsubmit: submitted(save) },
+      el(
+        "div.settings",
+        shown.map(([label, key, value, props]) => input(label, key, { value: value ?? "", ...props })),
+      ),
+      el("p.quiet", hint),
+      problem,
+      el(
+        "div.actions",
+        button("Close", (event) => event.target.closest("dialog").close()),
+        el("button.primary", "Update"),
+      ),
+    ),
+  );
 }
 
 export const updateButton = (job, changed) => button("Update", () => openDialog(job, changed));

@@ -23,7 +23,10 @@ export function liveUsage(view, id, changed) {
   }
 
   async function sample() {
-    const summary = await view.get(`jobs/${id}`, { live: true }).then((job) => job.summary, () => null);
+    const summary = await view.get(`jobs/${id}`, { live: true }).then(
+      (job) => job.summary,
+      () => null,
+    );
     text = summary?.live ? summary.used : null;
     if (summary?.live) samples = [...samples, summary.live].slice(-MAX_SAMPLES);
     changed();
@@ -50,9 +53,25 @@ function charts(samples, requested) {
   const reports = (key) => gpus.some((gpu) => gpu[key] !== null);
   const rounded = (value) => count(Math.round(value * 10) / 10);
   return [
-    spark("Cores", samples.map((one) => one.cpu_millis / 1000), requested?.cpu_cores, rounded),
-    spark("Memory", samples.map((one) => one.memory_mb), requested?.memory_mb, size),
-    reports("utilization_percent") && spark("GPUs busy", ofGpus("utilization_percent").map((sum) => sum / 100), gpus.length, rounded),
+    spark(
+      "Cores",
+      samples.map((one) => one.cpu_millis / 1000),
+      requested?.cpu_cores,
+      rounded,
+    ),
+    spark(
+      "Memory",
+      samples.map((one) => one.memory_mb),
+      requested?.memory_mb,
+      size,
+    ),
+    reports("utilization_percent") &&
+      spark(
+        "GPUs busy",
+        ofGpus("utilization_percent").map((sum) => sum / 100),
+        gpus.length,
+        rounded,
+      ),
     reports("memory_mb") && spark("GPU memory", ofGpus("memory_mb"), ofGpus("total_memory_mb").at(-1), size),
   ];
 }
@@ -63,9 +82,16 @@ function spark(name, values, requested, write) {
   const level = (value) => HEIGHT - (value / top) * HEIGHT;
   const caption = write(values.at(-1)) + (requested ? ` of ${write(requested)}` : "");
   const bars = values.map((value, n) =>
-    svg("rect", { x: MAX_SAMPLES - values.length + n, y: level(value), width: 0.8, height: HEIGHT - level(value) }));
-  return el("figure",
+    svg("rect", { x: MAX_SAMPLES - values.length + n, y: level(value), width: 0.8, height: HEIGHT - level(value) }),
+  );
+  return el(
+    "figure",
     el("figcaption", el("span.quiet", name), el("span.num", caption)),
-    svg("svg", { viewBox: `0 0 ${MAX_SAMPLES} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
-      bars, requested > 0 && svg("line", { x2: MAX_SAMPLES, y1: level(requested), y2: level(requested) })));
+    svg(
+      "svg",
+      { viewBox: `0 0 ${MAX_SAMPLES} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
+      bars,
+      requested > 0 && svg("line", { x2: MAX_SAMPLES, y1: level(requested), y2: level(requested) }),
+    ),
+  );
 }

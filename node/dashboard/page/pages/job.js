@@ -1,9 +1,40 @@
 // One job: its log, why it waits, its attempts or tasks, its files, and what was submitted.
 
 import {
-  ago, anchor, attempt as attempted, button, code, command, constraints, count, el, empty, ended, exact, facts, filters, heading, link, may,
-  jobName, mayRerunJobs, navLink, pager, post, privateTo, progress, reason, route, stateOf, status, table, tags, timeLeft, took,
-  waiting, who,
+  ago,
+  anchor,
+  attempt as attempted,
+  button,
+  code,
+  command,
+  constraints,
+  count,
+  el,
+  empty,
+  ended,
+  exact,
+  facts,
+  filters,
+  heading,
+  link,
+  may,
+  jobName,
+  mayRerunJobs,
+  navLink,
+  pager,
+  post,
+  privateTo,
+  progress,
+  reason,
+  route,
+  stateOf,
+  status,
+  table,
+  tags,
+  timeLeft,
+  took,
+  waiting,
+  who,
 } from "../lib/all.js";
 import { commandLine, pairs, quote } from "../lib/command-line.js";
 import { checkpointFact, resumeButton } from "./checkpoints.js";
@@ -36,7 +67,7 @@ export function job(view) {
   const load = async () => {
     job = await view.get(`jobs/${id}`, { summary: true });
     usage.follow(job);
-    if (tab() === "placement" || job.status === "RUNNING" && !job.array) explanation = await view.get(`jobs/${id}/explain`);
+    if (tab() === "placement" || (job.status === "RUNNING" && !job.array)) explanation = await view.get(`jobs/${id}/explain`);
     if (tab() === "tasks") tasks = await view.get(`jobs/${id}/tasks`, filter);
     if (tab() === "files") await files.load(job);
     view.title(jobName(job));
@@ -56,7 +87,8 @@ export function job(view) {
 
   const draw = () => {
     const shown = tab();
-    const link = (key, word) => !(job.redacted && PRIVATE_TABS.has(key)) && navLink(route.to(`jobs/${id}`, { tab: key }), word, key === shown);
+    const link = (key, word) =>
+      !(job.redacted && PRIVATE_TABS.has(key)) && navLink(route.to(`jobs/${id}`, { tab: key }), word, key === shown);
     const { array, attempts } = job;
     const waits = waiting(job.status) || array;
     view.show(
@@ -64,19 +96,30 @@ export function job(view) {
       job.redacted && privateTo(who(job, "submitted_by"), job.team, "command, output and files"),
       summary(job, explanation?.progress, usage.text()),
       usage.draw(job),
-      el("nav.tabs", { "aria-label": "Parts of the job" },
-        array ? link("tasks", `${part(job)}s`) : link("log", "Log"), !(array && ended(job.status) || job.spec?.machines && !waiting(job.status)) && link("placement", waits ? "Why it waits" : "Placement"),
+      el(
+        "nav.tabs",
+        { "aria-label": "Parts of the job" },
+        array ? link("tasks", `${part(job)}s`) : link("log", "Log"),
+        !((array && ended(job.status)) || (job.spec?.machines && !waiting(job.status))) &&
+          link("placement", waits ? "Why it waits" : "Placement"),
         !array && link("attempts", attempts.length > 1 ? `Attempts (${attempts.length})` : "Attempts"),
-        link("files", job.outputs ? `Files (${count(job.outputs.files)})` : "Files"), link("definition", "Definition")),
+        link("files", job.outputs ? `Files (${count(job.outputs.files)})` : "Files"),
+        link("definition", "Definition"),
+      ),
       el("div", { key: "log", hidden: shown !== "log", class: "fill", mount: log.element }),
-      el("div", { key: `tab ${shown}` },
+      el(
+        "div",
+        { key: `tab ${shown}` },
         shown === "placement" && placement(explanation, job),
         shown === "tasks" && taskList(job, tasks),
-        shown === "attempts" && (attempts.length
-          ? attemptList(job)
-          : empty("No worker has been chosen yet.")),
+        shown === "attempts" && (attempts.length ? attemptList(job) : empty("No worker has been chosen yet.")),
         shown === "files" && files.draw(job),
-        shown === "definition" && [definition(job.spec), isWhole(job) && [el("h2", "The same from the command line"), command(commandLine(job))]]));
+        shown === "definition" && [
+          definition(job.spec),
+          isWhole(job) && [el("h2", "The same from the command line"), command(commandLine(job))],
+        ],
+      ),
+    );
   };
 
   view.keep(load);
@@ -88,20 +131,25 @@ function actions(job, reload) {
   if (!may("user") || job.redacted) return null;
   const again = isWhole(job) && el("a.button", { href: route.to("submit", { from: job.id }) }, "Change and run");
   if (!ended(job.status)) {
-    const start = () => attempted(async () => {
-      await post(`jobs/${job.id}/execute`);
-      return "Started";
-    });
+    const start = () =>
+      attempted(async () => {
+        await post(`jobs/${job.id}/execute`);
+        return "Started";
+      });
     return [
-      job.status === "HELD" && button("Start", start, { class: "primary" }), markButtons(job, reload),
-      updateButton(job, reload), again, cancelButton("jobs", job.id, jobName(job)),
+      job.status === "HELD" && button("Start", start, { class: "primary" }),
+      markButtons(job, reload),
+      updateButton(job, reload),
+      again,
+      cancelButton("jobs", job.id, jobName(job)),
     ];
   }
   if (!job.runs_alone) return null;
 
-  const repeat = () => attempted(async () => {
-    if (await mayRerunJobs([job], "Run")) route.open(jobLink((await post(`jobs/${job.id}/execute`)).job_id));
-  });
+  const repeat = () =>
+    attempted(async () => {
+      if (await mayRerunJobs([job], "Run")) route.open(jobLink((await post(`jobs/${job.id}/execute`)).job_id));
+    });
   // What has succeeded cannot be retried, but everything can run once more.
   if (job.status === "COMPLETED") return [again, button("Run again", repeat)];
   return [again, job.spec?.checkpoint ? resumeButton(job) : retryButton("jobs", job.id, () => mayRerunJobs([job], "Retry"))];
@@ -113,17 +161,28 @@ function summary(job, said, using) {
     ["Task", job.array_id && [`${job.task} of `, link("jobs", job.array_id, jobName({ ...job, task: null }))]],
     [`${part(job)}s`, job.array && progress(job)],
     ["Progress", ended(job.status) ? null : said],
-    ["Reason", job.summary?.reason], ["Host", host(job)], ["Duration", duration(job)],
-    ["Timeout", job.timeout], ["Time left", timeLeft(job.times_out_at)],
-    ["Requested", job.summary?.requested], ["Using", using], ["Used", job.summary?.used],
+    ["Reason", job.summary?.reason],
+    ["Host", host(job)],
+    ["Duration", duration(job)],
+    ["Timeout", job.timeout],
+    ["Time left", timeLeft(job.times_out_at)],
+    ["Requested", job.summary?.requested],
+    ["Using", using],
+    ["Used", job.summary?.used],
     ["Checkpoint", checkpointFact(job)],
     ["Submitted", ago(job.created_at)],
-    ["By", who(job, "submitted_by")], ["Team", job.team], ["Charged to", job.charged_team],
-    ["Priority", job.priority || null], ["Notifies", NOTIFY_TEXTS[job.spec?.notify ?? ""]],
-    ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
+    ["By", who(job, "submitted_by")],
+    ["Team", job.team],
+    ["Charged to", job.charged_team],
+    ["Priority", job.priority || null],
+    ["Notifies", NOTIFY_TEXTS[job.spec?.notify ?? ""]],
+    ["Queue", job.spec?.queue],
+    ["Limits", job.spec?.limits?.join(", ")],
+    ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
     ["Pipeline", job.pipeline_id && link("pipelines", job.pipeline_id)],
     ["Runs again", job.retry_of && link("jobs", job.retry_of)],
-    ["Labels", tags(job.labels)], ["Values", tags(job.values)],
+    ["Labels", tags(job.labels)],
+    ["Values", tags(job.values)],
     ["Id", code(job.id)],
     ["About", job.description],
   ]);
@@ -131,11 +190,15 @@ function summary(job, said, using) {
 
 /** @param {Job} job @param {Schema<"Page_Task"> | null} page */
 function taskList(job, page) {
-  return page && [
-    filters(statusFilter(GROUPS.filter(([, one]) => one !== "HELD"))),
-    page.items.length ? runs(part(job), page.items, (task) => !job.redacted && task.job_id && jobLink(task.job_id)) : empty("No task is in this state."),
-    pager(page.next_cursor, "First", "Next"),
-  ];
+  return (
+    page && [
+      filters(statusFilter(GROUPS.filter(([, one]) => one !== "HELD"))),
+      page.items.length
+        ? runs(part(job), page.items, (task) => !job.redacted && task.job_id && jobLink(task.job_id))
+        : empty("No task is in this state."),
+      pager(page.next_cursor, "First", "Next"),
+    ]
+  );
 }
 
 /** @param {Job} job */
@@ -154,17 +217,25 @@ const imageNote = ({ image_digest: digest, pull_error: error }) =>
  * @param {(run: any) => any} [outputs]
  */
 const runs = (noun, items, address, outputs) =>
-  table(`${noun}s`,
+  table(
+    `${noun}s`,
     [[noun, "num"], "Status", "Worker.wide", "Started.num.wide", "Duration.num", "End.main", "Outputs.wide.optional", "Log"],
-    items, "number", (run) => {
+    items,
+    "number",
+    (run) => {
       const href = address(run);
       return [
-        href ? anchor(href, run.number, "name") : run.number, status(run.status, run.reason?.kind === "taken_back" ? "Evicted" : undefined),
-        run.worker_id && link("workers", run.worker_id, /** @type {any} */ (run).hostname), ago(run.started_at), took(run.started_at, run.completed_at),
+        href ? anchor(href, run.number, "name") : run.number,
+        status(run.status, run.reason?.kind === "taken_back" ? "Evicted" : undefined),
+        run.worker_id && link("workers", run.worker_id, /** @type {any} */ (run).hostname),
+        ago(run.started_at),
+        took(run.started_at, run.completed_at),
         [reason(run.reason), "entry" in run && run.entry && el("small", `entry: ${run.entry}`), "image_digest" in run && imageNote(run)],
-        outputs?.(run), href && anchor(href, "Log"),
+        outputs?.(run),
+        href && anchor(href, "Log"),
       ];
-    });
+    },
+  );
 
 /** @param {Spec | null | undefined} spec */
 function definition(spec) {
@@ -175,14 +246,31 @@ function definition(spec) {
   const captured = listed?.[0] === "*" ? Object.keys(spec.env).filter((name) => !listed.includes(`!${name}`)) : listed;
   return [
     facts([
-      ["Tasks", spec.array?.ids ?? spec.array?.count], ["Machines", spec.machines], ["Image", spec.image], ["Cores", cpu], ["Memory", memory && `${memory} MiB`], ["Disk", storage && `${storage} MiB`],
-      ["GPUs", fraction || gpu || null], ["Architecture", architecture], ["Timeout", spec.timeout], ["User", spec.user],
-      ["Directory", spec.working_directory], ["Constraints", constraints(spec.constraints)], ["Preferred", constraints(spec.preferences)],
+      ["Tasks", spec.array?.ids ?? spec.array?.count],
+      ["Machines", spec.machines],
+      ["Image", spec.image],
+      ["Cores", cpu],
+      ["Memory", memory && `${memory} MiB`],
+      ["Disk", storage && `${storage} MiB`],
+      ["GPUs", fraction || gpu || null],
+      ["Architecture", architecture],
+      ["Timeout", spec.timeout],
+      ["User", spec.user],
+      ["Directory", spec.working_directory],
+      ["Constraints", constraints(spec.constraints)],
+      ["Preferred", constraints(spec.preferences)],
       ["Secrets", spec.secrets?.map((secret) => secret.name).join(", ")],
-      ["Depends on", spec.depends_on.length > 0 && spec.depends_on.map((id) => [link("jobs", `job_${id}`), " "])], ["If", spec.if],
+      ["Depends on", spec.depends_on.length > 0 && spec.depends_on.map((id) => [link("jobs", `job_${id}`), " "])],
+      ["If", spec.if],
       ["Uploads", spec.bundles.map((digest) => digest.slice(0, 12)).join(", ")],
-      ["Inputs", spec.inputs.length > 0 && spec.inputs.map(({ job, path, to, optional }) =>
-        [el("div", link("jobs", `job_${job}`)), el("small", [path ?? "all files", to && `to ${to}`, optional && "(optional)"].filter(Boolean).join(" "))])],
+      [
+        "Inputs",
+        spec.inputs.length > 0 &&
+          spec.inputs.map(({ job, path, to, optional }) => [
+            el("div", link("jobs", `job_${job}`)),
+            el("small", [path ?? "all files", to && `to ${to}`, optional && "(optional)"].filter(Boolean).join(" ")),
+          ]),
+      ],
       ["Checkpoint", spec.checkpoint && [code([spec.checkpoint].flat().join(", ")), ` at most every ${spec.checkpoint_every}`]],
       ["Outputs", spec.outputs.length > 0 && spec.outputs.map(({ path, optional }) => el("div", code(path), optional && " (optional)"))],
     ]),

@@ -3,8 +3,15 @@
 import { actionsColumn, askingButton, code, count, empty, head, input, may, request, rowForm, send, size, table } from "../lib/all.js";
 
 /** @type {any[]} */
-const RESOURCES = [["Cores", "cpu_cores"], ["Memory", "memory_mb", size], ["GPUs", "gpus"]];
-const TIMEOUTS = [["Default timeout", "default_timeout"], ["Maximum timeout", "max_timeout"]];
+const RESOURCES = [
+  ["Cores", "cpu_cores"],
+  ["Memory", "memory_mb", size],
+  ["GPUs", "gpus"],
+];
+const TIMEOUTS = [
+  ["Default timeout", "default_timeout"],
+  ["Maximum timeout", "max_timeout"],
+];
 const OPTIONAL_COLUMNS = [...RESOURCES, ...TIMEOUTS].map(([name]) => `${name}.num.optional`);
 const columns = () => ["Limit.main", "Run now.num", "At most.num", ...OPTIONAL_COLUMNS, "Weight.num", actionsColumn()];
 
@@ -22,27 +29,45 @@ function parseSetting(text) {
 
 /** @param {View} view */
 export function limits(view) {
-  const remove = (name) => askingButton("Remove", `Remove the limit ${name}?`, () => request("DELETE", `limits/${name}`).then(() => void view.reload()), name);
+  const remove = (name) =>
+    askingButton("Remove", `Remove the limit ${name}?`, () => request("DELETE", `limits/${name}`).then(() => void view.reload()), name);
   const put = async ({ name, ...numbers }) => {
-    const given = Object.entries(numbers).filter(([, text]) => text).map(([key, text]) => [key, parseSetting(text)]);
+    const given = Object.entries(numbers)
+      .filter(([, text]) => text)
+      .map(([key, text]) => [key, parseSetting(text)]);
     await send("PUT", `limits/${encodeURIComponent(name)}`, Object.fromEntries(given));
     view.reload();
   };
   view.keep(async () => {
     const { items } = await view.get("limits");
-    view.show(head("Limits"),
-      items.length ? table("Limits", columns(), items, "name", (one) => [
-        one.user_name ? `user:${one.user_name}` : one.name.replace("*", "* (each user)"),
-        count(one.now), one.running === null ? "any number" : count(one.running),
-        ...RESOURCES.map(([, key, write = count]) => one[key] !== null && quotaText(one, key, write)),
-        ...TIMEOUTS.map(([, key]) => one[key]), count(one.weight),
-        may(/^(queue|team|user):/.test(one.name) ? "admin" : "user") && remove(one.name),
-      ]) : empty("No limits are set.", "Jobs that name a limit run one at a time until somebody sets it: ", code("hodei-node job submit --limit deploy")),
-      may("user") && rowForm("Set a limit", "Set", put,
-        input("limit", "name", { required: true, placeholder: may("admin") ? "deploy, queue:ci, user:*" : "deploy" }),
-        input("jobs at once", "running", { type: "number", min: 0 }),
-        may("admin") && RESOURCES.map(([name, key, write]) => input(name, key, { placeholder: write && "64GiB" })),
-        TIMEOUTS.map(([name, key]) => input(name, key, { placeholder: "1d, or any" })),
-        may("admin") && input("weight", "weight", { type: "number", min: 1, max: 1000 })));
+    view.show(
+      head("Limits"),
+      items.length
+        ? table("Limits", columns(), items, "name", (one) => [
+            one.user_name ? `user:${one.user_name}` : one.name.replace("*", "* (each user)"),
+            count(one.now),
+            one.running === null ? "any number" : count(one.running),
+            ...RESOURCES.map(([, key, write = count]) => one[key] !== null && quotaText(one, key, write)),
+            ...TIMEOUTS.map(([, key]) => one[key]),
+            count(one.weight),
+            may(/^(queue|team|user):/.test(one.name) ? "admin" : "user") && remove(one.name),
+          ])
+        : empty(
+            "No limits are set.",
+            "Jobs that name a limit run one at a time until somebody sets it: ",
+            code("hodei-node job submit --limit deploy"),
+          ),
+      may("user") &&
+        rowForm(
+          "Set a limit",
+          "Set",
+          put,
+          input("limit", "name", { required: true, placeholder: may("admin") ? "deploy, queue:ci, user:*" : "deploy" }),
+          input("jobs at once", "running", { type: "number", min: 0 }),
+          may("admin") && RESOURCES.map(([name, key, write]) => input(name, key, { placeholder: write && "64GiB" })),
+          TIMEOUTS.map(([name, key]) => input(name, key, { placeholder: "1d, or any" })),
+          may("admin") && input("weight", "weight", { type: "number", min: 1, max: 1000 }),
+        ),
+    );
   }, "");
 }

@@ -1,6 +1,21 @@
 // The output of many jobs, merged by time: of a pipeline, a label, or some jobs by name.
 
-import { code, el, empty, exact, field, filtered, filterField, filters, head, hoursAgo, plural, route, setFilter, sinceField } from "../lib/all.js";
+import {
+  code,
+  el,
+  empty,
+  exact,
+  field,
+  filtered,
+  filterField,
+  filters,
+  head,
+  hoursAgo,
+  plural,
+  route,
+  setFilter,
+  sinceField,
+} from "../lib/all.js";
 import { carry, draw } from "../log/ansi.js";
 import { isContinuation, redraws } from "../log/redraws.js";
 
@@ -10,16 +25,34 @@ export function logs(view) {
   view.keep(async () => {
     const { hours, ...query } = filter;
     const isAsked = filter.job || filter.label || filter.pipeline;
-    const found = isAsked ? /** @type {any} */ (await filtered(view.get("logs", { ...query, since: hoursAgo(hours), last: true, limit: 1000 }))) : null;
-    view.show(head("Output of many jobs"),
+    const found = isAsked
+      ? /** @type {any} */ (await filtered(view.get("logs", { ...query, since: hoursAgo(hours), last: true, limit: 1000 })))
+      : null;
+    view.show(
+      head("Output of many jobs"),
       filters(
-        filterField("pipeline", { "data-key": "/" }), filterField("label", { placeholder: "team=ci" }),
-        filterField("job", { placeholder: "build,test" }), filterField("q", {}, "text"),
-        field("regular expression", el("input", { type: "checkbox", checked: filter.regex === "true", onchange: (event) => setFilter("regex", event.target.checked || "") })),
-        sinceField("since")),
-      !found ? empty("Name a pipeline, a label or jobs.", "On the command line: ", code("hodei-node job logs -f --label team=ci"))
-        : found.problem ? empty("This cannot be searched.", found.problem)
-        : found.items.length ? lines(found, { isSearch: Boolean(filter.q) }) : empty("There is no such line."));
+        filterField("pipeline", { "data-key": "/" }),
+        filterField("label", { placeholder: "team=ci" }),
+        filterField("job", { placeholder: "build,test" }),
+        filterField("q", {}, "text"),
+        field(
+          "regular expression",
+          el("input", {
+            type: "checkbox",
+            checked: filter.regex === "true",
+            onchange: (event) => setFilter("regex", event.target.checked || ""),
+          }),
+        ),
+        sinceField("since"),
+      ),
+      !found
+        ? empty("Name a pipeline, a label or jobs.", "On the command line: ", code("hodei-node job logs -f --label team=ci"))
+        : found.problem
+          ? empty("This cannot be searched.", found.problem)
+          : found.items.length
+            ? lines(found, { isSearch: Boolean(filter.q) })
+            : empty("There is no such line."),
+    );
   }, "job");
 }
 
@@ -56,9 +89,12 @@ function lines({ items, complete }, options) {
   const paint = painter();
   const rows = wholeLines(items, options).map((line) => {
     const href = route.to(`jobs/${line.job_id}`, { tab: "log", line: line.sequence, attempt: line.attempt });
-    return el("div", { class: line.stream, key: `${line.job_id}.${line.attempt}.${line.sequence}` },
+    return el(
+      "div",
+      { class: line.stream, key: `${line.job_id}.${line.attempt}.${line.sequence}` },
       el("a", { href, title: exact(line.timestamp) }, line.name),
-      el("span", paint(line)));
+      el("span", paint(line)),
+    );
   });
 
   return [

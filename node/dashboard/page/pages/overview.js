@@ -1,7 +1,21 @@
 // Whether all is well.
 
 import {
-  ago, anchor, count, el, empty, head, meters, now, panel, plural, route, shape, startAgent, stateWord, withoutRepeats,
+  ago,
+  anchor,
+  count,
+  el,
+  empty,
+  head,
+  meters,
+  now,
+  panel,
+  plural,
+  route,
+  shape,
+  startAgent,
+  stateWord,
+  withoutRepeats,
 } from "../lib/all.js";
 import { chart } from "../lib/chart.js";
 import { health } from "./cluster.js";
@@ -14,9 +28,12 @@ const ENDED = { completed: "good", failed: "bad", timeout: "bad", cancelled: "qu
 const WORK = { running: "busy", pending: "wait", scheduled: "quiet" };
 /** The time ranges of the charts, the longest first. The nodes take a sample every 10 seconds, and keep a day of them. */
 const RANGES = [
-  { name: "24 h", minutes: 1440, stepSeconds: 1800 }, { name: "6 h", minutes: 360, stepSeconds: 600 },
-  { name: "2 h", minutes: 120, stepSeconds: 180 }, { name: "45 min", minutes: 45, stepSeconds: 60 },
-  { name: "15 min", minutes: 15, stepSeconds: 30 }, { name: "5 min", minutes: 5, stepSeconds: 10 },
+  { name: "24 h", minutes: 1440, stepSeconds: 1800 },
+  { name: "6 h", minutes: 360, stepSeconds: 600 },
+  { name: "2 h", minutes: 120, stepSeconds: 180 },
+  { name: "45 min", minutes: 45, stepSeconds: 60 },
+  { name: "15 min", minutes: 15, stepSeconds: 30 },
+  { name: "5 min", minutes: 5, stepSeconds: 10 },
 ];
 const MAX_CHART_AGE_MS = 60_000;
 
@@ -46,27 +63,46 @@ export function overview(view) {
 
   view.keep(async () => {
     const [queue, cluster, failures] = await Promise.all([
-      view.get("queue"), view.get("cluster"),
-      withoutRepeats(view, "jobs", { status: "FAILED,TIMEOUT", limit: 100, summary: true }), refreshHistory(),
+      view.get("queue"),
+      view.get("cluster"),
+      withoutRepeats(view, "jobs", { status: "FAILED,TIMEOUT", limit: 100, summary: true }),
+      refreshHistory(),
     ]);
     const { range, ended, work } = history;
-    view.show(head("Overview"), numbers(queue, cluster),
+    view.show(
+      head("Overview"),
+      numbers(queue, cluster),
       el("div.columns", waits(queue), capacity(queue)),
-      ended.length + work.length > 0 && el("div.columns",
-        historyChart("Ended jobs", ended, ENDED, range), historyChart("Running and waiting jobs", work, WORK, range)),
-      el("section", { key: "failures" }, el("h2", "Recent failures"),
-        failures.items.length ? jobTable(endedLast(failures.items))
-          : empty(failures.next_cursor ? "None of the newest jobs has failed." : "No job has failed.",
-            "Jobs that fail or run out of time appear here."),
-        failures.items.length > FAILURES && el("nav.pages", anchor(route.to("jobs", { status: "FAILED,TIMEOUT" }), "All failures"))));
+      ended.length + work.length > 0 &&
+        el("div.columns", historyChart("Ended jobs", ended, ENDED, range), historyChart("Running and waiting jobs", work, WORK, range)),
+      el(
+        "section",
+        { key: "failures" },
+        el("h2", "Recent failures"),
+        failures.items.length
+          ? jobTable(endedLast(failures.items))
+          : empty(
+              failures.next_cursor ? "None of the newest jobs has failed." : "No job has failed.",
+              "Jobs that fail or run out of time appear here.",
+            ),
+        failures.items.length > FAILURES && el("nav.pages", anchor(route.to("jobs", { status: "FAILED,TIMEOUT" }), "All failures")),
+      ),
+    );
   }, "job");
 }
 
-const historyChart = (title, series, tones, range) => series.length > 0 && chart(title,
-  series[0].points.map(({ at }) => new Date(at).toLocaleTimeString("en-GB", { timeStyle: range.stepSeconds < 60 ? "medium" : "short" })),
-  series.map(({ labels: { state }, points }) =>
-    ({ name: stateWord(state.toUpperCase()), tone: tones[state], values: points.map(({ value }) => value) })),
-  [`${range.name} ago`, "now"]);
+const historyChart = (title, series, tones, range) =>
+  series.length > 0 &&
+  chart(
+    title,
+    series[0].points.map(({ at }) => new Date(at).toLocaleTimeString("en-GB", { timeStyle: range.stepSeconds < 60 ? "medium" : "short" })),
+    series.map(({ labels: { state }, points }) => ({
+      name: stateWord(state.toUpperCase()),
+      tone: tones[state],
+      values: points.map(({ value }) => value),
+    })),
+    [`${range.name} ago`, "now"],
+  );
 
 /** @param {Queue} queue @param {Cluster} cluster */
 function numbers(queue, cluster) {
@@ -79,23 +115,40 @@ function numbers(queue, cluster) {
   const away = workers.draining + workers.set_aside + workers.lacking + workers.absent;
   const oldest = queue.oldest_submitted_at ? ["oldest submitted ", ago(queue.oldest_submitted_at)] : "no job is waiting";
 
-  return el("div.tiles",
-    tile(route.to("jobs", { status: "RUNNING" }), "Running", count(queue.running), queue.scheduled ? `${count(queue.scheduled)} about to start` : "jobs"),
-    tile(route.to("jobs", { status: "PENDING,SCHEDULED" }), "Pending", count(waiting),
-      held ? `and ${plural(held, "held job")}` : oldest),
+  return el(
+    "div.tiles",
+    tile(
+      route.to("jobs", { status: "RUNNING" }),
+      "Running",
+      count(queue.running),
+      queue.scheduled ? `${count(queue.scheduled)} about to start` : "jobs",
+    ),
+    tile(route.to("jobs", { status: "PENDING,SCHEDULED" }), "Pending", count(waiting), held ? `and ${plural(held, "held job")}` : oldest),
     tile(route.to("workers"), "Workers", count(workers.ready), away ? `available, ${count(away)} unavailable` : "available"),
-    tile(route.to("cluster"), "Cluster", [shape(state), cluster.leader ? ` Node ${cluster.leader} leads` : " No leader"], text));
+    tile(route.to("cluster"), "Cluster", [shape(state), cluster.leader ? ` Node ${cluster.leader} leads` : " No leader"], text),
+  );
 }
 
 /** @param {Queue} queue */
 function waits(queue) {
   const rows = queue.blocked.toSorted((a, b) => b.jobs - a.jobs);
-  return panel("What jobs wait for", rows.length
-    ? el("ul.counts", rows.map((row) => el("li", { key: row.blocker ?? "" },
-      el("span.num", count(row.jobs)),
-      el("span", row.blocker_text, row.until && el("small", " (the earliest can start ", ago(row.until), ")")))),
-    queue.jobs_not_judged > 0 && el("li", el("span.num", count(queue.jobs_not_judged)), "not examined yet"))
-    : empty("No job is waiting.", queue.running ? `${plural(queue.running, "job")} running.` : ""));
+  return panel(
+    "What jobs wait for",
+    rows.length
+      ? el(
+          "ul.counts",
+          rows.map((row) =>
+            el(
+              "li",
+              { key: row.blocker ?? "" },
+              el("span.num", count(row.jobs)),
+              el("span", row.blocker_text, row.until && el("small", " (the earliest can start ", ago(row.until), ")")),
+            ),
+          ),
+          queue.jobs_not_judged > 0 && el("li", el("span.num", count(queue.jobs_not_judged)), "not examined yet"),
+        )
+      : empty("No job is waiting.", queue.running ? `${plural(queue.running, "job")} running.` : ""),
+  );
 }
 
 /** @param {Queue} queue */

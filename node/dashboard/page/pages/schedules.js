@@ -1,8 +1,40 @@
 // Schedules: jobs and pipelines that start again and again.
 
 import {
-  ago, ask, askingButton, attempt, button, code, el, empty, exact, facts, field, filters, head, heading, input, link, may, mayRunSchedule,
-  now, plural, post, privateTo, request, route, scheduleTakeover, section, select, send, show, status, submitted, table, textarea, who,
+  ago,
+  ask,
+  askingButton,
+  attempt,
+  button,
+  code,
+  el,
+  empty,
+  exact,
+  facts,
+  field,
+  filters,
+  head,
+  heading,
+  input,
+  link,
+  may,
+  mayRunSchedule,
+  now,
+  plural,
+  post,
+  privateTo,
+  request,
+  route,
+  scheduleTakeover,
+  section,
+  select,
+  send,
+  show,
+  status,
+  submitted,
+  table,
+  textarea,
+  who,
   words,
 } from "../lib/all.js";
 import { wrong } from "./submit.js";
@@ -45,12 +77,26 @@ export function schedules(view) {
   const add = may("user") && form(view, null);
   view.keep(async () => {
     const { items } = await view.get("schedules");
-    view.show(head("Schedules"),
-      items.length ? table("Schedules", ["Status.state", "Schedule.main", "Next run.num", "Last run.num.wide", "Started.wide", "Last success.num.wide"], items, "name", (one) => [
-        state(one), [link("schedules", one.name, one.name, "name"), el("small", `${one.cron} ${one.timezone}`)],
-        ago(one.next_at), ago(one.runs[0]?.at), result(one.runs[0]), ago(one.last_success?.at),
-      ]) : empty("There are no schedules yet.", "A schedule starts a job or a pipeline again and again, for example each night."),
-      add && el("details.panel.run", el("summary", "Add a schedule"), el("div", { mount: add })));
+    view.show(
+      head("Schedules"),
+      items.length
+        ? table(
+            "Schedules",
+            ["Status.state", "Schedule.main", "Next run.num", "Last run.num.wide", "Started.wide", "Last success.num.wide"],
+            items,
+            "name",
+            (one) => [
+              state(one),
+              [link("schedules", one.name, one.name, "name"), el("small", `${one.cron} ${one.timezone}`)],
+              ago(one.next_at),
+              ago(one.runs[0]?.at),
+              result(one.runs[0]),
+              ago(one.last_success?.at),
+            ],
+          )
+        : empty("There are no schedules yet.", "A schedule starts a job or a pipeline again and again, for example each night."),
+      add && el("details.panel.run", el("summary", "Add a schedule"), el("div", { mount: add })),
+    );
   }, "schedule");
 }
 
@@ -67,20 +113,25 @@ export function schedule(view) {
     const mayChange = may("user") && !found.redacted;
     const runs = [...found.runs, ...found.live_runs.filter((live) => found.runs.every((run) => run.id !== live.id))];
     if (shown !== terms(found) && !change?.dataset?.touched) [shown, change] = [terms(found), mayChange && form(view, found)];
-    const then = (word, sent) => button(word, () => attempt(async () => {
-      await sent();
-      view.reload();
-    }));
+    const then = (word, sent) =>
+      button(word, () =>
+        attempt(async () => {
+          await sent();
+          view.reload();
+        }),
+      );
     const runNow = then("Run now", async () => {
-      if (!await mayRunSchedule(found)) return;
+      if (!(await mayRunSchedule(found))) return;
 
-      await send("POST", `schedules/${name}/run?at_ms=${due ||= Math.round(now())}`, {}).catch((failure) => {
+      await send("POST", `schedules/${name}/run?at_ms=${(due ||= Math.round(now()))}`, {}).catch((failure) => {
         if (failure.status && failure.status < 500) due = 0;
         throw failure;
       });
       due = 0;
     });
-    const pause = found.paused ? then("Resume", () => post(`schedules/${name}/resume`)) : then("Pause", () => post(`schedules/${name}/pause`));
+    const pause = found.paused
+      ? then("Resume", () => post(`schedules/${name}/resume`))
+      : then("Pause", () => post(`schedules/${name}/pause`));
     const remove = askingButton("Remove", `Remove the schedule ${name}? Its current runs continue.`, async () => {
       await request("DELETE", `schedules/${name}`);
       route.go("schedules");
@@ -92,17 +143,25 @@ export function schedule(view) {
       found.failure && el("p", { role: "alert" }, `Its last run failed: ${found.failure}`),
       ...found.warnings.map((warning) => el("p", { role: "alert" }, warning)),
       facts([
-        ["Times", [code(found.cron), " ", found.timezone]], ["Next run", found.next_at ? [ago(found.next_at), ` (${exact(found.next_at)})`] : found.paused ? "paused" : "never"],
+        ["Times", [code(found.cron), " ", found.timezone]],
+        ["Next run", found.next_at ? [ago(found.next_at), ` (${exact(found.next_at)})`] : found.paused ? "paused" : "never"],
         ["Last success", ago(found.last_success?.at)],
-        ["Starts", work?.template ? link("templates", work.template, work.template) : work && "a file"], ["Sent files", work?.bundles?.length ? plural(work.bundles.length, "upload") : null],
-        ["If the last run has not ended", OVERLAP[found.overlap]], ["If runs were missed", MISSED[found.missed]],
-        ["Owner", who(found, "owner")], ["Team", found.team],
+        ["Starts", work?.template ? link("templates", work.template, work.template) : work && "a file"],
+        ["Sent files", work?.bundles?.length ? plural(work.bundles.length, "upload") : null],
+        ["If the last run has not ended", OVERLAP[found.overlap]],
+        ["If runs were missed", MISSED[found.missed]],
+        ["Owner", who(found, "owner")],
+        ["Team", found.team],
       ]),
-      runs.length ? table("Runs", ["Due.num", "Started.main", "Outcome"], runs, "at", (run) => [
-        [exact(run.due ?? run.at), run.due && el("small", `started ${exact(run.at)}`)], result(run), outcome(run),
-      ])
+      runs.length
+        ? table("Runs", ["Due.num", "Started.main", "Outcome"], runs, "at", (run) => [
+            [exact(run.due ?? run.at), run.due && el("small", `started ${exact(run.at)}`)],
+            result(run),
+            outcome(run),
+          ])
         : empty("It has not been due yet."),
-      change && section("Change it", el("div.panel.run", { mount: change })));
+      change && section("Change it", el("div.panel.run", { mount: change })),
+    );
   }, "schedule");
 }
 
@@ -140,7 +199,11 @@ function form(view, known) {
     params = found ? paramFields(found.params, given) : paramLines(given);
     started.replaceChildren(...(template ? [] : [file]), params.element);
   };
-  const template = select([["", "a file"], ...(work?.template ? [[work.template, `the template ${work.template}`]] : [])], work?.template ?? "", { name: "template", onchange: () => attempt(() => choose(template.value)) });
+  const template = select(
+    [["", "a file"], ...(work?.template ? [[work.template, `the template ${work.template}`]] : [])],
+    work?.template ?? "",
+    { name: "template", onchange: () => attempt(() => choose(template.value)) },
+  );
 
   const save = async () => {
     const fields = /** @type {any} */ (Object.fromEntries(new FormData(element)));
@@ -152,7 +215,7 @@ function form(view, known) {
 
     try {
       const what = { ...(template ? { template } : { file: file.value }), params: params.values(), bundles: work?.bundles };
-      if (!await maySave(view, name, known)) return;
+      if (!(await maySave(view, name, known))) return;
       await send("PUT", path, { cron, timezone, missed, overlap, expect_success_within_ms, team: team || undefined, ...what });
     } catch (failure) {
       return show(said, wrong(failure, file.value));
@@ -163,39 +226,61 @@ function form(view, known) {
 
     // The page replaces an untouched form with a new one. If the user has typed since the click, this form stays.
     if (edits === savedEdits) delete element.dataset.touched;
-    else known = await view.optional(`schedules/${encodeURIComponent(name)}`).catch(() => null) ?? known;
+    else known = (await view.optional(`schedules/${encodeURIComponent(name)}`).catch(() => null)) ?? known;
     view.reload();
   };
 
-  const element = /** @type {HTMLFormElement} */ (el("form", { onsubmit: submitted(save), oninput: (event) => {
-    edits++;
-    element.dataset.touched = "yes";
-    clearTimeout(timer);
-    if (["cron", "timezone"].includes(event.target.name)) timer = setTimeout(test, 250);
-  } },
-  filters(
-    !known && input("name", "name", { required: true }),
-    input("minute, hour, day, month, weekday", "cron", { required: true, value: known?.cron ?? "30 2 * * *" }),
-    input("time zone", "timezone", { value: known?.timezone ?? "UTC" }),
-    field("starts", template),
-    !known && teamField(view).element,
-    field("if the last run has not ended", select(Object.entries(OVERLAP), known?.overlap ?? "skip", { name: "overlap" })),
-    field("if runs were missed", select(Object.entries(MISSED), known?.missed ?? "latest", { name: "missed" })),
-    input("expect a success within (hours)", "hours", {
-      type: "number", min: "0", step: "any", value: String((known?.expect_success_within_ms ?? 0) / HOUR || ""),
-    })),
-  times, started, el("div.actions", el("button.primary", known ? "Save" : "Add")), said));
+  const element = /** @type {HTMLFormElement} */ (
+    el(
+      "form",
+      {
+        onsubmit: submitted(save),
+        oninput: (event) => {
+          edits++;
+          element.dataset.touched = "yes";
+          clearTimeout(timer);
+          if (["cron", "timezone"].includes(event.target.name)) timer = setTimeout(test, 250);
+        },
+      },
+      filters(
+        !known && input("name", "name", { required: true }),
+        input("minute, hour, day, month, weekday", "cron", { required: true, value: known?.cron ?? "30 2 * * *" }),
+        input("time zone", "timezone", { value: known?.timezone ?? "UTC" }),
+        field("starts", template),
+        !known && teamField(view).element,
+        field("if the last run has not ended", select(Object.entries(OVERLAP), known?.overlap ?? "skip", { name: "overlap" })),
+        field("if runs were missed", select(Object.entries(MISSED), known?.missed ?? "latest", { name: "missed" })),
+        input("expect a success within (hours)", "hours", {
+          type: "number",
+          min: "0",
+          step: "any",
+          value: String((known?.expect_success_within_ms ?? 0) / HOUR || ""),
+        }),
+      ),
+      times,
+      started,
+      el("div.actions", el("button.primary", known ? "Save" : "Add")),
+      said,
+    )
+  );
 
   const test = async () => {
     const { cron, timezone } = /** @type {any} */ (element.elements);
-    const found = await send("POST", "schedules/test", { cron: cron.value, timezone: timezone.value, count: 3 }).catch((failure) => failure);
-    const next = found.items?.map(({ local, shifted }) => local.slice(0, 16).replace("T", " ") + (shifted ? " (the clock skips the time before)" : ""));
+    const found = await send("POST", "schedules/test", { cron: cron.value, timezone: timezone.value, count: 3 }).catch(
+      (failure) => failure,
+    );
+    const next = found.items?.map(
+      ({ local, shifted }) => local.slice(0, 16).replace("T", " ") + (shifted ? " (the clock skips the time before)" : ""),
+    );
     show(times, found.issue ? `${found.field}: ${found.issue}` : next ? `Next: ${next.join(", ") || "never"}` : found.message);
   };
   attempt(async () => {
     test();
     await choose(work?.template, work?.params);
-    const names = (await view.get("templates")).items.filter(isListed).map((one) => one.name).filter((name) => name !== work?.template);
+    const names = (await view.get("templates")).items
+      .filter(isListed)
+      .map((one) => one.name)
+      .filter((name) => name !== work?.template);
     template.append(...names.map((name) => el("option", { value: name }, `the template ${name}`)));
   });
   return element;

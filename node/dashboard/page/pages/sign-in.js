@@ -5,17 +5,29 @@ import { command, el, request, session, submitted } from "../lib/all.js";
 /** @param {View} view */
 export function signIn(view) {
   const draw = (problem = "") =>
-    view.show(el("form.sign-in.panel", { onsubmit: submitted(enter) },
-      el("h1", "Sign in"),
-      el("label", { for: "key" }, "API key"),
-      el("input", { id: "key", type: "password", name: "key", autocomplete: "current-password", required: true,
-        autofocus: true, "aria-describedby": "problem" }),
-      el("p", { id: "problem", class: "problem", role: "alert" }, problem),
-      el("button.primary", "Sign in"),
-      el("p.quiet", "Create a key on a machine where you are enrolled:"),
-      command("hodei-node key create --name browser --scope user --ttl 30d"),
-      el("p.quiet", "Or let the command line open this page without a key:"),
-      command("hodei-node ui")));
+    view.show(
+      el(
+        "form.sign-in.panel",
+        { onsubmit: submitted(enter) },
+        el("h1", "Sign in"),
+        el("label", { for: "key" }, "API key"),
+        el("input", {
+          id: "key",
+          type: "password",
+          name: "key",
+          autocomplete: "current-password",
+          required: true,
+          autofocus: true,
+          "aria-describedby": "problem",
+        }),
+        el("p", { id: "problem", class: "problem", role: "alert" }, problem),
+        el("button.primary", "Sign in"),
+        el("p.quiet", "Create a key on a machine where you are enrolled:"),
+        command("hodei-node key create --name browser --scope user --ttl 30d"),
+        el("p.quiet", "Or let the command line open this page without a key:"),
+        command("hodei-node ui"),
+      ),
+    );
 
   async function enter(event) {
     const key = event.target.elements.key.value.trim();

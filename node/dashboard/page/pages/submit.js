@@ -57,7 +57,11 @@ export function submit(view) {
   const team = teamField(view, () => void check());
   const body = () => ({ file: editor.value, team: team.value(), ...beside });
 
-  const editor = textarea({ id: "file", autocapitalize: "off", "data-key": "/", "aria-describedby": "verdict",
+  const editor = textarea({
+    id: "file",
+    autocapitalize: "off",
+    "data-key": "/",
+    "aria-describedby": "verdict",
     oninput: () => {
       if (!from) localStorage.setItem(PLACE, editor.value);
       clearTimeout(timer);
@@ -65,7 +69,8 @@ export function submit(view) {
     },
     onkeydown: (event) => {
       if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) document.getElementById("send")?.click();
-    } });
+    },
+  });
 
   const put = (text) => {
     editor.value = text;
@@ -74,7 +79,10 @@ export function submit(view) {
 
   const check = async () => {
     const mine = ++newest;
-    const answer = await post("jobs/check", body()).then((told) => ({ told }), (failure) => ({ failure }));
+    const answer = await post("jobs/check", body()).then(
+      (told) => ({ told }),
+      (failure) => ({ failure }),
+    );
     if (mine !== newest) return;
     checked = answer;
     draw();
@@ -91,15 +99,34 @@ export function submit(view) {
     }
   };
 
-  const draw = () => view.show(head("Submit a job", null, may("user") && button("Submit", send, { id: "send", class: "primary", disabled: Boolean(checked?.failure?.field), title: "Ctrl+Enter" })),
-    el("div.writing",
-      el("div", choice("Examples", Object.entries(EXAMPLES), null, put),
-      el("label", { for: "file", class: "hidden" }, "Job file in TOML, YAML or JSON"), el("div", { mount: editor }),
-      !from && el("div.filters", { mount: team.element })),
-      el("div", { id: "verdict", class: "panel", role: "status" }, el("h2", "Check"), said(checked, editor.value),
-        checked?.told?.warnings?.map((warning) => el("p", { role: "alert" }, warning)),
-        otherOwner && el("p", `The new job will belong to you, not to ${otherOwner}.`),
-        beside.pipeline_id && el("p.quiet", "It belongs to the same pipeline as the job that it changes."))));
+  const draw = () =>
+    view.show(
+      head(
+        "Submit a job",
+        null,
+        may("user") &&
+          button("Submit", send, { id: "send", class: "primary", disabled: Boolean(checked?.failure?.field), title: "Ctrl+Enter" }),
+      ),
+      el(
+        "div.writing",
+        el(
+          "div",
+          choice("Examples", Object.entries(EXAMPLES), null, put),
+          el("label", { for: "file", class: "hidden" }, "Job file in TOML, YAML or JSON"),
+          el("div", { mount: editor }),
+          !from && el("div.filters", { mount: team.element }),
+        ),
+        el(
+          "div",
+          { id: "verdict", class: "panel", role: "status" },
+          el("h2", "Check"),
+          said(checked, editor.value),
+          checked?.told?.warnings?.map((warning) => el("p", { role: "alert" }, warning)),
+          otherOwner && el("p", `The new job will belong to you, not to ${otherOwner}.`),
+          beside.pipeline_id && el("p.quiet", "It belongs to the same pipeline as the job that it changes."),
+        ),
+      ),
+    );
 
   const begin = async () => {
     if (from) {
@@ -128,7 +155,13 @@ function said(checked, text) {
     el("p", told.blocker ? `It would stay pending: ${told.blocker_text}.` : "It would start now."),
     told.note && el("p", told.note),
     fits.length > 0 && el("p", `It fits on ${fits.length} of ${plural(told.workers.length, "worker")}.`),
-    !fits.length && el("ul.verdicts", told.workers.slice(0, 8).map((worker) => el("li", { key: bare(worker.worker_id) }, el("strong", worker.hostname), " ", verdict(worker)))),
+    !fits.length &&
+      el(
+        "ul.verdicts",
+        told.workers
+          .slice(0, 8)
+          .map((worker) => el("li", { key: bare(worker.worker_id) }, el("strong", worker.hostname), " ", verdict(worker))),
+      ),
   ];
 }
 
@@ -136,7 +169,11 @@ function said(checked, text) {
 export function wrong(failure, text) {
   const field = failure.field?.replace(/^file\.?/, "");
   const line = field ? place(text, field) : null;
-  return [el("p.strong", status("FAILED", field || "This cannot be submitted")), el("p", failure.issue ?? failure.message), line && el("p.quiet", `Line ${line}`)];
+  return [
+    el("p.strong", status("FAILED", field || "This cannot be submitted")),
+    el("p", failure.issue ?? failure.message),
+    line && el("p.quiet", `Line ${line}`),
+  ];
 }
 
 /** The line of a field such as `jobs.test.timeout`. */

@@ -1,8 +1,31 @@
 // Templates: pipeline files with a name and versions, which run with values of their parameters.
 
 import {
-  ago, ask, askingButton, el, empty, field, filters, head, heading, ifAllowed, input, link, may, post, privateTo, route, section, select, send,
-  show, submitted, table, templateTakeover, textarea, who,
+  ago,
+  ask,
+  askingButton,
+  el,
+  empty,
+  field,
+  filters,
+  head,
+  heading,
+  ifAllowed,
+  input,
+  link,
+  may,
+  post,
+  privateTo,
+  route,
+  section,
+  select,
+  send,
+  show,
+  submitted,
+  table,
+  templateTakeover,
+  textarea,
+  who,
 } from "../lib/all.js";
 import { pairs } from "../lib/command-line.js";
 import { wrong } from "./submit.js";
@@ -38,15 +61,22 @@ export function paramFields(params, given = {}) {
     const choices = type === "bool" ? ["true", "false"] : some;
     const options = choices.map((one) => [one, one]);
     if (usual === null && !choices.includes("")) options.unshift(["", "–"]);
-    const control = choices.length ? select(options, value, props)
-      : value.includes("\n") ? el("textarea", { ...props, value, rows: 3 }) : el("input", { ...props, value, type: type === "int" ? "number" : "text", placeholder: HINTS[type] });
+    const control = choices.length
+      ? select(options, value, props)
+      : value.includes("\n")
+        ? el("textarea", { ...props, value, rows: 3 })
+        : el("input", { ...props, value, type: type === "int" ? "number" : "text", placeholder: HINTS[type] });
     const first = control.value;
     const mayBeEmpty = choices.length ? choices.includes("") : type === "string" && (first !== "" || usual !== null);
-    const read = () => (control.value === first && (usual !== null || name in given) ? given[name] : control.value || (mayBeEmpty ? "" : undefined));
+    const read = () =>
+      control.value === first && (usual !== null || name in given) ? given[name] : control.value || (mayBeEmpty ? "" : undefined);
     return { name, read, element: field([el("strong", name), " ", description], control) };
   });
   return {
-    element: el("div.params", fields.map(({ element }) => element)),
+    element: el(
+      "div.params",
+      fields.map(({ element }) => element),
+    ),
     values: () => Object.fromEntries(fields.map(({ name, read }) => [name, read()])),
   };
 }
@@ -62,7 +92,15 @@ export function paramLines(given = {}) {
   };
   return {
     element: field("Parameters, one a line", control, { class: "pairs" }),
-    values: () => (control.value === first ? given : Object.fromEntries(control.value.split("\n").filter((line) => line.trim()).map(pair))),
+    values: () =>
+      control.value === first
+        ? given
+        : Object.fromEntries(
+            control.value
+              .split("\n")
+              .filter((line) => line.trim())
+              .map(pair),
+          ),
   };
 }
 
@@ -81,11 +119,18 @@ export function templates(view) {
   const form = editor(view, null, EXAMPLE, (name) => route.go(`templates/${name}`));
   view.keep(async () => {
     const items = (await view.get("templates")).items.filter(isListed);
-    view.show(head("Templates"),
-      items.length ? table("Templates", ["Template.main", "Version.num", "Since.num", "By.wide"], items, "name", (one) => [
-        [link("templates", one.name, one.name, "name"), one.team && el("small", `team ${one.team}`)], one.version, ago(one.at), who(one, "by"),
-      ]) : empty("There are no templates yet.", "A template is a pipeline file that everybody can run by its name."),
-      may("user") && el("details.panel.run", el("summary", "Add a template"), el("div", { mount: form })));
+    view.show(
+      head("Templates"),
+      items.length
+        ? table("Templates", ["Template.main", "Version.num", "Since.num", "By.wide"], items, "name", (one) => [
+            [link("templates", one.name, one.name, "name"), one.team && el("small", `team ${one.team}`)],
+            one.version,
+            ago(one.at),
+            who(one, "by"),
+          ])
+        : empty("There are no templates yet.", "A template is a pipeline file that everybody can run by its name."),
+      may("user") && el("details.panel.run", el("summary", "Add a template"), el("div", { mount: form })),
+    );
   }, "template");
 }
 
@@ -114,21 +159,40 @@ export function template(view) {
       const notify = notifyField(view);
       // Only a run that names no version is checked against the secrets that the version's author may use.
       const request = () => ({ template: view.path[1], params: params.values(), team: team?.value(), notify: notify.value() });
-      form = el("form", { onsubmit: submitted(() => post("pipelines/run", request())
-        .then(({ id }) => route.go(`pipelines/${id}`), (failure) => show(said, wrong(failure, "")))),
-      }, params.element, filters(team?.element, notify.element), el("button.primary", "Run"), said);
+      form = el(
+        "form",
+        {
+          onsubmit: submitted(() =>
+            post("pipelines/run", request()).then(
+              ({ id }) => route.go(`pipelines/${id}`),
+              (failure) => show(said, wrong(failure, "")),
+            ),
+          ),
+        },
+        params.element,
+        filters(team?.element, notify.element),
+        el("button.primary", "Run"),
+        said,
+      );
     }
     const remove = askingButton("Remove", `Remove ${name} with all of its versions?`, async () => {
       const { warnings } = await send("DELETE", `templates/${name}`);
       route.go("templates");
       return warnings?.join("; ");
     });
-    view.show(heading("Templates", version, found.team && el("span.quiet", `team ${found.team}`), may("user") && remove),
+    view.show(
+      heading("Templates", version, found.team && el("span.quiet", `team ${found.team}`), may("user") && remove),
       may("user") && el("section.panel", { "aria-label": "Run" }, el("div", { mount: form })),
       section("File", el("div", { mount: file })),
-      section("Versions", table("Versions", ["Version.main", "Since.num", "By.wide"], found.versions, "version", (one) => [
-        link("templates", `${name}@${one.version}`, one.version, "name"), ago(one.at), who(one, "by"),
-      ])));
+      section(
+        "Versions",
+        table("Versions", ["Version.main", "Since.num", "By.wide"], found.versions, "version", (one) => [
+          link("templates", `${name}@${one.version}`, one.version, "name"),
+          ago(one.at),
+          who(one, "by"),
+        ]),
+      ),
+    );
   }, "template");
 }
 
@@ -141,7 +205,7 @@ function editor(view, name, text, done, reload = () => {}) {
     const chosen = name ?? elements.name.value.trim();
     const body = { file: file.value, team: elements.team?.value || undefined };
     try {
-      if (!await maySave(view, chosen, { isNew: name === null })) return;
+      if (!(await maySave(view, chosen, { isNew: name === null }))) return;
 
       const { version, existing } = await send("PUT", `templates/${encodeURIComponent(chosen)}`, body);
       show(said, existing && el("p.quiet", `Version ${version} has this text.`));
@@ -152,7 +216,12 @@ function editor(view, name, text, done, reload = () => {}) {
     }
   };
 
-  return el("form", { onsubmit: submitted(save) },
-    name === null && filters(input("Name", "name", { required: true }), teamField(view).element), file,
-    may("user") && el("div.actions", el("button", name === null ? "Add" : "Save as a new version")), said);
+  return el(
+    "form",
+    { onsubmit: submitted(save) },
+    name === null && filters(input("Name", "name", { required: true }), teamField(view).element),
+    file,
+    may("user") && el("div.actions", el("button", name === null ? "Add" : "Save as a new version")),
+    said,
+  );
 }

@@ -5,7 +5,11 @@ import { chart } from "../lib/chart.js";
 
 const KINDS = Object.entries({ gpu_hours: "GPU hours", core_hours: "Core hours", memory_gib_hours: "Memory in GiB hours" });
 const GROUPS = ["user", "team", "queue", "pool"].map((by) => [sentence(by), by]);
-const PERIODS = [["Week", "7d"], ["Month", ""], ["Year", "365d"]];
+const PERIODS = [
+  ["Week", "7d"],
+  ["Month", ""],
+  ["Year", "365d"],
+];
 const TONES = ["busy", "good", "wait", "bad", "violet", "quiet"];
 
 const tenths = (hours) => Math.round(hours * 10) / 10;
@@ -17,35 +21,53 @@ function shareRow({ name, parent, weight, target, usage: used, running, waiting 
   return [el("div", { class: indent ?? "strong" }, name), count(weight), percent(target), percent(used), count(running), count(waiting)];
 }
 
-const shares = (rows) => section("Shares",
-  el("p.quiet", "Each row's part of the weights and of the recent usage under its parent. The first row that waits has the next turn."),
-  table("Shares", ["Name.main", "Weight.num.wide", "Target.num", "Usage.num", "Running.num.wide", "Waiting.num"], rows, null, shareRow));
+const shares = (rows) =>
+  section(
+    "Shares",
+    el("p.quiet", "Each row's part of the weights and of the recent usage under its parent. The first row that waits has the next turn."),
+    table("Shares", ["Name.main", "Weight.num.wide", "Target.num", "Usage.num", "Running.num.wide", "Waiting.num"], rows, null, shareRow),
+  );
 
 /** @param {View} view */
 export function usage(view) {
   const query = { by: view.query.get("by"), since: view.query.get("since") };
   view.keep(async () => {
-    const [{ by, items, counted_since: counted }, daily, tree] =
-      await Promise.all([view.get("usage", query), view.get("usage", { ...query, daily: true }), view.optional("scheduler/shares")]);
+    const [{ by, items, counted_since: counted }, daily, tree] = await Promise.all([
+      view.get("usage", query),
+      view.get("usage", { ...query, daily: true }),
+      view.optional("scheduler/shares"),
+    ]);
     const days = [];
-    for (let at = Date.parse(daily.first_day); at <= Date.parse(daily.last_day); at += 86400e3) days.push(new Date(at).toISOString().slice(0, 10));
+    for (let at = Date.parse(daily.first_day); at <= Date.parse(daily.last_day); at += 86400e3)
+      days.push(new Date(at).toISOString().slice(0, 10));
     // The largest come first, and the last tone is for all others.
     const tone = new Map(items.map(({ name }, n) => [name, Math.min(n, TONES.length - 1)]));
     const named = (name) => name ?? `no ${by}`;
-    const series = (key) => TONES.slice(0, items.length).map((colour, n) => {
-      const sums = {};
-      for (const row of daily.items) if (tone.get(row.name) === n) sums[row.day] = (sums[row.day] ?? 0) + row[key];
-      const values = days.map((day) => sums[day] ?? 0).map(key === "cost" ? hundredths : tenths);
-      return { name: n === TONES.length - 1 ? "others" : named(items[n].name), tone: colour, values };
-    });
+    const series = (key) =>
+      TONES.slice(0, items.length).map((colour, n) => {
+        const sums = {};
+        for (const row of daily.items) if (tone.get(row.name) === n) sums[row.day] = (sums[row.day] ?? 0) + row[key];
+        const values = days.map((day) => sums[day] ?? 0).map(key === "cost" ? hundredths : tenths);
+        return { name: n === TONES.length - 1 ? "others" : named(items[n].name), tone: colour, values };
+      });
     const kinds = items.some((row) => row.cost > 0) ? [...KINDS, ["cost", "Cost"]] : KINDS;
-    view.show(head("Usage"), filters(filterChoice("By", "by", GROUPS, "user"), filterChoice("Period", "since", PERIODS)),
+    view.show(
+      head("Usage"),
+      filters(filterChoice("By", "by", GROUPS, "user"), filterChoice("Period", "since", PERIODS)),
       counted && el("p.quiet", `Counted since ${exact(counted)}.`),
-      items.length ? [
-        el("div.columns", kinds.map(([key, title]) => chart(title, days, series(key)))),
-        table("Usage", [`${sentence(by)}.main`, ...kinds.map(([, title]) => `${title}.num`)], items, "name",
-          (row) => [named(row.name), ...kinds.map(([key]) => (key === "cost" ? money(row.cost) : count(tenths(row[key]))))]),
-      ] : empty("No job has run in this period."),
-      tree && tree.items.length > 0 && shares(tree.items));
+      items.length
+        ? [
+            el(
+              "div.columns",
+              kinds.map(([key, title]) => chart(title, days, series(key))),
+            ),
+            table("Usage", [`${sentence(by)}.main`, ...kinds.map(([, title]) => `${title}.num`)], items, "name", (row) => [
+              named(row.name),
+              ...kinds.map(([key]) => (key === "cost" ? money(row.cost) : count(tenths(row[key])))),
+            ]),
+          ]
+        : empty("No job has run in this period."),
+      tree && tree.items.length > 0 && shares(tree.items),
+    );
   });
 }

@@ -1,9 +1,44 @@
 // Workers, and the providers and pools that provision some of them.
 
 import {
-  ago, all, anchor, askingButton, attempt, button, code, cores, count, el, empty, exact, facts, filtered, filterField, filters, head,
-  heading, link, may, meters, pager, post, route, section, share, short, size, span, startAgent, status, table, tags, takenBar, who,
-  withoutRepeats, words, workerName,
+  ago,
+  all,
+  anchor,
+  askingButton,
+  attempt,
+  button,
+  code,
+  cores,
+  count,
+  el,
+  empty,
+  exact,
+  facts,
+  filtered,
+  filterField,
+  filters,
+  head,
+  heading,
+  link,
+  may,
+  meters,
+  pager,
+  post,
+  route,
+  section,
+  share,
+  short,
+  size,
+  span,
+  startAgent,
+  status,
+  table,
+  tags,
+  takenBar,
+  who,
+  withoutRepeats,
+  words,
+  workerName,
 } from "../lib/all.js";
 import { jobTable } from "./jobs.js";
 
@@ -36,7 +71,9 @@ export function workers(view) {
   const { cursor, worker, label } = Object.fromEntries(view.query);
   view.keep(async () => {
     const [workers, providers, pools] = await Promise.all([
-      findWorkers(view, { cursor, worker, label }), view.optional("providers"), view.optional("pools"),
+      findWorkers(view, { cursor, worker, label }),
+      view.optional("providers"),
+      view.optional("pools"),
     ]);
 
     const list = () => {
@@ -46,15 +83,27 @@ export function workers(view) {
       return empty("There are no workers yet.", "Create a token with ", code("hodei-node token create --role agent"), ". ", startAgent());
     };
 
-    view.show(head("Workers"),
+    view.show(
+      head("Workers"),
       filters(
         filterField("label", { placeholder: "zone=a", "data-key": "/" }),
-        (worker || cursor || workers.next_cursor) && filterField("worker", { placeholder: "host or id" })),
-      list(), pager(workers.next_cursor, "First", "Next"),
-      providers && section("Providers", providers.items.length ? providerTable(providers.items)
-        : empty("No providers are configured.", "A provider provisions workers on demand, for example with Docker: ",
-          code("hodei-node provider --help"))),
-      pools && pools.items.length > 0 && section("Pools", poolTable(pools.items)));
+        (worker || cursor || workers.next_cursor) && filterField("worker", { placeholder: "host or id" }),
+      ),
+      list(),
+      pager(workers.next_cursor, "First", "Next"),
+      providers &&
+        section(
+          "Providers",
+          providers.items.length
+            ? providerTable(providers.items)
+            : empty(
+                "No providers are configured.",
+                "A provider provisions workers on demand, for example with Docker: ",
+                code("hodei-node provider --help"),
+              ),
+        ),
+      pools && pools.items.length > 0 && section("Pools", poolTable(pools.items)),
+    );
   }, "worker");
 }
 
@@ -71,38 +120,83 @@ const labelFilter = (name, value) => route.to("workers", { label: `${name}=${val
 function workerTable(workers) {
   const namesakes = Map.groupBy(workers, workerName);
   const columns = [
-    "Status.state", "Worker.main", "Slots taken.num", "Cores taken.num.wide", "Memory taken.num.wide", "GPUs taken.num.optional",
-    "GPU model.wide.optional", "Pool.wide.optional", "Type.wide.optional", "Node.num.wide", "Version.wide",
+    "Status.state",
+    "Worker.main",
+    "Slots taken.num",
+    "Cores taken.num.wide",
+    "Memory taken.num.wide",
+    "GPUs taken.num.optional",
+    "GPU model.wide.optional",
+    "Pool.wide.optional",
+    "Type.wide.optional",
+    "Node.num.wide",
+    "Version.wide",
   ];
 
   return table("Workers", columns, workers, "id", (worker) => [
     state(worker),
-    [link("workers", worker.id, workerName(worker), "name"), " ",
-      namesakes.get(workerName(worker))?.[1] && [el("code.quiet", short(worker.id)), " "], tags(ownLabels(worker), labelFilter),
+    [
+      link("workers", worker.id, workerName(worker), "name"),
+      " ",
+      namesakes.get(workerName(worker))?.[1] && [el("code.quiet", short(worker.id)), " "],
+      tags(ownLabels(worker), labelFilter),
       worker.team && el("small", `only for the team ${worker.team}`),
-      worker.drains_at && el("small", `drains ${exact(worker.drains_at)}`), worker.drain_reason && el("small", worker.drain_reason)],
+      worker.drains_at && el("small", `drains ${exact(worker.drains_at)}`),
+      worker.drain_reason && el("small", worker.drain_reason),
+    ],
     worker.total ? taken(worker, "Slots", "slots") : `${count(worker.capacity)} free`,
-    taken(worker, "Cores", "cpu_millis", cores), taken(worker, "Memory", "memory_mb", size),
-    worker.total?.gpu > 0 && taken(worker, "GPUs", "gpu"), worker.labels["hodei.gpu"], worker.labels["hodei.pool"],
-    worker.type, worker.gateway, worker.version,
+    taken(worker, "Cores", "cpu_millis", cores),
+    taken(worker, "Memory", "memory_mb", size),
+    worker.total?.gpu > 0 && taken(worker, "GPUs", "gpu"),
+    worker.labels["hodei.gpu"],
+    worker.labels["hodei.pool"],
+    worker.type,
+    worker.gateway,
+    worker.version,
   ]);
 }
 
-const providerTable = (/** @type {Schema<"Provider">[]} */ providers) => table("Providers", ["Status.state", "Provider.main", "Kind", "Workers.num"],
-  providers, "name", (provider) => [
-    provider.trouble ? status("TROUBLE", "Fails")
+const providerTable = (/** @type {Schema<"Provider">[]} */ providers) =>
+  table("Providers", ["Status.state", "Provider.main", "Kind", "Workers.num"], providers, "name", (provider) => [
+    provider.trouble
+      ? status("TROUBLE", "Fails")
       : status(provider.state === "Active" ? "WORKING" : provider.state.toUpperCase(), provider.state),
-    [provider.name, provider.trouble && el("small", `${words(provider.trouble.failure)}: ${provider.trouble.message}; next try after ${exact(provider.trouble.next_try_at)}`)],
-    provider.kind, count(provider.workers),
+    [
+      provider.name,
+      provider.trouble &&
+        el(
+          "small",
+          `${words(provider.trouble.failure)}: ${provider.trouble.message}; next try after ${exact(provider.trouble.next_try_at)}`,
+        ),
+    ],
+    provider.kind,
+    count(provider.workers),
   ]);
 
-const poolTable = (/** @type {Schema<"Pool">[]} */ pools) => table("Pools",
-  ["Pool.main", "Image", "Kept ready.num.wide", "At most.num", "Price per hour.num.optional",
-    "Start-up.num.wide.optional", "Providers.wide"],
-  pools, "name", (pool) => [
-    pool.name, pool.image ?? "–", count(pool.warm), count(pool.max), pool.price?.toString(),
-    pool.startup_ms != null && span(pool.startup_ms), pool.providers.join(", "),
-  ]);
+const poolTable = (/** @type {Schema<"Pool">[]} */ pools) =>
+  table(
+    "Pools",
+    [
+      "Pool.main",
+      "Image",
+      "Kept ready.num.wide",
+      "At most.num",
+      "Price per hour.num.optional",
+      "Start-up.num.wide.optional",
+      "Providers.wide",
+    ],
+    pools,
+    "name",
+    (pool) => [
+      pool.name,
+      pool.image ?? "–",
+      count(pool.warm),
+      count(pool.max),
+      pool.price?.toString(),
+      pool.startup_ms != null && span(pool.startup_ms),
+      pool.providers.join(", "),
+    ],
+  );
 
 /** Orders the jobs that hold the most of a worker first. @param {Job} a @param {Job} b */
 function byRequest(a, b) {
@@ -131,17 +225,36 @@ export function worker(view) {
     view.show(
       heading("Workers", workerName(worker), state(worker), may("admin") && drainButton(worker, load)),
       reasons(worker),
-      el("div.columns", used && el("div.panel", meters(used, total)),
-        facts([["Only for the team", worker.team], ["Type", worker.type], ["Architecture", worker.architecture], ["Kernel", worker.kernel], ["Agent", worker.version], ["Connected to node", worker.gateway],
-          ["Registered", ago(worker.registered_at)], ["Runs jobs until", worker.ends_at && exact(worker.ends_at)],
-          ["Planned drain", worker.drains_at && exact(worker.drains_at)], ["Reason for the drain", worker.drain_reason],
+      el(
+        "div.columns",
+        used && el("div.panel", meters(used, total)),
+        facts([
+          ["Only for the team", worker.team],
+          ["Type", worker.type],
+          ["Architecture", worker.architecture],
+          ["Kernel", worker.kernel],
+          ["Agent", worker.version],
+          ["Connected to node", worker.gateway],
+          ["Registered", ago(worker.registered_at)],
+          ["Runs jobs until", worker.ends_at && exact(worker.ends_at)],
+          ["Planned drain", worker.drains_at && exact(worker.drains_at)],
+          ["Reason for the drain", worker.drain_reason],
           ["Reliability score", worker.recent === undefined ? null : `${worker.recent / 10} %`],
-          ["GPU model", worker.labels["hodei.gpu"]], ["Pool", worker.labels["hodei.pool"]],
+          ["GPU model", worker.labels["hodei.gpu"]],
+          ["Pool", worker.labels["hodei.pool"]],
           ["Isolates jobs", worker.labels["hodei.isolate"] === "true" && "yes"],
-          ["Labels", tags(ownLabels(worker))], ["Id", code(worker.id)]])),
-      section("Its jobs", jobs.items.length ? jobTable(jobs.items)
-        : empty(jobs.next_cursor ? "It has run none of the newest jobs." : "It has run no job yet."),
-        jobs.next_cursor && el("nav.pages", anchor(route.to("jobs", { worker: worker.id }), "All its jobs"))));
+          ["Labels", tags(ownLabels(worker))],
+          ["Id", code(worker.id)],
+        ]),
+      ),
+      section(
+        "Its jobs",
+        jobs.items.length
+          ? jobTable(jobs.items)
+          : empty(jobs.next_cursor ? "It has run none of the newest jobs." : "It has run no job yet."),
+        jobs.next_cursor && el("nav.pages", anchor(route.to("jobs", { worker: worker.id }), "All its jobs")),
+      ),
+    );
   };
   view.keep(load, "");
 }
@@ -149,8 +262,13 @@ export function worker(view) {
 /** @param {Partial<Pick<Schema<"WorkerDetails">, "drain" | "set_aside" | "lacking">>} worker */
 function reasons({ drain, set_aside: aside, lacking }) {
   if (drain) {
-    return el("p.lead", `It gets no more jobs: ${who(drain, "by")} drained it `, ago(drain.at), ". ",
-      drain.deadline ? `Jobs that still run at ${exact(drain.deadline)} go back to the queue.` : "Its running jobs continue.");
+    return el(
+      "p.lead",
+      `It gets no more jobs: ${who(drain, "by")} drained it `,
+      ago(drain.at),
+      ". ",
+      drain.deadline ? `Jobs that still run at ${exact(drain.deadline)} go back to the queue.` : "Its running jobs continue.",
+    );
   }
   if (!aside) return lacking ? el("p.lead", `It gets no jobs, because it lacks ${lacking}`) : null;
 
@@ -168,7 +286,8 @@ function drainButton(worker, load) {
   const undrain = () => attempt(() => then(post(`workers/${worker.id}/undrain`), "The worker gets jobs again"));
   // Without a key, this would be the element of "Drain", which ignores clicks until its own request has ended.
   if (worker.drain || worker.set_aside) return button("Let it work again", undrain, { key: "undrain" });
-  const drain = askingButton("Drain", `Drain ${workerName(worker)}? It gets no new jobs, and its running jobs continue.`,
-    () => then(post(`workers/${worker.id}/drain`), "The worker is being drained"));
+  const drain = askingButton("Drain", `Drain ${workerName(worker)}? It gets no new jobs, and its running jobs continue.`, () =>
+    then(post(`workers/${worker.id}/drain`), "The worker is being drained"),
+  );
   return [worker.drains_at && button("Cancel the planned drain", undrain, { key: "undrain" }), drain];
 }
