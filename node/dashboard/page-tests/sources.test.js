@@ -1,7 +1,6 @@
 // Checks the dashboard's files. Needs no browser and no cluster: node --test node/dashboard/page-tests/sources.test.js
 
 import assert from "node:assert/strict";
-import { createHash } from "node:crypto";
 import { readFileSync, readdirSync, statSync } from "node:fs";
 import { test } from "node:test";
 import { gzipSync } from "node:zlib";
@@ -15,7 +14,6 @@ const FILES = readdirSync(ROOT, { recursive: true }).filter((name) => statSync(n
 const SOURCES = FILES.filter((name) => /\.(js|css|html|svg)$/.test(name));
 
 const read = (name) => readFileSync(new URL(name, ROOT));
-const fingerprint = (line) => createHash("sha256").update(line.trim()).digest("hex").slice(0, 8);
 
 /** Removes the comments that begin a line. A comment behind code is rare, and counts as code. */
 const withoutComments = (text) => text.replace(/^ *(\/\/.*|\/\*[^]*?\*\/)\n?/gm, "");
@@ -27,14 +25,12 @@ test("the dashboard has at most 160 KB if each file is compressed, without comme
   assert.ok(size <= MAX_COMPRESSED_BYTES, `${size} bytes`);
 });
 
-test("new and changed lines have a normal length", () => {
-  const list = readFileSync(new URL("long-lines.txt", import.meta.url), "utf8");
-  const exempt = new Set(list.match(/\b[0-9a-f]{8}\b/g));
+test("lines have a normal length, also the comments and strings that the formatter does not wrap", () => {
   const tooLong = [];
   for (const name of SOURCES) {
     const lines = read(name).toString().split("\n");
     for (const [index, line] of lines.entries()) {
-      if (line.length > MAX_LINE_LENGTH && !exempt.has(fingerprint(line))) tooLong.push(`${name}:${index + 1}`);
+      if (line.length > MAX_LINE_LENGTH) tooLong.push(`${name}:${index + 1}`);
     }
   }
   assert.ok(tooLong.length === 0, `wrap these lines at ${MAX_LINE_LENGTH} characters: ${tooLong.join(", ")}`);

@@ -46,7 +46,10 @@ export const cores = (millis) => trim(millis / 1000);
 
 const trim = (value) => whole.format(Math.round(value * 10) / 10);
 
-/** The name of the user in a field, or else `admin/0199…00ad` as `admin …00ad`. @template T @param {T} thing @param {NoInfer<keyof T & string>} field */
+/**
+ * The name of the user in a field, or else `admin/0199…00ad` as `admin …00ad`.
+ * @template T @param {T} thing @param {NoInfer<keyof T & string>} field
+ */
 export function who(thing, field) {
   const [role, id] = String(thing[field]).split("/");
   return thing[field + "_name"] ?? (id?.length > 12 ? `${role} ${short(id)}` : thing[field]);
