@@ -103,6 +103,114 @@ declare global {
     attempts?: any;
   }
 
+  /** A range of time in milliseconds since 1970, or of values. */
+  interface Period {
+    from: number;
+    to: number;
+  }
+
+  interface Tick {
+    at: number;
+    text: string;
+  }
+
+  /** How a chart writes its values, and labels its axis. */
+  interface Unit {
+    write: (value: number) => string;
+    tick: (value: number) => string;
+    /** The smallest round distance between two ticks that is at least `minimum`. */
+    step: (minimum: number) => number;
+  }
+
+  /** The time that one value of a chart covers. Its default name is its start. */
+  type Step = Period & { name?: string };
+
+  /** A tone is a class of style.css that gives a colour. `values` has one value for each step; null was not measured. */
+  interface ChartSeries {
+    name: string;
+    tone: string;
+    values: (number | null)[];
+  }
+
+  /** An event that a chart shows at its time. */
+  interface Mark {
+    at: number;
+    tone: string;
+    name: string;
+  }
+
+  interface ChartOptions {
+    title: string;
+    /** Stands in place of the legend. */
+    note?: string;
+    unit: Unit;
+    /** At least one, in the order of time. */
+    steps: Step[];
+    series: ChartSeries[];
+    shape?: "bars" | "area";
+    /** By default, the time of the steps. */
+    period?: Period;
+    ticks?: Tick[];
+    /** The value axis reaches at least this value. */
+    minTop?: number;
+    /** A dashed line. */
+    limit?: { name: string; value: number } | null;
+    marks?: Mark[];
+  }
+
+  interface Bar extends Period {
+    tone: string;
+    text?: string;
+    /** The lines of the tooltip. */
+    details?: () => Child[];
+    href?: string;
+    /** Whether the bar has not ended yet. */
+    isOpen?: boolean;
+    /** Whether the bar only fills the time between other bars. */
+    isBackground?: boolean;
+  }
+
+  interface Lane {
+    key: string;
+    /** The heading of its tooltips. */
+    name: string;
+    label: Child;
+    /** Stands behind the bars. */
+    note: string;
+    /** A class of style.css. */
+    kind?: string;
+    bars: Bar[];
+  }
+
+  interface LanesOptions {
+    label: string;
+    period: Period;
+    ticks?: Tick[];
+    lanes: Lane[];
+    /** What each tone means. */
+    tones: Record<string, string>;
+    noteHeading: string;
+  }
+
+  /** What the cursor highlights, in percent of `plot`, and what its tooltip says. */
+  interface CursorItem {
+    plot: Element;
+    left: number;
+    right: number;
+    top?: number;
+    bottom?: number;
+    content: Child;
+    href?: string;
+  }
+
+  /** How the cursor moves through the items of a chart. Null means no item, or a key that does not move. */
+  interface CursorModel<Position> {
+    start: Position;
+    atPointer: (event: PointerEvent) => Position | null;
+    afterKey: (position: Position, key: string) => Position | null;
+    item: (chart: Element, position: Position) => CursorItem | null;
+  }
+
   /** What only some kinds of events have is not in the API's document. */
   type Happening = Schema<"Event"> & Record<string, any>;
 

@@ -17,7 +17,8 @@ import {
   stateWord,
   withoutRepeats,
 } from "../lib/all.js";
-import { chart } from "../lib/chart.js";
+import { UNITS } from "../charts/axes.js";
+import { chart } from "../charts/chart.js";
 import { health } from "./cluster.js";
 import { jobTable } from "./jobs.js";
 
@@ -91,18 +92,19 @@ export function overview(view) {
   }, "job");
 }
 
-const historyChart = (title, series, tones, range) =>
-  series.length > 0 &&
-  chart(
-    title,
-    series[0].points.map(({ at }) => new Date(at).toLocaleTimeString("en-GB", { timeStyle: range.stepSeconds < 60 ? "medium" : "short" })),
-    series.map(({ labels: { state }, points }) => ({
-      name: stateWord(state.toUpperCase()),
-      tone: tones[state],
-      values: points.map(({ value }) => value),
-    })),
-    [`${range.name} ago`, "now"],
-  );
+/** @param {string} title @param {Schema<"Series">[]} found @param {Record<string, string>} tones */
+function historyChart(title, found, tones, range) {
+  if (!found[0]?.points.length) return null;
+
+  const starts = found[0].points.map(({ at }) => Date.parse(at ?? ""));
+  const steps = starts.map((from) => ({ from, to: from + range.stepSeconds * 1000 }));
+  const series = found.map(({ labels: { state }, points }) => ({
+    name: stateWord(state.toUpperCase()),
+    tone: tones[state],
+    values: points.map(({ value }) => value ?? null),
+  }));
+  return el("div.panel", chart({ title: `${title}, last ${range.name}`, unit: UNITS.count, steps, series }));
+}
 
 /** @param {Queue} queue @param {Cluster} cluster */
 function numbers(queue, cluster) {

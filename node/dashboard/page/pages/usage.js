@@ -1,7 +1,8 @@
 // Who has used how much, by day, and whose turn it is under fair share.
 
 import { count, el, empty, exact, filterChoice, filters, head, money, section, sentence, table } from "../lib/all.js";
-import { chart } from "../lib/chart.js";
+import { dayTicks, UNITS } from "../charts/axes.js";
+import { chart } from "../charts/chart.js";
 
 const KINDS = Object.entries({ gpu_hours: "GPU hours", core_hours: "Core hours", memory_gib_hours: "Memory in GiB hours" });
 const GROUPS = ["user", "team", "queue", "pool"].map((by) => [sentence(by), by]);
@@ -11,9 +12,11 @@ const PERIODS = [
   ["Year", "365d"],
 ];
 const TONES = ["busy", "good", "wait", "bad", "violet", "quiet"];
+const DAY_MS = 86_400_000;
+/** @type {Unit} */
+const COST = { ...UNITS.decimal, write: money };
 
 const tenths = (hours) => Math.round(hours * 10) / 10;
-const hundredths = (cost) => Math.round(cost * 100) / 100;
 const percent = (part) => `${Math.round(part * 100)}%`;
 
 function shareRow({ name, parent, weight, target, usage: used, running, waiting }) {
@@ -28,6 +31,15 @@ const shares = (rows) =>
     table("Shares", ["Name.main", "Weight.num.wide", "Target.num", "Usage.num", "Running.num.wide", "Waiting.num"], rows, null, shareRow),
   );
 
+/** The cluster counts usage by the days of UTC. @returns {(Step & { name: string })[]} */
+function daysOf({ first_day: first, last_day: last }) {
+  const days = [];
+  for (let from = Date.parse(first); from <= Date.parse(last); from += DAY_MS) {
+    days.push({ from, to: from + DAY_MS, name: new Date(from).toISOString().slice(0, 10) });
+  }
+  return days;
+}
+
 /** @param {View} view */
 export function usage(view) {
   const query = { by: view.query.get("by"), since: view.query.get("since") };
@@ -37,9 +49,7 @@ export function usage(view) {
       view.get("usage", { ...query, daily: true }),
       view.optional("scheduler/shares"),
     ]);
-    const days = [];
-    for (let at = Date.parse(daily.first_day); at <= Date.parse(daily.last_day); at += 86400e3)
-      days.push(new Date(at).toISOString().slice(0, 10));
+    const days = daysOf(daily);
     // The largest come first, and the last tone is for all others.
     const tone = new Map(items.map(({ name }, n) => [name, Math.min(n, TONES.length - 1)]));
     const named = (name) => name ?? `no ${by}`;
@@ -47,7 +57,7 @@ export function usage(view) {
       TONES.slice(0, items.length).map((colour, n) => {
         const sums = {};
         for (const row of daily.items) if (tone.get(row.name) === n) sums[row.day] = (sums[row.day] ?? 0) + row[key];
-        const values = days.map((day) => sums[day] ?? 0).map(key === "cost" ? hundredths : tenths);
+        const values = days.map(({ name }) => sums[name] ?? 0);
         return { name: n === TONES.length - 1 ? "others" : named(items[n].name), tone: colour, values };
       });
     const kinds = items.some((row) => row.cost > 0) ? [...KINDS, ["cost", "Cost"]] : KINDS;
@@ -59,7 +69,18 @@ export function usage(view) {
         ? [
             el(
               "div.columns",
-              kinds.map(([key, title]) => chart(title, days, series(key))),
+              kinds.map(([key, title]) =>
+                el(
+                  "div.panel",
+                  chart({
+                    title: `${title} per day`,
+                    unit: key === "cost" ? COST : UNITS.decimal,
+                    steps: days,
+                    ticks: dayTicks(days),
+                    series: series(key),
+                  }),
+                ),
+              ),
             ),
             table("Usage", [`${sentence(by)}.main`, ...kinds.map(([, title]) => `${title}.num`)], items, "name", (row) => [
               named(row.name),
