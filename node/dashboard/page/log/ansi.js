@@ -4,6 +4,7 @@
 
 import { el } from "../lib/all.js";
 import { indexed, readable } from "./colours.js";
+import { withLinks } from "./links.js";
 
 const PLAIN = { classes: "", vars: {} };
 // Colours, other control sequences, titles or links of the terminal, and single control characters.
@@ -29,7 +30,7 @@ export function carry(before, line) {
 /** @param {string[]} carried see `carry` @returns {(Node | string)[]} */
 export function draw(line, carried = []) {
   const text = carried.join("") + (line.endsWith("\r") ? line.slice(0, -1) : line);
-  return /[\x1b\r\b]/.test(text) ? runs(terminal(text)) : [text];
+  return withLinks(/[\x1b\r\b]/.test(text) ? runs(terminal(text)) : [{ text, wrap: String }]);
 }
 
 /** Each character with the pen that wrote it. */
@@ -102,16 +103,17 @@ function penOf({ flags, colour, ground }) {
   };
 }
 
+/** Joins neighbouring cells that have the same pen. @returns {import("./links.js").Run[]} */
 function runs(cells) {
-  const nodes = [];
+  const found = [];
   for (let from = 0; from < cells.length;) {
     const pen = cells[from]?.[1] ?? PLAIN;
     let text = "";
     let to = from;
     for (; to < cells.length && (cells[to]?.[1] ?? PLAIN) === pen; to++) text += cells[to]?.[0] ?? " ";
     from = to;
-    if (pen === PLAIN) nodes.push(text);
-    else nodes.push(el("span", { class: pen.classes || null, vars: pen.vars }, text));
+    const styled = (part) => el("span", { class: pen.classes || null, vars: pen.vars }, part);
+    found.push({ text, wrap: pen === PLAIN ? String : styled });
   }
-  return nodes;
+  return found;
 }
