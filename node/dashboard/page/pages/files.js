@@ -21,6 +21,7 @@ import {
   setFilter,
   table,
 } from "../lib/all.js";
+import { previewButton } from "./preview.js";
 
 /** A link to the outputs of an attempt, if any are kept. @param {Job} job @param {Attempt} attempt */
 export const attemptFiles = (job, { number, outputs }) =>
@@ -85,6 +86,7 @@ export function filesTab(view, list, id) {
     [code(file.kind === "directory" ? `${file.path}/` : file.path), file.target && el("small", `link to ${file.target}`)],
     file.kind === "file" && bytes(file.size),
     ago(file.modified_at),
+    previewButton(file, `${list}/${id}/files/download`, { ...selector, attempt: attempt() }),
     file.kind === "file" && button("Download", () => save({ path: file.path }), { class: "small", "aria-label": `Download ${file.path}` }),
   ];
 
@@ -152,7 +154,7 @@ export function filesTab(view, list, id) {
                   job && totals(kind, job, page.attempt),
                   page.unfinished > 0 && `More may come from ${plural(page.unfinished, "unfinished job")}.`,
                 ]),
-                table("Files", ["Name.main", "Size.num", "Modified.num.wide", "Download"], page.items, null, row),
+                table("Files", ["Name.main", "Size.num", "Modified.num.wide", "Preview.optional", "Download"], page.items, null, row),
               ]
             : page.next_cursor
               ? empty("No file so far matches the pattern.", "The next page may have some.")
