@@ -16,15 +16,21 @@ const MAX_UNFOLDED = 6;
 /** More boxes could not be read. */
 const MAX_BOXES = 200;
 
-/** `filtered` is the address of the pipeline's jobs with some statuses. @param {PipelineJob[]} jobs */
-export function graph(jobs, filtered) {
+/**
+ * @param {PipelineJob[]} jobs
+ * @param {(statuses: string) => string} filtered the address of the pipeline's jobs with some statuses
+ * @param {number} reserved the pixels to leave free beside the graph, if it still fits then
+ */
+export function graph(jobs, filtered, reserved) {
   const boxes = fold(jobs, filtered);
   if (boxes.length > MAX_BOXES || (boxes.length === jobs.length && !jobs.some((job) => job.depends_on.length || job.allowed_failure)))
     return null;
 
   const layers = place(boxes);
   const available = pageWidth();
-  const { isVertical, boxWidth, size, corner } = layout(layers, available);
+  const narrow = layout(layers, available - reserved);
+  const isReadable = narrow.size.width <= available - reserved && narrow.boxWidth >= READABLE_BOX_WIDTH;
+  const { isVertical, boxWidth, size, corner } = isReadable ? narrow : layout(layers, available);
 
   const line = (from, to) => {
     const [start, end] = [corner(from), corner(to)];
@@ -40,7 +46,8 @@ export function graph(jobs, filtered) {
 
   const cells = layers.flat();
   const lines = cells.flatMap((cell) => cell.from.map((from) => line(from, cell)));
-  return [
+  return el(
+    "div.graph-frame",
     el(
       "div.scroll.graph",
       { role: "group", "aria-label": "Jobs and what they depend on" },
@@ -52,7 +59,7 @@ export function graph(jobs, filtered) {
       ),
     ),
     size.width > available && el("p.quiet", "Scroll sideways to see the whole graph."),
-  ];
+  );
 }
 
 function pageWidth() {

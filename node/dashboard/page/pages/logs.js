@@ -67,7 +67,7 @@ function painter() {
 }
 
 /** One item for each line that a terminal would show. In the result of a search, other pieces may be missing between two hits. */
-function wholeLines(items, { isSearch }) {
+export function wholeLines(items, { isSearch }) {
   const sourceOf = (line) => `${line.job_id}.${line.attempt}.${line.stream}`;
   const hiddenBy = redraws();
   const hidden = new Set(items.flatMap((line) => hiddenBy(line, sourceOf(line))));

@@ -39,6 +39,8 @@ import {
 import { filesTab } from "./files.js";
 import { graph } from "./graph.js";
 import { cancelButton, jobTable, repeatsFilter, retryButton, statusFilter } from "./jobs.js";
+import { firstFailure } from "./pipeline-failure.js";
+import { pipelineTimeline } from "./pipeline-timeline.js";
 import { wrong } from "./submit.js";
 import { EXAMPLE, paramLines } from "./templates.js";
 import { NOTIFY_TEXTS, notifyField, teamField } from "./users.js";
@@ -46,6 +48,8 @@ import { NOTIFY_TEXTS, notifyField, teamField } from "./users.js";
 const PLACE = "hodei.pipeline";
 /** More jobs are only listed. */
 const MOST = 1000;
+/** The least width in pixels of a failure beside the graph, with their gap. style.css has the same. */
+const FAILURE_WIDTH = 440;
 const owner = (pipeline) => who(pipeline, "created_by");
 
 /** @type {[string, string][]} */
@@ -179,56 +183,87 @@ function action(pipeline) {
 export function pipeline(view) {
   const id = view.path[1];
   const filter = { status: view.query.get("status"), cursor: view.query.get("cursor") };
-  const wantedFiles = view.query.get("tab") === "files" ? filesTab(view, "pipelines", id) : null;
-  // The graph's layout depends on the width of the page.
-  addEventListener("resize", () => view.reload(), { signal: view.signal });
+  const files = filesTab(view, "pipelines", id);
+  const failure = firstFailure(view, () => draw());
+  /** @type {Schema<"Pipeline">} */
+  let pipeline;
+  /** The jobs with their dependencies; empty if there are too many. @type {PipelineJob[]} */
+  let nodes = [];
+  /** The jobs of the list or of the timeline. @type {Schema<"Page_Job">} */
+  let jobs = { items: [], next_cursor: null };
 
-  const tab = (word, query, current) => navLink(route.to(`pipelines/${id}`, query), word, current);
-  view.keep(async () => {
-    const pipeline = await view.get(`pipelines/${id}`);
-    const files = pipeline.redacted ? null : wantedFiles;
-    const [jobs] = await Promise.all([files ? null : view.get("jobs", { pipeline: id, summary: true, ...filter }), files?.load()]);
-    const drawn = pipeline.job_count > MOST ? [] : (await view.get(`pipelines/${id}/jobs`, { limit: MOST })).items;
+  /** The tabs that a pipeline has, by their names in the address. @param {Schema<"Pipeline">} pipeline */
+  const tabsOf = ({ job_count: size, redacted }) => ({
+    jobs: "Jobs",
+    ...(size > 0 && size <= MOST && { timeline: "Timeline" }),
+    ...(!redacted && { files: "Files" }),
+  });
+  const shownTab = (pipeline) => Object.keys(tabsOf(pipeline)).find((tab) => tab === view.query.get("tab")) ?? "jobs";
+
+  const load = async () => {
+    const found = await view.get(`pipelines/${id}`);
+    const tab = shownTab(found);
+    const query = tab === "timeline" ? { limit: MOST } : { summary: true, ...filter };
+    const [listed, drawn] = await Promise.all([
+      tab === "files" ? jobs : view.get("jobs", { pipeline: id, ...query }),
+      found.job_count > MOST ? null : view.get(`pipelines/${id}/jobs`, { limit: MOST }),
+      tab === "files" && files.load(),
+    ]);
+
+    [pipeline, jobs, nodes] = [found, listed, drawn?.items ?? []];
+    failure.update(pipeline.redacted ? [] : nodes);
     view.title(pipeline.name);
+    draw();
+  };
+
+  const draw = () => {
+    const shown = shownTab(pipeline);
+    const tabLink = ([tab, word]) => navLink(route.to(`pipelines/${id}`, tab === "jobs" ? {} : { tab }), word, tab === shown);
+    const withStatus = (status) => route.to(`pipelines/${id}`, { status });
+    const failed = failure.draw(withStatus("FAILED,TIMEOUT"));
+
     view.show(
       heading("Pipelines", pipeline.name, status(pipeline.status), action(pipeline)),
       pipeline.redacted && privateTo(owner(pipeline), pipeline.team, "parameters, output and files"),
-      facts([
-        ["About", pipeline.description],
-        ["Jobs", count(pipeline.job_count)],
-        ["Created", ago(pipeline.created_at)],
-        ["Duration", took(pipeline.started_at, pipeline.completed_at)],
-        ["By", owner(pipeline)],
-        ["Team", pipeline.team],
-        ["Notifies", NOTIFY_TEXTS[pipeline.notify ?? ""]],
-        [pipeline.waits_for_limits ? "Waits for the limits" : "Limits", pipeline.limits.join(", ")],
-        ["Parameters", tags(pipeline.params)],
-        ["Labels", tags(pipeline.labels, labelFilter)],
-        ["Template", pipeline.template && link("templates", pipeline.template, pipeline.template)],
-        ["Schedule", pipeline.schedule && link("schedules", pipeline.schedule, pipeline.schedule)],
-        ["Warnings", pipeline.warnings?.map((warning) => el("div", warning))],
-        ["Changed", pipeline.changed ? "by a retry with other files" : null],
-        ["Runs again", pipeline.retry_of_pipeline_id && link("pipelines", pipeline.retry_of_pipeline_id)],
-        ["Id", code(pipeline.id)],
-      ]),
-      graph(drawn, (status) => route.to(`pipelines/${id}`, { status })),
+      summary(pipeline),
+      el("div.outcome", graph(nodes, withStatus, failed ? FAILURE_WIDTH : 0), failed),
       !pipeline.redacted && pipeline.job_count > 0 && el("p", anchor(route.to("logs", { pipeline: id }), "Output of all jobs")),
-      el(
-        "nav.tabs",
-        { "aria-label": "Parts of the pipeline" },
-        tab("Jobs", {}, !files),
-        !pipeline.redacted && tab("Files", { tab: "files" }, Boolean(files)),
-      ),
-      files?.draw(),
-      jobs && [
-        filters(statusFilter()),
-        jobs.items.length
-          ? jobTable(jobs.items)
-          : filter.status || filter.cursor
-            ? empty("No job of the pipeline is in this state.")
-            : empty("The pipeline has no jobs.", "Add one with its ", code("pipeline_id"), "."),
-        pager(jobs.next_cursor),
-      ],
+      el("nav.tabs", { "aria-label": "Parts of the pipeline" }, Object.entries(tabsOf(pipeline)).map(tabLink)),
+      shown === "files" && files.draw(),
+      shown === "timeline" && pipelineTimeline(pipeline, nodes, jobs.items),
+      shown === "jobs" && [filters(statusFilter()), jobList(jobs.items, filter), pager(jobs.next_cursor)],
     );
-  }, "job");
+  };
+
+  // The graph's layout depends on the width of the page.
+  addEventListener("resize", () => pipeline && draw(), { signal: view.signal });
+  view.keep(load, "job");
+}
+
+/** @param {Schema<"Pipeline">} pipeline */
+const summary = (pipeline) =>
+  facts([
+    ["About", pipeline.description],
+    ["Jobs", count(pipeline.job_count)],
+    ["Created", ago(pipeline.created_at)],
+    ["Duration", took(pipeline.started_at, pipeline.completed_at)],
+    ["By", owner(pipeline)],
+    ["Team", pipeline.team],
+    ["Notifies", NOTIFY_TEXTS[pipeline.notify ?? ""]],
+    [pipeline.waits_for_limits ? "Waits for the limits" : "Limits", pipeline.limits.join(", ")],
+    ["Parameters", tags(pipeline.params)],
+    ["Labels", tags(pipeline.labels, labelFilter)],
+    ["Template", pipeline.template && link("templates", pipeline.template, pipeline.template)],
+    ["Schedule", pipeline.schedule && link("schedules", pipeline.schedule, pipeline.schedule)],
+    ["Warnings", pipeline.warnings?.map((warning) => el("div", warning))],
+    ["Changed", pipeline.changed ? "by a retry with other files" : null],
+    ["Runs again", pipeline.retry_of_pipeline_id && link("pipelines", pipeline.retry_of_pipeline_id)],
+    ["Id", code(pipeline.id)],
+  ]);
+
+/** @param {Job[]} jobs */
+function jobList(jobs, filter) {
+  if (jobs.length) return jobTable(jobs);
+  if (filter.status || filter.cursor) return empty("No job of the pipeline is in this state.");
+  return empty("The pipeline has no jobs.", "Add one with its ", code("pipeline_id"), ".");
 }
