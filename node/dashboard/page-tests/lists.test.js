@@ -190,14 +190,14 @@ describe("lists", { concurrency: 3 }, () => {
     });
 
     for (const [minutes, range] of [
-      [2, "5 min ago"],
-      [70, "2 h ago"],
-      [1000, "24 h ago"],
+      [2, "last 5 min"],
+      [70, "last 2 h"],
+      [1000, "last 24 h"],
     ]) {
       age = minutes * 60_000;
       await page.go("limits");
       await page.go("");
-      await page.locator(".ends", { hasText: range }).first().waitFor();
+      await page.locator("figcaption", { hasText: range }).first().waitFor();
     }
   });
 
@@ -221,14 +221,10 @@ describe("lists", { concurrency: 3 }, () => {
   use("a running job shows what it uses beside its request", "", async (page) => {
     const job = await api("jobs", { spec: { run: "sleep 600", resources: { memory_mb: 64 } } });
     await page.go(`jobs/${job.id}`);
-    await page
-      .locator(".sparks figure", { hasText: /Memory[\d.]+ MiB of 64 MiB/ })
-      .locator("rect")
-      .nth(1)
-      .waitFor();
+    await page.locator(".chart", { hasText: /Memorypeak [\d.]+ MiB of 64 MiB/ }).waitFor();
     await page.locator(".facts", { hasText: /Requested64 MiBUsing[\d.]+ cores/ }).waitFor();
     await cancel(job);
-    await page.locator(".sparks").waitFor({ state: "detached" });
+    await page.locator("dt", { hasText: "Using" }).waitFor({ state: "detached" });
   });
 
   use("each page is reached through its group, and workers show no internal labels", "", async (page) => {
@@ -296,7 +292,10 @@ describe("arrays and pipelines", { concurrency: 3 }, () => {
     await page.getByRole("button", { name: "Queue" }).click();
     await page.getByRole("columnheader", { name: "Queue" }).waitFor();
     const { first_day: first, last_day: last, items } = await api("usage?since=7d&by=queue");
-    assert.equal(await page.locator(".chart").first().locator("g").count(), (Date.parse(last) - Date.parse(first)) / 86400e3 + 1);
+    for (const [key, day] of Object.entries({ Home: first, End: last })) {
+      await page.getByRole("application", { name: "Core hours" }).press(key);
+      await page.locator("#tooltip", { hasText: day }).waitFor();
+    }
     await page.getByRole("cell", { name: items[0].name, exact: true }).waitFor();
   });
 

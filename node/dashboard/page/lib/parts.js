@@ -15,14 +15,16 @@ export const panel = part("panel");
 
 /**
  * A column is a heading with classes, such as "Age.num.wide": `num` aligns numbers, `wide` vanishes on narrow screens, and `optional`
- * if it is empty. The field `key` tells the items apart.
+ * if it is empty. `ascending` or `descending` marks the column by which the rows are sorted.
+ * The field `key` tells the items apart.
  * @template T @param {T[]} items @param {NoInfer<keyof T> | null} key @param {(item: T) => Child[]} cells
  */
 export function table(label, columns, items, key, cells) {
   const rows = items.map(cells);
   const heads = columns.map((column, n) => {
     const [name, ...kinds] = Array.isArray(column) ? column : column.split(".");
-    return { name, props: { class: kinds.join(" "), hidden: kinds.includes("optional") && !rows.some((row) => row[n]) } };
+    const order = kinds.find((kind) => kind === "ascending" || kind === "descending");
+    return { name, order, props: { class: kinds.join(" "), hidden: kinds.includes("optional") && !rows.some((row) => row[n]) } };
   });
   const element = el(
     "table",
@@ -31,7 +33,7 @@ export function table(label, columns, items, key, cells) {
       "thead",
       el(
         "tr",
-        heads.map(({ name, props }) => el("th", { scope: "col", ...props }, name)),
+        heads.map(({ name, order, props }) => el("th", { scope: "col", "aria-sort": order, ...props }, name)),
       ),
     ),
     el(

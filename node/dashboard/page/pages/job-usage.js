@@ -1,97 +1,161 @@
-// What a running job uses, beside what it requested. The cluster keeps no history, so the charts begin when the page is opened.
+// What a job uses over time, beside what it requested: a chart for each resource, with the attempts and checkpoints marked.
 
-import { count, el, size, svg } from "../lib/all.js";
+import { el, exact, field, ifAllowed, now, select } from "../lib/all.js";
+import { legend, UNITS } from "../charts/axes.js";
+import { chart } from "../charts/chart.js";
 
-const POLL_INTERVAL_MS = 2000;
-const MAX_SAMPLES = 60;
-const HEIGHT = 32;
+/** Each request for a running attempt goes to its agent. */
+const POLL_INTERVAL_MS = 5000;
+/** The last part of a history may be stored after its attempt has ended. */
+const UPLOAD_DELAY_MS = 15_000;
 
-/** @param {View} view @param {() => void} changed */
-export function liveUsage(view, id, changed) {
-  /** @type {Schema<"LiveUsage">[]} */
-  let samples = [];
-  let text = null;
-  let attempt = 0;
-  let isRunning = false;
+/** @typedef {Schema<"UsageHistory">} UsageHistory */
+
+/** @param {View} view @param {string} id @param {() => void} changed */
+export function jobUsage(view, id, changed) {
+  /** @type {Job} */
+  let job;
+  /** @type {UsageHistory[]} */
+  let histories = [];
+  /** The server's words for what the running attempt uses now. @type {string | null | undefined} */
+  let liveText = null;
+  /** The number of the only attempt that the charts show; 0 for all attempts. */
+  let chosenAttempt = 0;
+  /** The number of attempts that had ended when the history was last loaded, if the history can no longer change. */
+  let finalAttempts = 0;
   let isPolling = false;
 
+  const isRunning = () => job.status === "RUNNING";
+  const endedAttempts = () => job.attempts.filter((attempt) => attempt.started_at && attempt.completed_at);
+  const isOutdated = () => !job.array && !job.redacted && (isRunning() || endedAttempts().length !== finalAttempts);
+
+  async function load() {
+    const attempts = endedAttempts();
+    const isFinal = !isRunning() && attempts.every((attempt) => now() - Date.parse(attempt.completed_at ?? "") > UPLOAD_DELAY_MS);
+    const [found, live] = await Promise.all([
+      ifAllowed(view.optional(`jobs/${id}/history`)),
+      isRunning() ? view.get(`jobs/${id}`, { live: true }) : null,
+    ]);
+
+    histories = found?.items.filter((history) => history.memory_mb.length) ?? [];
+    liveText = live?.summary?.live ? live.summary.used : null;
+    finalAttempts = isFinal ? attempts.length : -1;
+  }
+
   async function poll() {
-    isPolling = isRunning && !view.signal.aborted;
+    isPolling = isOutdated() && !view.signal.aborted;
     if (!isPolling) return;
-    if (!document.hidden) await sample();
+
+    // After a failure the charts stay as they are. The job's own requests report the trouble.
+    if (!document.hidden) await load().then(changed, () => undefined);
     setTimeout(poll, POLL_INTERVAL_MS);
   }
 
-  async function sample() {
-    const summary = await view.get(`jobs/${id}`, { live: true }).then(
-      (job) => job.summary,
-      () => null,
-    );
-    text = summary?.live ? summary.used : null;
-    if (summary?.live) samples = [...samples, summary.live].slice(-MAX_SAMPLES);
-    changed();
+  function attemptChoice() {
+    const options = [[0, "All attempts"], ...histories.map(({ attempt }) => [attempt, `Attempt ${attempt}`])];
+    const onchange = (event) => {
+      chosenAttempt = Number(event.target.value);
+      changed();
+    };
+    return field("Charts of", select(options, chosenAttempt, { onchange }));
   }
 
   return {
-    /** @param {Job} job */
-    follow(job) {
-      isRunning = job.status === "RUNNING" && !job.array && !job.redacted;
-      if (job.attempts.length !== attempt) samples = [];
-      attempt = job.attempts.length;
+    /** @param {Job} newest */
+    follow(newest) {
+      job = newest;
       if (!isPolling) poll();
     },
-    text: () => (isRunning ? text : null),
-    /** @param {Job} job */
-    draw: (job) => isRunning && text !== null && el("div.sparks", { key: "usage" }, charts(samples, job.spec?.resources)),
+
+    text: () => (isRunning() ? liveText : null),
+
+    draw() {
+      if (!histories.length || job.redacted) return null;
+
+      const chosen = histories.filter(({ attempt }) => attempt === chosenAttempt);
+      const { figures, keys } = charts(job, chosen.length ? chosen : histories);
+      return el(
+        "section.history",
+        { key: "usage", "aria-label": "Resource usage" },
+        el("div.charts", figures),
+        el("div.filters", legend(keys), histories.length > 1 && attemptChoice()),
+      );
+    },
   };
 }
 
-/** @param {Schema<"LiveUsage">[]} samples */
-function charts(samples, requested) {
-  const gpus = samples.at(-1)?.gpus ?? [];
-  const ofGpus = (key) => samples.map((one) => one.gpus.reduce((sum, gpu) => sum + (gpu[key] ?? 0), 0));
-  const reports = (key) => gpus.some((gpu) => gpu[key] !== null);
-  const rounded = (value) => count(Math.round(value * 10) / 10);
-  return [
-    spark(
-      "Cores",
-      samples.map((one) => one.cpu_millis / 1000),
-      requested?.cpu_cores,
-      rounded,
-    ),
-    spark(
-      "Memory",
-      samples.map((one) => one.memory_mb),
-      requested?.memory_mb,
-      size,
-    ),
-    reports("utilization_percent") &&
-      spark(
-        "GPUs busy",
-        ofGpus("utilization_percent").map((sum) => sum / 100),
-        gpus.length,
-        rounded,
-      ),
-    reports("memory_mb") && spark("GPU memory", ofGpus("memory_mb"), ofGpus("total_memory_mb").at(-1), size),
+/** The charts of some attempts on one time axis, and the entries of their legend. @param {Job} job @param {UsageHistory[]} histories */
+function charts(job, histories) {
+  const steps = histories.flatMap((history) => stepsOf(history, job));
+  const marks = histories.flatMap((history) => marksOf(history, job));
+  const times = marks.map(({ at }) => at);
+  // An attempt whose machine died ends later than its history. The axis includes that gap.
+  const period = { from: steps[0].from, to: Math.max(steps[steps.length - 1].to, ...times) };
+
+  /** @param {"cores" | "memory_mb" | "gpu_percent" | "gpu_memory_mb"} key @param {Unit} unit @param {Partial<ChartOptions>} options */
+  const figure = (title, key, unit, options) => {
+    const values = histories.flatMap((history) => history.memory_mb.map((_, n) => history[key][n] ?? null));
+    if (values.every((value) => value === null)) return null;
+
+    const isPeak = unit === UNITS.mebibytes;
+    const figure = isPeak ? `peak ${unit.write(Math.max(...values.map(Number)))}` : `mean ${unit.write(mean(values, steps))}`;
+    const note = options.limit ? `${figure} of ${unit.write(options.limit.value)}` : figure;
+    const series = [{ name: isPeak ? "Peak" : "Mean", tone: "busy", values }];
+    return chart({ title, note, unit, shape: "area", period, steps, series, marks, ...options });
+  };
+
+  const limit = (name, value) => (value ? { name, value } : null);
+  const cores = limit("Requested", job.spec?.resources.cpu_cores);
+  const memory = limit("Requested", job.spec?.resources.memory_mb);
+  const gpuMemory = limit("Installed", histories.at(-1)?.gpu_total_memory_mb);
+  const figures = [
+    figure("Cores", "cores", UNITS.decimal, { limit: cores, minTop: 1 }),
+    figure("Memory", "memory_mb", UNITS.mebibytes, { limit: memory }),
+    figure("GPU utilization", "gpu_percent", UNITS.percent, { minTop: 100 }),
+    figure("GPU memory", "gpu_memory_mb", UNITS.mebibytes, { limit: gpuMemory }),
   ];
+
+  const limitNames = [(cores ?? memory)?.name, gpuMemory && "GPU memory installed"].filter(Boolean);
+  const markKeys = Object.entries(MARK_NAMES).map(([tone, name]) => ({ tone, name }));
+  const keys = markKeys.filter(({ tone }) => marks.some((mark) => mark.tone === tone));
+  if (limitNames.length) keys.unshift({ tone: "limit", name: limitNames.join(", or ") });
+  return { figures, keys };
 }
 
-/** A bar for each value, with the newest on the right, and a line at what was requested. */
-function spark(name, values, requested, write) {
-  const top = Math.max(requested || 1, ...values) * 1.1;
-  const level = (value) => HEIGHT - (value / top) * HEIGHT;
-  const caption = write(values.at(-1)) + (requested ? ` of ${write(requested)}` : "");
-  const bars = values.map((value, n) =>
-    svg("rect", { x: MAX_SAMPLES - values.length + n, y: level(value), width: 0.8, height: HEIGHT - level(value) }),
-  );
-  return el(
-    "figure",
-    el("figcaption", el("span.quiet", name), el("span.num", caption)),
-    svg(
-      "svg",
-      { viewBox: `0 0 ${MAX_SAMPLES} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
-      bars,
-      requested > 0 && svg("line", { x2: MAX_SAMPLES, y1: level(requested), y2: level(requested) }),
-    ),
-  );
+/** @param {UsageHistory} history @param {Job} job @returns {Step[]} */
+function stepsOf({ attempt, started_at: startedAt, step_ms: stepMs, duration_ms: durationMs, memory_mb: samples }, job) {
+  const start = Date.parse(startedAt ?? "");
+  return samples.map((_, n) => {
+    const from = start + n * stepMs;
+    const to = Math.max(from + 1, Math.min(from + stepMs, start + durationMs));
+    return { from, to, name: job.attempts.length > 1 ? `${exact(from)}, attempt ${attempt}` : undefined };
+  });
+}
+
+const MARK_NAMES = { attempt: "Attempt started", unsuccessful: "Attempt ended without success", checkpoint: "Checkpoint saved" };
+
+/** @param {UsageHistory} history @param {Job} job @returns {Mark[]} */
+function marksOf({ attempt: number, started_at: startedAt, checkpoints }, job) {
+  const mark = (tone, time, name) => ({ tone, at: Date.parse(time), name: `${exact(time)}: ${name}` });
+  const marks = checkpoints.map((time) => mark("checkpoint", time, "checkpoint saved"));
+  if (job.attempts.length > 1) marks.push(mark("attempt", startedAt, `attempt ${number} started`));
+
+  const attempt = job.attempts.find((one) => one.number === number);
+  if (attempt?.completed_at && attempt.status !== "COMPLETED") {
+    marks.push(mark("unsuccessful", attempt.completed_at, attempt.result_text ?? `attempt ${number} ended`));
+  }
+  return marks;
+}
+
+/** The mean of the measured values, weighted by the length of their steps. @param {(number | null)[]} values @param {Step[]} steps */
+function mean(values, steps) {
+  let sum = 0;
+  let duration = 0;
+  for (const [n, { from, to }] of steps.entries()) {
+    const value = values[n];
+    if (value === null) continue;
+    sum += value * (to - from);
+    duration += to - from;
+  }
+  return sum / duration;
 }

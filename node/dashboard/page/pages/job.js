@@ -2,7 +2,6 @@
 
 import {
   ago,
-  anchor,
   attempt as attempted,
   button,
   code,
@@ -14,25 +13,20 @@ import {
   ended,
   exact,
   facts,
-  filters,
   heading,
+  jobName,
   link,
   may,
-  jobName,
   mayRerunJobs,
   navLink,
-  pager,
   post,
   privateTo,
   progress,
-  reason,
   route,
   stateOf,
   status,
-  table,
   tags,
   timeLeft,
-  took,
   waiting,
   who,
 } from "../lib/all.js";
@@ -41,17 +35,17 @@ import { checkpointFact, resumeButton } from "./checkpoints.js";
 import { attemptFiles, filesTab } from "./files.js";
 import { jobLog } from "./job-log.js";
 import { markButtons } from "./job-mark.js";
+import { runTable } from "./job-runs.js";
 import { updateButton } from "./job-update.js";
-import { liveUsage } from "./job-usage.js";
-import { cancelButton, duration, GROUPS, host, jobLink, retryButton, statusFilter } from "./jobs.js";
+import { jobUsage } from "./job-usage.js";
+import { cancelButton, duration, host, jobLink, retryButton } from "./jobs.js";
 import { placement } from "./placement.js";
+import { taskNoun, tasksTab } from "./tasks.js";
 import { NOTIFY_TEXTS } from "./users.js";
 
 const PRIVATE_TABS = new Set(["log", "files", "definition"]);
 
 const isWhole = ({ runs_alone, spec }) => runs_alone && spec && !spec.omitted;
-
-const part = ({ spec }) => (spec?.machines ? "Rank" : "Task");
 
 /** @param {View} view */
 export function job(view) {
@@ -60,15 +54,12 @@ export function job(view) {
   let job;
   /** @type {Explanation | null} */
   let explanation = null;
-  /** @type {Schema<"Page_Task"> | null} */
-  let tasks = null;
-  const filter = { status: view.query.get("status"), cursor: view.query.get("cursor") };
 
   const load = async () => {
     job = await view.get(`jobs/${id}`, { summary: true });
     usage.follow(job);
     if (tab() === "placement" || (job.status === "RUNNING" && !job.array)) explanation = await view.get(`jobs/${id}/explain`);
-    if (tab() === "tasks") tasks = await view.get(`jobs/${id}/tasks`, filter);
+    if (tab() === "tasks") await tasks.load(job);
     if (tab() === "files") await files.load(job);
     view.title(jobName(job));
     log.update(job);
@@ -82,7 +73,8 @@ export function job(view) {
   };
 
   const log = jobLog(view, id);
-  const usage = liveUsage(view, id, () => draw());
+  const usage = jobUsage(view, id, () => draw());
+  const tasks = tasksTab(view, id);
   const files = filesTab(view, "jobs", id);
 
   const draw = () => {
@@ -95,11 +87,11 @@ export function job(view) {
       heading("Jobs", jobName(job), status(stateOf(job)), actions(job, view.reload)),
       job.redacted && privateTo(who(job, "submitted_by"), job.team, "command, output and files"),
       summary(job, explanation?.progress, usage.text()),
-      usage.draw(job),
+      usage.draw(),
       el(
         "nav.tabs",
         { "aria-label": "Parts of the job" },
-        array ? link("tasks", `${part(job)}s`) : link("log", "Log"),
+        array ? link("tasks", `${taskNoun(job)}s`) : link("log", "Log"),
         !((array && ended(job.status)) || (job.spec?.machines && !waiting(job.status))) &&
           link("placement", waits ? "Why it waits" : "Placement"),
         !array && link("attempts", attempts.length > 1 ? `Attempts (${attempts.length})` : "Attempts"),
@@ -111,7 +103,7 @@ export function job(view) {
         "div",
         { key: `tab ${shown}` },
         shown === "placement" && placement(explanation, job),
-        shown === "tasks" && taskList(job, tasks),
+        shown === "tasks" && tasks.draw(job),
         shown === "attempts" && (attempts.length ? attemptList(job) : empty("No worker has been chosen yet.")),
         shown === "files" && files.draw(job),
         shown === "definition" && [
@@ -159,7 +151,7 @@ function actions(job, reload) {
 function summary(job, said, using) {
   return facts([
     ["Task", job.array_id && [`${job.task} of `, link("jobs", job.array_id, jobName({ ...job, task: null }))]],
-    [`${part(job)}s`, job.array && progress(job)],
+    [`${taskNoun(job)}s`, job.array && progress(job)],
     ["Progress", ended(job.status) ? null : said],
     ["Reason", job.summary?.reason],
     ["Host", host(job)],
@@ -188,54 +180,12 @@ function summary(job, said, using) {
   ]);
 }
 
-/** @param {Job} job @param {Schema<"Page_Task"> | null} page */
-function taskList(job, page) {
-  return (
-    page && [
-      filters(statusFilter(GROUPS.filter(([, one]) => one !== "HELD"))),
-      page.items.length
-        ? runs(part(job), page.items, (task) => !job.redacted && task.job_id && jobLink(task.job_id))
-        : empty("No task is in this state."),
-      pager(page.next_cursor, "First", "Next"),
-    ]
-  );
-}
-
 /** @param {Job} job */
 function attemptList(job) {
   const logAddress = ({ number }) => !job.redacted && route.to(`jobs/${job.id}`, { tab: "log", attempt: number });
-  return runs("Attempt", job.attempts.toReversed(), logAddress, (attempt) => attemptFiles(job, attempt));
+  const outputs = { heading: "Outputs.wide.optional", cell: (attempt) => attemptFiles(job, attempt) };
+  return runTable("Attempt", job.attempts.toReversed(), logAddress, [outputs]);
 }
-
-/** @param {Attempt} attempt */
-const imageNote = ({ image_digest: digest, pull_error: error }) =>
-  digest && el("small", { title: digest }, `image ${digest.slice(0, 19)}${error ? `, the engine's copy: ${error}` : ""}`);
-
-/**
- * Attempts or tasks, each with a log at its `address`.
- * @param {(Attempt | Schema<"Task">)[]} items
- * @param {(run: any) => any} [outputs]
- */
-const runs = (noun, items, address, outputs) =>
-  table(
-    `${noun}s`,
-    [[noun, "num"], "Status", "Worker.wide", "Started.num.wide", "Duration.num", "End.main", "Outputs.wide.optional", "Log"],
-    items,
-    "number",
-    (run) => {
-      const href = address(run);
-      return [
-        href ? anchor(href, run.number, "name") : run.number,
-        status(run.status, run.reason?.kind === "taken_back" ? "Evicted" : undefined),
-        run.worker_id && link("workers", run.worker_id, /** @type {any} */ (run).hostname),
-        ago(run.started_at),
-        took(run.started_at, run.completed_at),
-        [reason(run.reason), "entry" in run && run.entry && el("small", `entry: ${run.entry}`), "image_digest" in run && imageNote(run)],
-        outputs?.(run),
-        href && anchor(href, "Log"),
-      ];
-    },
-  );
 
 /** @param {Spec | null | undefined} spec */
 function definition(spec) {
