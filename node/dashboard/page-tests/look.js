@@ -15,6 +15,7 @@ const PAGES = {
   jobs: "jobs",
   pipelines: "pipelines",
   workers: "workers",
+  timeline: "timeline",
   events: "events",
   cluster: "cluster",
   security: "security",

@@ -16,6 +16,7 @@ import { security } from "./pages/security.js";
 import { signIn } from "./pages/sign-in.js";
 import { submit } from "./pages/submit.js";
 import { template, templates } from "./pages/templates.js";
+import { timeline } from "./pages/timeline.js";
 import { usage } from "./pages/usage.js";
 import { users } from "./pages/users.js";
 import { worker, workers } from "./pages/workers.js";
@@ -31,6 +32,7 @@ const PAGES = {
   usage: ["Usage", usage],
   logs: ["Output", logs],
   workers: ["Workers", workers, worker],
+  timeline: ["Timeline", timeline],
   events: ["Events", events],
   cluster: ["Cluster", cluster],
   users: ["Users and teams", users],
@@ -42,7 +44,7 @@ const PAGES = {
 const GROUPS = {
   Overview: [""],
   Jobs: ["jobs", "pipelines", "templates", "schedules", "logs"],
-  Resources: ["workers", "limits", "usage"],
+  Resources: ["workers", "timeline", "limits", "usage"],
   Cluster: ["cluster", "events", "users", "security", "audit"],
   Submit: ["submit"],
 };

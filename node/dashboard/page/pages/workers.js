@@ -41,6 +41,7 @@ import {
   workerName,
 } from "../lib/all.js";
 import { jobTable } from "./jobs.js";
+import { loadTimeline, timelineSection } from "./timeline.js";
 
 const MAX_RECENT_JOBS = 50;
 const MAX_LIVE_JOBS = 1_000;
@@ -210,10 +211,11 @@ export function worker(view) {
   const id = view.path[1];
   const query = { worker: id, summary: true };
   const load = async () => {
-    const [found, jobs, live] = await Promise.all([
+    const [found, jobs, live, timeline] = await Promise.all([
       view.get(`workers/${id}`),
       withoutRepeats(view, "jobs", { ...query, limit: MAX_RECENT_JOBS }),
       view.get("jobs", { ...query, status: "RUNNING,SCHEDULED", limit: MAX_LIVE_JOBS }),
+      loadTimeline(view, { worker: id }),
     ]);
     const liveIds = new Set(live.items.map((job) => job.id));
     jobs.items = [...live.items.toSorted(byRequest), ...jobs.items.filter((job) => !liveIds.has(job.id))];
@@ -247,6 +249,7 @@ export function worker(view) {
           ["Id", code(worker.id)],
         ]),
       ),
+      timelineSection(timeline),
       section(
         "Its jobs",
         jobs.items.length
