@@ -10,76 +10,113 @@ import {
   count,
   el,
   empty,
+  exact,
   facts,
   field,
   head,
   input,
   may,
+  now,
   plural,
   post,
   rowForm,
   section,
   select,
   send,
-  span,
   status,
   table,
   who,
 } from "../lib/all.js";
+import { clusterPicture, elections } from "./cluster-picture.js";
 
-/** @param {View} view */
+const KEYS_RELOAD_INTERVAL_MS = 10_000;
+
+/** Any node reports the cluster's status, but listing keys needs a leader. So the status never waits for the keys. @param {View} view */
 export function cluster(view) {
-  /** The secret of a new key. It is shown once. */
-  let made = null;
+  /** @type {Cluster} */
+  let cluster;
+  let loadedAt = 0;
+  let isStale = false;
+  const keys = apiKeys(view, () => draw());
 
   const load = async () => {
-    const [cluster, keys] = await Promise.all([view.get("cluster"), all("keys", view.signal)]);
-    const { state, text } = health(cluster);
-    // Keys that have ended are listed for a week.
-    const valid = keys.filter((key) => key.state === "valid");
+    try {
+      cluster = await view.get("cluster");
+      [loadedAt, isStale] = [now(), false];
+      keys.refresh();
+    } catch (failure) {
+      isStale = true;
+      throw failure;
+    } finally {
+      if (cluster) draw();
+    }
+  };
+
+  const draw = () => {
+    const { state, text } = isStale ? { state: "UNKNOWN", text: `as of ${exact(loadedAt)}` } : health(cluster);
     view.show(
       head("Cluster", status(state, text)),
+      // The class `moving` reloads the page often, because an election sends no event while it lasts.
+      el("div", { class: isStale ? "moving stale" : "moving" }, clusterPicture(cluster)),
       el("ul.warnings", cluster.findings.filter(isShown).map(finding)),
-      nodes(cluster),
       facts([
         ["Term", count(cluster.term)],
         ["Feature level", cluster.feature_level],
         ["Rights", cluster.rights],
         ["Id", code(cluster.cluster_id)],
       ]),
-      section(
-        "API keys",
-        made && el("div.made", { role: "status" }, el("p", "Copy the key now. It is not shown again."), command(made)),
-        valid.length ? keyTable(valid, load) : empty("You have no API keys.", "Programs and browsers sign in with one."),
-        may("user") &&
-          form(async (fields) => {
-            made = (await post("keys", fields)).key;
-            await load();
-          }),
-      ),
+      elections(cluster),
+      keys.draw(),
     );
   };
+
   view.keep(load, "node");
 }
 
-/** @param {Cluster} cluster */
-function nodes(cluster) {
-  const newest = Math.max(...cluster.nodes.map((node) => node.applied_index));
-  return table(
-    "Nodes",
-    ["Status.state", "Node.num", "Address.main", "Role.wide", "Behind.num", "Heard from.num.wide", "Version.wide"],
-    cluster.nodes,
-    "id",
-    (node) => [
-      status(node.healthy ? "HEALTHY" : "UNREACHABLE", node.healthy ? "Healthy" : "Unhealthy"),
-      node.id,
-      node.address,
-      node.id === cluster.leader ? "leader" : node.role,
-      count(newest - node.applied_index),
-      typeof node.heard_ms_ago !== "number" ? "never" : `${span(node.heard_ms_ago)} ago`,
-      node.version,
-    ],
-  );
+/** @param {View} view @param {() => void} changed */
+function apiKeys(view, changed) {
+  /** @type {any[] | null} */
+  let valid = null;
+  let problem = "";
+  /** The secret of a new key. It is shown once. */
+  let secret = null;
+  let newestRequest = 0;
+  let reloadAt = 0;
+
+  const load = async () => {
+    const request = ++newestRequest;
+    reloadAt = Infinity;
+    const answer = await all("keys", view.signal).catch((failure) => failure);
+    if (request !== newestRequest) return;
+
+    // Keys that have ended are listed for a week.
+    if (Array.isArray(answer)) valid = answer.filter((key) => key.state === "valid");
+    problem = answer.message ?? "";
+    reloadAt = problem ? 0 : Date.now() + KEYS_RELOAD_INTERVAL_MS;
+    changed();
+  };
+
+  const create = async (fields) => {
+    secret = (await post("keys", fields)).key;
+    await load();
+  };
+
+  const list = () => {
+    if (problem) return empty("The keys cannot be listed now.", problem);
+    if (!valid) return el("p.quiet", "Reading…");
+    return valid.length ? keyTable(valid, load) : empty("You have no API keys.", "Programs and browsers sign in with one.");
+  };
+
+  return {
+    refresh: () => Date.now() >= reloadAt && load(),
+    draw: () =>
+      section(
+        "API keys",
+        secret && el("div.made", { key: "secret", role: "status" }, el("p", "Copy the key now. It is not shown again."), command(secret)),
+        el("div", list()),
+        may("user") && form(create),
+      ),
+  };
 }
 
 const keyTable = (keys, load) =>
