@@ -33,7 +33,7 @@ export function resumeButton(job) {
       el(
         "form",
         { method: "dialog" },
-        el("div.filters", field("Resume from", resume), field("Timeout", timeout)),
+        el("div.settings", field("Resume from", resume), field("Timeout", timeout)),
         el(
           "div.actions",
           button("Close", (event) => event.target.closest("dialog").close("")),
