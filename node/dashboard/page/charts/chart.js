@@ -92,11 +92,13 @@ function cursorModel({ unit, steps, series, limit, marks = [] }, x) {
       if (!steps[index]) return null;
 
       const { from, to, name = exact(from) } = steps[index];
+      // A mark in a gap belongs to the step before the gap.
+      const isInStep = ({ at }) => (index === 0 || at >= from) && at < (steps[index + 1]?.from ?? Infinity);
       const content = [
         el("strong", name),
         series.map(({ tone, name, values }) => row(tone, name, values[index] ?? null)),
         limit && row("limit", limit.name, limit.value),
-        marks.filter(({ at }) => stepAt(x(at)) === index).map(({ name }) => el("small", name)),
+        marks.filter(isInStep).map(({ name }) => el("small", name)),
       ];
       return { plot, left: x(from), right: x(to), content };
     },

@@ -5,12 +5,14 @@
 import { ago, count, el, empty, exact, plural, section, span, status, svg, table } from "../lib/all.js";
 
 const MAX_AGENT_DOTS = 60;
+/** A node that was silent for longer does not answer. */
+const MAX_SILENCE_MS = 2000;
 
 /** @param {Cluster} cluster */
 export function clusterPicture(cluster) {
   const nodes = cluster.nodes.toSorted((a, b) => a.id - b.id);
   const newest = Math.max(...nodes.map((node) => node.applied_index));
-  const cards = nodes.map((node) => card(node, node.id === cluster.leader, newest - node.applied_index));
+  const cards = nodes.map((node) => card(node, cluster.leader, newest - node.applied_index));
 
   return el(
     "div.picture",
@@ -42,17 +44,26 @@ function arcs(nodes, leader, direction) {
   );
 }
 
-/** `lag` is the number of log entries that the node has yet to apply. @param {Schema<"Node">} node @param {boolean} isLeader */
-function card(node, isLeader, /** @type {number} */ lag) {
+/** Without a majority no node is healthy, so the picture tells those that still run from the others. @param {Schema<"Node">} node */
+function condition(node, leader) {
+  if (node.healthy) return { kind: "healthy", shown: status("HEALTHY", "Healthy") };
+  if ((node.heard_ms_ago ?? Infinity) > MAX_SILENCE_MS) return { kind: "silent", shown: status("UNREACHABLE", "Does not answer") };
+  return { kind: "unhealthy", shown: status("LACKING", leader ? "Unhealthy" : "Waits for a leader") };
+}
+
+/** `lag` is the number of log entries that the node has yet to apply. @param {Schema<"Node">} node */
+function card(node, leader, /** @type {number} */ lag) {
+  const isLeader = node.id === leader;
+  const { kind, shown } = condition(node, leader);
   const role = isLeader ? "Leader" : node.role === "voter" ? "Follower" : "Learner";
   const heard = typeof node.heard_ms_ago === "number" ? `heard from ${span(node.heard_ms_ago)} ago` : "never heard from";
 
   return el(
     "li",
-    { key: node.id, class: ["member", isLeader && "leader", !node.healthy && "unhealthy"].filter(Boolean).join(" ") },
+    { key: node.id, class: `member ${kind}${isLeader ? " leader" : ""}` },
     el("header", el("strong", `Node ${node.id}`), el("span.role", role)),
-    el("div", node.healthy ? status("HEALTHY", "Healthy") : status("UNREACHABLE", "Unhealthy")),
-    el("div", lag ? `${count(lag)} ${lag === 1 ? "entry" : "entries"} behind` : "Up to date", el("small", `, ${heard}`)),
+    el("div", shown),
+    el("div", `${count(lag)} ${lag === 1 ? "entry" : "entries"} behind`, el("small", `, ${heard}`)),
     agents(node.agents),
     el("small", `${node.address} · ${node.version}`),
   );

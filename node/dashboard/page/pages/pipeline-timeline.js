@@ -38,7 +38,7 @@ export function pipelineTimeline(pipeline, nodes, jobs) {
       key: job.id,
       name: jobName(job) + (isCritical ? ", on the critical path" : ""),
       label: [shape(stateOf(job)), link("jobs", job.id, jobName(job))],
-      kind: isCritical ? "critical" : "",
+      kind: isCritical ? "job critical" : "job",
       note: ran ? span(ran) : "–",
       bars,
     };
@@ -89,7 +89,7 @@ function barsOf({ job, dependencies, created, ready, end }, present) {
   const addUntil = (/** @type {number} */ time, tone, ...details) => {
     const to = Math.min(time, end);
     if (to <= from) return;
-    bars.push({ from, to, tone, isOpen: to === present, href: jobLink(job.id), details: () => details });
+    bars.push({ from, to, tone, text: tone === "idle" ? "" : span(to - from), isOpen: to === present, href: jobLink(job.id), details: () => details });
     from = to;
   };
   const time = (at) => (at ? Date.parse(at) : end);
