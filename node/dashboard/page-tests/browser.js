@@ -3,6 +3,7 @@
 // HODEI_PAGE_FILES: a directory, such as node/dashboard/page, from which the page's scripts and styles are taken. This tries a changed
 // page without a build.
 
+import { existsSync } from "node:fs";
 import { join } from "node:path";
 
 import { chromium } from "playwright-core";
@@ -37,7 +38,12 @@ export async function open(browser, path = "", { key = cluster.key, below = "", 
   });
   const inside = (request) => request.url().replace(cluster.url + below, cluster.url);
   if (below) await context.route(`${cluster.url}${below}**`, (route) => route.continue({ url: inside(route.request()) }));
-  if (FILES) await context.route(/\.(js|css)$/, (route) => route.fulfill({ path: join(FILES, new URL(inside(route.request())).pathname) }));
+  const serveFromDirectory = (route) => {
+    // The node's index.html may preload a file that has been removed since the node was built.
+    const path = join(FILES, new URL(inside(route.request())).pathname);
+    return route.fulfill(existsSync(path) ? { path } : { status: 404 });
+  };
+  if (FILES) await context.route(/\.(js|css)$/, serveFromDirectory);
   // Requests without an answer yet, but for streams, which have no end.
   const open = new Set();
   page.on("request", (request) => /\/api\/(?!.*\/stream)/.test(request.url()) && open.add(request));

@@ -1,14 +1,12 @@
 // Every page as people see it: colours, widths, assistive technology, and text from users that looks like markup.
 
 import assert from "node:assert/strict";
-import { readFile } from "node:fs/promises";
-import { createRequire } from "node:module";
 import { after, before, describe, test } from "node:test";
 
+import { check } from "./axe.js";
 import { browser, open, shows } from "./browser.js";
 import { run, things } from "./cluster.js";
 
-const AXE = await readFile(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const EVIL = `<img src=x onerror="window.hacked=1"><b class=evil>`;
 const LISTS = [
   "",
@@ -20,6 +18,7 @@ const LISTS = [
   "usage",
   "logs",
   "workers",
+  "timeline",
   "events",
   "cluster",
   "users",
@@ -35,6 +34,7 @@ const PAGES = [
   `jobs/${things.test}?line=1`,
   `pipelines/${things.nightly}`,
   `pipelines/${things.release}`,
+  `pipelines/${things.release}?tab=timeline`,
   `workers/${things.worker}`,
   "templates/deploy",
   "schedules/hourly",
@@ -44,20 +44,6 @@ const PAGES = [
 let chromium;
 before(async () => (chromium = await browser()));
 after(() => chromium.close());
-
-/** Finds what assistive technology cannot use, or only bad contrasts, and what is wider than the screen. */
-async function check(page, name, runOnly = undefined) {
-  const found = await page.evaluate(
-    async (runOnly) =>
-      (await window.axe.run(document, { resultTypes: ["violations"], runOnly })).violations
-        .filter(({ impact }) => impact === "serious" || impact === "critical")
-        .map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`),
-    runOnly,
-  );
-  assert.deepEqual(found, [], name);
-  const wide = await page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth);
-  assert.ok(wide <= 0, `${name} is ${wide} pixels wider than the screen`);
-}
 
 describe("pages", { concurrency: 2 }, () => {
   // The structure is the same in both themes, so half of the runs look at colours and widths only.
@@ -69,7 +55,6 @@ describe("pages", { concurrency: 2 }, () => {
   ])) {
     test(`pages, ${colorScheme}, ${width} pixels wide`, async () => {
       const page = await open(chromium, "", { colorScheme, viewport: { width, height: 844 }, bypassCSP: true });
-      await page.evaluate(AXE);
       for (const address of PAGES) {
         await page.go(address);
         await check(page, `#/${address}`, only);
@@ -85,13 +70,12 @@ describe("pages", { concurrency: 2 }, () => {
     const page = await open(chromium, "", { bypassCSP: true });
     // The answers of the node, without what is in their lists.
     await page.route(
-      /\/api\/v1\/(jobs|pipelines|templates|schedules|limits|usage|workers|events|providers|pools|keys|secrets|audit|teams)(\?|$)/,
+      /\/api\/v1\/(jobs|pipelines|templates|schedules|limits|usage|workers|timeline|events|providers|pools|keys|secrets|audit|teams)(\?|$)/,
       async (route) => {
         const response = await route.fetch();
         await route.fulfill({ response, json: { ...(await response.json()), items: [], next_cursor: null } });
       },
     );
-    await page.evaluate(AXE);
     for (const address of LISTS) {
       await page.go(address);
       await check(page, `#/${address}, empty`);
@@ -115,7 +99,7 @@ describe("pages", { concurrency: 2 }, () => {
 
     // The answers of the node, with markup in every text but for those that the page looks up: states, kinds, times and ids.
     const fixed =
-      /^(status|state|kind|phase|verdict|role|.*_at|at|as_of|until|since|deadline|free_by|not_before|.*id|position|execution|operator|output_policy|standing|blocker|scope|stream|timestamp|leader|pull|next_cursor|.*day|counted_since)$/;
+      /^(status|state|kind|phase|verdict|role|.*_at|at|as_of|until|since|deadline|free_by|not_before|.*id|position|execution|operator|output_policy|standing|blocker|scope|stream|timestamp|leader|pull|next_cursor|.*day|counted_since|known_since|checkpoints)$/;
     const spoil = (value, name = "") => {
       if (typeof value === "string") return fixed.test(name) ? value : value + EVIL;
       if (!value || typeof value !== "object") return value;

@@ -16,9 +16,9 @@ export const openWith = (key, path) => open(chromium, path, { key });
 
 /** A test with a page of its own. */
 export function use(name, path, work) {
-  test(name, async () => {
+  test(name, async (context) => {
     const page = await open(chromium, path);
-    await work(page);
+    await work(page, context);
     await page.context().close();
   });
 }

@@ -1,0 +1,194 @@
+// A job's history and the workers' timeline. These tests add a worker with mocked GPUs, so no other tests run beside them.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, writeFileSync } from "node:fs";
+import { dirname, join } from "node:path";
+import { after, before, describe } from "node:test";
+
+import { checkBothLooks } from "./axe.js";
+import { api, cancel, eventually, run, things } from "./cluster.js";
+import { end, hodei, use } from "./use.js";
+
+const HOUR = 3_600_000;
+const NVIDIA_SMI = `#!/bin/sh
+echo "0, GPU-0a6f1b2c-0000-0000-0000-000000000000, 87, 30720, 81920"
+echo "1, GPU-1b7e2c3d-0000-0000-0000-000000000000, 2, 1024, 81920"
+`;
+
+// The first attempt lasts long enough to have a stored history, and saves a checkpoint. The second one runs until it is cancelled.
+const TRAINING = `name = "training"
+run = '[ "$HODEI_ATTEMPT" = 1 ] || exec sleep 600; echo 1 > ckpt/step; sleep 33; exit 1'
+resources = {gpu = 1, memory_mb = 256}
+checkpoint = "ckpt"
+checkpoint_every = "10s"
+retry = {failure = 1, backoff_initial = "1s"}
+`;
+
+async function startGpuAgent() {
+  const directory = mkdtempSync(join(process.env.HOME, "gpus-"));
+  writeFileSync(join(directory, "nvidia-smi"), NVIDIA_SMI, { mode: 0o755 });
+
+  const [{ address }] = (await api("cluster")).nodes;
+  const token = hodei(["token", "create", "--role", "agent"]);
+  const flags = ["--server", address, "--token", token, "--data-dir", join(directory, "data"), "--gpus", "2", "--capacity", "2"];
+  const env = { ...process.env, PATH: `${directory}:${process.env.PATH}` };
+  return spawn(join(dirname(process.env.HODEI_NODE), "hodei-agent"), [...flags, "--drain-timeout", "1s"], { env, stdio: "ignore" });
+}
+
+const chart = (page, title) => page.getByRole("application", { name: new RegExp(`^${title},`) });
+const lane = (page, label) => page.locator(".lane", { has: page.locator(".label", { hasText: label }) });
+const tooltipHas = (page, text) => page.locator("#tooltip", { hasText: text }).waitFor();
+
+describe("a worker with GPUs", () => {
+  let agent;
+  let training;
+  let notebook;
+
+  before(async () => {
+    agent = await startGpuAgent();
+    training = await run({ file: TRAINING }, "running");
+    notebook = await run({ name: "notebook", spec: { run: "sleep 33", resources: { gpu: 1 } } });
+    await eventually(
+      () => api(`jobs/${training.id}/history`),
+      ({ items }) => items[1]?.memory_mb.length > 1,
+    );
+  });
+
+  after(async () => {
+    await cancel(training);
+    await end(training.id);
+    agent.kill();
+    await once(agent, "exit");
+  });
+
+  use("a job's page charts its attempts against the request", "", async (page) => {
+    await page.go(`jobs/${training.id}`);
+    await page.locator(".chart", { hasText: /^Memorypeak [\d.]+ MiB of 256 MiB/ }).waitFor();
+    await page.locator(".chart", { hasText: /^GPU utilizationmean \d+%/ }).waitFor();
+    await page.locator(".chart", { hasText: /^GPU memorypeak 30 GiB of 80 GiB/ }).waitFor();
+
+    const memory = chart(page, "Memory");
+    assert.equal(await memory.locator(".marker.attempt").count(), 2);
+    assert.equal(await memory.locator(".marker.unsuccessful").count(), 1);
+    assert.ok((await memory.locator(".marker.checkpoint").count()) > 0);
+    await checkBothLooks(page, "a job's history");
+
+    await chart(page, "GPU utilization").hover();
+    await tooltipHas(page, "Mean 87%");
+    await memory.press("Home");
+    await tooltipHas(page, /attempt 1.*Requested 256 MiB.*attempt 1 started/);
+    await memory.press("End");
+    await tooltipHas(page, "attempt 2");
+    await memory.press("Escape");
+    assert.equal(await page.locator("#tooltip").textContent(), "");
+
+    await page.getByLabel("Charts of").selectOption("Attempt 2");
+    await memory.locator(".marker.unsuccessful").waitFor({ state: "detached" });
+  });
+
+  use("the history outlasts its job", "", async (page) => {
+    await page.go(`jobs/${notebook.id}`);
+    await page.locator(".chart", { hasText: /^GPU utilizationmean 2%/ }).waitFor();
+  });
+
+  use("the timeline shows who held each GPU, and which GPU was idle meanwhile", "timeline", async (page) => {
+    await page.getByRole("button", { name: "With GPUs" }).click();
+    await eventually(
+      () => page.locator(".lane.first").count(),
+      (workers) => workers === 1,
+    );
+    await checkBothLooks(page, "the timeline");
+
+    const timeline = page.getByRole("application");
+    await timeline.press("ArrowDown");
+    await timeline.press("Home");
+    await timeline.press("ArrowRight");
+    await tooltipHas(page, /GPU 0.*training.*87% mean utilization/);
+    await timeline.press("ArrowDown");
+    await tooltipHas(page, /GPU 1Allocated, below 10% utilization.*notebook/);
+
+    await timeline.press("Enter");
+    await page.locator("h1", { hasText: "notebook" }).waitFor();
+    await page.go(`workers/${notebook.attempts[0].worker_id}`);
+    await lane(page, "GPU 1").waitFor();
+  });
+});
+
+// A test cannot wait for hours or start a thousand workers, so these tests replace the node's answers.
+describe("long times and large clusters", () => {
+  const hoursAgo = (hours) => new Date(Date.now() - hours * HOUR).toISOString();
+  const span = (from, to, fields) => ({
+    ...{ started_at: hoursAgo(from), ended_at: hoursAgo(to), attempts: 1, failed: 0, job_id: things.build, job_name: "train", attempt: 1 },
+    ...{ owner_name: "ana", gpu_count: 1, gpus: ["0"], gpu_percent: 90, ...fields },
+  });
+  const worker = (n, fields) => ({
+    ...{
+      worker_id: `worker_${n}`,
+      hostname: `host-${n}`,
+      slots: 4,
+      gpus: 2,
+      joined_at: hoursAgo(500),
+      removed_at: null,
+      known_since: null,
+    },
+    ...fields,
+  });
+
+  use("samples that are missing leave a gap", "", async (page) => {
+    const samples = { cores: [1, null, 1], memory_mb: [10, null, 30], gpu_percent: [], gpu_memory_mb: [], gpus: [], checkpoints: [] };
+    const history = { attempt: 1, started_at: hoursAgo(3), duration_ms: 3 * HOUR, step_ms: HOUR, live: false, ...samples };
+    await page.route(/\/history/, (route) => route.fulfill({ json: { items: [history] } }));
+    await page.go(`jobs/${things.build}`);
+
+    await chart(page, "Memory").hover();
+    await tooltipHas(page, "not measured");
+    assert.equal((await chart(page, "Memory").locator(".curve").getAttribute("d")).match(/M/g).length, 2);
+    assert.equal(await page.locator(".chart").count(), 2);
+  });
+
+  use("time that the cluster does not know is never shown as idle", "", async (page) => {
+    const spans = [span(18, 12), span(6, 3, { gpus: [], gpu_percent: null })];
+    await page.route(/\/timeline/, (route) => route.fulfill({ json: { items: [worker(1, { known_since: hoursAgo(18), spans })] } }));
+    await page.go("timeline?range=day");
+
+    const tones = (label) =>
+      lane(page, label)
+        .locator(".period")
+        .evaluateAll((bars) => bars.map((bar) => bar.classList[1]));
+    assert.deepEqual(await tones("host-1"), ["unknown", "busy", "idle", "busy", "idle"]);
+    assert.deepEqual(await tones("GPU 0"), ["unknown", "busy", "idle", "unknown", "idle"]);
+    assert.deepEqual(await tones("1 other GPU"), ["unknown", "idle", "unknown", "idle"]);
+    assert.deepEqual(await tones("GPU not known"), ["busy"]);
+    assert.match(await lane(page, "GPU 0").locator(".note").textContent(), /^≥ 3[78]%$/);
+    await checkBothLooks(page, "unknown time");
+
+    await lane(page, "GPU 0").locator(".idle").first().hover();
+    await tooltipHas(page, /host-1, GPU 0Idle (6h 00m|5h 59m)/);
+  });
+
+  use("a thousand workers are drawn a page at a time", "", async (page, context) => {
+    const spans = Array.from({ length: 500 }, (_, n) => span(24 - n / 21, 23.8 - n / 21, { gpus: [String(n % 8)] }));
+    const bodies = Array.from({ length: 100 }, (_, n) => JSON.stringify(worker(n, { gpus: 8, spans })));
+    await page.route(/\/timeline/, (route) => {
+      const query = new URL(route.request().url()).searchParams;
+      const [first, length] = [Number(query.get("cursor")), Number(query.get("limit"))];
+      const body = `{"next_cursor": "${first + length}", "items": [${bodies.slice(first, first + length)}]}`;
+      return route.fulfill({ contentType: "application/json", body });
+    });
+
+    const milliseconds = await page.evaluate(async () => {
+      const start = performance.now();
+      location.hash = "#/timeline?range=day";
+      while (!document.querySelector(".lane")) await new Promise(requestAnimationFrame);
+      await new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve)));
+      return performance.now() - start;
+    });
+    context.diagnostic(`a page of workers with 8 GPUs and 500 spans each took ${Math.round(milliseconds)} ms`);
+    if (process.env.HODEI_PAGE_BENCH) assert.ok(milliseconds < 1000, `${milliseconds} ms`);
+
+    await page.getByRole("link", { name: "Next" }).click();
+    await page.getByRole("link", { name: "host-0", exact: true }).waitFor({ state: "detached" });
+  });
+});
