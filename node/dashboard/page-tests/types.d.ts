@@ -34,10 +34,11 @@ declare global {
         : never
       : never;
   }[keyof paths];
+  /** A route that creates something answers 200 only to a dry run or a repeat, so 201 comes first. */
   type Answer<Method extends string, Asked extends string> =
-    Operation<Method, Asked> extends { responses: { 200: { content: { "application/json": infer Body } } } }
+    Operation<Method, Asked> extends { responses: { 201: { content: { "application/json": infer Body } } } }
       ? Body
-      : Operation<Method, Asked> extends { responses: { 201: { content: { "application/json": infer Body } } } }
+      : Operation<Method, Asked> extends { responses: { 200: { content: { "application/json": infer Body } } } }
         ? Body
         : null;
   type Query<Asked extends string> =
