@@ -107,7 +107,7 @@ describe("a worker with GPUs", () => {
     await timeline.press("ArrowRight");
     await tooltipHas(page, /GPU 0.*training.*87% mean utilization/);
     await timeline.press("ArrowDown");
-    await tooltipHas(page, /GPU 1Allocated, below 10% utilization.*notebook/);
+    await tooltipHas(page, /GPU 1Allocated but idle.*notebook/);
 
     await timeline.press("Enter");
     await page.locator("h1", { hasText: "notebook" }).waitFor();
@@ -148,7 +148,7 @@ describe("long times and large clusters", () => {
     assert.equal(await page.locator(".chart").count(), 2);
   });
 
-  use("time that the cluster does not know is never shown as idle", "", async (page) => {
+  use("time that the cluster does not know is never shown as free", "", async (page) => {
     const spans = [span(18, 12), span(6, 3, { gpus: [], gpu_percent: null })];
     await page.route(/\/timeline/, (route) => route.fulfill({ json: { items: [worker(1, { known_since: hoursAgo(18), spans })] } }));
     await page.go("timeline?range=day");
@@ -165,7 +165,7 @@ describe("long times and large clusters", () => {
     await checkBothLooks(page, "unknown time");
 
     await lane(page, "GPU 0").locator(".idle").first().hover();
-    await tooltipHas(page, /host-1, GPU 0Idle (6h 00m|5h 59m)/);
+    await tooltipHas(page, /host-1, GPU 0Free (6h 00m|5h 59m)/);
   });
 
   use("a thousand workers are drawn a page at a time", "", async (page, context) => {

@@ -58,7 +58,7 @@ export function clockTicks(period) {
   for (let local = Math.ceil((period.from - offset) / step) * step; local + offset <= period.to; local += step) {
     // Long steps stay on round hours when daylight saving time begins or ends.
     const at = local + (step > HOUR ? offsetAt(local + offset) : offset);
-    const format = local % DAY === 0 ? DATE : step < MINUTE ? SECONDS : MINUTES;
+    const format = local % DAY === 0 ? DATE : local % MINUTE === 0 ? MINUTES : SECONDS;
     ticks.push({ at, text: format.format(at) });
   }
   return ticks;

@@ -33,7 +33,7 @@ function display({ plot, left, right, top = 0, bottom = 100, content }) {
   // The tooltip lies below the item if the window has enough space there, and else above it.
   show(tooltip, content);
   const { offsetWidth, offsetHeight } = tooltip;
-  const maxX = document.documentElement.clientWidth - offsetWidth - MARGIN;
+  const maxX = document.body.clientWidth - offsetWidth - MARGIN;
   const below = y + height + MARGIN;
   const tooltipY = below + offsetHeight <= innerHeight ? below : y - offsetHeight - MARGIN;
   tooltip.style.left = `${Math.max(MARGIN, Math.min(maxX, x + (width - offsetWidth) / 2)) + scrollX}px`;

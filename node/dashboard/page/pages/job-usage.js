@@ -137,7 +137,8 @@ const MARK_NAMES = { attempt: "Attempt started", unsuccessful: "Attempt ended wi
 /** @param {UsageHistory} history @param {Job} job @returns {Mark[]} */
 function marksOf({ attempt: number, started_at: startedAt, checkpoints }, job) {
   const mark = (tone, time, name) => ({ tone, at: Date.parse(time), name: `${exact(time)}: ${name}` });
-  const marks = checkpoints.map((time) => mark("checkpoint", time, "checkpoint saved"));
+  // The history knows only the step in which a checkpoint was saved.
+  const marks = checkpoints.map((time) => ({ tone: "checkpoint", at: Date.parse(time), name: "A checkpoint was saved." }));
   if (job.attempts.length > 1) marks.push(mark("attempt", startedAt, `attempt ${number} started`));
 
   const attempt = job.attempts.find((one) => one.number === number);

@@ -89,7 +89,15 @@ function barsOf({ job, dependencies, created, ready, end }, present) {
   const addUntil = (/** @type {number} */ time, tone, ...details) => {
     const to = Math.min(time, end);
     if (to <= from) return;
-    bars.push({ from, to, tone, text: tone === "idle" ? "" : span(to - from), isOpen: to === present, href: jobLink(job.id), details: () => details });
+    bars.push({
+      from,
+      to,
+      tone,
+      text: tone === "idle" ? "" : span(to - from),
+      isOpen: to === present,
+      href: jobLink(job.id),
+      details: () => details,
+    });
     from = to;
   };
   const time = (at) => (at ? Date.parse(at) : end);

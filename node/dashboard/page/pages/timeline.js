@@ -1,6 +1,6 @@
-// Who ran when on the workers and on their GPUs, and which time was idle.
+// Who ran when on the workers and on their GPUs, and which time was free.
 //
-// A worker has one lane with all of its attempts, and one lane for each GPU. Time without an attempt is idle only if the cluster knows
+// A worker has one lane with all of its attempts, and one lane for each GPU. Time without an attempt is free only if the cluster knows
 // that nothing ran. It is unknown before `known_since`, and for a GPU also while an attempt held a GPU whose id was not reported.
 
 import {
@@ -33,15 +33,15 @@ const IDLE_GPU_PERCENT = 10;
 
 const TONES = {
   busy: "Ran",
-  wait: `Allocated, below ${IDLE_GPU_PERCENT}% utilization`,
+  wait: `Allocated but idle (below ${IDLE_GPU_PERCENT}%)`,
   bad: "Did not succeed",
   violet: "Some did not succeed",
-  idle: "Idle",
+  idle: "Free",
   unknown: "Unknown",
 };
 
 /** @typedef {Schema<"WorkerTimeline">} WorkerTimeline */
-/** @typedef {WorkerTimeline["spans"][number]} Span */
+/** @typedef {Schema<"TimelineSpan">} Span */
 /** @typedef {{ range: string, period: Period, items: WorkerTimeline[], next_cursor?: string | null, problem?: string }} Timeline */
 
 /** The page with the timelines of all workers. @param {View} view */
@@ -83,8 +83,8 @@ export const timelineSection = (found) =>
  */
 export async function loadTimeline(view, query) {
   const until = Math.min(now(), Date.parse(view.query.get("until") ?? "") || Infinity);
-  const load = async (range) => {
-    const period = { from: until - RANGES[range], to: until };
+  const load = async (range, from = until - RANGES[range]) => {
+    const period = { from, to: until };
     const times = { since: new Date(period.from).toISOString(), until: new Date(period.to).toISOString() };
     const page = await filtered(view.optional("timeline", { ...query, ...times }));
     return page && { ...page, range, period };
@@ -95,11 +95,7 @@ export async function loadTimeline(view, query) {
 
   const day = await load("day");
   const firstJoin = Math.min(...(day?.items ?? []).map((worker) => Date.parse(worker.joined_at ?? "")));
-  if (!(firstJoin > until - RANGES.hour && firstJoin < until)) return day;
-
-  // The node merges fewer attempts for a shorter range.
-  const hour = await load("hour");
-  return hour && { ...hour, period: { from: firstJoin, to: until } };
+  return firstJoin > until - RANGES.hour && firstJoin < until ? load("hour", firstJoin) : day;
 }
 
 /** @param {Timeline} timeline */
@@ -128,8 +124,8 @@ function workerLanes({ items, period }) {
 
   const all = items.flatMap((worker) => lanesOf(worker, nameOf(worker), period));
   return [
-    lanes({ label: "Attempts on workers and their GPUs", period, lanes: all, tones: TONES, noteHeading: "Idle" }),
-    el("p.quiet", el("small", `From ${exact(period.from)} to ${exact(period.to)}.`)),
+    lanes({ label: "Attempts on workers and their GPUs", period, lanes: all, tones: TONES, noteHeading: "Free" }),
+    el("p.quiet", el("small", `From ${exact(period.from)} until ${route.parameter("until") ? exact(period.to) : "now"}.`)),
   ];
 }
 
@@ -149,7 +145,7 @@ function lanesOf(worker, name, period) {
       label,
       kind: "part",
       bars: [...bars, ...background],
-      note: idleShare(background, present),
+      note: freeShare(background, present),
     };
   };
 
@@ -222,8 +218,8 @@ function gaps(whole, periods) {
   return found.filter((gap) => gap.to > gap.from);
 }
 
-/** The idle part of the worker's time. It is a lower bound if some time is unknown. @param {Bar[]} background @param {Period} present */
-function idleShare(background, present) {
+/** The free part of the worker's time. It is a lower bound if some time is unknown. @param {Bar[]} background @param {Period} present */
+function freeShare(background, present) {
   const percent = (tone) => {
     const total = background.reduce((sum, bar) => sum + (bar.tone === tone ? bar.to - bar.from : 0), 0);
     return Math.round((total / Math.max(1, present.to - present.from)) * 100);
