@@ -168,27 +168,37 @@ describe("long times and large clusters", () => {
     await tooltipHas(page, /host-1, GPU 0Free (6h 00m|5h 59m)/);
   });
 
-  use("a thousand workers are drawn a page at a time", "", async (page, context) => {
-    const spans = Array.from({ length: 500 }, (_, n) => span(24 - n / 21, 23.8 - n / 21, { gpus: [String(n % 8)] }));
-    const bodies = Array.from({ length: 100 }, (_, n) => JSON.stringify(worker(n, { gpus: 8, spans })));
-    await page.route(/\/timeline/, (route) => {
-      const query = new URL(route.request().url()).searchParams;
-      const [first, length] = [Number(query.get("cursor")), Number(query.get("limit"))];
-      const body = `{"next_cursor": "${first + length}", "items": [${bodies.slice(first, first + length)}]}`;
-      return route.fulfill({ contentType: "application/json", body });
-    });
+  // 100,000 jobs on 1,000 workers give 100 spans each, and the node returns at most about 500.
+  for (const length of [100, 500]) {
+    use(`many workers with ${length} spans each are drawn a page at a time`, "", async (page, context) => {
+      const step = 24 / length;
+      const spans = Array.from({ length }, (_, n) => span(24 - n * step, Math.max(0, 24 - (n + 4) * step), { gpus: [String(n % 8)] }));
+      const bodies = Array.from({ length: 100 }, (_, n) => JSON.stringify(worker(n, { gpus: 8, spans })));
+      await page.route(/\/timeline/, (route) => {
+        const query = new URL(route.request().url()).searchParams;
+        const [first, limit] = [Number(query.get("cursor")), Number(query.get("limit"))];
+        const body = `{"next_cursor": "${first + limit}", "items": [${bodies.slice(first, first + limit)}]}`;
+        return route.fulfill({ contentType: "application/json", body });
+      });
 
-    const milliseconds = await page.evaluate(async () => {
-      const start = performance.now();
-      location.hash = "#/timeline?range=day";
-      while (!document.querySelector(".lane")) await new Promise(requestAnimationFrame);
-      await new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve)));
-      return performance.now() - start;
-    });
-    context.diagnostic(`a page of workers with 8 GPUs and 500 spans each took ${Math.round(milliseconds)} ms`);
-    if (process.env.HODEI_PAGE_BENCH) assert.ok(milliseconds < 1000, `${milliseconds} ms`);
+      const devtools = await page.context().newCDPSession(page);
+      await devtools.send("Performance.enable");
+      const cpuSeconds = async () =>
+        (await devtools.send("Performance.getMetrics")).metrics.find(({ name }) => name === "ThreadTime").value;
+      const cpuBefore = await cpuSeconds();
+      const milliseconds = await page.evaluate(async () => {
+        const start = performance.now();
+        location.hash = "#/timeline?range=day";
+        while (!document.querySelector(".lane")) await new Promise(requestAnimationFrame);
+        await new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve)));
+        return Math.round(performance.now() - start);
+      });
+      const cpuMs = Math.round(((await cpuSeconds()) - cpuBefore) * 1000);
+      context.diagnostic(`drawn in ${milliseconds} ms, with ${cpuMs} ms of CPU time in the page's thread`);
+      if (process.env.HODEI_PAGE_BENCH) assert.ok(milliseconds < 1000, `${milliseconds} ms`);
 
-    await page.getByRole("link", { name: "Next" }).click();
-    await page.getByRole("link", { name: "host-0", exact: true }).waitFor({ state: "detached" });
-  });
+      await page.getByRole("link", { name: "Next" }).click();
+      await page.getByRole("link", { name: "host-0", exact: true }).waitFor({ state: "detached" });
+    });
+  }
 });

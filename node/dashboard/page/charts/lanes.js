@@ -12,13 +12,13 @@ const MIN_ELEMENT_WIDTH = 2;
 /** A lane grows up to this number of tracks. More tracks share that height, and have no texts. */
 const MAX_FULL_TRACKS = 4;
 
-/** @typedef {Bar & { left: number, right: number, top: number, bottom: number }} PlacedBar */
+/** @typedef {{ bar: Bar, left: number, right: number, top: number, bottom: number }} PlacedBar */
 /** @typedef {Omit<Lane, "bars"> & { bars: PlacedBar[], tracks: number }} PlacedLane */
 
 /** @param {LanesOptions} options */
 export function lanes({ label, period, lanes: given, tones, ticks = clockTicks(period), noteHeading }) {
   const placed = given.map((lane) => layOut(lane, period));
-  const usedTones = new Set(placed.flatMap(({ bars }) => bars.map(({ tone }) => tone)));
+  const usedTones = new Set(placed.flatMap(({ bars }) => bars.map(({ bar }) => bar.tone)));
   const entries = Object.entries(tones).map(([tone, name]) => ({ tone, name }));
 
   return el(
@@ -47,7 +47,7 @@ function layOut(lane, period) {
     const right = Math.max(place(period, bar.to), left + MIN_BAR_WIDTH);
     // A background bar stands for the whole lane, because nothing overlaps it.
     const [top, bottom] = bar.isBackground ? [0, tracks] : [trackOf[n], trackOf[n] + 1];
-    return { ...bar, left, right, top: (top / tracks) * 100, bottom: (bottom / tracks) * 100 };
+    return { bar, left, right, top: (top / tracks) * 100, bottom: (bottom / tracks) * 100 };
   });
   return { ...lane, bars, tracks };
 }
@@ -55,16 +55,17 @@ function layOut(lane, period) {
 /** @param {PlacedLane} lane */
 function laneRow({ key, label, note, kind = "", bars, tracks }) {
   const isWide = ({ left, right }) => right - left >= MIN_ELEMENT_WIDTH;
-  /** @param {PlacedBar} bar */
-  const element = ({ tone, text, left, right, top, bottom }) => {
+  /** @param {PlacedBar} placed */
+  const element = ({ bar: { tone, text }, left, right, top, bottom }) => {
     const vars = { left: `${left}%`, width: `${right - left}%`, top: `${top}%`, height: `${bottom - top}%` };
     return el("span", { class: `period ${tone}`, vars }, tracks <= MAX_FULL_TRACKS && text && el("span", text));
   };
 
   // Background bars come first, so that their minimum width covers no other bar.
-  const narrow = bars.filter((bar) => !isWide(bar)).toSorted((a, b) => Number(b.isBackground ?? false) - Number(a.isBackground ?? false));
+  const narrow = bars.filter((placed) => !isWide(placed));
+  const ordered = [...narrow.filter(({ bar }) => bar.isBackground), ...narrow.filter(({ bar }) => !bar.isBackground)];
   const outline = ({ left, right, top, bottom }) => `M${left} ${top}H${right}V${bottom}H${left}Z`;
-  const paths = [...Map.groupBy(narrow, ({ tone }) => tone)].map(([tone, same]) =>
+  const paths = [...Map.groupBy(ordered, ({ bar }) => bar.tone)].map(([tone, same]) =>
     svg("path", { class: tone, d: same.map(outline).join("") }),
   );
 
@@ -88,7 +89,7 @@ function cursorModel(lanes, tones) {
   const barAt = (lane, x, y) => {
     const distance = ({ left, right, top, bottom }) => Math.max(0, left - x, x - right) + Math.max(0, top - y, y - bottom) / 10;
     // The pointer prefers a thin bar to the background next to it.
-    return { lane, bar: nearest(lanes[lane].bars, (bar) => distance(bar) + (bar.isBackground ? 0.4 : 0)) };
+    return { lane, bar: nearest(lanes[lane].bars, (placed) => distance(placed) + (placed.bar.isBackground ? 0.4 : 0)) };
   };
 
   return {
@@ -121,14 +122,14 @@ function cursorModel(lanes, tones) {
       const found = lanes[lane]?.bars[bar];
       if (!found) return null;
 
-      const { from, to, tone, details, isOpen } = found;
+      const { from, to, tone, details, isOpen, href } = found.bar;
       const content = [
         el("strong", lanes[lane].name),
         el("div", el("i", { class: `swatch ${tone}` }), tones[tone], " ", el("b", span(to - from))),
         details?.().map((line) => line && el("div", line)),
         el("small", `${exact(from)} to ${isOpen ? "now" : exact(to)}`),
       ];
-      return { ...found, plot: chart.children[lane].children[1], content };
+      return { ...found, plot: chart.children[lane].children[1], content, href };
     },
   };
 }

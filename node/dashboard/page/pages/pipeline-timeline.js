@@ -44,7 +44,8 @@ export function pipelineTimeline(pipeline, nodes, jobs) {
     };
   };
 
-  const ordered = entries.toSorted((a, b) => a.ready - b.ready || a.end - b.end);
+  // The server lists the newest job first, and a job is created after its dependencies.
+  const ordered = entries.toReversed().toSorted((a, b) => a.ready - b.ready || a.end - b.end);
   return [
     pathSummary(path, Boolean(pipeline.completed_at)),
     lanes({
@@ -139,6 +140,6 @@ const total = (bars, ...tones) => bars.reduce((sum, { tone, from, to }) => sum +
 function pathSummary(path, hasEnded) {
   const bars = path.flatMap((entry) => entry.bars);
   const names = path.map(({ job }) => jobName(job)).join(" → ");
-  const times = `These jobs ran for ${span(total(bars, "busy", "bad"))}, and waited ${span(total(bars, "wait", "violet"))} to start.`;
+  const times = `${path.length > 1 ? "These jobs" : "This job"} ran for ${span(total(bars, "busy", "bad"))}, and waited ${span(total(bars, "wait", "violet"))} to start.`;
   return el("p.path", el("i.swatch.critical"), el("strong", hasEnded ? "Critical path: " : "Critical path so far: "), `${names}. `, times);
 }

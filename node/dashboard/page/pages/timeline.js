@@ -27,7 +27,7 @@ import { lanes } from "../charts/lanes.js";
 import { jobLink } from "./jobs.js";
 
 const RANGES = { hour: 3_600_000, day: 86_400_000, week: 604_800_000 };
-const WORKERS_PER_PAGE = 50;
+const WORKERS_PER_PAGE = 25;
 /** A GPU whose mean utilization is below this percentage counts as allocated but idle. */
 const IDLE_GPU_PERCENT = 10;
 
@@ -201,7 +201,9 @@ function gpuBar(span, period) {
 /** Fills the time between the bars. @param {Period} present @param {Period[]} bars @param {Period[]} unknown @returns {Bar[]} */
 function backgroundBars(present, bars, unknown) {
   const idle = gaps(present, [...bars, ...unknown]);
-  const withTone = (tone) => (period) => ({ ...period, tone, isBackground: true });
+  const withTone =
+    (tone) =>
+    ({ from, to }) => ({ from, to, tone, isBackground: true });
   return [...idle.map(withTone("idle")), ...gaps(present, [...bars, ...idle]).map(withTone("unknown"))];
 }
 
