@@ -140,6 +140,7 @@ const total = (bars, ...tones) => bars.reduce((sum, { tone, from, to }) => sum +
 function pathSummary(path, hasEnded) {
   const bars = path.flatMap((entry) => entry.bars);
   const names = path.map(({ job }) => jobName(job)).join(" → ");
-  const times = `${path.length > 1 ? "These jobs" : "This job"} ran for ${span(total(bars, "busy", "bad"))}, and waited ${span(total(bars, "wait", "violet"))} to start.`;
+  const subject = path.length > 1 ? "These jobs" : "This job";
+  const times = `${subject} ran for ${span(total(bars, "busy", "bad"))}, and waited ${span(total(bars, "wait", "violet"))} to start.`;
   return el("p.path", el("i.swatch.critical"), el("strong", hasEnded ? "Critical path: " : "Critical path so far: "), `${names}. `, times);
 }
