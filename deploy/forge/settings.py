@@ -19,18 +19,24 @@ class Settings:
     url: str
     repos: list[str]
     branches: list[str]
+    tags: list[str]
+    builds_pulls: bool
+    # How many commits a clone has; 0 stands for all.
+    depth: int
+    sets_variables: bool
     overlap: str
     team: str
     dashboard: str
     token: str = field(repr=False)
     key: str = field(repr=False)
 
-    def selects(self, branch: str) -> bool:
-        """Whether to build a branch. The last pattern that matches decides."""
-        for pattern in reversed(self.branches):
-            if fnmatchcase(branch, pattern.removeprefix("!")):
-                return not pattern.startswith("!")
-        return False
+
+def matches(patterns: list[str], name: str) -> bool:
+    """Whether patterns select a branch or a tag. The last one that matches decides."""
+    for pattern in reversed(patterns):
+        if fnmatchcase(name, pattern.removeprefix("!")):
+            return not pattern.startswith("!")
+    return False
 
 
 def read_settings(env: Mapping[str, str]) -> Settings:
@@ -45,22 +51,32 @@ def read_settings(env: Mapping[str, str]) -> Settings:
         text = value(name, rf"{pattern}( *, *{pattern})*", f"{expected}, separated by commas")
         return [part.strip() for part in text.split(",")]
 
+    def patterns(name: str, example: str) -> list[str]:
+        parts = values(name, r"[^\s,]+", "patterns")
+        if all(part.startswith("!") for part in parts):
+            raise PollError(f"{name}: expected a pattern that selects {name}, as in {example}")
+        return parts
+
+    def is_true(name: str) -> bool:
+        return value(name, "(true|false)?", "true or false") == "true"
+
     if "HODEI_SCHEDULE" not in env:
         raise PollError("the bridge must run in a schedule, because its statuses have the schedule's name")
 
     servers = values("servers", rf"{HOST}:\d+", "HOST:PORT")
     dashboard = value("dashboard", f"({URL})?", "a URL such as https://hodei.example") or f"https://{servers[0]}"
-    branches = values("branches", r"[^\s,]+", "patterns")
-    if all(pattern.startswith("!") for pattern in branches):
-        raise PollError("branches: expected a pattern that selects branches, as in *,!main")
 
     return Settings(
         schedule=env["HODEI_SCHEDULE"],
         servers=servers,
         kind=value("kind", "gitea|github", "gitea or github"),
         url=value("url", URL, "a URL without credentials, such as https://git.example").rstrip("/"),
-        repos=values("repos", r"[\w.-]+/[\w.-]+(?<!\.git)", "OWNER/NAME without .git"),
-        branches=branches,
+        repos=list(dict.fromkeys(values("repos", r"[\w.-]+/[\w.-]+(?<!\.git)", "OWNER/NAME without .git"))),
+        branches=patterns("branches", "*,!main"),
+        tags=patterns("tags", "v*,!*-rc*") if env.get("FORGE_TAGS", "").strip() else [],
+        builds_pulls=is_true("pulls"),
+        depth=int(value("depth", r"\d{0,9}", "a number of commits, or 0 for all") or 1),
+        sets_variables=is_true("variables"),
         overlap=value("overlap", "replace|wait", "replace or wait"),
         team=value("team", r"\S*", "a team's name"),
         dashboard=dashboard.rstrip("/"),

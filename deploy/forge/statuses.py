@@ -8,10 +8,7 @@ has the worst state of all branches. So the history records which branches were 
     failure   main: succeeded
     failure   fix: failed: test      posted again, so that the visible status explains its state
 
-A queued commit has no run, so no poll would find it once its branch has moved on. A note in the history of the commit ahead names it:
-
-    pending   next commit: 4f2a9c1…
-    pending   main: running
+Tags and pull requests take the place of branches in the statuses of their events.
 """
 
 import hashlib
@@ -34,7 +31,7 @@ STATES = {
 MAX_DESCRIPTION_LENGTH = 140
 UNSUPPORTED_CHARACTER = re.compile("[^\x20-\uffff]")
 MAX_BRANCH_LENGTH = 60
-NOTE_PREFIX = "next commit: "
+WITHDRAWN_PREFIX = "replaced by commit "
 SKIPPED_REASON = "replaced by a later push"
 
 
@@ -52,6 +49,10 @@ class Result:
     outcome: str
     detail: str
     url: str
+
+    @property
+    def is_pending(self) -> bool:
+        return STATES[self.outcome] == "pending"
 
     @property
     def is_unbuilt(self) -> bool:
@@ -75,12 +76,6 @@ def recorded_results(history: list[Status]) -> dict[str, Result]:
         if outcome in STATES:
             results[name] = Result(outcome, detail, status.target_url)
     return results
-
-
-def noted_commits(history: list[Status]) -> list[str]:
-    """The commits that were queued behind a run of this one."""
-    notes = (re.fullmatch(rf"{NOTE_PREFIX}(\w+)", status.description, re.ASCII) for status in history)
-    return [note[1] for note in notes if note]
 
 
 def missing_statuses(history: list[Status], current: dict[str, Result], branches: Collection[str] = ()) -> list[Status]:
@@ -124,7 +119,7 @@ def without_run(recorded: Result) -> Result:
     """The result of a branch that has no run, and will get none. It must not stay pending."""
     if recorded.outcome == "queued":
         return Result("cancelled", SKIPPED_REASON, recorded.url)
-    if STATES[recorded.outcome] == "pending":
+    if recorded.is_pending:
         return Result("removed", "the run's result is unknown", recorded.url)
     return recorded
 

@@ -27,6 +27,10 @@ class Response:
         return 200 <= self.status < 300 and self.body is not None
 
     @property
+    def has_next_page(self) -> bool:
+        return 'rel="next"' in self.headers.get("Link", "")
+
+    @property
     def message(self) -> str:
         """The explanation of an error. Hodei, Gitea and GitHub use the same key."""
         if "Location" in self.headers:
@@ -42,12 +46,11 @@ class Transport:
         self.opener.add_handler(urllib.request.HTTPHandler())
         self.opener.add_handler(urllib.request.HTTPSHandler(context=tls))
 
-    def send(self, url: str, body: Json | IO[bytes] | None = None, idempotency_key: str = "") -> Response:
-        """Sends a GET, or a POST if there is a body: JSON or a tar file."""
-        request = urllib.request.Request(url, headers=self.headers)
-        if idempotency_key:
-            request.add_header("Idempotency-Key", idempotency_key)
-
+    def send(
+        self, url: str, body: Json | IO[bytes] | None = None, headers: dict[str, str] | None = None, method: str | None = None
+    ) -> Response:
+        """By default sends a GET, or a POST if there is a body: JSON or a tar file."""
+        request = urllib.request.Request(url, headers=self.headers | (headers or {}), method=method)
         if isinstance(body, dict):
             request.data = json.dumps(body).encode()
             request.add_header("Content-Type", "application/json")

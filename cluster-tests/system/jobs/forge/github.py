@@ -1,9 +1,9 @@
-"""A mock of GitHub Enterprise Server on loopback: Git over HTTP, and the REST API for commit statuses and contents.
+"""A mock of GitHub Enterprise Server on loopback: Git over HTTP, and the REST API for commit statuses and an empty list of pull requests.
 
 usage: github.py PORT DIRECTORY TOKEN
 
-It serves the bare repositories DIRECTORY/OWNER/NAME.git, and prints each status that it accepts. While DIRECTORY/rate-limited exists,
-the API reports its rate limit.
+It serves the bare repositories DIRECTORY/OWNER/NAME.git, and prints each status that it accepts. It appends each API request to
+DIRECTORY/requests. While DIRECTORY/rate-limited exists, the API reports a rate limit that lasts as many seconds as that file says.
 """
 
 import base64
@@ -23,6 +23,7 @@ TOKEN = sys.argv[3]
 API_PREFIX = "/api/v3/repos/"
 # Another CI posts this many statuses after each of the bridge's, which pushes those onto later pages.
 OTHER_STATUSES = 100
+PULLS_ETAG = 'W/"none"'
 
 # By commit, newest first.
 statuses: dict[str, list[dict[str, Any]]] = defaultdict(list)
@@ -40,17 +41,18 @@ class Handler(BaseHTTPRequestHandler):
         elif not is_api:
             self.serve_git(path, query, body)
         elif (ROOT / "rate-limited").exists():
-            self.reply(403, {"message": "API rate limit exceeded for user ID 1."})
+            self.reply(
+                403, {"message": "API rate limit exceeded for user ID 1."}, {"Retry-After": (ROOT / "rate-limited").read_text().strip()}
+            )
         else:
             self.serve_api(path.removeprefix(API_PREFIX), dict(parse_qsl(query)), body)
 
     do_POST = do_GET
 
     def serve_api(self, path: str, query: dict[str, str], body: bytes) -> None:
-        owner, name, *route = path.split("/")
-        match self.command, route:
-            case "GET", ["contents", file] if has_object(f"{owner}/{name}", f"{query['ref']}:{file}"):
-                self.reply(200, {"type": "file", "path": file})
+        match self.command, path.split("/")[2:]:
+            case "GET", ["pulls"]:
+                self.reply(304 if self.headers["If-None-Match"] == PULLS_ETAG else 200, [], {"ETag": PULLS_ETAG})
             case "GET", ["commits", commit, "statuses"]:
                 self.list_statuses(commit, int(query.get("page", 1)), min(int(query.get("per_page", 30)), 100))
             case "POST", ["statuses", commit]:
@@ -61,7 +63,7 @@ class Handler(BaseHTTPRequestHandler):
     def list_statuses(self, commit: str, page: int, size: int) -> None:
         has_more = len(statuses[commit]) > page * size
         link = f'<?per_page={size}&page={page + 1}>; rel="next"' if has_more else ""
-        self.reply(200, statuses[commit][(page - 1) * size : page * size], link)
+        self.reply(200, statuses[commit][(page - 1) * size : page * size], {"Link": link})
 
     def create_status(self, commit: str, status: dict[str, str]) -> None:
         description = status["description"]
@@ -89,20 +91,20 @@ class Handler(BaseHTTPRequestHandler):
         headers_and_body = subprocess.check_output(["git", "http-backend"], input=body, env=env)
         self.wfile.write(b"HTTP/1.0 200 OK\r\n" + headers_and_body)
 
-    def reply(self, status: int, body: object, link: str = "") -> None:
+    def reply(self, status: int, body: object, headers: dict[str, str] | None = None) -> None:
+        with (ROOT / "requests").open("a") as requests:
+            print(status, self.command, self.path.removeprefix(API_PREFIX).partition("?")[0], file=requests)
+
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
-        if link:
-            self.send_header("Link", link)
+        for name, value in (headers or {}).items():
+            self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(json.dumps(body).encode())
+        if status != 304:
+            self.wfile.write(json.dumps(body).encode())
 
     def log_message(self, format: str, *arguments: object) -> None:
         """Only statuses are printed."""
-
-
-def has_object(repo: str, name: str) -> bool:
-    return subprocess.run(["git", "cat-file", "-e", name], cwd=ROOT / f"{repo}.git", capture_output=True).returncode == 0
 
 
 server = HTTPServer(("127.0.0.1", PORT), Handler)
