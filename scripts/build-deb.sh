@@ -85,7 +85,8 @@ put 644 deploy/systemd/hodei-node.service usr/lib/systemd/system
 put 644 deploy/debian/drop-ins/*.conf usr/share/hodei-node/drop-ins
 put 755 deploy/alerts/{mail,webhook} usr/share/hodei-node/alerts
 put 755 deploy/secret-sources/vault usr/share/hodei-node/secret-sources
-put 644 deploy/forge/{forge.yaml,*.py} usr/share/hodei-node/forge
+put 644 deploy/forge/*.{yaml,py} usr/share/hodei-node/forge
+put 755 deploy/forge/setup usr/share/hodei-node/forge
 put 644 deploy/debian/node.toml etc/hodei
 put 755 deploy/providers/{azure-vm,cloud-run,ec2,lambda,slurm,ssh} etc/hodei/providers
 put 755 deploy/providers/conformance usr/share/hodei-node

@@ -37,7 +37,8 @@ install -m 755 deploy/providers/{azure-vm,cloud-run,conformance,ec2,lambda,slurm
 install -m 644 deploy/systemd/* "$work/$name/deploy/systemd"
 install -D -m 755 -t "$work/$name/deploy/alerts" deploy/alerts/{mail,webhook}
 install -D -m 755 deploy/secret-sources/vault "$work/$name/deploy/secret-sources/vault"
-install -D -m 644 -t "$work/$name/deploy/forge" deploy/forge/{forge.yaml,*.py}
+install -D -m 644 -t "$work/$name/deploy/forge" deploy/forge/*.{yaml,py}
+install -m 755 deploy/forge/setup "$work/$name/deploy/forge"
 tar --create --directory "$work" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$(commit_time)" "$name" |
   gzip --no-name "-$gzip_level" > "$work/files/$name.tar.gz"
 

@@ -40,7 +40,7 @@ scripts/sync-providers.py --check
 "$tools/bin/mypy" --strict cluster-tests/system/jobs/interactive/server.py
 "$tools/bin/mypy" --strict scripts/failover-picture.py
 "$tools/bin/mypy" --strict cluster-tests/system/docs/manual/*.py
-"$tools/bin/mypy" --strict deploy/forge/*.py cluster-tests/system/jobs/forge/*.py
+"$tools/bin/mypy" --strict --scripts-are-modules deploy/forge/{setup,*.py} cluster-tests/system/jobs/forge/*.py
 cd node/python
 "$tools/bin/mypy" --strict
 [[ $* != lint ]] || exit 0
