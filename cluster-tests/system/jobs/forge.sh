@@ -1,12 +1,17 @@
 #!/usr/bin/env bash
-# Follows docs/automate/forge.md with a real Gitea and Docker, and checks the forge bridge under private rights. Takes ten minutes.
+# Follows docs/automate/forge.md with a real Gitea and Docker, and checks the forge bridge under private rights. Takes 20 minutes.
 #
-# usage: cluster-tests/system/jobs/forge.sh [STEP…]    cjson, statuses, rejections, retries, outages, releases, github, faults
+# usage: cluster-tests/system/jobs/forge.sh [STEP…]
+#
+# The steps are cjson, statuses, pushes, rejections, retries, outages, tags, pulls, requests, upgrade, kills, releases, github,
+# faults and retention.
 #
 # HODEI_SEED chooses the events of `faults`. The first run needs a Debian mirror, and Gitea or micromamba.
 . "$(dirname "$0")/../harness.sh"
 . cluster-tests/system/providers/common/manual.sh
 . cluster-tests/system/jobs/forge/services.sh
+. cluster-tests/system/jobs/forge/events.sh
+. cluster-tests/system/jobs/forge/record.sh
 
 need_root "to start a Docker engine"
 need_all dockerd:docker.io curl:curl git:git jq:jq python3:python3 strip:binutils
@@ -24,19 +29,25 @@ readonly leap_day='0 0 29 2 *'
 
 # follow N [SED_OPTION…]: runs the page's n-th block with the suite's addresses.
 follow() {
-  eval "$(manual_block automate/forge "$1" | sed "${@:2}" -e "s/^SERVERS=.*/SERVERS=$servers/" -e "s|https://git.example|$gitea_url|" \
-    -e "s|--kind docker|& --set agent=$work/hodei-agent|")"
+  eval "$(manual_block automate/forge "$1" | sed "${@:2}" -e "s/n1:50051[^ ]*/$servers/" -e "s|https://git.example|$gitea_url|" \
+    -e "s|--kind gitea|& --set agent=$work/hodei-agent|")"
 }
 
-# put_bridge REPOS [SED_OPTION…]: the page's schedule for other repositories. From now on, only `poll` runs it.
+# put_bridge REPOS [NAME=VALUE…]: the schedule as the manual of 0.7.0 puts it, from the directory $bridge. Only `poll` runs it.
 put_bridge() {
-  follow 4 -e '/pipeline wait/d' -e "s/--cron '[^']*'/--cron '$leap_day'/" -e "s|team/cjson|$1|" "${@:2}" > /dev/null
-  wait_for "the last poll" is_idle builds
+  local name param flags=()
+  local -A params=([servers]=$servers [image]=python:3.13 [team]=dev [kind]=gitea [url]=$gitea_url [repos]=$1)
+  for param in "${@:2}"; do params[${param%%=*}]=${param#*=}; done
+  for name in "${!params[@]}"; do flags+=(--param "$name=${params[$name]}"); done
+
+  as forge schedule put "$schedule" --cron "$leap_day" -f "$bridge/forge.yaml" --send "$bridge" --input-file "$identities/forge/ca.pem" \
+    "${flags[@]}" > /dev/null
+  wait_for "the last poll" is_idle "$schedule"
 }
 
 # --- polls and runs ---------------------------------------------------------------------------------------------------
 
-as() { hodei --identity "$work/$1" "${@:2}"; }
+as() { hodei --identity "$identities/$1" "${@:2}"; }
 is_idle() { hodei schedule get "$1" -o json | jq -e '.live_runs == []'; }
 
 # Its output goes to poll.log.
@@ -48,6 +59,17 @@ poll() {
   return "$status"
 }
 
+# Polls, and prints the number of requests to Gitea's API.
+requests_of_poll() {
+  local before
+  before=$(wc -l < gitea.log)
+  poll
+  gitea_api /version > /dev/null
+  wait_for "Gitea's log" is_logged_after "$before" /api/v1/version
+  tail -n "+$((before + 1))" gitea.log | grep -c '"[A-Z]* /api/v1/repos/' || true
+}
+is_logged_after() { tail -n "+$(($1 + 1))" gitea.log | grep -F "$2"; }
+
 # expect_failed_poll WHAT MESSAGE
 expect_failed_poll() {
   ! poll || die "$1: the poll has succeeded"
@@ -56,6 +78,7 @@ expect_failed_poll() {
 
 # runs_of COMMIT [FLAG…]: their ids, newest first.
 runs_of() { hodei pipeline list --label "forge=$schedule" --label "commit=$1" "${@:2}" -o quiet; }
+state_of() { hodei pipeline get "$1" -o json | jq -r .state; }
 has_ended() { hodei pipeline list --label "repo=team/$repo" -o json | jq -e 'all(.jobs_ended == .job_count)'; }
 
 # Submits the heads, and reports their results.
@@ -69,10 +92,10 @@ settle() {
 
 in_repo() { git -C "$work/$repo" "$@" 2>> "$work/git.log"; }
 
-# push BRANCH: commits all files, and sets $commit.
+# push BRANCH [MESSAGE]: commits all files, and sets $commit.
 push() {
   in_repo add --all
-  in_repo commit --quiet --allow-empty --message "$repo"
+  in_repo commit --quiet --allow-empty --message "${2:-$repo}"
   in_repo push --quiet --force origin "HEAD:refs/heads/$1"
   commit=$(in_repo rev-parse HEAD)
 }
@@ -85,7 +108,8 @@ name: $repo
 params: {branch: {type: string}}
 jobs:
   check:
-    pool: reused
+    pool: $pool
+    image: builder:1
     env: {BRANCH: "\${params.branch}"}
     run: '$2'
     ${3:-}
@@ -93,10 +117,10 @@ END
   push "$1"
 }
 
-# status_of COMMIT: what Gitea shows, as "STATE DESCRIPTION".
+# status_of COMMIT [EVENT]: what Gitea shows, as "STATE DESCRIPTION".
 status_of() {
   gitea_api "/repos/team/$repo/commits/$1/status" |
-    jq -r --arg context "hodei/$schedule" '.statuses[]? | select(.context == $context) | "\(.status) \(.description)"'
+    jq -r --arg context "hodei/$schedule${2:+/$2}" '.statuses[]? | select(.context == $context) | "\(.status) \(.description)"'
 }
 is_green() { status_of "$1" | grep '^success'; }
 
@@ -105,15 +129,15 @@ is_green() { status_of "$1" | grep '^success'; }
 # Here the schedule polls by itself.
 test_cjson() {
   local repo=cjson run
-  follow 4 > /dev/null
+  follow 1 -e "s|--team dev|& --cron '* * * * *'|" > /dev/null
   tar -x -f "$cjson_archive" -C cjson --strip-components 1
-  manual_block automate/forge 5 > cjson/.hodei.yaml
+  manual_block automate/forge 2 > cjson/.hodei.yaml
   in_repo add --all
-  (cd cjson && follow 6 > /dev/null)
+  (cd cjson && follow 3 > /dev/null)
   commit=$(in_repo rev-parse HEAD)
   wait_for "a green commit" is_green "$commit"
 
-  follow 7
+  follow 4
   expect_in "the package" libcjson.so "$(tar -t -f "out/package/cjson-$commit.tar.gz")"
   expect "containers" 3 "$(hodei job list --user ci --limit 3 -o json | jq 'map(.worker_id) | unique | length')"
   expect_in "the link" "https://$node_subnet.1:$port/#/pipelines/pipe_$run" "$(gitea_api "/repos/team/cjson/commits/$commit/status")"
@@ -122,13 +146,13 @@ test_cjson() {
   settle
   expect "the second push" "success main: succeeded" "$(status_of "$commit")"
   expect_like "the cache" "*Hits:+( )[1-9]*" "$(as ci job logs build)"
-  follow 9 > /dev/null
+  follow 8 > /dev/null
 }
 
 test_statuses() {
   local repo=statuses first
   create_repo
-  put_bridge "team/$repo" -e "s|--param team=dev|& --param 'branches=*,!wip/*'|"
+  put_bridge "team/$repo" 'branches=*,!wip/*'
   push no-file
   first=$commit
   push_job wip/a/b true
@@ -152,15 +176,38 @@ test_statuses() {
   settle
   expect "the worst of two branches" "failure fix/a,b=ñ#1: failed: check" "$(status_of "$commit")"
 
-  # The statuses alone remember both branches.
   runs_of "$commit" | xargs -n 1 hodei-node pipeline remove
   poll
   expect "runs after their removal" "" "$(runs_of "$commit")"
   expect "posts without a change" "" "$(grep "team/$repo" poll.log)"
 }
 
+test_pushes() {
+  local repo=pushes first
+  create_repo
+  put_bridge "team/$repo"
+  push_job hangs 'sleep 600'
+  first=$commit
+  poll
+  push hangs 'Release 2 [skip ci]'
+  poll
+  expect "a head that skips CI" "" "$(runs_of "$commit")$(status_of "$commit")"
+  expect "the run before it" "pending hangs: running" "$(status_of "$first")"
+
+  mv "$repo"/.hodei.{yaml,yml}
+  sed -i 's|run: .*|run: "#!/bin/bash\\nfalse\\ntrue"|' "$repo/.hodei.yml"
+  push main
+  gitea_api "/repos/team/$repo" --request PATCH --json '{"default_branch": "main"}' > /dev/null
+  in_repo push --quiet origin :hangs
+  settle
+  expect "the run of a deleted branch" "error hangs: cancelled: hangs was deleted" "$(status_of "$first")"
+  expect "a .hodei.yml with a warning" "success main: succeeded: 1 warning" "$(status_of "$commit")"
+  expect_like "the warning" "*warning*jobs.check*" "$(as ci pipeline get "$(runs_of "$commit")")"
+  expect "the API requests of an idle poll" 0 "$(requests_of_poll)"
+}
+
 test_rejections() {
-  local repo=rejections
+  local repo=rejections run
   create_repo
   put_bridge "team/$repo"
   push_job invalid true 'timeout: soon'
@@ -179,6 +226,20 @@ test_rejections() {
   expect_like "a symlink" "error link: rejected: *regular file*" "$(status_of link)"
   poll
   expect "a second try" "" "$(grep "team/$repo" poll.log)"
+
+  run=$(hodei pipeline list --label "repo=team/$repo" --label branch=invalid -o quiet)
+  expect_like "the run of a rejection" "*jobs.check.timeout: expected*Failed*" "$(as ci pipeline get "$run")"
+  as ci pipeline retry "$run" --detach > /dev/null
+  hodei limit put user:ci --max-timeout 1h > /dev/null
+  rm "$repo/.hodei.yaml"
+  push_job long true 'timeout: 2h'
+  poll
+  expect_in "the retry of a rejection" "is rejected: jobs.check.timeout" "$(< poll.log)"
+  expect_like "a timeout above the limit" "error long: rejected: *at most 1h*" "$(status_of long)"
+
+  hodei limit put user:ci --max-timeout any > /dev/null
+  settle
+  expect "after the limit was raised" "success long: succeeded" "$(status_of long)"
 }
 
 test_retries() {
@@ -206,18 +267,18 @@ test_outages() {
   local repo=outages
   create_repo
   push_job main true
-  put_bridge "team/$repo" -e 's/team=dev/team=typo/'
+  put_bridge "team/$repo" team=typo
   expect_failed_poll "an unknown team" "team: expected an existing team"
 
   hodei secret put other/token --for forge < token
   as ci key create --name reader --scope read | hodei secret put other/key --for forge
-  put_bridge "team/$repo" -e 's/team=dev/secrets=other/'
+  put_bridge "team/$repo" secrets=other
   expect_failed_poll "a key that cannot submit" "key: expected an API key of scope user"
 
   put_bridge "team/missing,team/$repo"
   expect_failed_poll "a missing repository" "error: team/missing: git ls-remote failed"
   expect "runs of the other repository" 1 "$(runs_of "$commit" | wc -l)"
-  expect_in "the page's log of a poll" "error: team/missing" "$(follow 9 2>&1)"
+  expect_in "the page's log of a poll" "error: team/missing" "$(follow 8 2>&1)"
   expect_in "doctor" schedule/builds "$(hodei doctor -o json)"
 
   put_bridge "team/$repo"
@@ -227,13 +288,23 @@ test_outages() {
   start_gitea
   settle
   expect "after the outage" "success main: succeeded" "$(status_of "$commit")"
+
+  gitea_api "/repos/team/$repo" --request PATCH --json '{"name": "renamed"}' > /dev/null
+  expect_failed_poll "a renamed repository" "the repository has moved to $gitea_url/team/renamed; change \`repos\`"
+  put_bridge team/renamed
+  poll
+  expect "runs under the new name" "" "$(runs_of "$commit" --label repo=team/renamed)"
 }
 
 test_releases() {
-  local repo=releases schedule=releases first skipped
+  local repo=releases schedule=releases pool=releases first skipped request
   create_repo
-  follow 8 -e "s|team/cjson|team/$repo|" > /dev/null
-  hodei schedule pause releases > /dev/null
+  schedule=builds put_bridge "team/$repo" depth=5
+  follow 7 -e "s|team/cjson|team/$repo|" -e "s|--overlap wait|& --cron '$leap_day'|" > /dev/null
+  expect "the parameters of a repeated setup" '5 *,!main' \
+    "$(hodei schedule get builds -o json | jq -r '.work.params | "\(.depth) \(.branches)"')"
+  expect "valid keys" 1 "$(hodei key list -o json | jq 'map(select(.name == "builds" and .state == "valid")) | length')"
+
   push_job main 'until test -e /cache/deployed; do sleep 0.2; done'
   first=$commit
   poll
@@ -244,25 +315,30 @@ test_releases() {
   expect "a head that waits" "pending main: queued: behind pipeline $(runs_of "$first")" "$(status_of "$skipped")"
 
   push main
-  docker run --rm --network none --volume cache:/cache builder:1 touch /cache/deployed
+  request=$(request_build main)
+  poll
+  expect "a request that waits" Active "$(state_of "$request")"
+  hodei pipeline cancel "$request" > /dev/null
+
+  docker run --rm --network none --volume releases-cache:/cache builder:1 touch /cache/deployed
   wait_for "the deployment" has_ended
   settle
   expect "the deployment" "success main: succeeded" "$(status_of "$first")"
   expect "a head that was superseded while it waited" "error main: cancelled: replaced by a later push" "$(status_of "$skipped")"
   expect "the newest head" "success main: succeeded" "$(status_of "$commit")"
-  expect "runs of the third user" 1 "$(runs_of "$commit" --owner release | wc -l)"
+  expect "runs of the third user" 1 "$(runs_of "$commit" --owner releases | wc -l)"
 }
 
 # Containers cannot reach the mock, so this bridge runs without an image, on a worker of its team.
 test_github() {
-  local repo=github schedule=github url=http://127.0.0.1:$((port + 2)) posts
+  local repo=github schedule=github url=http://127.0.0.1:$((port + 2))
   git init --quiet --bare "mock/team/$repo.git"
   git clone --quiet "mock/team/$repo.git" "$repo"
   start_ready github python3 -u "$repository/cluster-tests/system/jobs/forge/github.py" $((port + 2)) "$work/mock" "$(< token)"
   hodei team put bridge --member forge
   start agent hodei-agent --server "$servers" --token "$(hodei token create --role agent --team bridge -o quiet)" --data-dir "$HOME/agent"
-  as forge schedule put github --cron "$leap_day" --team bridge -f deploy/forge/forge.yaml --send deploy/forge --input-file forge/ca.pem \
-    --param={"servers=$servers",kind=github,"url=$url","repos=team/$repo"} > /dev/null
+  as forge schedule put github --cron "$leap_day" --team bridge -f deploy/forge/forge.yaml --send deploy/forge \
+    --input-file "$identities/forge/ca.pem" --param={"servers=$servers",kind=github,"url=$url","repos=team/$repo",pulls=true} > /dev/null
 
   push no-file
   push_job main 'test $BRANCH = main'
@@ -270,22 +346,26 @@ test_github() {
   expect "a success" "$commit success main: succeeded" "$(tail -n 1 github.log)"
 
   in_repo push --quiet origin "HEAD:refs/heads/🚀$(printf 'long%.0s' {1..40})"
-  touch mock/rate-limited
+  echo 20 > mock/rate-limited
   expect_failed_poll "the rate limit" "API rate limit exceeded"
   rm mock/rate-limited
+  : > mock/requests
+  expect_failed_poll "a poll during the rate limit" "rate limit lasts another"
+  expect "its requests" "" "$(< mock/requests)"
+  wait_for "the end of the rate limit" poll
   settle
   expect_like "a long name" "$commit failure ?long*: failed: check" "$(tail -n 1 github.log)"
 
-  posts=$(< github.log)
+  : > mock/requests
   poll
-  expect "posts without a change" "$posts" "$(< github.log)"
+  expect "the requests of an idle poll" "304 GET team/$repo/pulls" "$(< mock/requests)"
   stop github
   stop agent
 }
 
 # Each fault begins at a random moment of a poll.
 test_faults() {
-  local repo=faults round branch code leader state
+  local repo=faults round branch code leader state run
   local -A wanted=() heads=()
   local -r states=(success failure)
   create_repo
@@ -302,12 +382,14 @@ test_faults() {
     done
 
     leader=$(hodei cluster status -o json | jq -r .leader)
-    as forge schedule run builds > /dev/null
+    run=$(as forge schedule run builds -o quiet)
     sleep "$((RANDOM % 3)).$((RANDOM % 10))"
-    if ((round % 3 == 1)); then
+    if ((round % 3 == 0)); then
+      as forge pipeline cancel "$run" > /dev/null
+    elif ((round % 3 == 1)); then
       stop "node$leader" KILL
       start_node "$leader" run
-    elif ((round % 3 == 2)); then
+    else
       stop gitea KILL
       start_gitea
     fi
@@ -331,7 +413,7 @@ test_faults() {
 
 cd "$work"
 ln -s "$repository/deploy" deploy
-schedule=builds
+schedule=builds bridge=deploy/forge pool=reused
 add_addresses
 start_engine
 install_gitea
@@ -339,8 +421,19 @@ repo=cjson create_repo
 start_cluster
 export HODEI_SERVER=$servers
 
+identities=$HOME/.config/hodei/forge/$(hodei cluster status -o json | jq -r .cluster_id)
+
+hodei enroll "$servers" --identity "$work/ana" --token "$(hodei token create --role user --name ana -o quiet)" > /dev/null
+expect_in "a cluster with other users" "private rights, which would affect the user ana" "$(follow 1 2>&1 || true)"
+expect "its rights" shared "$(hodei cluster status -o json | jq -r .rights)"
+hodei user revoke ana > /dev/null
+
 # The first poll finds an empty repository.
-for block in 1 2 3 4; do follow "$block" > /dev/null; done
+follow 1 -e "s|--team dev|& --cron '$leap_day'|" > setup.log
+expect "the rights" private "$(hodei cluster status -o json | jq -r .rights)"
+expect "the default timeout" 1h "$(hodei limit list -o json | jq -r '.[] | select(.user_name == "ci").default_timeout')"
+expect "the listed templates" builds "$(hodei template list -o quiet)"
+expect "warnings about a request" "" "$(request_build main 2>&1 > /dev/null)"
 hodei pool set reused --provider docker --image builder:1 --on-request --jobs-per-worker 0 --max 3 > /dev/null
 
-run_steps cjson statuses rejections retries outages releases github faults
+run_steps cjson statuses pushes rejections retries outages tags pulls requests upgrade kills releases github faults retention

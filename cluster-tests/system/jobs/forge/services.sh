@@ -63,6 +63,9 @@ DB_TYPE = sqlite3
 INSTALL_LOCK = true
 [cron.update_checker]
 ENABLED = false
+[log]
+logger.access.MODE = console
+logger.router.MODE =
 [api]
 ; Even a short history of statuses has several pages.
 MAX_RESPONSE_ITEMS = 3
