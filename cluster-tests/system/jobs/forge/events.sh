@@ -13,7 +13,8 @@ jobs:
     env: {CI_REPO: own, PARAMS: "\${params.event},\${params.branch},\${params.tag},\${params.target}"}
     run: >-
       echo params=\$PARAMS commits=\$(git rev-list --count HEAD) tags=\$(git tag | paste -sd,) changed=\$(paste -sd, .git/changed)
-      ci=\${CI-},\$CI_REPO,\${CI_PIPELINE_EVENT-},\${CI_COMMIT_BRANCH-},\${CI_COMMIT_TAG-},\${CI_COMMIT_PULL_REQUEST-},\${CI_COMMIT_TARGET_BRANCH-}
+      ci=\${CI-},\$CI_REPO,\${CI_PIPELINE_EVENT-},\${CI_COMMIT_BRANCH-},\${CI_COMMIT_TAG-},\${CI_COMMIT_PULL_REQUEST-},\
+\${CI_COMMIT_TARGET_BRANCH-}
 END
 }
 
@@ -58,8 +59,8 @@ test_tags() {
   settle
   expect "runs of a newly selected tag" "" "$(runs_of "$old")$(hodei pipeline list --label tag=other -o quiet)"
   expect "runs of an unlisted push" 1 "$(runs_of "$commit" | wc -l)"
-  expect "all history, without variables" "params=tag,,v3, commits=3 tags=other,v-tree,v1,v2,v3 changed=.hodei.yaml,publish,test ci=,own,,,,," \
-    "$(report_of "$commit")"
+  expect "all history, without variables" \
+    "params=tag,,v3, commits=3 tags=other,v-tree,v1,v2,v3 changed=.hodei.yaml,publish,test ci=,own,,,,," "$(report_of "$commit")"
 }
 
 test_pulls() {

@@ -160,7 +160,12 @@ class World:
         file = json.loads(submission["file"]) if submission["file"].startswith("{") else {}
         pipeline = {
             **dict.fromkeys(["created_at", "updated_at", "started_at"], "1970-01-01T00:00:00Z"),
-            "id": "", "status": "ACTIVE", "jobs_ended": 0, "job_count": 1, "retry_of_pipeline_id": None, "changed": False,
+            "id": "",
+            "status": "ACTIVE",
+            "jobs_ended": 0,
+            "job_count": 1,
+            "retry_of_pipeline_id": None,
+            "changed": False,
             "replace": submission["replace"],
             "labels": submission["labels"] | file.get("labels", {}),
             "description": file.get("description"),
