@@ -346,7 +346,7 @@ test_github() {
   expect "a success" "$commit success main: succeeded" "$(tail -n 1 github.log)"
 
   in_repo push --quiet origin "HEAD:refs/heads/🚀$(printf 'long%.0s' {1..40})"
-  echo 20 > mock/rate-limited
+  echo 60 > mock/rate-limited
   expect_failed_poll "the rate limit" "API rate limit exceeded"
   rm mock/rate-limited
   : > mock/requests
