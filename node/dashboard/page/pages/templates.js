@@ -47,8 +47,8 @@ const HINTS = { duration: "10m", size: "4GiB" };
 // Parameters have names of their own beside the other fields of a form.
 const PREFIX = "param.";
 
-/** A template whose name starts with a dot is hidden. @param {Schema<"Template">} template */
-export const isListed = (template) => !template.name.startsWith(".");
+/** The forge bridge's records are hidden. @param {Schema<"Template">} template */
+export const isListed = (template) => !template.name.startsWith(".forge.");
 
 /**
  * Fields for parameters, and a function that reads them. A field that nobody has changed keeps what was `given`, or else stays
