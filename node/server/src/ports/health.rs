@@ -25,6 +25,7 @@ const SERVING_WHEN_READY: &[&str] = &[
     "hodei.v1.AuditService",
     "hodei.v1.CaService",
     "hodei.v1.FileService",
+    "hodei.v1.HistoryService",
     "hodei.v1.JobExecutionService",
     "hodei.v1.KeyService",
     "hodei.v1.LimitService",
