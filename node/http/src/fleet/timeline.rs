@@ -10,10 +10,9 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::{
     Api,
-    jobs::job::parse_time,
     wire::{
         ids,
-        input::Params,
+        input::{Params, parse_time},
         lookup,
         reply::{bad_cursor, is_cursor_error, page_size},
     },

@@ -7,7 +7,6 @@ use hodei_proto::v1::{self, JobState, command};
 use hodei_web::error::HttpError;
 use serde::Serialize;
 use serde_json::Value;
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use utoipa::ToSchema;
 
 use crate::{jobs::summary::Summary, wire::ids};
@@ -222,16 +221,6 @@ pub fn parse_statuses(text: &str) -> Result<Statuses, HttpError> {
     let has = |wanted: &str| text.split(',').any(|name| name.eq_ignore_ascii_case(wanted));
     let held = (has(HELD) != has("PENDING")).then(|| has(HELD));
     Ok(Statuses { states, held })
-}
-
-/// Parses a timestamp into Unix milliseconds.
-///
-/// # Errors
-/// It is not in RFC 3339.
-pub fn parse_time(field: &str, text: &str) -> Result<i64, HttpError> {
-    let bad = || HttpError::invalid(field, "a time such as 2026-01-31T12:00:00Z");
-    let at = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| bad())?;
-    i64::try_from(at.unix_timestamp_nanos() / 1_000_000).map_err(|_| bad())
 }
 
 impl From<&v1::Job> for Job {
@@ -459,13 +448,11 @@ mod tests {
     }
 
     #[test]
-    fn states_and_times_are_checked() {
+    fn states_are_checked() {
         let read = |text: &str| parse_statuses(text).map(|Statuses { states, held }| (states, held)).unwrap();
         assert_eq!(read("COMPLETED,running"), (vec![4, 3], None));
         assert_eq!([read("held"), read("PENDING")], [(vec![1], Some(true)), (vec![1], Some(false))]);
         assert_eq!(read("PENDING,HELD").1, None);
         assert!(parse_statuses("COMPLETED,").is_err() && parse_statuses("Succeeded").is_err());
-        assert_eq!(parse_time("a", "1970-01-01T01:00:01+01:00").unwrap(), 1_000);
-        assert!(parse_time("a", "yesterday").is_err());
     }
 }

@@ -36,7 +36,7 @@ use crate::{
     jobs::job::{Job, Statuses},
     wire::{
         ids,
-        input::{Body, Params, creation_key, idempotent_id},
+        input::{Body, Params, creation_key, idempotent_id, parse_time},
         lookup,
         reply::{Page, about, bad_cursor, is_cursor_error, page_size},
     },
@@ -142,8 +142,8 @@ pub async fn list(
         Some(text) => Some(lookup::pipeline(&api, call, text).await?),
         None => None,
     };
-    let since = query.since.map(|text| job::parse_time("since", &text)).transpose()?;
-    let until = query.until.map(|text| job::parse_time("until", &text)).transpose()?;
+    let since = query.since.map(|text| parse_time("since", &text)).transpose()?;
+    let until = query.until.map(|text| parse_time("until", &text)).transpose()?;
     let millis = |ms: i64| Millis(ms.try_into().unwrap_or(0));
     let Statuses { states, held } =
         query.status.map(|text| job::parse_statuses(&text)).transpose()?.unwrap_or_default();

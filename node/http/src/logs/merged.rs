@@ -13,12 +13,15 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::{
     Api,
-    jobs::job::parse_time,
     logs::{
         executions::parse_stream,
         line::{Line, LogItem, log_item},
     },
-    wire::{ids, input::Params, reply::page_size},
+    wire::{
+        ids,
+        input::{Params, parse_time},
+        reply::page_size,
+    },
 };
 
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,6 +15,7 @@ use hodei_web::error::HttpError;
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -53,6 +54,16 @@ pub fn idempotent_id(request_kind: &str, caller: Caller, key: &str) -> Uuid {
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&digest[..16]);
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
+}
+
+/// Parses a timestamp into Unix milliseconds.
+///
+/// # Errors
+/// It is not in RFC 3339.
+pub fn parse_time(field: &str, text: &str) -> Result<i64, HttpError> {
+    let bad = || HttpError::invalid(field, "a time such as 2026-01-31T12:00:00Z");
+    let at = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| bad())?;
+    i64::try_from(at.unix_timestamp_nanos() / 1_000_000).map_err(|_| bad())
 }
 
 /// The query parameters. Unknown ones are errors if `T` denies unknown fields.
@@ -204,6 +215,12 @@ mod tests {
     struct ExampleQuery {
         #[serde(rename = "spec")]
         _spec: JobFile,
+    }
+
+    #[test]
+    fn a_time_is_in_rfc_3339() {
+        assert_eq!(parse_time("a", "1970-01-01T01:00:01+01:00").unwrap(), 1_000);
+        assert!(parse_time("a", "yesterday").is_err());
     }
 
     #[test]
