@@ -40,7 +40,7 @@ if [[ -z ${HODEI_BIN_DIR:-} ]]; then
   [[ $1 == python || $1 == page ]] || cargo build --profile dist --locked -p hodei-tools --bin bench
   export HODEI_BIN_DIR=$target/dist
 fi
-if [[ $1 == page ]]; then HODEI_PAGE_BENCH=1 exec cluster-tests/system/clients/page.sh log; fi
+if [[ $1 == page ]]; then HODEI_PAGE_BENCH=1 exec cluster-tests/system/clients/page.sh log fleet; fi
 
 # The same disk for all systems, and not a RAM disk as /tmp may be.
 export TMPDIR=$target/bench

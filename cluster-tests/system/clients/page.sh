@@ -7,7 +7,7 @@
 #
 # HODEI_CHROMIUM: the browser, if it is not /usr/bin/chromium.
 # HODEI_PAGE_FILES=node/dashboard/page: takes scripts and styles from there, which tries a changed page without a build.
-# HODEI_PAGE_BENCH=1: also checks the times of the timeline, and of the log viewer as `scripts/bench.sh page` does.
+# HODEI_PAGE_BENCH=1: also checks times, as `scripts/bench.sh page` does with the tests `log` and `fleet`.
 . "$(dirname "$0")/../harness.sh"
 
 readonly tests=node/dashboard/page-tests
@@ -57,9 +57,10 @@ HODEI_THINGS=$(tail -n 1 "$work/fill.log")
 export HODEI_THINGS
 (($# > 0)) || set -- sources pieces jobs approvals lists starts owners words reading controls pages network log files results history sharing node
 together=()
-for name; do [[ $name =~ ^(history|sharing|node)$ ]] || together+=("$tests/$name.test.js"); done
+for name; do [[ $name =~ ^(history|sharing|fleet|node)$ ]] || together+=("$tests/$name.test.js"); done
 ((${#together[@]} == 0)) || node --test --test-concurrency=2 --test-reporter=spec "${together[@]}"
 [[ " $* " != *" history "* ]] || node --test --test-reporter=spec "$tests/history.test.js"
 [[ " $* " != *" sharing "* ]] || node --test --test-reporter=spec "$tests/sharing.test.js"
+[[ " $* " != *" fleet "* ]] || node --test --test-reporter=spec "$tests/fleet.test.js"
 # It kills a node, so it comes last.
 [[ " $* " != *" node "* ]] || node --test --test-reporter=spec "$tests/node.test.js"
