@@ -4,7 +4,7 @@ use std::{env, fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use cluster_tests::{Cluster, wait};
 use hodei_proto::{
-    history::{UNMEASURED, mean, peak},
+    history::{UNMEASURED, mean, peak, phases::mean_percent},
     v1::{
         GetJobHistoryRequest, GetTimelineRequest, JobSelector, UsageHistory, WorkerTimeline,
         history_service_client::HistoryServiceClient,
@@ -51,7 +51,8 @@ async fn a_history_outlasts_a_restart_of_the_agent_the_attempt_and_a_node() {
 
     // The timeline names the GPU once the first history is stored.
     wait::until_true("the timeline names the GPU", WAIT_TIMEOUT, async || {
-        timeline(&cluster, 2).await.spans.iter().any(|span| span.gpus == ["1"] && span.gpu_percent == Some(87))
+        let spans = timeline(&cluster, 2).await.spans;
+        spans.iter().any(|span| span.gpus == ["1"] && mean_percent(&span.gpu_phases, 0) == Some(87))
     })
     .await;
 
@@ -77,5 +78,6 @@ async fn a_history_outlasts_a_restart_of_the_agent_the_attempt_and_a_node() {
     assert_ne!(stored.memory_mb[0], UNMEASURED);
     assert!((47..300).contains(&peak(&stored.memory_mb).unwrap()), "{:?}", stored.memory_mb);
     assert_eq!((mean(&stored.gpu_percent), peak(&stored.gpu_memory_mb)), (Some(87), Some(30_720)));
+    assert_eq!(stored.gpu_phases.first().map(|phase| (phase.from_ms, phase.percent)), Some((0, 87)));
     assert_eq!(history(&cluster, 2, &short).await, None);
 }

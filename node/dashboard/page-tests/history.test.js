@@ -119,9 +119,15 @@ describe("a worker with GPUs", () => {
 // A test cannot wait for hours or start a thousand workers, so these tests replace the node's answers.
 describe("long times and large clusters", () => {
   const hoursAgo = (hours) => new Date(Date.now() - hours * HOUR).toISOString();
+  const phase = (gpu, from, to, percent) => ({ gpu, from_ms: from * HOUR, to_ms: to * HOUR, percent });
+  const totals = (gpu, free, idle = 0, unknown = 0) => ({ gpu, free_ms: free * HOUR, idle_ms: idle * HOUR, unknown_ms: unknown * HOUR });
+  const tones = (page, label) =>
+    lane(page, label)
+      .locator(".period")
+      .evaluateAll((bars) => bars.map((bar) => bar.classList[1]));
   const span = (from, to, fields) => ({
     ...{ started_at: hoursAgo(from), ended_at: hoursAgo(to), attempts: 1, failed: 0, job_id: things.build, job_name: "train", attempt: 1 },
-    ...{ owner_name: "ana", gpu_count: 1, gpus: ["0"], gpu_percent: 90, ...fields },
+    ...{ owner_name: "ana", gpu_count: 1, gpus: ["0"], gpu_phases: [phase("0", 0, from - to, 90)], ...fields },
   });
   const worker = (n, fields) => ({
     ...{
@@ -132,12 +138,23 @@ describe("long times and large clusters", () => {
       joined_at: hoursAgo(500),
       removed_at: null,
       known_since: null,
+      absences: [],
+      totals: totals(null, 0),
+      gpu_totals: [totals("0", 9, 0, 9), totals(null, 15, 0, 9)],
     },
     ...fields,
   });
 
   use("samples that are missing leave a gap", "", async (page) => {
-    const samples = { cores: [1, null, 1], memory_mb: [10, null, 30], gpu_percent: [], gpu_memory_mb: [], gpus: [], checkpoints: [] };
+    const samples = {
+      cores: [1, null, 1],
+      memory_mb: [10, null, 30],
+      gpu_percent: [],
+      gpu_memory_mb: [],
+      gpus: [],
+      gpu_phases: [],
+      checkpoints: [],
+    };
     const history = { attempt: 1, started_at: hoursAgo(3), duration_ms: 3 * HOUR, step_ms: HOUR, live: false, ...samples };
     await page.route(/\/history/, (route) => route.fulfill({ json: { items: [history] } }));
     await page.go(`jobs/${things.build}`);
@@ -149,18 +166,14 @@ describe("long times and large clusters", () => {
   });
 
   use("time that the cluster does not know is never shown as free", "", async (page) => {
-    const spans = [span(18, 12), span(6, 3, { gpus: [], gpu_percent: null })];
+    const spans = [span(18, 12), span(6, 3, { gpus: [], gpu_phases: [] })];
     await page.route(/\/timeline/, (route) => route.fulfill({ json: { items: [worker(1, { known_since: hoursAgo(18), spans })] } }));
     await page.go("timeline?range=day");
 
-    const tones = (label) =>
-      lane(page, label)
-        .locator(".period")
-        .evaluateAll((bars) => bars.map((bar) => bar.classList[1]));
-    assert.deepEqual(await tones("host-1"), ["unknown", "busy", "idle", "busy", "idle"]);
-    assert.deepEqual(await tones("GPU 0"), ["unknown", "busy", "idle", "unknown", "idle"]);
-    assert.deepEqual(await tones("1 other GPU"), ["unknown", "idle", "unknown", "idle"]);
-    assert.deepEqual(await tones("GPU not known"), ["busy"]);
+    assert.deepEqual(await tones(page, "host-1"), ["unknown", "busy", "idle", "busy", "idle"]);
+    assert.deepEqual(await tones(page, "GPU 0"), ["unknown", "busy", "idle", "unknown", "idle"]);
+    assert.deepEqual(await tones(page, "1 other GPU"), ["unknown", "idle", "unknown", "idle"]);
+    assert.deepEqual(await tones(page, "GPU not known"), ["held"]);
     assert.match(await lane(page, "GPU 0").locator(".note").textContent(), /^≥ 3[78]%$/);
     await checkBothLooks(page, "unknown time");
 
@@ -168,12 +181,41 @@ describe("long times and large clusters", () => {
     await tooltipHas(page, /host-1, GPU 0Free (6h 00m|5h 59m)/);
   });
 
+  use("each GPU shows when it was idle, and the time of an offline worker is not free", "", async (page) => {
+    const phases = [phase("0", 0, 4, 96), phase("0", 4, 11, 0), phase("1", 0, 11, 1)];
+    const fields = {
+      spans: [span(18, 6, { gpu_count: 2, gpus: ["0", "1"], gpu_phases: phases })],
+      absences: [{ since: hoursAgo(7), until: null }],
+      gpu_totals: [totals("0", 6, 7), totals("1", 6, 11)],
+    };
+    await page.route(/\/timeline/, (route) => route.fulfill({ json: { items: [worker(1, fields)] } }));
+    await page.go("timeline?range=day");
+
+    assert.deepEqual(await tones(page, "GPU 0"), ["idle", "busy", "wait", "held", "offline"]);
+    assert.deepEqual(await tones(page, "GPU 1"), ["idle", "wait", "held", "offline"]);
+    assert.equal(await lane(page, "GPU 1").locator(".note").textContent(), "25% + 46%");
+    await checkBothLooks(page, "idle GPUs");
+  });
+
+  use("a job's page shows which of its GPUs was idle", "", async (page) => {
+    const samples = { cores: [1], memory_mb: [10], gpu_percent: [48], gpu_memory_mb: [100], gpus: ["2", "3"], checkpoints: [] };
+    const phases = [phase("2", 0, 1, 96), phase("3", 0, 1, 0)];
+    const history = { attempt: 1, started_at: hoursAgo(1), duration_ms: HOUR, step_ms: HOUR, gpu_phases: phases, ...samples };
+    await page.route(/\/history/, (route) => route.fulfill({ json: { items: [history] } }));
+    await page.go(`jobs/${things.build}`);
+
+    await lane(page, "GPU 3").locator(".period.wait", { hasText: "0%" }).waitFor();
+    assert.deepEqual(await tones(page, "GPU 2"), ["busy"]);
+  });
+
   // 100,000 jobs on 1,000 workers give 100 spans each, and the node returns at most about 500.
   for (const length of [100, 500]) {
     use(`many workers with ${length} spans each are drawn a page at a time`, "", async (page, context) => {
       const step = 24 / length;
-      const spans = Array.from({ length }, (_, n) => span(24 - n * step, Math.max(0, 24 - (n + 4) * step), { gpus: [String(n % 8)] }));
-      const bodies = Array.from({ length: 100 }, (_, n) => JSON.stringify(worker(n, { gpus: 8, spans })));
+      const onGpu = (gpu) => ({ gpus: [gpu], gpu_phases: [phase(gpu, 0, 4 * step, 90)] });
+      const spans = Array.from({ length }, (_, n) => span(24 - n * step, Math.max(0, 24 - (n + 4) * step), onGpu(String(n % 8))));
+      const gpuTotals = Array.from({ length: 8 }, (_, n) => totals(String(n), 12));
+      const bodies = Array.from({ length: 100 }, (_, n) => JSON.stringify(worker(n, { gpus: 8, spans, gpu_totals: gpuTotals })));
       await page.route(/\/timeline/, (route) => {
         const query = new URL(route.request().url()).searchParams;
         const [first, limit] = [Number(query.get("cursor")), Number(query.get("limit"))];

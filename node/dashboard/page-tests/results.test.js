@@ -71,14 +71,24 @@ describe("pipelines", { concurrency: 2 }, () => {
     while (!(await tooltip.textContent()).startsWith("slow")) await page.keyboard.press("ArrowDown");
     await page.keyboard.press("Home");
     const phases = [];
-    for (let n = 0; n < 8; n++) {
+    for (let n = 0; n < 9; n++) {
       phases.push(await tooltip.textContent());
       await page.keyboard.press("ArrowRight");
     }
-    assert.match(phases.join(), /for dependencies.*one: sources.*without success.*Attempt 1.*for a worker.*Ran \d.*Attempt 2/);
+    assert.match(phases.join(), /for dependencies.*one: sources.*without success.*Attempt 1.*backoff.*Ran \d.*Attempt 2/);
 
     await page.keyboard.press("Enter");
     await page.locator("h1", { hasText: "Jobs slow" }).waitFor();
+  });
+
+  use("a private pipeline, whose dependencies are hidden, claims no critical path", "", async (page) => {
+    const id = await runPipeline(BUILD);
+    const pipeline = { ...(await api(`pipelines/${id}`)), redacted: true };
+    await page.route(`**/api/v1/pipelines/${id}`, (route) => route.fulfill({ json: pipeline }));
+    await page.go(`pipelines/${id}?tab=timeline`);
+
+    await page.locator(".legend").getByText("Waited", { exact: true }).waitFor();
+    assert.equal(await page.locator(".path, .lane.critical").count(), 0);
   });
 });
 

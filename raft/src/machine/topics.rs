@@ -181,7 +181,7 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::NotificationCounters
         | RowKey::RequestOutcome(..)
         | RowKey::AttemptHistory(..)
-        | RowKey::RemovedPast(_)
+        | RowKey::WorkerPast(_)
         | RowKey::ArchiveMark
         | RowKey::Retention
         | RowKey::ClockSteps

@@ -4,6 +4,7 @@ use hodei_state::{
     State,
     command::{Command, Envelope},
     extensions::Extensions,
+    history::{Absence, GpuPhase, HistorySummary},
     ids::{Caller, Millis, WorkerId},
     invariants,
     outcome::Outcome,
@@ -32,8 +33,12 @@ impl Replica {
     }
 
     fn apply(&mut self, caller: Caller, command: Command) -> Outcome {
+        self.apply_after(1_000, caller, command)
+    }
+
+    fn apply_after(&mut self, ms: u64, caller: Caller, command: Command) -> Outcome {
         self.index += 1;
-        let at = self.state.stamp().plus(1_000);
+        let at = self.state.stamp().plus(ms);
         let outcome = self.state.apply(self.index, 0, at, &Envelope { caller, command });
         assert_eq!(invariants::check(&self.state), []);
         outcome
@@ -93,4 +98,45 @@ fn the_past_of_a_worker_is_unknown_up_to_the_end_of_its_newest_removed_job() {
     assert_eq!(jobs_since(&after, removed_end), [KEPT]);
     assert_eq!(after.past_known_since(NEXT.worker), removed_end);
     assert!(after.past_known_since(WorkerId(0xdead)) < removed_end, "other workers are not affected");
+}
+
+#[test]
+fn the_largest_summary_fits_into_a_row() {
+    let mut replica = Replica::after(&level_8::history());
+    let attempt = replica.state.attempt(KEPT, 1).unwrap().id;
+    let phase = GpuPhase { gpu: u8::MAX, from_seconds: u32::MAX, to_seconds: u32::MAX, percent: u8::MAX };
+
+    let Command::SaveHistory(mut largest) = save(attempt, 4) else { unreachable!() };
+    largest.summary = HistorySummary {
+        duration_ms: u64::MAX,
+        gpus: vec!["x".repeat(HistorySummary::MAX_GPU_ID_BYTES); HistorySummary::MAX_GPUS],
+        gpu_phases: vec![phase; HistorySummary::MAX_GPU_PHASES],
+    };
+
+    assert_eq!(replica.apply(Caller::Agent(NEXT.worker), Command::SaveHistory(largest)), Outcome::Done);
+}
+
+#[test]
+fn long_absences_are_kept_until_there_are_too_many_and_their_time_becomes_unknown() {
+    let mut replica = Replica::after(&level_8::history());
+    let absences = |replica: &Replica| replica.state.absences_of(replica.state.worker(NEXT.worker).unwrap());
+    let leave_for = |replica: &mut Replica, ms: u64| {
+        let stream = replica.state.worker(NEXT.worker).unwrap().stream;
+        replica.apply(NODE, Command::DetachWorker { worker: NEXT, stream });
+        let since = replica.state.stamp();
+        assert_eq!(absences(replica).last(), Some(&Absence { since, until: None }));
+
+        replica.apply_after(ms, NODE, Command::AttachWorker { worker: NEXT, stream: stream + 1, gateway: 1 });
+        Absence { since, until: Some(replica.state.stamp()) }
+    };
+
+    let first = leave_for(&mut replica, 30_000);
+    leave_for(&mut replica, 29_999);
+    assert_eq!(absences(&replica), [first]);
+
+    for _ in 0..64 {
+        leave_for(&mut replica, 30_000);
+    }
+    assert_eq!(absences(&replica).len(), 64);
+    assert_eq!(Some(replica.state.past_known_since(NEXT.worker)), first.until);
 }

@@ -65,8 +65,9 @@ impl Executor {
             .as_ref()
             .and_then(|outcome| outcome::usage(outcome, attempt.peak_memory_kib()))
             .filter(|usage| was_start_reported || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
-        let peak_memory_kib = usage.map_or(0, |usage| usage.peak_memory_kib);
-        attempt.record_history(|recorder, elapsed_ms| recorder.finish(elapsed_ms, peak_memory_kib));
+        let fatal_peak_kib =
+            usage.filter(|_| outcome::died_of_memory(outcome.as_ref())).map(|used| used.peak_memory_kib);
+        attempt.record_history(|recorder, elapsed_ms| recorder.finish(elapsed_ms, fatal_peak_kib));
 
         let CapturedLog { end: log, short } = match reader {
             Some(reader) => reader.drain().await,

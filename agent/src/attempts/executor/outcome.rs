@@ -73,6 +73,12 @@ pub fn usage(outcome: &AttemptOutcome, sampled_kib: u64) -> Option<AttemptUsage>
     })
 }
 
+/// Whether the attempt has failed by itself after one of its processes was killed for lack of memory.
+pub fn died_of_memory(outcome: Option<&AttemptOutcome>) -> bool {
+    let Some(AttemptOutcome::Ended(end)) = outcome else { return false };
+    end.out_of_memory && end.cause == Cause::Exited && !end.status().success()
+}
+
 /// Builds the [`Reason`] for an attempt whose process could not be started.
 pub fn could_not_start(error: StartError) -> Reason {
     let cause = match error.kind {

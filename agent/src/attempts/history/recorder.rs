@@ -10,8 +10,8 @@
 use std::ops::Range;
 
 use hodei_proto::{
-    history::{FIRST_STEP_MS, MAX_GPU_ID_BYTES, MAX_GPUS, MAX_STEPS, UNMEASURED},
-    v1::{GpuUsage, UsageHistory},
+    history::{FIRST_STEP_MS, MAX_GPU_ID_BYTES, MAX_GPUS, MAX_STEPS, UNMEASURED, phases},
+    v1::{GpuPhase, GpuUsage, UsageHistory},
 };
 
 /// One reading of an attempt's processes.
@@ -35,14 +35,14 @@ pub struct Recorder {
     gpus_until_ms: u64,
     previous: Option<ProcessSample>,
     gpu_total_memory_mb: Option<u32>,
-    is_adopted: bool,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Step {
     cpu_millis: Mean,
     memory_mb: Option<u64>,
-    gpu_percent: Mean,
+    /// The utilization of each GPU. Empty if no reading falls into the step.
+    gpu_percents: Vec<Mean>,
     gpu_memory_mb: Option<u64>,
     has_checkpoint: bool,
 }
@@ -65,7 +65,6 @@ impl Recorder {
             gpus_until_ms: elapsed_ms,
             previous: None,
             gpu_total_memory_mb: None,
-            is_adopted: elapsed_ms > 0,
         }
     }
 
@@ -104,14 +103,15 @@ impl Recorder {
         }
 
         let sum = |value: fn(&GpuUsage) -> Option<u32>| gpus.iter().map(|gpu| value(gpu).map(u64::from)).sum();
-        let total_percent: Option<u64> = sum(|gpu| gpu.utilization_percent);
-        let percent = total_percent.map(|total| total / gpus.len() as u64);
-        let memory_mb = sum(|gpu| gpu.memory_mb);
+        let memory_mb: Option<u64> = sum(|gpu| gpu.memory_mb);
         let total_memory_mb = sum(|gpu| gpu.total_memory_mb).and_then(|total| u32::try_from(total).ok());
         self.gpu_total_memory_mb = total_memory_mb.or(self.gpu_total_memory_mb);
 
         self.update(period, |step, overlap_ms| {
-            step.gpu_percent.add(percent, overlap_ms);
+            step.gpu_percents.resize(gpus.len(), Mean::default());
+            for (mean, gpu) in step.gpu_percents.iter_mut().zip(gpus) {
+                mean.add(gpu.utilization_percent.map(|percent| percent.min(100).into()), overlap_ms);
+            }
             step.gpu_memory_mb = step.gpu_memory_mb.max(memory_mb);
         });
     }
@@ -125,22 +125,15 @@ impl Recorder {
         }
     }
 
-    /// Records the end of the processes. If their peak memory exceeds all samples, it was reached after the last one,
-    /// as it is before the kernel kills a job.
-    pub fn finish(&mut self, elapsed_ms: u64, peak_memory_kib: u64) {
-        let peak_mb = peak_memory_kib.div_ceil(1_024);
+    /// Records the end of the processes. `fatal_peak_kib` is their peak memory if they have died of it. No other peak
+    /// that the samples have missed is recorded, because its time is unknown.
+    pub fn finish(&mut self, elapsed_ms: u64, fatal_peak_kib: Option<u64>) {
         let sampled_peak_mb = self.steps.iter().filter_map(|step| step.memory_mb).max();
-        let exceeds_kernel_peak = self.previous.is_none_or(|previous| peak_memory_kib > previous.kernel_peak_kib);
-        // The peak of an adopted attempt may be from before this recorder.
-        let is_final_peak = Some(peak_mb) > sampled_peak_mb && exceeds_kernel_peak && !self.is_adopted;
+        let final_peak_mb = fatal_peak_kib.map(|kib| kib.div_ceil(1_024)).filter(|mb| Some(*mb) > sampled_peak_mb);
 
         let period = self.processes_until_ms..elapsed_ms.max(self.processes_until_ms + 1);
         self.processes_until_ms = period.end;
-        self.update(period, |step, _| {
-            if is_final_peak {
-                step.memory_mb = Some(peak_mb);
-            }
-        });
+        self.update(period, |step, _| step.memory_mb = step.memory_mb.max(final_peak_mb));
     }
 
     /// The history so far, of an attempt with these GPUs.
@@ -149,7 +142,7 @@ impl Recorder {
             let encode = |value: u64| i32::try_from(value).unwrap_or(i32::MAX);
             self.steps.iter().map(|step| value(step).map_or(UNMEASURED, encode)).collect()
         };
-        let gpus: Vec<_> = gpus.iter().filter(|id| id.len() <= MAX_GPU_ID_BYTES).take(MAX_GPUS).cloned().collect();
+        let gpus: Vec<_> = gpus.iter().take_while(|id| id.len() <= MAX_GPU_ID_BYTES).take(MAX_GPUS).cloned().collect();
         let gpu_series = |value| if gpus.is_empty() { Vec::new() } else { series(value) };
 
         UsageHistory {
@@ -157,13 +150,27 @@ impl Recorder {
             step_ms: self.step_ms,
             cpu_millis: series(|step| step.cpu_millis.value()),
             memory_mb: series(|step| step.memory_mb),
-            gpu_percent: gpu_series(|step| step.gpu_percent.value()),
+            gpu_percent: gpu_series(Step::gpu_percent),
             gpu_memory_mb: gpu_series(|step| step.gpu_memory_mb),
             gpu_total_memory_mb: self.gpu_total_memory_mb,
             checkpoint_steps: (0..).zip(&self.steps).filter(|(_, step)| step.has_checkpoint).map(|(n, _)| n).collect(),
+            gpu_phases: self.gpu_phases(gpus.len()),
             gpus,
             ..UsageHistory::default()
         }
+    }
+
+    fn gpu_phases(&self, gpu_count: usize) -> Vec<GpuPhase> {
+        let mut measured = Vec::new();
+        for (number, step) in (0..).zip(&self.steps) {
+            let from_ms = number * self.step_ms;
+            let to_ms = self.duration_ms.min(from_ms + self.step_ms);
+            for (gpu, mean) in (0..).zip(&step.gpu_percents) {
+                let percent = mean.value().and_then(|percent| u32::try_from(percent).ok());
+                measured.extend(percent.map(|percent| GpuPhase { gpu, from_ms, to_ms, percent }));
+            }
+        }
+        phases::simplify(&measured, gpu_count)
     }
 
     /// Calls `change` with each step that a period overlaps, and with the length of the overlap.
@@ -188,11 +195,23 @@ impl Recorder {
 }
 
 impl Step {
+    /// The mean over all GPUs. A mean over only some of them would mislead.
+    fn gpu_percent(&self) -> Option<u64> {
+        let total: Option<u64> = self.gpu_percents.iter().map(|mean| mean.value()).sum();
+        total?.checked_div(self.gpu_percents.len() as u64)
+    }
+
     fn merge(self, other: &Self) -> Self {
+        let mut gpu_percents = self.gpu_percents;
+        gpu_percents.resize(gpu_percents.len().max(other.gpu_percents.len()), Mean::default());
+        for (own, other) in gpu_percents.iter_mut().zip(&other.gpu_percents) {
+            *own = own.merge(*other);
+        }
+
         Self {
             cpu_millis: self.cpu_millis.merge(other.cpu_millis),
             memory_mb: self.memory_mb.max(other.memory_mb),
-            gpu_percent: self.gpu_percent.merge(other.gpu_percent),
+            gpu_percents,
             gpu_memory_mb: self.gpu_memory_mb.max(other.gpu_memory_mb),
             has_checkpoint: self.has_checkpoint || other.has_checkpoint,
         }
@@ -252,14 +271,17 @@ mod tests {
         let mut recorder = Recorder::new(0);
         let gpus = vec!["x".repeat(MAX_GPU_ID_BYTES); MAX_GPUS + 1];
         for second in 1..=MAX_STEPS as u64 {
-            recorder.record_processes(second * 1_000, sample(second << 40, 1 << 40));
-            recorder.record_gpus(second * 1_000 - 1, &[gpu(u32::MAX, u32::MAX)]);
+            let elapsed_ms = (second * 1_000) << 12;
+            let percent = if second % 171 < 85 { 100 } else { 0 };
+            recorder.record_processes(elapsed_ms, sample(second << 50, 1 << 40));
+            recorder.record_gpus(elapsed_ms - 1, &[gpu(percent, u32::MAX); MAX_GPUS]);
             recorder.steps.last_mut().unwrap().has_checkpoint = true;
         }
 
         let history = recorder.history(&gpus);
         assert_eq!(history.check(), Ok(()));
         assert_eq!(history.memory_mb.len(), MAX_STEPS);
+        assert!(history.gpu_phases.len() >= 2 * MAX_GPUS);
         assert!(history.encoded_len() < 15 << 10, "{}", history.encoded_len());
     }
 
@@ -271,7 +293,7 @@ mod tests {
         recorder.record_processes(1_000, with_kernel_peak(50));
         recorder.record_processes(2_000, with_kernel_peak(70));
         recorder.record_processes(3_000, with_kernel_peak(70));
-        recorder.finish(3_400, 512 << 10);
+        recorder.finish(3_400, Some(512 << 10));
 
         assert_eq!(recorder.history(&[]).memory_mb, [10, 70, 10, 512]);
     }
@@ -290,5 +312,8 @@ mod tests {
         assert_eq!(history.gpu_total_memory_mb, Some(2_000));
         assert_eq!(history.memory_mb, [UNMEASURED, 10, 10, 10]);
         assert!(history.lacks_beginning());
+
+        let percents: Vec<_> = history.gpu_phases.iter().map(|phase| (phase.gpu, phase.percent)).collect();
+        assert_eq!(percents, [(0, 50), (1, 50)]);
     }
 }

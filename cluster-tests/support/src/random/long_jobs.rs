@@ -71,7 +71,8 @@ impl Dice {
         let worker = self.owner(state, attempt).worker;
         let info = BundleInfo { digest: [0xf0 + self.c % 3; 32], size: 300, unpacked: 200, files: 1 };
         let bundle = StoredBundle { info, holders: vec![1 + u64::from(self.b % 4)] };
-        let summary = HistorySummary { duration_ms: self.number(500), gpus: vec!["0".to_owned()], gpu_percent: None };
+        let summary =
+            HistorySummary { duration_ms: self.number(500), gpus: vec!["0".to_owned()], gpu_phases: Vec::new() };
 
         let save = SaveHistory { attempt, worker, bundle, summary, extensions: Extensions::default() };
         (Caller::Agent(worker), Command::SaveHistory(Box::new(save)))

@@ -3,6 +3,8 @@
 import { el, exact, field, ifAllowed, now, select } from "../lib/all.js";
 import { legend, UNITS } from "../charts/axes.js";
 import { chart } from "../charts/chart.js";
+import { GPU_TONES, gpuName, phaseBars } from "../charts/gpu-phases.js";
+import { lanes } from "../charts/lanes.js";
 
 /** Each request for a running attempt goes to its agent. */
 const POLL_INTERVAL_MS = 5000;
@@ -73,18 +75,20 @@ export function jobUsage(view, id, changed) {
       if (!histories.length || job.redacted) return null;
 
       const chosen = histories.filter(({ attempt }) => attempt === chosenAttempt);
-      const { figures, keys } = charts(job, chosen.length ? chosen : histories);
+      const shown = chosen.length ? chosen : histories;
+      const { figures, keys, period } = charts(job, shown);
       return el(
         "section.history",
         { key: "usage", "aria-label": "Resource usage" },
         el("div.charts", figures),
         el("div.filters", legend(keys), histories.length > 1 && attemptChoice()),
+        gpuLanes(shown, period),
       );
     },
   };
 }
 
-/** The charts of some attempts on one time axis, and the entries of their legend. @param {Job} job @param {UsageHistory[]} histories */
+/** The charts of some attempts, their common period and their legend. @param {Job} job @param {UsageHistory[]} histories */
 function charts(job, histories) {
   const steps = histories.flatMap((history) => stepsOf(history, job));
   const marks = histories.flatMap((history) => marksOf(history, job));
@@ -119,7 +123,25 @@ function charts(job, histories) {
   const markKeys = Object.entries(MARK_NAMES).map(([tone, name]) => ({ tone, name }));
   const keys = markKeys.filter(({ tone }) => marks.some((mark) => mark.tone === tone));
   if (limitNames.length) keys.unshift({ tone: "limit", name: limitNames.join(", or ") });
-  return { figures, keys };
+  return { figures, keys, period };
+}
+
+/** A lane for each GPU of a job that has several, because their mean hides an unused one. @param {UsageHistory[]} histories */
+function gpuLanes(histories, /** @type {Period} */ period) {
+  const length = Math.max(...histories.map(({ gpus, gpu_phases: phases }) => (phases.length ? gpus.length : 0)));
+  if (length < 2) return null;
+
+  // Another attempt may have other devices, so a lane stands for a position among the job's GPUs.
+  const lane = (_, position) => {
+    const holders = histories.filter(({ gpus }) => position < gpus.length);
+    const name = [...new Set(holders.map(({ gpus }) => gpuName(gpus[position])))].join(", ");
+    const bars = holders.flatMap(({ started_at: startedAt, duration_ms: durationMs, gpus, gpu_phases: phases }) => {
+      const from = Date.parse(startedAt ?? "");
+      return phaseBars({ from, to: from + durationMs, tone: "held" }, phases, gpus[position]);
+    });
+    return { key: String(position), name, label: name, kind: "part", note: "", bars };
+  };
+  return lanes({ label: "The utilization of each GPU", period, lanes: Array.from({ length }, lane), tones: GPU_TONES, noteHeading: "" });
 }
 
 /** @param {UsageHistory} history @param {Job} job @returns {Step[]} */

@@ -10,6 +10,7 @@ import { jobLink } from "./jobs.js";
 const TONES = {
   idle: "Waited for dependencies",
   wait: "Waited for a worker, a limit or an approval",
+  held: "Waited for its retry (backoff)",
   violet: "Was prepared on its worker",
   busy: "Ran",
   bad: "Ran without success",
@@ -27,7 +28,8 @@ export function pipelineTimeline(pipeline, nodes, jobs) {
 
   const from = Date.parse(pipeline.created_at ?? "");
   const period = { from, to: Math.max(from + 1, ...entries.map(({ end }) => end)) };
-  const path = criticalPath(entries);
+  // The dependencies of a private pipeline are hidden, so its critical path and the causes of its waits are unknown.
+  const path = pipeline.redacted ? [] : criticalPath(entries);
 
   /** @param {Entry} entry @returns {Lane} */
   const lane = (entry) => {
@@ -47,13 +49,13 @@ export function pipelineTimeline(pipeline, nodes, jobs) {
   // The server lists the newest job first, and a job is created after its dependencies.
   const ordered = entries.toReversed().toSorted((a, b) => a.ready - b.ready || a.end - b.end);
   return [
-    pathSummary(path, Boolean(pipeline.completed_at)),
+    path.length > 0 && pathSummary(path, Boolean(pipeline.completed_at)),
     lanes({
       label: "When the jobs waited and ran",
       period,
       ticks: elapsedTicks(period),
       lanes: ordered.map(lane),
-      tones: TONES,
+      tones: pipeline.redacted ? { ...TONES, wait: "Waited" } : TONES,
       noteHeading: "Ran",
     }),
   ];
@@ -114,6 +116,7 @@ function barsOf({ job, dependencies, created, ready, end }, present) {
     addUntil(time(run.scheduled_at ?? run.started_at), "wait");
     addUntil(time(run.started_at ?? run.completed_at), "violet", where);
     addUntil(time(run.completed_at), hasFailed ? "bad" : "busy", where, hasFailed && reason(run.reason));
+    if ("backoff_until" in run && run.backoff_until) addUntil(time(run.backoff_until), "held");
   }
 
   if (!job.completed_at || runs.at(-1)?.status !== job.status) addUntil(end, "wait");
@@ -141,6 +144,6 @@ function pathSummary(path, hasEnded) {
   const bars = path.flatMap((entry) => entry.bars);
   const names = path.map(({ job }) => jobName(job)).join(" → ");
   const subject = path.length > 1 ? "These jobs" : "This job";
-  const times = `${subject} ran for ${span(total(bars, "busy", "bad"))}, and waited ${span(total(bars, "wait", "violet"))} to start.`;
+  const times = `${subject} ran for ${span(total(bars, "busy", "bad"))}, and waited ${span(total(bars, "wait", "held", "violet"))} to start.`;
   return el("p.path", el("i.swatch.critical"), el("strong", hasEnded ? "Critical path: " : "Critical path so far: "), `${names}. `, times);
 }

@@ -1,7 +1,8 @@
 // Who ran when on the workers and on their GPUs, and which time was free.
 //
-// A worker has one lane with all of its attempts, and one lane for each GPU. Time without an attempt is free only if the cluster knows
-// that nothing ran. It is unknown before `known_since`, and for a GPU also while an attempt held a GPU whose id was not reported.
+// A worker has one lane with all of its attempts, and one lane for each GPU. Time without an attempt is free only if the worker was
+// online, and the cluster knows that nothing ran. It is unknown before `known_since`, and for a GPU also while an attempt held a GPU
+// whose id was not reported.
 
 import {
   anchor,
@@ -23,25 +24,25 @@ import {
   section,
   short,
 } from "../lib/all.js";
+import { GPU_TONES, gpuName, phaseBars } from "../charts/gpu-phases.js";
 import { lanes } from "../charts/lanes.js";
 import { jobLink } from "./jobs.js";
 
 const RANGES = { hour: 3_600_000, day: 86_400_000, week: 604_800_000 };
 const WORKERS_PER_PAGE = 25;
-/** A GPU whose mean utilization is below this percentage counts as allocated but idle. */
-const IDLE_GPU_PERCENT = 10;
 
 const TONES = {
-  busy: "Ran",
-  wait: `Allocated but idle (below ${IDLE_GPU_PERCENT}%)`,
+  ...GPU_TONES,
   bad: "Did not succeed",
   violet: "Some did not succeed",
   idle: "Free",
+  offline: "Offline",
   unknown: "Unknown",
 };
 
 /** @typedef {Schema<"WorkerTimeline">} WorkerTimeline */
 /** @typedef {Schema<"TimelineSpan">} Span */
+/** @typedef {Schema<"TimelineTotals">} Totals */
 /** @typedef {{ range: string, period: Period, items: WorkerTimeline[], next_cursor?: string | null, problem?: string }} Timeline */
 
 /** The page with the timelines of all workers. @param {View} view */
@@ -123,8 +124,9 @@ function workerLanes({ items, period }) {
   const nameOf = ({ hostname, worker_id: id }) => (hostname && !namesakes.get(hostname)?.[1] ? hostname : `${hostname} …${short(id)}`);
 
   const all = items.flatMap((worker) => lanesOf(worker, nameOf(worker), period));
+  const noteHeading = items.some((worker) => worker.gpu_totals.some((totals) => totals.idle_ms)) ? "Free + idle" : "Free";
   return [
-    lanes({ label: "Attempts on workers and their GPUs", period, lanes: all, tones: TONES, noteHeading: "Free" }),
+    lanes({ label: "Attempts on workers and their GPUs", period, lanes: all, tones: TONES, noteHeading }),
     el("p.quiet", el("small", `From ${exact(period.from)} until ${route.parameter("until") ? exact(period.to) : "now"}.`)),
   ];
 }
@@ -136,47 +138,47 @@ function lanesOf(worker, name, period) {
     to: Math.min(period.to, Date.parse(worker.removed_at ?? "") || Infinity),
   };
   const forgotten = worker.known_since ? [{ from: present.from, to: Date.parse(worker.known_since) }] : [];
+  const offline = worker.absences.map(({ since, until }) => ({ from: Date.parse(since ?? ""), to: Date.parse(until ?? "") || Infinity }));
 
-  const lane = (key, label, /** @type {Bar[]} */ bars, /** @type {Period[]} */ unknown) => {
-    const background = backgroundBars(present, bars, unknown);
-    return {
-      key: `${worker.worker_id} ${key}`,
-      name: `${name}, ${label}`,
-      label,
-      kind: "part",
-      bars: [...bars, ...background],
-      note: freeShare(background, present),
-    };
-  };
+  const lane = (key, label, /** @type {Bar[]} */ bars, /** @type {Period[]} */ unknown, /** @type {Totals} */ totals) => ({
+    key: `${worker.worker_id} ${key}`,
+    name: `${name}, ${label}`,
+    label,
+    kind: "part",
+    bars: [...bars, ...backgroundBars(present, bars, offline, unknown)],
+    note: shares(totals, present),
+  });
 
   const attempts = worker.spans.map((span) => attemptBar(span, period));
   const label = worker.removed_at ? name : link("workers", worker.worker_id, name);
-  const result = [{ ...lane("all", name, attempts, forgotten), name, label, kind: "first" }];
+  const result = [{ ...lane("all", name, attempts, forgotten, worker.totals), name, label, kind: "first" }];
 
-  const gpuBars = (isWanted) => worker.spans.filter(isWanted).map((span) => gpuBar(span, period));
-  const unassigned = gpuBars((span) => span.gpu_count > span.gpus.length);
+  const gpuBars = (gpu, isWanted) =>
+    worker.spans.filter(isWanted).flatMap((span) => phaseBars(attemptBar(span, period), span.gpu_phases, gpu));
+  const unassigned = gpuBars(null, (span) => span.gpu_count > span.gpus.length);
   const unknown = [...forgotten, ...unassigned];
-  const ids = [...new Set(worker.spans.flatMap((span) => span.gpus))].toSorted((a, b) => a.localeCompare(b, "en", { numeric: true }));
-  for (const id of ids) {
-    const bars = gpuBars((span) => span.gpus.includes(id));
-    result.push(lane(`gpu ${id}`, id.startsWith("GPU-") ? id.slice(0, 12) : `GPU ${id}`, bars, unknown));
+  const named = worker.gpu_totals.filter(({ gpu }) => gpu);
+  for (const totals of named.toSorted((a, b) => String(a.gpu).localeCompare(String(b.gpu), "en", { numeric: true }))) {
+    const gpu = String(totals.gpu);
+    const bars = gpuBars(gpu, (span) => span.gpus.includes(gpu));
+    result.push(lane(`gpu ${gpu}`, gpuName(gpu), bars, unknown, totals));
   }
 
   // The cluster learns a GPU's id only from the attempts that used it.
-  const unnamed = worker.gpus - ids.length;
-  if (unnamed > 0) result.push(lane("others", plural(unnamed, ids.length ? "other GPU" : "GPU"), [], unknown));
-  if (unassigned.length) result.push({ ...lane("unassigned", "GPU not known", [], []), bars: unassigned, note: "" });
+  const others = worker.gpu_totals.find(({ gpu }) => !gpu);
+  if (others) result.push(lane("others", plural(worker.gpus - named.length, named.length ? "other GPU" : "GPU"), [], unknown, others));
+  if (unassigned.length) result.push({ ...lane("unassigned", "GPU not known", [], [], worker.totals), bars: unassigned, note: "" });
   return result;
 }
 
 /** @param {Span} span @param {Period} period @returns {Bar} */
 function attemptBar(span, period) {
-  const { attempts, failed, job_id: job, owner_name: owner, gpu_count: gpus, gpu_percent: utilization } = span;
+  const { attempts, failed, job_id: job, owner_name: owner, gpu_count: gpus } = span;
   const name = job ? span.job_name || `…${short(job)}` : plural(attempts, "attempt");
   const details = () => [
     name + (Number(span.attempt) > 1 ? `, attempt ${span.attempt}` : "") + (owner ? `, by ${owner}` : ""),
     attempts > 1 && failed > 0 && `${count(failed)} did not succeed`,
-    gpus > 0 && plural(gpus, "GPU") + (utilization === null ? "" : `, ${utilization}% mean utilization`),
+    gpus > 0 && plural(gpus, "GPU"),
   ];
 
   return {
@@ -190,21 +192,17 @@ function attemptBar(span, period) {
   };
 }
 
-/** The bar in a GPU's lane also shows the utilization. @param {Span} span @param {Period} period @returns {Bar} */
-function gpuBar(span, period) {
-  const bar = attemptBar(span, period);
-  const utilization = span.gpu_percent ?? null;
-  if (utilization === null) return bar;
-  return { ...bar, tone: utilization < IDLE_GPU_PERCENT ? "wait" : bar.tone, text: `${utilization}% · ${bar.text}` };
-}
+/**
+ * Fills the time between the bars.
+ * @param {Period} present @param {Period[]} bars @param {Period[]} offline @param {Period[]} unknown @returns {Bar[]}
+ */
+function backgroundBars(present, bars, offline, unknown) {
+  const free = gaps(present, [...bars, ...offline, ...unknown]);
+  const notKnown = gaps(present, [...bars, ...offline, ...free]);
+  const absent = gaps(present, [...bars, ...free, ...notKnown]);
 
-/** Fills the time between the bars. @param {Period} present @param {Period[]} bars @param {Period[]} unknown @returns {Bar[]} */
-function backgroundBars(present, bars, unknown) {
-  const idle = gaps(present, [...bars, ...unknown]);
-  const withTone =
-    (tone) =>
-    ({ from, to }) => ({ from, to, tone, isBackground: true });
-  return [...idle.map(withTone("idle")), ...gaps(present, [...bars, ...idle]).map(withTone("unknown"))];
+  const withTone = (tone, periods) => periods.map(({ from, to }) => ({ from, to, tone, isBackground: true }));
+  return [...withTone("idle", free), ...withTone("unknown", notKnown), ...withTone("offline", absent)];
 }
 
 /** The parts of `whole` that none of the `periods` covers. @param {Period} whole @param {Period[]} periods @returns {Period[]} */
@@ -220,11 +218,9 @@ function gaps(whole, periods) {
   return found.filter((gap) => gap.to > gap.from);
 }
 
-/** The free part of the worker's time. It is a lower bound if some time is unknown. @param {Bar[]} background @param {Period} present */
-function freeShare(background, present) {
-  const percent = (tone) => {
-    const total = background.reduce((sum, bar) => sum + (bar.tone === tone ? bar.to - bar.from : 0), 0);
-    return Math.round((total / Math.max(1, present.to - present.from)) * 100);
-  };
-  return `${percent("unknown") ? "≥ " : ""}${percent("idle")}%`;
+/** The free and the idle part of a lane. The free part is a lower bound if some time is unknown. @param {Totals} totals */
+function shares(totals, /** @type {Period} */ present) {
+  const percent = (ms) => Math.round((ms / Math.max(1, present.to - present.from)) * 100);
+  const free = `${percent(totals.unknown_ms) ? "≥ " : ""}${percent(totals.free_ms)}%`;
+  return percent(totals.idle_ms) ? `${free} + ${percent(totals.idle_ms)}%` : free;
 }

@@ -11,6 +11,7 @@ use utoipa::{IntoParams, ToSchema};
 use crate::{
     Api,
     wire::{
+        gpu_phase::{GpuPhase, gpu_phases},
         ids,
         input::{Params, parse_time},
         lookup,
@@ -72,6 +73,34 @@ pub struct WorkerTimeline {
     known_since: Option<String>,
     /// Its attempts, by start. They overlap if the worker ran several jobs at once.
     spans: Vec<TimelineSpan>,
+    /// When it was not connected. Past absences below 30 seconds are not kept.
+    absences: Vec<WorkerAbsence>,
+    /// How the worker has spent the period.
+    totals: TimelineTotals,
+    /// The same for each GPU.
+    gpu_totals: Vec<TimelineTotals>,
+}
+
+/// A time in which a worker was not connected.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct WorkerAbsence {
+    /// When it lost its connection.
+    since: Option<String>,
+    /// When it came back; null if it has not.
+    until: Option<String>,
+}
+
+/// How a worker or one of its GPUs has spent the period.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TimelineTotals {
+    /// The GPU's id; null for the worker, and for each GPU whose id no attempt has reported.
+    gpu: Option<String>,
+    /// The time in which the worker was connected, and no attempt held it or the GPU.
+    free_ms: u64,
+    /// The time in which an attempt held the GPU, but left it idle.
+    idle_ms: u64,
+    /// The time that may have been free.
+    unknown_ms: u64,
 }
 
 /// An attempt, or several short ones on the same GPUs that are merged because the period is too long to tell them apart.
@@ -97,8 +126,8 @@ pub struct TimelineSpan {
     gpu_count: u32,
     /// The ids of these GPUs; empty if they are not known, as for attempts below 30 seconds.
     gpus: Vec<String>,
-    /// Their mean utilization; null if it is not known, or the job is private.
-    gpu_percent: Option<u32>,
+    /// Their utilization. Merged attempts have one phase for each GPU. Empty if it is not known, or a job is private.
+    gpu_phases: Vec<GpuPhase>,
 }
 
 impl From<v1::WorkerTimeline> for WorkerTimeline {
@@ -112,7 +141,22 @@ impl From<v1::WorkerTimeline> for WorkerTimeline {
             removed_at: time(worker.removed_at_ms),
             known_since: time(worker.known_since_ms),
             spans: worker.spans.into_iter().map(TimelineSpan::from).collect(),
+            absences: worker.absences.into_iter().map(WorkerAbsence::from).collect(),
+            totals: worker.totals.unwrap_or_default().into(),
+            gpu_totals: worker.gpu_totals.into_iter().map(TimelineTotals::from).collect(),
         }
+    }
+}
+
+impl From<v1::WorkerAbsence> for WorkerAbsence {
+    fn from(absence: v1::WorkerAbsence) -> Self {
+        Self { since: time(absence.since_ms), until: time(absence.until_ms) }
+    }
+}
+
+impl From<v1::TimelineTotals> for TimelineTotals {
+    fn from(v1::TimelineTotals { gpu, free_ms, idle_ms, unknown_ms }: v1::TimelineTotals) -> Self {
+        Self { gpu: text(&gpu), free_ms, idle_ms, unknown_ms }
     }
 }
 
@@ -128,8 +172,8 @@ impl From<v1::TimelineSpan> for TimelineSpan {
             attempt: (span.attempt > 0).then_some(span.attempt),
             owner_name: text(&span.owner_name),
             gpu_count: span.gpu_count,
+            gpu_phases: gpu_phases(&span.gpu_phases, &span.gpus),
             gpus: span.gpus,
-            gpu_percent: span.gpu_percent,
         }
     }
 }

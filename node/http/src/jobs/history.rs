@@ -18,6 +18,7 @@ use super::job_or_task;
 use crate::{
     Api,
     wire::{
+        gpu_phase::{GpuPhase, gpu_phases},
         ids,
         reply::{Page, about},
     },
@@ -47,6 +48,8 @@ pub struct UsageHistory {
     gpu_total_memory_mb: Option<u32>,
     /// The ids of its GPUs on the worker.
     gpus: Vec<String>,
+    /// The utilization of each single GPU.
+    gpu_phases: Vec<GpuPhase>,
     /// The beginnings of the steps in which a checkpoint was stored.
     checkpoints: Vec<String>,
     /// Whether the attempt runs, and its agent has just answered.
@@ -72,6 +75,7 @@ impl From<v1::UsageHistory> for UsageHistory {
             gpu_memory_mb: series(&history.gpu_memory_mb),
             gpu_total_memory_mb: history.gpu_total_memory_mb,
             checkpoints: history.checkpoint_steps.iter().filter_map(step_time).collect(),
+            gpu_phases: gpu_phases(&history.gpu_phases, &history.gpus),
             gpus: history.gpus,
             live: history.live,
         }

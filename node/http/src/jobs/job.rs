@@ -164,6 +164,8 @@ pub struct Attempt {
     pub result_text: Option<String>,
     /// Whether and when the job was retried after this attempt, for people to read.
     pub next_text: Option<String>,
+    /// When the backoff before the next attempt ends; null if there is none.
+    pub backoff_until: Option<String>,
     /// Why this worker was chosen, as on the command line.
     #[schema(value_type = Option<json::Choice>)]
     pub choice: Value,
@@ -348,6 +350,7 @@ impl Attempt {
             reason: json::value(view.reason),
             result_text: view.result_text,
             next_text: view.next_text,
+            backoff_until: attempt.next.as_ref().and_then(|next| json::time(next.not_before_ms)),
             choice: json::value(view.choice),
             image_digest: view.image_digest,
             pull_error: view.pull_error,

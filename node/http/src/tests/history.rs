@@ -1,6 +1,9 @@
 //! Usage histories and timelines, from the agent's reports to JSON. The tests play the agent.
 
-use hodei_proto::{history::UNMEASURED, v1};
+use hodei_proto::{
+    history::{UNMEASURED, measured},
+    v1,
+};
 use hodei_server::api::{Call, request::deadline};
 use hodei_state::{
     access::Rights,
@@ -19,6 +22,9 @@ use super::{
 
 /// A history of one GPU, in which every series has these values.
 fn history(values: &[i32]) -> v1::UsageHistory {
+    let phase = |(second, value): (u64, &i32)| {
+        Some(v1::GpuPhase { gpu: 0, from_ms: second * 1_000, to_ms: (second + 1) * 1_000, percent: measured(*value)? })
+    };
     v1::UsageHistory {
         duration_ms: values.len() as u64 * 1_000,
         step_ms: 1_000,
@@ -27,6 +33,7 @@ fn history(values: &[i32]) -> v1::UsageHistory {
         gpu_percent: values.to_vec(),
         gpu_memory_mb: values.to_vec(),
         gpus: vec!["3".to_owned()],
+        gpu_phases: (0..).zip(values).filter_map(phase).collect(),
         ..v1::UsageHistory::default()
     }
 }
@@ -63,8 +70,9 @@ async fn a_history_is_joined_from_its_parts_and_has_the_rights_of_the_log() {
     assert_eq!(node.api.jobs.get_job_history(stranger, request).await.unwrap_err().code(), Code::PermissionDenied);
 
     let of_stranger = node.api.jobs.get_timeline(stranger, v1::GetTimelineRequest::default()).await.unwrap();
-    assert_eq!(of_stranger.workers[0].spans[0].gpu_percent, None);
-    assert_eq!(node.get("/api/v1/timeline").await.1["items"][0]["spans"][0]["gpu_percent"], 50);
+    assert_eq!(of_stranger.workers[0].spans[0].gpu_phases, []);
+    let phases = json!([{"gpu": "3", "from_ms": 0, "to_ms": 4_000, "percent": 50}]);
+    assert_eq!(node.get("/api/v1/timeline").await.1["items"][0]["spans"][0]["gpu_phases"], phases);
     node.stop().await;
 }
 

@@ -51,9 +51,9 @@ pub fn check(state: &State) -> Vec<Violation> {
         let has_ended = state.attempt(*job, *attempt).is_some_and(|attempt| !attempt.is_live());
         violations.check(has_ended, || format!("attempt {attempt} of {job} has usage, but no end"));
     }
-    for (worker, _) in state.removed_pasts.iter() {
+    for (worker, _) in state.worker_pasts.iter() {
         let is_known = worker.0 == 0 || state.worker(*worker).is_some();
-        violations.check(is_known, || format!("worker {worker} has a removed past, but no row"));
+        violations.check(is_known, || format!("worker {worker} has a past, but no row"));
     }
     for (job, _) in state.reported_progress.iter() {
         let is_unfinished = state.job(*job).is_some_and(|job| !job.state.is_terminal());

@@ -164,6 +164,7 @@ impl State {
 
     pub(crate) fn put_worker(&mut self, worker: Worker) {
         let worker = self.with_silence(worker);
+        self.record_presence(&worker);
         self.recount_slot_memory(&worker);
         self.indexes.set_worker(self.workers.get(&worker.id), &worker);
         self.workers.put(worker.id, worker, &mut self.dirty);
@@ -175,7 +176,7 @@ impl State {
         if let Some(since) = self.worker(id).and_then(Worker::deletable_since) {
             self.indexes.removed_workers.remove(&(since, id));
             self.workers.remove(&id, &mut self.dirty);
-            self.delete_removed_past(id);
+            self.delete_worker_past(id);
         }
     }
 

@@ -6,19 +6,18 @@ use std::{path::Path, time::Duration};
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
-use hodei_api_types::convert::{files::bundle_info_from_summary, from_proto};
+use hodei_api_types::convert::{files::bundle_info_from_summary, from_proto, timeline::summary_of};
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::bundles::Span;
-use hodei_proto::{
-    history::mean,
-    v1::{GetJobHistoryRequest, GetJobHistoryResponse, SaveHistoryRequest, SaveHistoryResponse, UsageHistory},
+use hodei_proto::v1::{
+    GetJobHistoryRequest, GetJobHistoryResponse, SaveHistoryRequest, SaveHistoryResponse, UsageHistory,
 };
 use hodei_state::{
     State,
     command::{Command, SaveHistory},
     extensions::Extensions,
     files::{BundleInfo, StoredBundle},
-    history::{HISTORY_LEVEL, HistorySummary},
+    history::HISTORY_LEVEL,
     ids::{AttemptRef, Caller},
     job::Attempt,
 };
@@ -72,11 +71,7 @@ impl Jobs {
         }
         drop(state);
 
-        let summary = HistorySummary {
-            duration_ms: history.duration_ms,
-            gpus: history.gpus.clone(),
-            gpu_percent: mean(&history.gpu_percent).and_then(|percent| u8::try_from(percent).ok()),
-        };
+        let summary = summary_of(&history);
         let bundle = self.store_history(call, &history).await?;
         let save = SaveHistory { attempt, worker, bundle, summary, extensions: Extensions::default() };
         call.commit(&self.handle, Command::SaveHistory(Box::new(save))).await?;

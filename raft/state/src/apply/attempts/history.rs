@@ -6,7 +6,7 @@ use crate::{
     format::{extensions::Extensions, invalid::check},
     model::{
         files::unknown_bundle,
-        history::{AttemptHistory, MAX_GPU_ID_BYTES},
+        history::{AttemptHistory, HistorySummary},
         outcome::{Outcome, Refusal},
     },
     state::State,
@@ -17,8 +17,10 @@ impl State {
     /// a slow save.
     pub(in crate::apply) fn save_history(&mut self, save: &SaveHistory) -> Result {
         let id = save.attempt;
-        let id_bytes: usize = save.summary.gpus.iter().map(|gpu| gpu.len() + 1).sum();
-        check(id_bytes <= MAX_GPU_ID_BYTES, "gpus", "at most 3,200 bytes")?;
+        let HistorySummary { gpus, gpu_phases, .. } = &save.summary;
+        let ids_fit = gpus.iter().all(|gpu| gpu.len() <= HistorySummary::MAX_GPU_ID_BYTES);
+        check(gpus.len() <= HistorySummary::MAX_GPUS && ids_fit, "gpus", "at most 32 ids of at most 48 bytes")?;
+        check(gpu_phases.len() <= HistorySummary::MAX_GPU_PHASES, "gpu_phases", "at most 96")?;
         if self.known_attempt(id)?.worker != save.worker {
             return Err(Refusal::StaleFence { attempt: id });
         }

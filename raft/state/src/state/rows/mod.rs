@@ -273,5 +273,5 @@ rows! {
     /// The location of an attempt's usage history.
     65, level 8, AttemptHistory(job: JobId, n: u32) => attempt_histories: Table<history::AttemptHistory>;
     /// The time up to which a worker's attempts have been removed. The id 0 stands for all workers.
-    66, level 8, RemovedPast(worker: WorkerId) => removed_pasts: Table<history::RemovedPast>;
+    66, level 8, WorkerPast(worker: WorkerId) => worker_pasts: Table<history::WorkerPast>;
 }

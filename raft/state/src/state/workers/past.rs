@@ -1,15 +1,18 @@
-//! Which attempts have run on a worker, and from when on the state knows all of them.
+//! Which attempts have run on a worker, when it was absent, and from when on the state knows all of that.
 
-use crate::format::extensions::Extensions;
 use crate::model::{
-    history::{HISTORY_LEVEL, RemovedPast},
+    history::{Absence, HISTORY_LEVEL, WorkerPast},
     ids::{JobId, Millis, WorkerId},
     job::Attempt,
+    registry::Worker,
 };
 use crate::state::{State, index::EndedAttemptKey};
 
 /// The key of the row that applies to every worker.
 const ALL_WORKERS: WorkerId = WorkerId(0);
+/// A shorter absence, such as the move to another node, is dropped when it ends.
+const MIN_ABSENCE_MS: u64 = 30_000;
+const MAX_ABSENCES: usize = 64;
 
 impl State {
     /// The attempts that have run on a worker and have ended at `since` or later, the last to end first.
@@ -27,17 +30,54 @@ impl State {
             return self.stamp();
         }
 
-        let removed_until = |worker| self.removed_pasts.get(&worker).map(|past| past.until);
+        let known_since = |worker| self.worker_pasts.get(&worker).and_then(|past| past.known_since);
         // A recovery or a restore may have lost the newest attempts before it.
         let recovered_at = self.cluster().and_then(|cluster| cluster.recovered_at);
-        removed_until(worker).max(removed_until(ALL_WORKERS)).max(recovered_at).unwrap_or(Millis(0))
+        known_since(worker).max(known_since(ALL_WORKERS)).max(recovered_at).unwrap_or(Millis(0))
+    }
+
+    /// The times in which a worker had no stream, oldest first.
+    pub fn absences_of(&self, worker: &Worker) -> Vec<Absence> {
+        let mut absences = self.worker_pasts.get(&worker.id).map(|past| past.absences.clone()).unwrap_or_default();
+
+        // The beginning has no record if the worker never had a stream, or lost it below `HISTORY_LEVEL`.
+        if worker.gateway.is_none() && absences.last().is_none_or(|last| last.until.is_some()) {
+            absences.push(Absence { since: self.past_known_since(worker.id).max(worker.opened_at), until: None });
+        }
+        absences
+    }
+
+    /// Begins or ends an absence, if the row that is about to be written has lost or gained its stream.
+    pub(in crate::state) fn record_presence(&mut self, worker: &Worker) {
+        let Some(old) = self.worker(worker.id).filter(|old| old.gateway.is_some() != worker.gateway.is_some()) else {
+            return;
+        };
+        if self.feature_level() < HISTORY_LEVEL {
+            return;
+        }
+
+        let now = self.stamp();
+        let mut absences = self.absences_of(old);
+        match absences.pop_if(|last| last.until.is_none()) {
+            None => absences.push(Absence { since: now, until: None }),
+            Some(Absence { since, .. }) if now >= since.plus(MIN_ABSENCE_MS) => {
+                absences.push(Absence { since, until: Some(now) });
+            }
+            Some(_) => {}
+        }
+
+        let dropped_until = if absences.len() > MAX_ABSENCES { absences.remove(0).until } else { None };
+        self.change_past(worker.id, |past| {
+            past.known_since = past.known_since.max(dropped_until);
+            past.absences = absences;
+        });
     }
 
     /// Records that any earlier attempt may be missing, when the cluster is about to rise to [`HISTORY_LEVEL`].
     pub(in crate::state) fn begin_known_past(&mut self, new_level: u32) {
         let is_rising = self.cluster().is_some() && self.feature_level() < HISTORY_LEVEL && new_level >= HISTORY_LEVEL;
         if is_rising && self.worker_count() > 0 {
-            self.extend_removed_past(ALL_WORKERS, self.stamp());
+            self.forget_past_until(ALL_WORKERS, self.stamp());
         }
     }
 
@@ -48,19 +88,30 @@ impl State {
 
         let (worker, ended_at, ..) = key;
         if self.feature_level() >= HISTORY_LEVEL && self.workers.contains(&worker) {
-            self.extend_removed_past(worker, ended_at);
+            self.forget_past_until(worker, ended_at);
         }
     }
 
-    fn extend_removed_past(&mut self, worker: WorkerId, until: Millis) {
-        if self.removed_pasts.get(&worker).is_none_or(|past| past.until < until) {
-            self.removed_pasts.put(worker, RemovedPast { until, extensions: Extensions::default() }, &mut self.dirty);
+    fn forget_past_until(&mut self, worker: WorkerId, until: Millis) {
+        if self.worker_pasts.get(&worker).and_then(|past| past.known_since) < Some(until) {
+            self.change_past(worker, |past| past.known_since = Some(until));
         }
     }
 
-    pub(in crate::state) fn delete_removed_past(&mut self, worker: WorkerId) {
-        if self.removed_pasts.contains(&worker) {
-            self.removed_pasts.remove(&worker, &mut self.dirty);
+    /// A worker whose past has nothing to record has no row.
+    fn change_past(&mut self, worker: WorkerId, change: impl FnOnce(&mut WorkerPast)) {
+        let mut past = self.worker_pasts.get(&worker).cloned().unwrap_or_default();
+        change(&mut past);
+        if past == WorkerPast::default() {
+            self.delete_worker_past(worker);
+        } else {
+            self.worker_pasts.put(worker, past, &mut self.dirty);
+        }
+    }
+
+    pub(in crate::state) fn delete_worker_past(&mut self, worker: WorkerId) {
+        if self.worker_pasts.contains(&worker) {
+            self.worker_pasts.remove(&worker, &mut self.dirty);
         }
     }
 }

@@ -4,7 +4,7 @@ use hodei_state::{
     command::{Command, SaveHistory},
     extensions::Extensions,
     files::{BundleInfo, StoredBundle},
-    history::HistorySummary,
+    history::{GpuPhase, HistorySummary},
     ids::{AttemptRef, Caller, JobId},
     job::{LogEnd, Reason},
     score::Choice,
@@ -40,11 +40,12 @@ fn run(history: &mut History, job: JobId) -> AttemptRef {
 pub fn save(attempt: AttemptRef, minutes: u8) -> Command {
     let info = BundleInfo { digest: [0x90 + minutes; 32], size: 700, unpacked: 600, files: 1 };
     let gpus = vec!["2".to_owned(), "3".to_owned()];
+    let gpu_phases = vec![GpuPhase { gpu: 1, from_seconds: 5, to_seconds: 60, percent: 87 }];
     Command::SaveHistory(Box::new(SaveHistory {
         attempt,
         worker: NEXT.worker,
         bundle: StoredBundle { info, holders: vec![1, 2] },
-        summary: HistorySummary { duration_ms: u64::from(minutes) * 60_000, gpus, gpu_percent: Some(87) },
+        summary: HistorySummary { duration_ms: u64::from(minutes) * 60_000, gpus, gpu_phases },
         extensions: Extensions::default(),
     }))
 }

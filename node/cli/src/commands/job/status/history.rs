@@ -7,7 +7,7 @@
 
 use hodei_api_types::amounts::size_text;
 use hodei_proto::{
-    history::{mean, peak},
+    history::{mean, peak, phases::mean_percent},
     v1::{GetJobHistoryRequest, Job, Resources, UsageHistory},
 };
 
@@ -40,9 +40,17 @@ fn draw(history: &UsageHistory, requested: &Resources) -> String {
         ("cores", line(&history.cpu_millis, Aggregate::Mean, requested.cpu_millis, &cores)),
         ("memory", line(&history.memory_mb, Aggregate::Peak, requested.memory_mb, &size_text)),
         ("GPU use", line(&history.gpu_percent, Aggregate::Mean, 100, &percent)),
+        ("each GPU", mean_of_each_gpu(history)),
         ("GPU memory", line(&history.gpu_memory_mb, Aggregate::Peak, gpu_memory_mb, &size_text)),
     ];
     output::fields(NAME_WIDTH, lines.map(|(name, line)| (name, line.unwrap_or_default())))
+}
+
+/// Such as `0: 96 %, 1: 0 %`; `None` unless the attempt has several GPUs.
+fn mean_of_each_gpu(history: &UsageHistory) -> Option<String> {
+    let describe = |(gpu, id)| Some(format!("{id}: {} %", mean_percent(&history.gpu_phases, gpu)?));
+    let means: Vec<_> = (0..).zip(&history.gpus).filter_map(describe).collect();
+    (history.gpus.len() > 1).then(|| means.join(", "))
 }
 
 /// How several steps become one bar.
@@ -71,7 +79,7 @@ fn line(series: &[i32], aggregate: Aggregate, limit: u64, text: &dyn Fn(u64) -> 
 
 #[cfg(test)]
 mod tests {
-    use hodei_proto::history::UNMEASURED;
+    use hodei_proto::{history::UNMEASURED, v1::GpuPhase};
 
     use super::*;
 
@@ -85,6 +93,18 @@ mod tests {
         let requested = Resources { cpu_millis: 4_000, ..Resources::default() };
 
         assert_eq!(draw(&history, &requested), "cores      ·▁▅█  mean 2, peak 4 of 4\nmemory     ▁▃▆█  peak 768 MiB");
+    }
+
+    #[test]
+    fn an_unused_gpu_among_several_is_named() {
+        let phase = |gpu, percent| GpuPhase { gpu, from_ms: 0, to_ms: 60_000, percent };
+        let history = UsageHistory {
+            gpus: vec!["2".to_owned(), "3".to_owned()],
+            gpu_phases: vec![phase(0, 96), phase(1, 0)],
+            ..UsageHistory::default()
+        };
+
+        assert_eq!(draw(&history, &Resources::default()), "each GPU   2: 96 %, 3: 0 %");
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! The rules of a [`UsageHistory`] that agents and nodes share: its bounds, and how two parts of one are joined.
 
-use crate::v1::UsageHistory;
+pub mod phases;
+
+use crate::v1::{GpuPhase, UsageHistory};
 
 /// The value of a step that was not measured.
 pub const UNMEASURED: i32 = -1;
@@ -8,7 +10,7 @@ pub const UNMEASURED: i32 = -1;
 pub const MAX_STEPS: usize = 512;
 /// The step of a new history. It doubles whenever the series would exceed [`MAX_STEPS`].
 pub const FIRST_STEP_MS: u64 = 1_000;
-pub const MAX_GPUS: usize = 64;
+pub const MAX_GPUS: usize = 32;
 /// Enough for the UUID of a GPU or of a MIG device.
 pub const MAX_GPU_ID_BYTES: usize = 48;
 
@@ -32,7 +34,15 @@ impl UsageHistory {
             return Err(("gpu_percent", "a value for each step if there are GPUs, and otherwise none"));
         }
         if self.gpus.len() > MAX_GPUS || self.gpus.iter().any(|id| id.len() > MAX_GPU_ID_BYTES) {
-            return Err(("gpus", "at most 64 ids of at most 48 bytes"));
+            return Err(("gpus", "at most 32 ids of at most 48 bytes"));
+        }
+
+        let is_valid = |phase: &GpuPhase| {
+            let is_within = phase.from_ms < phase.to_ms && phase.to_ms <= self.duration_ms;
+            is_within && (phase.gpu as usize) < self.gpus.len() && phase.percent <= 100
+        };
+        if self.gpu_phases.len() > phases::MAX_PHASES || !self.gpu_phases.iter().all(is_valid) {
+            return Err(("gpu_phases", "at most 96 phases of its GPUs, within its duration"));
         }
 
         let is_ascending = self.checkpoint_steps.is_sorted_by(|a, b| a < b);
@@ -58,6 +68,7 @@ impl UsageHistory {
         fill(&mut self.gpu_percent, &earlier.gpu_percent, factor, mean);
         fill(&mut self.gpu_memory_mb, &earlier.gpu_memory_mb, factor, peak);
         self.gpu_total_memory_mb = self.gpu_total_memory_mb.or(earlier.gpu_total_memory_mb);
+        self.fill_gpu_phases_from(earlier);
 
         let steps = self.memory_mb.len();
         let earlier_steps = earlier.checkpoint_steps.iter().map(|step| *step as usize / factor);
@@ -65,6 +76,13 @@ impl UsageHistory {
         self.checkpoint_steps.extend(earlier_steps);
         self.checkpoint_steps.sort_unstable();
         self.checkpoint_steps.dedup();
+    }
+
+    fn fill_gpu_phases_from(&mut self, earlier: &Self) {
+        let own_start_ms = self.gpu_phases.iter().map(|phase| phase.from_ms).min().unwrap_or(self.duration_ms);
+        let before = earlier.gpu_phases.iter().filter(|phase| phase.from_ms < own_start_ms);
+        self.gpu_phases.extend(before.map(|phase| GpuPhase { to_ms: phase.to_ms.min(own_start_ms), ..*phase }));
+        self.gpu_phases = phases::simplify(&self.gpu_phases, self.gpus.len());
     }
 }
 
@@ -134,6 +152,8 @@ mod tests {
         assert_eq!(invalid_field(history(1_000, &[1; MAX_STEPS + 1], &[])), "memory_mb");
         assert_eq!(invalid_field(UsageHistory { cpu_millis: vec![], ..valid.clone() }), "cpu_millis");
         assert_eq!(invalid_field(UsageHistory { gpus: vec!["0".to_owned()], ..valid.clone() }), "gpu_percent");
+        let gpu_phases = vec![GpuPhase { gpu: 0, from_ms: 0, to_ms: 1_000, percent: 5 }];
+        assert_eq!(invalid_field(UsageHistory { gpu_phases, ..valid.clone() }), "gpu_phases");
         assert_eq!(invalid_field(UsageHistory { checkpoint_steps: vec![2], ..valid }), "checkpoint_steps");
     }
 }
