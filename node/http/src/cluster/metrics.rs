@@ -17,13 +17,12 @@ use hodei_server::api::{Call, ResponseStream};
 use hodei_web::error::HttpError;
 use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use serde::{Deserialize, Serialize};
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::{
     Api,
     wire::{
-        input::Params,
+        input::{Params, parse_time},
         sse::{self, Events, Source},
     },
 };
@@ -249,13 +248,6 @@ impl MetricParameters {
 
 fn split_list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
-}
-
-/// Parses a timestamp into Unix milliseconds.
-fn parse_time(field: &str, text: &str) -> Result<i64, HttpError> {
-    let at = OffsetDateTime::parse(text, &Rfc3339);
-    let at = at.map_err(|_| HttpError::invalid(field, "a time such as 2026-12-20T10:00:00Z"))?;
-    Ok(at.unix_timestamp() * 1_000 + i64::from(at.millisecond()))
 }
 
 /// Parses a positive duration into milliseconds.
