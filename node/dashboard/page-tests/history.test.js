@@ -88,6 +88,13 @@ describe("a worker with GPUs", () => {
     await memory.locator(".marker.unsuccessful").waitFor({ state: "detached" });
   });
 
+  use("a drained worker is not free", "timeline?gpus=true", async (page) => {
+    const worker = notebook.attempts[0].worker_id.replace("worker_", "");
+    hodei(["worker", "drain", worker, "--detach"]);
+    await page.locator(".legend", { hasText: "Drained" }).waitFor();
+    hodei(["worker", "undrain", worker]);
+  });
+
   use("the history outlasts its job", "", async (page) => {
     await page.go(`jobs/${notebook.id}`);
     await page.locator(".chart", { hasText: /^GPU utilizationmean 2%/ }).waitFor();
@@ -139,6 +146,7 @@ describe("long times and large clusters", () => {
       removed_at: null,
       known_since: null,
       absences: [],
+      removed: [],
       totals: totals(null, 0),
       gpu_totals: [totals("0", 9, 0, 9), totals(null, 15, 0, 9)],
     },
@@ -181,18 +189,23 @@ describe("long times and large clusters", () => {
     await tooltipHas(page, /host-1, GPU 0Free (6h 00m|5h 59m)/);
   });
 
-  use("each GPU shows when it was idle, and the time of an offline worker is not free", "", async (page) => {
+  use("each GPU shows when it was idle, and the time of an absent worker is not free", "", async (page) => {
     const phases = [phase("0", 0, 4, 96), phase("0", 4, 11, 0), phase("1", 0, 11, 1)];
     const fields = {
       spans: [span(18, 6, { gpu_count: 2, gpus: ["0", "1"], gpu_phases: phases })],
-      absences: [{ since: hoursAgo(7), until: null }],
+      absences: [
+        { since: hoursAgo(7), until: hoursAgo(3), offline: true },
+        { since: hoursAgo(3), until: null, offline: false },
+      ],
+      removed: [{ since: hoursAgo(22), until: hoursAgo(20), had_gpus: false }],
       gpu_totals: [totals("0", 6, 7), totals("1", 6, 11)],
     };
     await page.route(/\/timeline/, (route) => route.fulfill({ json: { items: [worker(1, fields)] } }));
     await page.go("timeline?range=day");
 
-    assert.deepEqual(await tones(page, "GPU 0"), ["idle", "busy", "wait", "held", "offline"]);
-    assert.deepEqual(await tones(page, "GPU 1"), ["idle", "wait", "held", "offline"]);
+    assert.deepEqual(await tones(page, "GPU 0"), ["idle", "busy", "wait", "held", "offline", "drained"]);
+    assert.deepEqual(await tones(page, "host-1"), ["idle", "unknown", "idle", "busy", "offline", "drained"]);
+    assert.deepEqual(await tones(page, "GPU 1"), ["idle", "wait", "held", "offline", "drained"]);
     assert.equal(await lane(page, "GPU 1").locator(".note").textContent(), "25% + 46%");
     await checkBothLooks(page, "idle GPUs");
   });

@@ -103,6 +103,19 @@ describe("streams", { concurrency: 3 }, () => {
     await page.getByText("exit code 3").first().waitFor();
   });
 
+  use("a stream that opens but sends nothing does not make a log look empty", async (page) => {
+    await page.route(/\/logs\/stream/, (route) => route.fulfill({ contentType: "text/event-stream", body: ": waiting\n\n" }));
+    const job = await running("silent stream");
+    await eventually(
+      () => api(`executions/${job.attempts[0].id}/logs/lines`),
+      ({ items }) => items.length,
+    );
+
+    await page.go(`jobs/${job.id}`);
+    await shows(page, ["one"]);
+    await cancel(job);
+  });
+
   use("a log has no gap and no repetition after the server was away", async (page) => {
     // The server ends the stream after what there is, and does not answer for a while.
     await page.route(/\/stream/, (route) => route.continue({ url: `${route.request().url()}&follow=false` }));

@@ -4,7 +4,7 @@ use hodei_state::{
     State,
     command::{Command, Envelope},
     extensions::Extensions,
-    history::{Absence, GpuPhase, HistorySummary},
+    history::{Absence, AbsenceCause, GpuPhase, HistorySummary, RemovedPeriod},
     ids::{Caller, Millis, WorkerId},
     invariants,
     outcome::Outcome,
@@ -82,7 +82,7 @@ fn only_the_worker_of_an_attempt_saves_its_history() {
 }
 
 #[test]
-fn the_past_of_a_worker_is_unknown_up_to_the_end_of_its_newest_removed_job() {
+fn a_removed_job_makes_only_its_own_time_unknown() {
     let entries = level_8::history();
     let before = Replica::after(&entries[..entries.len() - 1]).state;
     let after = Replica::after(&entries).state;
@@ -93,11 +93,12 @@ fn the_past_of_a_worker_is_unknown_up_to_the_end_of_its_newest_removed_job() {
 
     assert_eq!(jobs_since(&before, removed_end), [KEPT, REMOVED]);
     assert_eq!(jobs_since(&before, removed_end.plus(1)), [KEPT]);
-    assert!(before.past_known_since(NEXT.worker) < removed_end);
+    assert_eq!(before.removed_periods_of(NEXT.worker), []);
 
+    let since = before.attempt(REMOVED, 1).unwrap().started_at.unwrap();
     assert_eq!(jobs_since(&after, removed_end), [KEPT]);
-    assert_eq!(after.past_known_since(NEXT.worker), removed_end);
-    assert!(after.past_known_since(WorkerId(0xdead)) < removed_end, "other workers are not affected");
+    assert_eq!(after.removed_periods_of(NEXT.worker), [RemovedPeriod { since, until: removed_end, had_gpus: false }]);
+    assert_eq!(after.past_known_since(NEXT.worker), before.past_known_since(NEXT.worker));
 }
 
 #[test]
@@ -124,10 +125,10 @@ fn long_absences_are_kept_until_there_are_too_many_and_their_time_becomes_unknow
         let stream = replica.state.worker(NEXT.worker).unwrap().stream;
         replica.apply(NODE, Command::DetachWorker { worker: NEXT, stream });
         let since = replica.state.stamp();
-        assert_eq!(absences(replica).last(), Some(&Absence { since, until: None }));
+        assert_eq!(absences(replica).last(), Some(&Absence { cause: AbsenceCause::Offline, since, until: None }));
 
         replica.apply_after(ms, NODE, Command::AttachWorker { worker: NEXT, stream: stream + 1, gateway: 1 });
-        Absence { since, until: Some(replica.state.stamp()) }
+        Absence { cause: AbsenceCause::Offline, since, until: Some(replica.state.stamp()) }
     };
 
     let first = leave_for(&mut replica, 30_000);

@@ -4,6 +4,8 @@ import { bare, el, empty, ended, follow, plural, reason, route } from "../lib/al
 import { Viewer } from "../log/viewer.js";
 
 const TAIL = 300;
+/** The first lines of a stream usually arrive within this time. */
+const FIRST_LINES_MS = 500;
 
 const hasBegun = (attempt) => attempt.started_at || attempt.completed_at;
 
@@ -19,6 +21,8 @@ export function jobLog(view, id) {
   /** Whether the server has told what there is. */
   let known = false;
   let trouble = "";
+  /** What a direct read of each running attempt has found; null while it is under way. @type {Map<number, { problem?: string } | null>} */
+  const probes = new Map();
   /** @type {Job | null} */
   let job = null;
   /** @type {Viewer | null} */
@@ -40,9 +44,31 @@ export function jobLog(view, id) {
 
   const explain = () => {
     const attempt = job?.attempts.find(({ number }) => number === shown);
-    const why = trouble ? empty("The log cannot be read now.", trouble) : known || !attempt ? nothing(job, attempt, over) : null;
-    if (viewer) viewer.explain(why, trouble || (known ? "" : "Reading…"));
+    const needsProbe = known && attempt?.started_at && !attempt.completed_at && !viewer?.lines.total;
+    if (needsProbe && !probes.has(shown)) probe(attempt);
+
+    const problem = trouble || (needsProbe && probes.get(shown)?.problem) || "";
+    const isReading = !known || (needsProbe && !probes.get(shown));
+    const why = problem ? empty("The log cannot be read now.", problem) : !isReading || !attempt ? nothing(job, attempt, over) : null;
+    if (viewer) viewer.explain(why, problem || (isReading ? "Reading…" : ""));
     else element.replaceChildren(...[why].filter(Boolean));
+  };
+
+  /** A silent stream proves no empty log: it may wait for a node that is down. A direct read does not wait. @param {Attempt} attempt */
+  const probe = async ({ id, number }) => {
+    const isStillEmpty = () => shown === number && !viewer?.lines.total && !view.signal.aborted;
+    probes.set(number, null);
+    await new Promise((resolve) => setTimeout(resolve, FIRST_LINES_MS));
+    if (!isStillEmpty()) return;
+
+    try {
+      const { items } = await view.get(`executions/${id}/logs/lines`, { tail: TAIL, limit: 1000 });
+      if (isStillEmpty()) viewer?.receive(items);
+      probes.set(number, {});
+    } catch (failure) {
+      probes.set(number, { problem: failure.message });
+    }
+    explain();
   };
 
   const receive = (message) => {
@@ -57,7 +83,11 @@ export function jobLog(view, id) {
     if (message.event !== "message") return;
     const attempt = Number(message.id.split(".")[0]);
     if (attempt > shown) open(attempt);
-    if (attempt === shown) viewer?.receive([data].flat());
+    if (attempt !== shown || !viewer) return;
+
+    const wasEmpty = !viewer.lines.total;
+    viewer.receive([data].flat());
+    if (wasEmpty) explain();
   };
 
   // Without a stream, new lines are asked for.

@@ -1,8 +1,8 @@
 // Who ran when on the workers and on their GPUs, and which time was free.
 //
-// A worker has one lane with all of its attempts, and one lane for each GPU. Time without an attempt is free only if the worker was
-// online, and the cluster knows that nothing ran. It is unknown before `known_since`, and for a GPU also while an attempt held a GPU
-// whose id was not reported.
+// A worker has one lane with all of its attempts, and one lane for each GPU. Time without an attempt is free only if the worker could
+// get jobs, and the cluster knows that nothing ran. It is unknown before `known_since` and where jobs were removed, and for a GPU also
+// while an attempt held a GPU whose id was not reported.
 
 import {
   anchor,
@@ -37,6 +37,7 @@ const TONES = {
   violet: "Some did not succeed",
   idle: "Free",
   offline: "Offline",
+  drained: "Drained",
   unknown: "Unknown",
 };
 
@@ -138,25 +139,27 @@ function lanesOf(worker, name, period) {
     to: Math.min(period.to, Date.parse(worker.removed_at ?? "") || Infinity),
   };
   const forgotten = worker.known_since ? [{ from: present.from, to: Date.parse(worker.known_since) }] : [];
-  const offline = worker.absences.map(({ since, until }) => ({ from: Date.parse(since ?? ""), to: Date.parse(until ?? "") || Infinity }));
+  const periodOf = (/** @type {any} */ { since, until }) => ({ from: Date.parse(since), to: Date.parse(until) || Infinity });
+  const absences = worker.absences.map((absence) => ({ ...periodOf(absence), tone: absence.offline ? "offline" : "drained" }));
 
   const lane = (key, label, /** @type {Bar[]} */ bars, /** @type {Period[]} */ unknown, /** @type {Totals} */ totals) => ({
     key: `${worker.worker_id} ${key}`,
     name: `${name}, ${label}`,
     label,
     kind: "part",
-    bars: [...bars, ...backgroundBars(present, bars, offline, unknown)],
+    bars: [...bars, ...backgroundBars(present, bars, absences, unknown)],
     note: shares(totals, present),
   });
 
   const attempts = worker.spans.map((span) => attemptBar(span, period));
   const label = worker.removed_at ? name : link("workers", worker.worker_id, name);
-  const result = [{ ...lane("all", name, attempts, forgotten, worker.totals), name, label, kind: "first" }];
+  const removed = worker.removed.map(periodOf);
+  const result = [{ ...lane("all", name, attempts, [...forgotten, ...removed], worker.totals), name, label, kind: "first" }];
 
   const gpuBars = (gpu, isWanted) =>
     worker.spans.filter(isWanted).flatMap((span) => phaseBars(attemptBar(span, period), span.gpu_phases, gpu));
   const unassigned = gpuBars(null, (span) => span.gpu_count > span.gpus.length);
-  const unknown = [...forgotten, ...unassigned];
+  const unknown = [...forgotten, ...unassigned, ...worker.removed.filter((period) => period.had_gpus).map(periodOf)];
   const named = worker.gpu_totals.filter(({ gpu }) => gpu);
   for (const totals of named.toSorted((a, b) => String(a.gpu).localeCompare(String(b.gpu), "en", { numeric: true }))) {
     const gpu = String(totals.gpu);
@@ -194,15 +197,16 @@ function attemptBar(span, period) {
 
 /**
  * Fills the time between the bars.
- * @param {Period} present @param {Period[]} bars @param {Period[]} offline @param {Period[]} unknown @returns {Bar[]}
+ * @param {Period} present @param {Period[]} bars @param {Bar[]} absences @param {Period[]} unknown @returns {Bar[]}
  */
-function backgroundBars(present, bars, offline, unknown) {
-  const free = gaps(present, [...bars, ...offline, ...unknown]);
-  const notKnown = gaps(present, [...bars, ...offline, ...free]);
-  const absent = gaps(present, [...bars, ...free, ...notKnown]);
-
+function backgroundBars(present, bars, absences, unknown) {
+  const free = gaps(present, [...bars, ...absences, ...unknown]);
+  const notKnown = gaps(present, [...bars, ...absences, ...free]);
   const withTone = (tone, periods) => periods.map(({ from, to }) => ({ from, to, tone, isBackground: true }));
-  return [...withTone("idle", free), ...withTone("unknown", notKnown), ...withTone("offline", absent)];
+  const absent = absences.flatMap(({ from, to, tone }) =>
+    withTone(tone, gaps({ from: Math.max(from, present.from), to: Math.min(to, present.to) }, bars)),
+  );
+  return [...withTone("idle", free), ...withTone("unknown", notKnown), ...absent];
 }
 
 /** The parts of `whole` that none of the `periods` covers. @param {Period} whole @param {Period[]} periods @returns {Period[]} */

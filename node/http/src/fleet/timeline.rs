@@ -68,26 +68,41 @@ pub struct WorkerTimeline {
     joined_at: Option<String>,
     /// When it was removed.
     removed_at: Option<String>,
-    /// Before this time, attempts may be missing: their jobs were removed, or there are too many to read. So time
-    /// without a span is unknown, not idle. Null if the whole period is known.
+    /// Before this time, any attempt may be missing, for example because there are too many to read. So time without a
+    /// span is unknown, not free. Null if there is no such time in the period.
     known_since: Option<String>,
     /// Its attempts, by start. They overlap if the worker ran several jobs at once.
     spans: Vec<TimelineSpan>,
-    /// When it was not connected. Past absences below 30 seconds are not kept.
+    /// When it could get no jobs. Past absences below 30 seconds are not kept.
     absences: Vec<WorkerAbsence>,
     /// How the worker has spent the period.
     totals: TimelineTotals,
     /// The same for each GPU.
     gpu_totals: Vec<TimelineTotals>,
+    /// When it ran jobs that have been removed since.
+    removed: Vec<RemovedPeriod>,
 }
 
-/// A time in which a worker was not connected.
+/// A time in which jobs ran that have been removed since. Where it has no span, it is unknown.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct RemovedPeriod {
+    /// When the first of them started.
+    since: Option<String>,
+    /// When the last of them ended.
+    until: Option<String>,
+    /// Whether it affects the worker's GPUs too.
+    had_gpus: bool,
+}
+
+/// A time in which a worker could get no jobs.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct WorkerAbsence {
-    /// When it lost its connection.
+    /// When it began.
     since: Option<String>,
-    /// When it came back; null if it has not.
+    /// When it ended; null if it still lasts.
     until: Option<String>,
+    /// False if the worker was connected, but drained or set aside.
+    offline: bool,
 }
 
 /// How a worker or one of its GPUs has spent the period.
@@ -95,7 +110,7 @@ pub struct WorkerAbsence {
 pub struct TimelineTotals {
     /// The GPU's id; null for the worker, and for each GPU whose id no attempt has reported.
     gpu: Option<String>,
-    /// The time in which the worker was connected, and no attempt held it or the GPU.
+    /// The time in which the worker could get jobs, and no attempt held it or the GPU.
     free_ms: u64,
     /// The time in which an attempt held the GPU, but left it idle.
     idle_ms: u64,
@@ -144,13 +159,20 @@ impl From<v1::WorkerTimeline> for WorkerTimeline {
             absences: worker.absences.into_iter().map(WorkerAbsence::from).collect(),
             totals: worker.totals.unwrap_or_default().into(),
             gpu_totals: worker.gpu_totals.into_iter().map(TimelineTotals::from).collect(),
+            removed: worker.removed.into_iter().map(RemovedPeriod::from).collect(),
         }
     }
 }
 
 impl From<v1::WorkerAbsence> for WorkerAbsence {
     fn from(absence: v1::WorkerAbsence) -> Self {
-        Self { since: time(absence.since_ms), until: time(absence.until_ms) }
+        Self { since: time(absence.since_ms), until: time(absence.until_ms), offline: absence.offline }
+    }
+}
+
+impl From<v1::RemovedPeriod> for RemovedPeriod {
+    fn from(period: v1::RemovedPeriod) -> Self {
+        Self { since: time(period.since_ms), until: time(period.until_ms), had_gpus: period.had_gpus }
     }
 }
 

@@ -90,12 +90,14 @@ async fn the_time_of_a_removed_job_is_unknown_and_not_idle() {
         (&json!("train"), &json!(1), &json!([])),
         "{before}"
     );
-    assert_ne!(before["known_since"], span["ended_at"]);
+    assert_eq!(before["removed"], json!([]));
 
     let (status, removed) = node.post(&format!("{job}/remove"), "", &json!({})).await;
     assert!(status.is_success(), "{removed}");
     let after = worker().await;
-    assert_eq!((&after["spans"], &after["known_since"]), (&json!([]), &span["ended_at"]));
+    let period = json!({"since": span["started_at"], "until": span["ended_at"], "had_gpus": false});
+    assert_eq!((&after["spans"], &after["removed"]), (&json!([]), &json!([period])));
+    assert_eq!(after["known_since"], before["known_since"]);
 
     for (query, field) in [("since=soon", "since"), ("since=2999-01-01T00:00:00Z", "since"), ("cursor=x", "cursor")] {
         let (status, error) = node.get(&format!("/api/v1/timeline?{query}")).await;

@@ -488,7 +488,7 @@ impl State {
 
         let attempts: Vec<_> = self.attempts.range((id, 0)..=(id, u32::MAX)).map(|(key, _)| *key).collect();
         for key @ (_, number) in attempts {
-            self.forget_ended_attempt(id, number);
+            self.forget_ended_attempt(id, number, &spec);
             self.delete_attempt_history(id, number);
             self.attempts.remove(&key, &mut self.dirty);
             self.indexes.ended_logs.remove(&key);

@@ -15,7 +15,7 @@ use hodei_state::{
 use super::{ADMIN, History};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "75fcb569b9a668a1a9093f82bb640e7c";
+pub const HASH: &str = "df70096ab17fb1698b9534e23ee6758f";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };

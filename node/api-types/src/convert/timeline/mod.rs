@@ -8,7 +8,7 @@ use std::ops::Range;
 use hodei_proto::v1::{self, TimelineSpan, UsageHistory, WorkerAbsence, WorkerTimeline};
 use hodei_state::{
     State,
-    history::{Absence, GpuPhase, HistorySummary},
+    history::{Absence, AbsenceCause, GpuPhase, HistorySummary, RemovedPeriod},
     ids::{AttemptRef, Millis},
     job::{Attempt, Reason},
     registry::Worker,
@@ -69,7 +69,11 @@ impl<'a> Timelines<'a> {
 
         let mut absences = self.state.absences_of(worker);
         absences.retain(|absence| absence.since < present_until && times_of(absence).end > present_since.0);
+        let mut removed = self.state.removed_periods_of(worker.id).to_vec();
+        removed.retain(|period| period.since < present_until && period.until > present_since);
+
         let occupancy = Occupancy {
+            removed: &removed,
             period: self.period,
             present: present_since.0..present_until.0,
             known_since: known_since.0,
@@ -91,6 +95,7 @@ impl<'a> Timelines<'a> {
             absences: absences.iter().map(describe_absence).collect(),
             totals: Some(totals),
             gpu_totals,
+            removed: removed.iter().map(describe_removed).collect(),
         }
     }
 
@@ -143,7 +148,12 @@ fn times_of(absence: &Absence) -> Range<u64> {
 }
 
 fn describe_absence(absence: &Absence) -> WorkerAbsence {
-    WorkerAbsence { since_ms: time(Some(absence.since)), until_ms: time(absence.until) }
+    let offline = absence.cause == AbsenceCause::Offline;
+    WorkerAbsence { since_ms: time(Some(absence.since)), until_ms: time(absence.until), offline }
+}
+
+fn describe_removed(&RemovedPeriod { since, until, had_gpus }: &RemovedPeriod) -> v1::RemovedPeriod {
+    v1::RemovedPeriod { since_ms: time(Some(since)), until_ms: time(Some(until)), had_gpus }
 }
 
 fn time(at: Option<Millis>) -> i64 {

@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, ops::Range};
 
 use hodei_proto::{history::phases::IDLE_PERCENT, v1::TimelineTotals};
+use hodei_state::history::RemovedPeriod;
 
 use super::span::{Period, Span, phase_to_proto};
 
@@ -14,6 +15,7 @@ pub(super) struct Occupancy<'a> {
     pub present: Range<u64>,
     /// Before this time, attempts may be missing.
     pub known_since: u64,
+    pub removed: &'a [RemovedPeriod],
     pub absences: &'a [Range<u64>],
     /// Not merged.
     pub spans: &'a [Span<'a>],
@@ -21,7 +23,7 @@ pub(super) struct Occupancy<'a> {
 
 impl Occupancy<'_> {
     pub fn of_worker(&self) -> TimelineTotals {
-        self.totals(|_| true, |_| false)
+        self.totals(|_| true, self.removed.iter().map(times_of))
     }
 
     /// The totals of each GPU whose id an attempt has reported. If there are more GPUs, one entry without an id follows.
@@ -38,7 +40,9 @@ impl Occupancy<'_> {
 
     fn of_gpu(&self, id: &str) -> TimelineTotals {
         let holds = |span: &Span<'_>| span.gpus.iter().any(|gpu| gpu == id);
-        let may_hold = |span: &Span<'_>| span.gpu_count as usize > span.gpus.len();
+        let unassigned = self.spans.iter().filter(|span| span.gpu_count as usize > span.gpus.len());
+        let removed = self.removed.iter().filter(|period| period.had_gpus);
+        let unknown = unassigned.map(|span| span.times(self.period)).chain(removed.map(times_of));
 
         let mut idle = Vec::new();
         for span in self.spans {
@@ -51,17 +55,17 @@ impl Occupancy<'_> {
             }
         }
 
-        TimelineTotals { gpu: id.to_owned(), idle_ms: self.covered_ms(&mut idle), ..self.totals(holds, may_hold) }
+        TimelineTotals { gpu: id.to_owned(), idle_ms: self.covered_ms(&mut idle), ..self.totals(holds, unknown) }
     }
 
-    /// The totals of a resource. `holds` selects the attempts that had it, and `may_hold` those of which that is unknown.
-    fn totals(&self, holds: impl Fn(&Span<'_>) -> bool, may_hold: impl Fn(&Span<'_>) -> bool) -> TimelineTotals {
+    /// The totals of a resource. `holds` selects the attempts that had it, and in the `unknown` times others may have.
+    fn totals(&self, holds: impl Fn(&Span<'_>) -> bool, unknown: impl Iterator<Item = Range<u64>>) -> TimelineTotals {
         let mut not_free = self.absences.to_vec();
         not_free.extend(self.spans.iter().filter(|span| holds(span)).map(|span| span.times(self.period)));
         let known_ms = self.covered_ms(&mut not_free);
 
         not_free.push(0..self.known_since);
-        not_free.extend(self.spans.iter().filter(|span| may_hold(span)).map(|span| span.times(self.period)));
+        not_free.extend(unknown);
         let not_free_ms = self.covered_ms(&mut not_free);
 
         TimelineTotals {
@@ -85,9 +89,13 @@ impl Occupancy<'_> {
     }
 }
 
+fn times_of(period: &RemovedPeriod) -> Range<u64> {
+    period.since.0..period.until.0
+}
+
 #[cfg(test)]
 mod tests {
-    use hodei_state::history::GpuPhase;
+    use hodei_state::{history::GpuPhase, ids::Millis};
 
     use super::{
         super::span::tests::{PERIOD, span},
@@ -109,6 +117,7 @@ mod tests {
             period: PERIOD,
             present: 0..240_000,
             known_since: 10_000,
+            removed: &[RemovedPeriod { since: Millis(150_000), until: Millis(152_000), had_gpus: false }],
             absences: &[60_000..80_000, 200_000..u64::MAX],
             spans: &[training, short],
         };
@@ -117,7 +126,7 @@ mod tests {
 
         let gpus = occupancy.of_gpus(3);
 
-        assert_eq!(seconds(&occupancy.of_worker()), [125, 0, 10]);
+        assert_eq!(seconds(&occupancy.of_worker()), [123, 0, 12]);
         assert_eq!(gpus.iter().map(|totals| totals.gpu.as_str()).collect::<Vec<_>>(), ["0", "1", ""]);
         assert_eq!(gpus.iter().map(seconds).collect::<Vec<_>>(), [[125, 0, 15], [125, 50, 15], [165, 0, 15]]);
     }

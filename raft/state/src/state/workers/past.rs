@@ -1,10 +1,11 @@
 //! Which attempts have run on a worker, when it was absent, and from when on the state knows all of that.
 
 use crate::model::{
-    history::{Absence, HISTORY_LEVEL, WorkerPast},
+    history::{Absence, AbsenceCause, HISTORY_LEVEL, RemovedPeriod, WorkerPast},
     ids::{JobId, Millis, WorkerId},
     job::Attempt,
     registry::Worker,
+    spec::JobSpec,
 };
 use crate::state::{State, index::EndedAttemptKey};
 
@@ -23,7 +24,7 @@ impl State {
         keys.filter_map(|&(_, _, job, attempt)| self.attempt(job, attempt))
     }
 
-    /// The time from which on the state has every attempt that has run on a worker.
+    /// The time from which on the state has every attempt that has run on a worker, or else a [`RemovedPeriod`].
     pub fn past_known_since(&self, worker: WorkerId) -> Millis {
         // Below this level, the removal of a job leaves no record of when the job ran.
         if self.feature_level() < HISTORY_LEVEL {
@@ -36,37 +37,41 @@ impl State {
         known_since(worker).max(known_since(ALL_WORKERS)).max(recovered_at).unwrap_or(Millis(0))
     }
 
-    /// The times in which a worker had no stream, oldest first.
+    /// The times of a worker's removed attempts, oldest first.
+    pub fn removed_periods_of(&self, worker: WorkerId) -> &[RemovedPeriod] {
+        self.worker_pasts.get(&worker).map_or(&[], |past| &past.removed)
+    }
+
+    /// The times in which a worker could get no jobs, oldest first.
     pub fn absences_of(&self, worker: &Worker) -> Vec<Absence> {
         let mut absences = self.worker_pasts.get(&worker.id).map(|past| past.absences.clone()).unwrap_or_default();
 
-        // The beginning has no record if the worker never had a stream, or lost it below `HISTORY_LEVEL`.
-        if worker.gateway.is_none() && absences.last().is_none_or(|last| last.until.is_some()) {
-            absences.push(Absence { since: self.past_known_since(worker.id).max(worker.opened_at), until: None });
+        // An absence has no record if the worker never had a stream, or if it began below `HISTORY_LEVEL`.
+        if let Some(cause) = absence_cause(worker)
+            && absences.last().is_none_or(|last| last.until.is_some())
+        {
+            let since = self.past_known_since(worker.id).max(worker.opened_at);
+            absences.push(Absence { cause, since, until: None });
         }
         absences
     }
 
-    /// Begins or ends an absence, if the row that is about to be written has lost or gained its stream.
+    /// Ends and begins absences, if the row that is about to be written changes why the worker can get no jobs.
     pub(in crate::state) fn record_presence(&mut self, worker: &Worker) {
-        let Some(old) = self.worker(worker.id).filter(|old| old.gateway.is_some() != worker.gateway.is_some()) else {
-            return;
-        };
+        let cause = absence_cause(worker);
+        let Some(old) = self.worker(worker.id).filter(|old| absence_cause(old) != cause) else { return };
         if self.feature_level() < HISTORY_LEVEL {
             return;
         }
 
         let now = self.stamp();
         let mut absences = self.absences_of(old);
-        match absences.pop_if(|last| last.until.is_none()) {
-            None => absences.push(Absence { since: now, until: None }),
-            Some(Absence { since, .. }) if now >= since.plus(MIN_ABSENCE_MS) => {
-                absences.push(Absence { since, until: Some(now) });
-            }
-            Some(_) => {}
-        }
+        let ended = absences.pop_if(|last| last.until.is_none()).filter(|last| now >= last.since.plus(MIN_ABSENCE_MS));
+        absences.extend(ended.map(|absence| Absence { until: Some(now), ..absence }));
+        absences.extend(cause.map(|cause| Absence { cause, since: now, until: None }));
 
-        let dropped_until = if absences.len() > MAX_ABSENCES { absences.remove(0).until } else { None };
+        let excess = absences.len().saturating_sub(MAX_ABSENCES);
+        let dropped_until = absences.drain(..excess).next_back().and_then(|absence| absence.until);
         self.change_past(worker.id, |past| {
             past.known_since = past.known_since.max(dropped_until);
             past.absences = absences;
@@ -77,24 +82,24 @@ impl State {
     pub(in crate::state) fn begin_known_past(&mut self, new_level: u32) {
         let is_rising = self.cluster().is_some() && self.feature_level() < HISTORY_LEVEL && new_level >= HISTORY_LEVEL;
         if is_rising && self.worker_count() > 0 {
-            self.forget_past_until(ALL_WORKERS, self.stamp());
+            let now = self.stamp();
+            self.change_past(ALL_WORKERS, |past| past.known_since = Some(now));
         }
     }
 
-    /// Takes an attempt that is about to be removed out of its worker's past.
-    pub(in crate::state) fn forget_ended_attempt(&mut self, job: JobId, attempt: u32) {
-        let Some(key) = self.attempt(job, attempt).and_then(Attempt::ended_key) else { return };
+    /// Replaces an attempt that is about to be removed by a [`RemovedPeriod`] in its worker's past.
+    pub(in crate::state) fn forget_ended_attempt(&mut self, job: JobId, attempt: u32, spec: &JobSpec) {
+        let Some(attempt) = self.attempt(job, attempt) else { return };
+        let Some((key @ (worker, until, ..), since)) = attempt.ended_key().zip(attempt.started_at) else { return };
         self.indexes.ended_attempts.remove(&key);
-
-        let (worker, ended_at, ..) = key;
-        if self.feature_level() >= HISTORY_LEVEL && self.workers.contains(&worker) {
-            self.forget_past_until(worker, ended_at);
+        if self.feature_level() < HISTORY_LEVEL || !self.workers.contains(&worker) {
+            return;
         }
-    }
 
-    fn forget_past_until(&mut self, worker: WorkerId, until: Millis) {
-        if self.worker_pasts.get(&worker).and_then(|past| past.known_since) < Some(until) {
-            self.change_past(worker, |past| past.known_since = Some(until));
+        let had_gpus = self.footprint_on(job, spec, worker).gpu > 0;
+        let covers = |known: &RemovedPeriod| known.since <= since && until <= known.until && known.had_gpus >= had_gpus;
+        if !self.removed_periods_of(worker).iter().any(covers) {
+            self.change_past(worker, |past| past.add_removed(RemovedPeriod { since, until, had_gpus }));
         }
     }
 
@@ -114,4 +119,11 @@ impl State {
             self.worker_pasts.remove(&worker, &mut self.dirty);
         }
     }
+}
+
+fn absence_cause(worker: &Worker) -> Option<AbsenceCause> {
+    if worker.gateway.is_none() {
+        return Some(AbsenceCause::Offline);
+    }
+    (worker.drain.is_some() || worker.set_aside.is_some()).then_some(AbsenceCause::Drained)
 }
