@@ -144,6 +144,7 @@ function pathSummary(path, hasEnded) {
   const bars = path.flatMap((entry) => entry.bars);
   const names = path.map(({ job }) => jobName(job)).join(" → ");
   const subject = path.length > 1 ? "These jobs" : "This job";
-  const times = `${subject} ran for ${span(total(bars, "busy", "bad"))}, and waited ${span(total(bars, "wait", "held", "violet"))} to start.`;
+  const [ran, waited] = [total(bars, "busy", "bad"), total(bars, "wait", "held", "violet")];
+  const times = `${subject} ran for ${span(ran)}, and waited ${span(waited)} to start.`;
   return el("p.path", el("i.swatch.critical"), el("strong", hasEnded ? "Critical path: " : "Critical path so far: "), `${names}. `, times);
 }
