@@ -7,7 +7,7 @@ use std::{io::Cursor, time::Duration};
 
 use hodei_bundle::Reader;
 use hodei_proto::v1::{
-    AttemptRef, BundleRange, Checkpoint, GetJobRequest, Job, JobFiles, JobSpec, ReadBundlesRequest,
+    AttemptRef, BundleRange, Checkpoint, GetJobRequest, Job, JobFiles, JobSpec, ListJobsRequest, ReadBundlesRequest,
     file_service_client::FileServiceClient,
 };
 use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
@@ -95,9 +95,22 @@ async fn read(context: &RunContext, proc: u32, rng: &mut SmallRng, id: &str) -> 
         _ => ReadError::Unavailable,
     })?;
 
+    // After retention, the archive answers for the job. It keeps no checkpoints, and so reports them as lost.
+    let has_lost_checkpoint = job.checkpoints.first().is_some_and(|checkpoint| checkpoint.lost);
+    if has_lost_checkpoint && !is_listed(&client, id).await.map_err(|_| ReadError::Unavailable)? {
+        return Err(ReadError::JobRemoved);
+    }
+
     let found = download(client.channel(), &job.checkpoints, None).await.map_err(|_| ReadError::Unavailable)?;
     context.history().note(proc, id, Note::Training(Training::Read { asked_ns, found }));
     Ok(job)
+}
+
+/// Whether the job is in the replicated state. Lists do not include the archive.
+async fn is_listed(client: &Client, id: &str) -> Result<bool, Status> {
+    let request = ListJobsRequest { name_pattern: NAME.to_owned(), ..ListJobsRequest::default() };
+    let page = within(client.jobs().list_jobs(RunContext::ask(request))).await?.into_inner();
+    Ok(page.jobs.iter().any(|job| job.id == id))
 }
 
 /// Reads a job without recording that: `wgl` judges only a few dozen reads of each job.
