@@ -160,6 +160,9 @@ pub async fn serve<D: Dial>(
         program: options.watchdog.clone(),
     };
     let settings = job_settings(id, &dir, &options, &recovered, limiter, worker_capacity.memory_mb());
+    if settings.is_alone {
+        dir.allow_traversal();
+    }
     let slots = Slots::new(dir.slots(), dir.work(), options.watchdog.clone(), cgroups);
     let shared =
         build_shared(&dir, &options, &keeper, &shutdown, ExecutorParts { settings, slots, worker_capacity, files });

@@ -109,6 +109,14 @@ impl DataDir {
         Ok(dir)
     }
 
+    /// Lets other users pass through to the private directories, even if the agent is not root. Its own files and the
+    /// other subdirectories stay closed.
+    pub fn allow_traversal(&self) {
+        if let Err(error) = fs::set_permissions(&self.root, fs::Permissions::from_mode(0o711)) {
+            tracing::warn!(%error, "other users of the container cannot reach the job's directory");
+        }
+    }
+
     /// Finds a subdirectory or ancestor of the data directory in which another user could replace the agent's files.
     pub fn open_to_others(&self) -> Option<PathBuf> {
         let trusted_owners = [0, nix::unistd::geteuid().as_raw()];

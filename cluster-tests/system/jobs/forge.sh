@@ -3,8 +3,8 @@
 #
 # usage: cluster-tests/system/jobs/forge.sh [STEP…]
 #
-# The steps are cjson, statuses, pushes, rejections, retries, outages, tags, pulls, requests, upgrade, kills, releases, github,
-# faults and retention.
+# The steps are cjson, statuses, pushes, rejections, retries, outages, tags, pulls, requests, upgrade, kills, releases, images,
+# github, faults and retention.
 #
 # HODEI_SEED chooses the events of `faults`. The first run needs a Debian mirror, and Gitea or micromamba.
 . "$(dirname "$0")/../harness.sh"
@@ -14,7 +14,7 @@
 . cluster-tests/system/jobs/forge/record.sh
 
 need_root "to start a Docker engine"
-need_all dockerd:docker.io curl:curl git:git jq:jq python3:python3 strip:binutils
+need_all busybox:busybox-static dockerd:docker.io curl:curl git:git jq:jq python3:python3 strip:binutils
 need docker docker-cli
 need_conda gitea "$target/gitea" gitea
 need_programs
@@ -329,6 +329,22 @@ test_releases() {
   expect "runs of the third user" 1 "$(runs_of "$commit" --owner releases | wc -l)"
 }
 
+# Follows the recipe of docs/workers/images.md.
+test_images() {
+  local confined=(job run --pool "$pool" --image buildah:1 --send . -- buildah build --isolation chroot --storage-driver vfs)
+  mkdir image
+  cp /bin/busybox image
+  printf '%s\n' 'FROM scratch' 'COPY busybox /' 'RUN ["/busybox", "sh", "-c", "echo built > /proof"]' > image/Dockerfile
+  docker tag builder:1 buildah:1
+
+  (
+    cd image
+    expect_in "Buildah under seccomp" "not permitted" "$(hodei "${confined[@]}" 2>&1 || true)"
+    eval "$(manual_block 'workers/images#Build images' 1 | sed "s|--kind docker|& --set agent=$work/hodei-agent|")"
+  )
+  expect "the built image" built "$(docker run --rm --network none app:1 /busybox cat /proof)"
+}
+
 # Containers cannot reach the mock, so this bridge runs without an image, on a worker of its team.
 test_github() {
   local repo=github schedule=github url=http://127.0.0.1:$((port + 2))
@@ -436,4 +452,4 @@ expect "the listed templates" builds "$(hodei template list -o quiet)"
 expect "warnings about a request" "" "$(request_build main 2>&1 > /dev/null)"
 hodei pool set reused --provider docker --image builder:1 --on-request --jobs-per-worker 0 --max 3 > /dev/null
 
-run_steps cjson statuses pushes rejections retries outages tags pulls requests upgrade kills releases github faults retention
+run_steps cjson statuses pushes rejections retries outages tags pulls requests upgrade kills releases images github faults retention

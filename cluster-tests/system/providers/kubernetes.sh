@@ -134,7 +134,7 @@ test_manifest() {
   wait_for "the leader's new Pod" are_ready
   wait_for "the agent" hodei-node job exec "$job" -- touch /tmp/gate
   hodei-node job wait "$job" --timeout 2m > /dev/null
-  expect "the job's log" /.hodei-data/agent/work/first/files "$(hodei-node job logs "$job")"
+  expect "the job's log" /hodei-data/agent/work/first/files "$(hodei-node job logs "$job")"
   expect "the job's attempts" 1 "$(hodei-node job get "$job" --output json | jq .attempt)"
   expect "the image's digest" sha256 "$(hodei-node job get "$job" --output json | jq -r '.attempts[0].image_digest[:6]')"
   hodei-node job download "$job" --to received > /dev/null

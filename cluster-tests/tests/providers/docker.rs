@@ -163,7 +163,7 @@ async fn builds_have_one_path_and_share_their_mounts() {
     // A missing path is the provider's failure, and the job waits for it.
     let data = docker.dir().join("shared");
     docker.engine.docker(&["volume", "create", "foreign"]);
-    docker.offer(&["--set", &format!("mounts={}:/data:ro,cache:/var/cache/cc,foreign:/foreign", data.display())]);
+    docker.offer(&["--set", &format!("mounts={}:/data:ro,cache:/var/cache/cc:rw,foreign:/foreign", data.display())]);
     let job = docker.ok(&["job", "submit", "--output", "quiet", "--image", "builder:1", "--", "true"]);
     wait::until_true("the mount is refused", WAIT_TIMEOUT, || async {
         docker.json(&["job", "explain", &job])["pools"][0]["failure"] == "refused"
@@ -174,7 +174,7 @@ async fn builds_have_one_path_and_share_their_mounts() {
     docker.ok(&["job", "wait", &job, "--timeout", "60s"]);
 
     let path = run("busybox cp /data/table /var/cache/cc; echo $HODEI_JOB_DIR");
-    assert_eq!(path, "/.hodei-data/agent/work/first/files");
+    assert_eq!(path, "/hodei-data/agent/work/first/files");
     let seen = run(
         "busybox grep -q '/data .* ro,' /proc/mounts; busybox stat -c %a /foreign; busybox cat /var/cache/cc/table",
     );
@@ -182,6 +182,38 @@ async fn builds_have_one_path_and_share_their_mounts() {
 
     let id = docker.engine.docker(&["inspect", "--format", "{{.Id}}", "builder:1"]);
     assert_eq!(docker.json(&["job", "get", &job])["attempts"][0]["image_digest"], id);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_job_directory_has_a_visible_path_that_other_users_of_the_container_can_reach() {
+    let docker = DockerCluster::start().await;
+    docker.engine.import("builder:1", &["USER 1000"]);
+    let run = |script: &str| docker.ok(&["job", "run", "--image", "builder:1", "--", "sh", "-ec", script]);
+
+    let modes =
+        run("cd -P /.hodei-data/agent/work/first/files; pwd; busybox stat -c %a . .. ../.. ../../.. ../../../pki");
+    assert_eq!(modes, "/hodei-data/agent/work/first/files\n755\n711\n711\n711\n700");
+
+    // A user's mount keeps its path, and gets none of the agent's files.
+    docker.offer(&["--set", "mounts=cache:/hodei-data"]);
+    assert_eq!(run("echo $HODEI_JOB_DIR /hodei-data/*"), "/.hodei-data/agent/work/first/files /hodei-data/*");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn only_the_workers_of_an_unconfined_provider_run_without_seccomp() {
+    let docker = DockerCluster::start().await;
+    let seccomp_mode =
+        || docker.ok(&["job", "run", "--image", BUSYBOX, "--", "busybox", "grep", "Seccomp:", "/proc/self/status"]);
+    assert_eq!(seccomp_mode(), "Seccomp:\t2");
+
+    docker.offer(&["--set", "unconfined=true"]);
+    assert_eq!(seccomp_mode(), "Seccomp:\t0");
+
+    let typo = docker.run(&["provider", "add", "other", "--kind", "docker", "--set", "unconfined=yes"]);
+    let error = String::from_utf8_lossy(&typo.stderr);
+    assert!(error.contains("settings.unconfined: expected true or false"), "{error}");
 }
 
 #[tokio::test]

@@ -74,15 +74,15 @@ pub struct Setting {
     pub about: &'static str,
     /// Whether its value is the name of a secret of the cluster. The provider gets the secret's content.
     pub is_secret: bool,
-    /// The feature level of the cluster from which all nodes know the setting; 0 if it needs none.
-    pub level: u32,
+    /// The feature level of the cluster from which all nodes understand a value; 0 if it needs none.
+    pub level: fn(&str) -> u32,
     /// Validates a value before it is stored. An error says what was expected.
     pub check: fn(&str) -> Result<(), String>,
 }
 
 impl Setting {
     pub(crate) const fn plain(name: &'static str, about: &'static str) -> Self {
-        Self { name, about, is_secret: false, level: 0, check: |_| Ok(()) }
+        Self { name, about, is_secret: false, level: |_| 0, check: |_| Ok(()) }
     }
 
     pub(crate) const fn secret(name: &'static str, about: &'static str) -> Self {

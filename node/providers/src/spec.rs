@@ -1,11 +1,20 @@
 //! The specification of a worker to create.
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
 
 use crate::Secret;
 
 /// Memory that a worker gets on top of its [`Size`], for the agent.
 pub const AGENT_MEMORY: u64 = 32 << 20;
+/// The parent of the agent's data directory in a container, and so of all job directories. Its name has no leading dot,
+/// because linters and web servers skip every file below a hidden directory.
+pub(crate) const DATA_DIRECTORY: &str = "/hodei-data";
+/// Another path to the [`DATA_DIRECTORY`], which scripts and checkpoints from earlier releases may contain.
+pub(crate) const HIDDEN_DATA_DIRECTORY: &str = "/.hodei-data";
 
 /// A worker to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +43,9 @@ pub struct WorkerSpec {
     pub addresses: Vec<SocketAddr>,
     /// The token with which the agent enrolls.
     pub token: Secret,
+    /// Whether a container has only `/.hodei-data`, like the containers of earlier releases. The jobs of a pipeline
+    /// need the same path, whichever node creates their workers.
+    pub hides_data_directory: bool,
     /// Used only by custom providers.
     pub machine: Machine,
 }
@@ -103,6 +115,12 @@ impl WorkerSpec {
         variables.insert("HODEI_WORKER_ID".to_owned(), self.worker.clone());
         variables.insert("HODEI_CAPACITY".to_owned(), self.capacity.to_string());
         variables
+    }
+
+    /// The parent of the agent's data directory in a container with the user's mounts at `mount_targets`.
+    pub(crate) fn data_directory<'a>(&self, mut mount_targets: impl Iterator<Item = &'a str>) -> &'static str {
+        let is_taken = mount_targets.any(|target| Path::new(target).starts_with(DATA_DIRECTORY));
+        if is_taken || self.hides_data_directory { HIDDEN_DATA_DIRECTORY } else { DATA_DIRECTORY }
     }
 
     pub fn arguments(&self) -> Vec<String> {

@@ -19,7 +19,7 @@ struct Machine {
 
 fn provider(engine: Endpoint, cluster: &str, agent: Agent) -> Docker {
     let owner = Owner { cluster: cluster.to_owned(), provider: "local".to_owned() };
-    Docker::new(Settings { owner, engine, network: None, mounts: Vec::new(), agent })
+    Docker::new(Settings { owner, engine, network: None, mounts: Vec::new(), is_unconfined: false, agent })
 }
 
 impl Machine {
@@ -300,7 +300,14 @@ async fn what_an_engine_lacks_is_named() {
     machine.engine.docker(&["run", "--detach", "--name", "last", "--network", "tiny", BUSYBOX, "sleep", "1000"]);
     let owner = Owner { cluster: "c1".to_owned(), provider: "local".to_owned() };
     let (engine, network) = (Endpoint::Socket(machine.engine.socket()), Some("tiny".to_owned()));
-    let crowded = Docker::new(Settings { owner, engine, network, mounts: Vec::new(), agent: Agent::new(AGENT) });
+    let crowded = Docker::new(Settings {
+        owner,
+        engine,
+        network,
+        mounts: Vec::new(),
+        is_unconfined: false,
+        agent: Agent::new(AGENT),
+    });
     let failure = crowded.create(&worker, &quietly).await.expect_err("all addresses are taken");
     assert_eq!(failure.kind, FailureKind::Quota, "{failure}");
     machine.engine.docker(&["rm", "--force", "last"]);

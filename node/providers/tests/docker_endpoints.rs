@@ -27,7 +27,14 @@ use tokio_rustls::TlsAcceptor;
 
 fn provider(engine: Endpoint) -> Docker {
     let owner = Owner { cluster: "c".to_owned(), provider: "p".to_owned() };
-    Docker::new(Settings { owner, engine, network: None, mounts: Vec::new(), agent: Agent::new("") })
+    Docker::new(Settings {
+        owner,
+        engine,
+        network: None,
+        mounts: Vec::new(),
+        is_unconfined: false,
+        agent: Agent::new(""),
+    })
 }
 
 async fn failure(socket: &Path) -> Failure {

@@ -38,7 +38,7 @@ use crate::{
         container::Container,
         gpu,
         gpu_isolation::GpuIsolation,
-        job_dir::{self, JobDir, User, gate},
+        job_dir::{self, Access, JobDir, User, gate},
         slow_mounts,
     },
     log::capture::WhenFull,
@@ -116,6 +116,12 @@ pub struct JobSettings {
     pub awaits_first_job: AtomicBool,
     /// The memory that the worker offers, in MiB.
     pub memory_mb: u64,
+}
+
+impl JobSettings {
+    fn dir_access(&self) -> Access {
+        if self.is_alone { Access::AllUsers } else { Access::Owner }
+    }
 }
 
 /// Everything that is needed to start an attempt.
@@ -288,7 +294,8 @@ impl Plan {
 
         let owner = self.job.owner.as_ref().map_or("", |owner| &owner.id);
         let ids = user.map(|user| &user.ids);
-        let Some(private) = stable_dir::claim(&self.dirs.private, owner, &self.job.spec, ids) else { return false };
+        let claimed = stable_dir::claim(&self.dirs.private, owner, &self.job.spec, ids, self.settings.dir_access());
+        let Some(private) = claimed else { return false };
         self.dirs.private = private;
         true
     }
@@ -453,10 +460,11 @@ impl Plan {
 
         let ids = user.as_ref().map(|user| &user.ids);
         let is_reused = workspace.warm_state.as_ref().is_some_and(|warm_state| warm_state.is_reused);
+        let access = self.settings.dir_access();
         let created = match &mut workspace.warm_state {
-            Some(warm_state) => warm_state.prepare_dir(&self.dirs.private, &self.job.spec, ids),
+            Some(warm_state) => warm_state.prepare_dir(&self.dirs.private, &self.job.spec, ids, access),
             None if has_dir => Ok(()),
-            None => workspace.prepare_dir(&self.dirs.private, ids),
+            None => workspace.prepare_dir(&self.dirs.private, ids, access),
         };
 
         created.map_err(|error| match &user {

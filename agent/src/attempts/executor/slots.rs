@@ -33,7 +33,7 @@ use crate::{
     host::{
         cgroup::{Cgroup, CgroupRoot},
         disk,
-        job_dir::{JobDir, ReusableDir, User},
+        job_dir::{Access, JobDir, ReusableDir, User},
     },
     process::{
         mirrors::Mirrors,
@@ -376,9 +376,9 @@ impl Workspace {
     }
 
     /// Gives a job its private directory, which belongs to `user` and holds nothing but the empty job directory.
-    pub fn prepare_dir(&mut self, private: &Path, user: Option<&User>) -> io::Result<()> {
+    pub fn prepare_dir(&mut self, private: &Path, user: Option<&User>, access: Access) -> io::Result<()> {
         if private != self.reusable_dir {
-            return JobDir::create(private, user);
+            return JobDir::create(private, user, access);
         }
 
         // Check the directory again, because another job may have written to it since it was cleared.
@@ -389,7 +389,7 @@ impl Workspace {
         if self.created.take().is_some() {
             discard(private);
         }
-        JobDir::create(private, user)?;
+        JobDir::create(private, user, access)?;
 
         // Remember the initial state. If it cannot be read, the directory is not reused.
         self.created = ReusableDir::of(private).ok();
@@ -451,13 +451,13 @@ mod tests {
         let work = tempfile::tempdir().unwrap();
         let private = work.path().join("spare");
         let mut workspace = Workspace { reusable_dir: private.clone(), ..Workspace::default() };
-        workspace.prepare_dir(&private, users[0]).unwrap();
+        workspace.prepare_dir(&private, users[0], Access::Owner).unwrap();
         let first = fs::File::open(&private).unwrap();
         if !workspace.clear(&private) {
             discard(&private);
         }
         between(&private);
-        workspace.prepare_dir(&private, users[1]).unwrap();
+        workspace.prepare_dir(&private, users[1], Access::Owner).unwrap();
         first.metadata().unwrap().ino() == fs::metadata(private).unwrap().ino()
     }
 
@@ -480,7 +480,7 @@ mod tests {
             let private = work.path().join("spare");
             let folder = work.path().join("spare/files");
             let mut workspace = Workspace { reusable_dir: private.clone(), ..Workspace::default() };
-            workspace.prepare_dir(&private, None).unwrap();
+            workspace.prepare_dir(&private, None, Access::Owner).unwrap();
             let first = fs::File::open(&private).unwrap();
             job(&folder).unwrap();
             if !workspace.clear(&private) {
@@ -488,7 +488,7 @@ mod tests {
             }
             let count = |dir: &Path| fs::read_dir(dir).map_or(0, Iterator::count);
             assert_eq!(count(&folder), 0);
-            workspace.prepare_dir(&private, None).unwrap();
+            workspace.prepare_dir(&private, None, Access::Owner).unwrap();
             assert_eq!(count(&private), 1);
             first.metadata().unwrap().ino() == fs::metadata(private).unwrap().ino()
         };

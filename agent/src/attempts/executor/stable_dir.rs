@@ -11,7 +11,7 @@ use hodei_proto::v1::JobSpec;
 use prost::Message;
 
 use crate::{
-    host::job_dir::{JobDir, User},
+    host::job_dir::{Access, JobDir, User},
     slurm::variables::RANK,
 };
 
@@ -22,9 +22,9 @@ const NAME_DIGITS: usize = 16;
 
 /// Creates the job's stable private directory beside `usual`, and returns its path. Returns `None` if it exists or
 /// cannot be created. If the agent dies before the intent names it, the next agent removes it as unused. Blocking.
-pub(super) fn claim(usual: &Path, owner: &str, spec: &JobSpec, user: Option<&User>) -> Option<PathBuf> {
+pub(super) fn claim(usual: &Path, owner: &str, spec: &JobSpec, user: Option<&User>, access: Access) -> Option<PathBuf> {
     let path = usual.with_file_name(name(owner, spec));
-    JobDir::create(&path, user).is_ok().then_some(path)
+    JobDir::create(&path, user, access).is_ok().then_some(path)
 }
 
 fn name(owner: &str, spec: &JobSpec) -> String {
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn only_one_attempt_at_a_time_has_the_directory() {
         let work = tempfile::tempdir().unwrap();
-        let claim_it = || claim(&work.path().join("usual"), "ann", &spec(&[]), None);
+        let claim_it = || claim(&work.path().join("usual"), "ann", &spec(&[]), None, Access::Owner);
 
         let first = claim_it().unwrap();
         assert_eq!(claim_it(), None);

@@ -29,7 +29,7 @@ use crate::{
     host::{
         cgroup::Cgroup,
         function,
-        job_dir::{FOLDER, JobDir, Snapshot, User},
+        job_dir::{Access, FOLDER, JobDir, Snapshot, User},
     },
     process::{account::Account, sandbox::Layout},
     store::{data_dir::discard, intent::ResourceRequest, key::AttemptKey},
@@ -135,7 +135,13 @@ impl WarmState {
 
     /// Resets the private directory, except for the kept files. Does nothing if the job's [`retained_uploads`] are
     /// already unpacked there. Blocking.
-    pub fn prepare_dir(&mut self, private: &Path, spec: &JobSpec, user: Option<&User>) -> io::Result<()> {
+    pub fn prepare_dir(
+        &mut self,
+        private: &Path,
+        spec: &JobSpec,
+        user: Option<&User>,
+        access: Access,
+    ) -> io::Result<()> {
         let retained = retained_uploads(spec);
         if self.unpacked.as_ref().is_some_and(|(uploads, _)| uploads == retained) {
             return Ok(());
@@ -144,7 +150,7 @@ impl WarmState {
         self.unpacked = None;
         if self.kept.is_empty() {
             discard(private);
-            JobDir::create(private, user)?;
+            JobDir::create(private, user, access)?;
             self.created = Some(Snapshot::take(private, &[])?);
         } else if !self.leave_only_kept(private) {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());

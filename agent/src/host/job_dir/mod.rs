@@ -58,18 +58,35 @@ pub struct User {
     pub groups: Vec<libc::gid_t>,
 }
 
+/// Who can reach the files in a private directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Owner,
+    /// For a job that has a container to itself. It may start a database or a web server as another user of the image.
+    AllUsers,
+}
+
+impl Access {
+    fn mode(self) -> u32 {
+        match self {
+            Self::Owner => 0o700,
+            Self::AllUsers => 0o711,
+        }
+    }
+}
+
 /// An open private directory.
 pub struct JobDir(File);
 
 impl JobDir {
     /// Creates a job's private directory with [`FOLDER`] in it. If the path's parent is a per-user [`gate`] directory,
     /// creates that too. Ownership passes to `user` last, so that the user cannot interfere.
-    pub fn create(path: &Path, user: Option<&User>) -> io::Result<()> {
+    pub fn create(path: &Path, user: Option<&User>, access: Access) -> io::Result<()> {
         if path.parent().is_some_and(gate::is_gate) {
             gate::create(work_dir_of(path), user)?;
         }
 
-        let create = || DirBuilder::new().mode(0o700).create(path);
+        let create = || DirBuilder::new().mode(access.mode()).create(path);
         create().or_else(|error| match path.parent() {
             Some(work) if error.kind() == io::ErrorKind::NotFound => {
                 disk::create_dir(work, 0o711).and_then(|()| create())

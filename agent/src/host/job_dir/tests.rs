@@ -22,7 +22,7 @@ fn setup(user: Option<&User>) -> (TempDir, PathBuf, PathBuf) {
     let root = tempfile::tempdir().unwrap();
     let private = root.path().join("private");
     let foreign = root.path().join("other/file");
-    JobDir::create(&private, user).unwrap();
+    JobDir::create(&private, user, Access::Owner).unwrap();
     fs::create_dir(foreign.parent().unwrap()).unwrap();
     fs::write(&foreign, "foreign").unwrap();
     (root, private, foreign)
@@ -52,7 +52,7 @@ fn a_link_is_no_private_directory() {
     let (root, private, foreign) = setup(None);
     fs::remove_dir_all(&private).unwrap();
     symlink(root.path().join("other"), &private).unwrap();
-    assert!(JobDir::open(&private).is_err() && JobDir::create(&private, None).is_err());
+    assert!(JobDir::open(&private).is_err() && JobDir::create(&private, None, Access::Owner).is_err());
     remove(&private).unwrap();
     assert!(foreign.exists() && !private.exists());
 }
@@ -142,7 +142,7 @@ fn only_its_user_passes_a_gate_and_cannot_open_it() {
     let work = tempfile::tempdir().unwrap();
     let gate = gate::path(work.path(), Some(&NOBODY));
     let private = gate.join("private");
-    JobDir::create(&private, Some(&NOBODY)).unwrap();
+    JobDir::create(&private, Some(&NOBODY), Access::Owner).unwrap();
     chmod(&private, 0o777);
     let passes = |user: &User| as_user(Some(user), || fs::read_dir(&private).is_ok()).unwrap();
     assert!(passes(&NOBODY));
@@ -159,7 +159,7 @@ fn without_acls_a_gate_admits_the_primary_group() {
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
     mount(none, work.path(), Some("ramfs"), MsFlags::empty(), none).unwrap();
     let private = gate::path(work.path(), Some(&NOBODY)).join("private");
-    JobDir::create(&private, Some(&NOBODY)).unwrap();
+    JobDir::create(&private, Some(&NOBODY), Access::Owner).unwrap();
     let passes = |user: User| as_user(Some(&user), || private.exists()).unwrap();
     assert_eq!([NOBODY, User { uid: 1, gid: 1, ..NOBODY }].map(passes), [true, false]);
     umount(work.path()).unwrap();

@@ -12,7 +12,8 @@ readonly cjson_archive=$target/cjson.tar.gz
 fetch_inputs() {
   local apt=(apt-get -qq -o "Dir::Etc::SourceList=$work/apt/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$work/apt"
     -o "Dir::Cache=$work/apt" -o APT::Get::List-Cleanup=false)
-  debian_root "$work/root" ccache,gcc,git,libc6-dev,make,python3
+  # Buildah depends on a virtual package, which debootstrap cannot resolve. netavark provides it.
+  debian_root "$work/root" buildah,ccache,gcc,git,libc6-dev,make,netavark,python3
   [[ ! -f $cjson_archive ]] || return 0
 
   chmod 711 "$work"

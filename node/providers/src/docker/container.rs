@@ -12,11 +12,9 @@ use super::{
     agent::{Agent, BINARY, DIRECTORY},
     machine::Limits,
 };
-use crate::{AGENT_MEMORY, Owner, WorkerSpec};
+use crate::{AGENT_MEMORY, Owner, WorkerSpec, spec::HIDDEN_DATA_DIRECTORY};
 
 pub(super) const WORKER_ID_LABEL: &str = "hodei.worker.id";
-/// The parent of the agent's data directory. It is world-writable, because the agent runs as the image's user.
-pub(super) const DATA_DIRECTORY: &str = ".hodei-data";
 /// The limit on a worker's processes and threads.
 const PIDS_LIMIT: i64 = 4_096;
 /// The label with the GPUs that the container has, as `0,1`.
@@ -41,7 +39,8 @@ pub(super) fn body(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus
     let labels = owner_labels(&settings.owner).into_iter().chain([(WORKER_ID_LABEL, spec.worker.clone())]);
     let labels = labels.chain((!gpus.is_empty()).then(|| (GPUS_LABEL, gpus.join(","))));
     let mut variables = spec.variables();
-    variables.insert("HODEI_DATA_DIR".to_owned(), format!("/{DATA_DIRECTORY}/agent"));
+    // This path exists whichever node starts the container. If it is a symlink, the agent resolves it.
+    variables.insert("HODEI_DATA_DIR".to_owned(), format!("{HIDDEN_DATA_DIRECTORY}/agent"));
 
     ContainerCreateBody {
         image: Some(spec.image.clone()),
@@ -84,12 +83,23 @@ fn host(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]
         device_requests,
         cap_drop: is_restricted.then(|| vec!["ALL".to_owned()]),
         cap_add: is_restricted.then(|| CAPABILITIES.map(str::to_owned).to_vec()),
-        security_opt: is_restricted.then(|| vec!["no-new-privileges".to_owned()]),
+        security_opt: security_options(is_restricted, settings.is_unconfined),
         mounts: Some(settings.mounts.iter().map(super::Mount::to_api).chain([agent_mount(&settings.agent)]).collect()),
         network_mode: settings.network.clone(),
         log_config: Some(HostConfigLogConfig { typ: Some("json-file".to_owned()), config: Some(log) }),
         ..HostConfig::default()
     }
+}
+
+fn security_options(is_restricted: bool, is_unconfined: bool) -> Option<Vec<String>> {
+    let mut options = Vec::new();
+    if is_restricted {
+        options.push("no-new-privileges".to_owned());
+    }
+    if is_unconfined {
+        options.extend(["seccomp=unconfined", "apparmor=unconfined"].map(str::to_owned));
+    }
+    (!options.is_empty()).then_some(options)
 }
 
 /// A read-only mount of the agent's volume. The engine creates the volume if it is missing.

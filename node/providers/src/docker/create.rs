@@ -14,13 +14,13 @@ use super::{
     Docker, agent,
     api_error::ApiError,
     client::{CALL_TIMEOUT, Client, POLL_INTERVAL},
-    container::{self, DATA_DIRECTORY},
-    image,
+    container, image,
     machine::free_gpus,
-    mounts,
+    mounts::{self, Mount},
 };
 use crate::{
-    CreateStep, Failure, FailureKind, ObservedWorker, OnCreateStep, Phase, PullPolicy, WorkerSpec, worker_name,
+    CreateStep, Failure, FailureKind, ObservedWorker, OnCreateStep, Phase, PullPolicy, WorkerSpec,
+    spec::HIDDEN_DATA_DIRECTORY, worker_name,
 };
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,7 +64,7 @@ impl Docker {
             return Ok(container);
         }
 
-        self.start(client, &container.id, &spec.image).await?;
+        self.start(client, &container.id, spec).await?;
         steps(CreateStep::Started);
         self.wait_until_visible(client, &container.id).await
     }
@@ -104,12 +104,14 @@ impl Docker {
         }
     }
 
-    async fn start(&self, client: &Client, id: &str, image: &str) -> Result<(), Failure> {
-        agent::install(client, &self.settings.agent, &self.loader_owner, id, image).await?;
+    async fn start(&self, client: &Client, id: &str, spec: &WorkerSpec) -> Result<(), Failure> {
+        agent::install(client, &self.settings.agent, &self.loader_owner, id, &spec.image).await?;
+
         let volumes = mounts::own_volumes(client, &self.settings.mounts).await?;
-        let data =
-            writable_directories(&volumes).map_err(|error| Failure::new(FailureKind::Refused, error.to_string()))?;
-        client.upload(id, "/", data).await?;
+        let data_directory = spec.data_directory(self.settings.mounts.iter().map(Mount::target));
+        let archive = writable_directories(data_directory, &volumes)
+            .map_err(|error| Failure::new(FailureKind::Refused, error.to_string()))?;
+        client.upload(id, "/", archive).await?;
 
         let Err(error) = client.call(START_TIMEOUT, client.docker.start_container(id, None)).await else {
             return Ok(());
@@ -145,15 +147,24 @@ fn classify(error: ApiError) -> Failure {
     failure
 }
 
-/// A tar archive that makes [`DATA_DIRECTORY`] and the mount points of `volumes` writable for all users.
-fn writable_directories(volumes: &[&str]) -> io::Result<Bytes> {
-    let mut archive = tar::Builder::new(Vec::new());
-    for (path, mode) in volumes.iter().map(|path| (*path, 0o777)).chain([(DATA_DIRECTORY, 0o1777)]) {
+/// A tar archive that makes `data_directory` and the mount points of `volumes` writable for all users, because the
+/// agent runs as the image's user. It also links the [`HIDDEN_DATA_DIRECTORY`] to `data_directory`, if they differ.
+fn writable_directories(data_directory: &str, volumes: &[&str]) -> io::Result<Bytes> {
+    let header = |entry_type, mode| {
         let mut header = tar::Header::new_gnu();
-        header.set_entry_type(tar::EntryType::Directory);
+        header.set_entry_type(entry_type);
         header.set_size(0);
         header.set_mode(mode);
-        archive.append_data(&mut header, path, io::empty())?;
+        header
+    };
+    let [data, hidden] = [data_directory, HIDDEN_DATA_DIRECTORY].map(|path| path.trim_start_matches('/'));
+
+    let mut archive = tar::Builder::new(Vec::new());
+    for (path, mode) in volumes.iter().map(|path| (*path, 0o777)).chain([(data, 0o1777)]) {
+        archive.append_data(&mut header(tar::EntryType::Directory, mode), path, io::empty())?;
+    }
+    if data != hidden {
+        archive.append_link(&mut header(tar::EntryType::Symlink, 0o777), hidden, data)?;
     }
     archive.into_inner().map(Bytes::from)
 }

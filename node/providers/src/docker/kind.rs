@@ -12,6 +12,10 @@ use crate::{
 pub(super) const SOCKET: &str = "/var/run/docker.sock";
 /// Below this feature level, a node of an earlier release could create workers without their mounts.
 const MOUNTS_LEVEL: u32 = 7;
+/// Below this feature level, a node of an earlier release could reject a mount with `:rw`.
+const RW_MOUNTS_LEVEL: u32 = 8;
+/// Below this feature level, a node of an earlier release could ignore the setting `unconfined`.
+const UNCONFINED_LEVEL: u32 = 8;
 
 /// Docker engines, on this machine or another one.
 pub const KIND: Kind = Kind {
@@ -21,9 +25,14 @@ pub const KIND: Kind = Kind {
         Setting::plain("host", "unix:///var/run/docker.sock, or tcp://HOST:2376 for an engine on another machine"),
         Setting::plain("network", "the engine's network that workers join; default: bridge"),
         Setting {
-            level: MOUNTS_LEVEL,
+            level: mounts_level,
             check: |text| Mount::parse_list(text).map(drop),
             ..Setting::plain("mounts", "SOURCE:TARGET[:ro],… for all workers; a source is an absolute path or a volume")
+        },
+        Setting {
+            level: |_| UNCONFINED_LEVEL,
+            check: |text| parse_flag(text).map(drop),
+            ..Setting::plain("unconfined", "true: run workers without seccomp and AppArmor, as Buildah requires")
         },
         Setting::plain("agent", "the static agent for workers; default: hodei-agent beside hodei-node"),
         Setting::secret(
@@ -35,6 +44,15 @@ pub const KIND: Kind = Kind {
     ],
     build,
 };
+
+fn mounts_level(text: &str) -> u32 {
+    let has_rw = text.split(',').any(|entry| entry.trim().ends_with(":rw"));
+    if has_rw { RW_MOUNTS_LEVEL } else { MOUNTS_LEVEL }
+}
+
+fn parse_flag(text: &str) -> Result<bool, String> {
+    text.parse().map_err(|_| "true or false".to_owned())
+}
 
 fn remote_host(settings: &Settings) -> Option<&str> {
     settings.get("host")?.strip_prefix("tcp://")
@@ -64,7 +82,9 @@ fn build(settings: &Settings, context: ProviderContext) -> Result<Arc<dyn Provid
     let network = settings.get("network").map(str::to_owned);
     let mounts = Mount::parse_list(settings.get("mounts").unwrap_or_default())
         .map_err(|expected| refused(format!("mounts: expected {expected}")))?;
-    Ok(Arc::new(Docker::new(DockerSettings { owner: context.owner, engine, network, mounts, agent })))
+    let is_unconfined = parse_flag(settings.get("unconfined").unwrap_or("false"))
+        .map_err(|expected| refused(format!("unconfined: expected {expected}")))?;
+    Ok(Arc::new(Docker::new(DockerSettings { owner: context.owner, engine, network, mounts, is_unconfined, agent })))
 }
 
 fn tls_credentials(settings: &Settings) -> Result<Tls, Failure> {
@@ -81,4 +101,15 @@ fn socket(host: &str) -> Result<PathBuf, Failure> {
         return Ok(path.into());
     }
     Err(refused(format!("host: expected unix://{SOCKET} or tcp://HOST:PORT, not {host}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_mount_with_rw_needs_the_newer_level() {
+        assert_eq!(mounts_level("cache:/rw, /srv:/data:ro"), MOUNTS_LEVEL);
+        assert_eq!(mounts_level("cache:/cache:rw , /srv:/data"), RW_MOUNTS_LEVEL);
+    }
 }

@@ -86,6 +86,8 @@ pub struct Settings {
     /// The engine's network that workers join; `None`: the engine's default.
     pub network: Option<String>,
     pub mounts: Vec<Mount>,
+    /// Whether workers run without the engine's seccomp and AppArmor profiles, which block image builders.
+    pub is_unconfined: bool,
     /// The agent binary for the engine's architecture.
     pub agent: Agent,
 }

@@ -10,14 +10,13 @@ use bollard::models::{self, MountType, MountVolumeOptions};
 use super::{
     agent,
     client::{CALL_TIMEOUT, Client},
-    container::DATA_DIRECTORY,
 };
-use crate::Failure;
+use crate::{Failure, spec::HIDDEN_DATA_DIRECTORY};
 
 /// The label of the volumes that Hodei has created.
 const LABEL: &str = "hodei.volume";
 
-/// One `SOURCE:TARGET[:ro]`.
+/// One `SOURCE:TARGET[:ro|:rw]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
     /// An absolute path, or the name of a volume.
@@ -50,9 +49,9 @@ impl Mount {
         }
         let parts: Vec<_> = entry.split(':').collect();
         let (source, target, is_read_only) = match parts[..] {
-            [source, target] => (source, target, false),
+            [source, target] | [source, target, "rw"] => (source, target, false),
             [source, target, "ro"] => (source, target, true),
-            _ => return Err("SOURCE:TARGET or SOURCE:TARGET:ro"),
+            _ => return Err("SOURCE:TARGET, SOURCE:TARGET:ro or SOURCE:TARGET:rw"),
         };
 
         if !source.starts_with('/') && !is_volume_name(source) {
@@ -62,6 +61,10 @@ impl Mount {
             return Err("a volume that Hodei does not use itself");
         }
         Ok(Self { source: source.to_owned(), target: normalize_target(target)?, is_read_only })
+    }
+
+    pub(super) fn target(&self) -> &str {
+        &self.target
     }
 
     fn is_volume(&self) -> bool {
@@ -99,8 +102,8 @@ fn normalize_target(target: &str) -> Result<String, &'static str> {
     }
 
     let target = format!("/{}", names.join("/"));
-    let is_own = names.first().is_none_or(|top| [DATA_DIRECTORY, "proc"].contains(top))
-        || Path::new(&target).starts_with(agent::DIRECTORY);
+    let reserved = [HIDDEN_DATA_DIRECTORY, agent::DIRECTORY, "/proc"];
+    let is_own = names.is_empty() || reserved.iter().any(|directory| Path::new(&target).starts_with(directory));
     if is_own { Err("a target that Hodei does not use itself") } else { Ok(target) }
 }
 
@@ -147,5 +150,10 @@ mod tests {
             assert!(error.starts_with(expected), "{text}: {error}");
         }
         assert_eq!(Mount::parse_list(""), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn rw_is_the_default() {
+        assert_eq!(Mount::parse_list("cache:/a:rw").unwrap(), Mount::parse_list("cache:/a").unwrap());
     }
 }

@@ -1,12 +1,15 @@
 //! The Pod and the Secret of a worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use serde_json::{Value, json};
 
 use super::Settings;
-use crate::{AGENT_MEMORY, Failure, Owner, PullPolicy, Size, WorkerSpec, factory::refused, worker_name};
+use crate::{
+    AGENT_MEMORY, Failure, Owner, PullPolicy, Size, WorkerSpec, factory::refused, spec::HIDDEN_DATA_DIRECTORY,
+    worker_name,
+};
 
 pub(super) const WORKER_ID_LABEL: &str = "hodei.worker.id";
 /// The container in which the agent runs.
@@ -17,8 +20,6 @@ pub(super) const GPU: &str = "nvidia.com/gpu";
 const AGENT_SOURCE: &str = "/hodei-agent";
 /// The directory of the agent binary in workers.
 const DIRECTORY: &str = "/.hodei-agent";
-/// Where the agent keeps its data. Any user may write to an `emptyDir`.
-const DATA_DIRECTORY: &str = "/.hodei-data";
 /// The key of the agent's token in the Secret.
 const TOKEN_KEY: &str = "token";
 /// The capabilities that root needs to `chown`, `su` and kill the processes of other users.
@@ -51,6 +52,7 @@ pub(super) fn secret(settings: &Settings, spec: &WorkerSpec) -> Result<Secret, F
 /// The worker's Pod, merged with the user's template.
 pub(super) fn pod(settings: &Settings, spec: &WorkerSpec) -> Result<Pod, Failure> {
     let image_secret = spec.credential.as_ref().map(|_| json!({"name": worker_name(&spec.worker)}));
+    let data_directory = spec.data_directory(settings.template.mount_paths(CONTAINER));
     let required = json!({
         "metadata": metadata(settings, spec),
         "spec": {
@@ -71,12 +73,9 @@ pub(super) fn pod(settings: &Settings, spec: &WorkerSpec) -> Result<Pod, Failure
                 },
                 "command": [format!("{DIRECTORY}/hodei-agent")],
                 "args": spec.arguments().iter().map(|text| escape(text)).collect::<Vec<_>>(),
-                "env": environment(spec),
+                "env": environment(spec, data_directory),
                 "resources": resources(spec, spec.size.gpus),
-                "volumeMounts": [
-                    {"name": "hodei-agent", "mountPath": DIRECTORY, "readOnly": true},
-                    {"name": "hodei-data", "mountPath": DATA_DIRECTORY},
-                ],
+                "volumeMounts": volume_mounts(data_directory),
                 // Puts a failed agent's last output into the Pod's status.
                 "terminationMessagePolicy": "FallbackToLogsOnError",
             }],
@@ -124,10 +123,19 @@ fn defaults(settings: &Settings) -> Value {
     })
 }
 
-fn environment(spec: &WorkerSpec) -> Vec<Value> {
+/// The worker's own mounts. The agent's data is in an `emptyDir`, to which any user may write, and has both its paths.
+fn volume_mounts(data_directory: &str) -> Vec<Value> {
+    let mut mounts = vec![json!({"name": "hodei-agent", "mountPath": DIRECTORY, "readOnly": true})];
+    for path in BTreeSet::from([HIDDEN_DATA_DIRECTORY, data_directory]) {
+        mounts.push(json!({"name": "hodei-data", "mountPath": path}));
+    }
+    mounts
+}
+
+fn environment(spec: &WorkerSpec, data_directory: &str) -> Vec<Value> {
     let mut variables = spec.variables();
     variables.remove("HODEI_TOKEN");
-    variables.insert("HODEI_DATA_DIR".to_owned(), format!("{DATA_DIRECTORY}/agent"));
+    variables.insert("HODEI_DATA_DIR".to_owned(), format!("{data_directory}/agent"));
     let plain = variables.iter().map(|(name, value)| json!({"name": name, "value": escape(value)}));
     let token = json!({"secretKeyRef": {"name": worker_name(&spec.worker), "key": TOKEN_KEY}});
     plain.chain([json!({"name": "HODEI_TOKEN", "valueFrom": token})]).collect()

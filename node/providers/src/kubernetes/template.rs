@@ -41,6 +41,14 @@ impl Template {
         }
     }
 
+    /// The paths at which the template mounts volumes in the container `name`.
+    pub(super) fn mount_paths(&self, name: &'static str) -> impl Iterator<Item = &str> {
+        let containers = self.0["spec"]["containers"].as_array().into_iter().flatten();
+        let named = containers.filter(move |container| container["name"] == name);
+        let mounts = named.filter_map(|container| container["volumeMounts"].as_array()).flatten();
+        mounts.filter_map(|mount| mount["mountPath"].as_str())
+    }
+
     /// Applies the template on top of `defaults`, and then `required` on top of both.
     pub(super) fn merge_between(&self, defaults: Value, required: Value) -> Value {
         let mut pod = defaults;
@@ -126,6 +134,16 @@ mod tests {
             ],
         }});
         assert_eq!(template.merge_between(defaults, required), wanted);
+    }
+
+    #[test]
+    fn only_the_mounts_of_the_named_container_are_listed() {
+        let template = "spec: {containers: [{name: worker, volumeMounts: [{name: a, mountPath: /a}]}, \
+                        {name: other, volumeMounts: [{name: b, mountPath: /b}]}]}";
+        let template = Template::parse(template).expect("it is a template");
+
+        assert_eq!(template.mount_paths("worker").collect::<Vec<_>>(), ["/a"]);
+        assert_eq!(Template::default().mount_paths("worker").count(), 0);
     }
 
     #[test]

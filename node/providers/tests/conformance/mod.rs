@@ -67,6 +67,7 @@ pub fn spec(bench: &dyn Bench, worker: &str, what: &str) -> WorkerSpec {
         environment: BTreeMap::from([("DO".to_owned(), what.to_owned())]),
         addresses: vec![SocketAddr::from(([172, 17, 0, 1], 50051))],
         token: "hodei1.agent.secret".into(),
+        hides_data_directory: false,
         machine: Machine::default(),
     })
 }

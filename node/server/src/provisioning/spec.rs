@@ -15,6 +15,9 @@ use hodei_state::{
 use super::{Provisioner, addresses, agents::Installed, engines, size};
 use crate::{operations::AGENTS, secret_sources::SourceError};
 
+/// From this feature level, all nodes put a container's job directories below `/hodei-data`.
+const VISIBLE_DATA_DIRECTORY_LEVEL: u32 = 8;
+
 impl Provisioner {
     /// Builds the specification from which an engine creates the worker.
     pub(super) async fn worker_spec(
@@ -70,6 +73,7 @@ impl Provisioner {
             environment: [].into(),
             addresses,
             token: Secret::from(token),
+            hides_data_directory: state.feature_level() < VISIBLE_DATA_DIRECTORY_LEVEL,
             machine: Machine::default(),
         };
 

@@ -73,6 +73,7 @@ async fn remove(engine: Endpoint, agent: &Path, directory: &ClusterDirectory) ->
         engine,
         network: None,
         mounts: Vec::new(),
+        is_unconfined: false,
         agent,
     });
     for worker in engine.list().await? {

@@ -82,7 +82,7 @@ impl Providers {
             let Some(value) = request.settings.get(setting.name) else { continue };
             (setting.check)(value)
                 .map_err(|expected| error::invalid(format!("settings.{}", setting.name), expected))?;
-            definitions::check_level(&self.handle.view().state, setting.level)?;
+            definitions::check_level(&self.handle.view().state, (setting.level)(value))?;
         }
 
         let settings = Settings { plain: request.settings.clone().into_iter().collect(), ..Settings::default() };
