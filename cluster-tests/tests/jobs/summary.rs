@@ -30,6 +30,27 @@ async fn submit_list_and_get_say_that_a_job_fits_nothing_through_any_node() {
 }
 
 #[tokio::test]
+async fn a_skipped_job_and_an_approval_step_get_no_warning_that_they_fit_nothing() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.agent(&[0], &[]).await;
+    let file = cluster.dir().join("pipeline.yaml").display().to_string();
+    let pipeline = "
+version: 2
+name: app
+params: {event: {one_of: [push, tag]}}
+jobs:
+  approval: {run: ./review, gpu: 16, hold: true}
+  publish: {run: ./publish, gpu: 16, depends_on: [approval], if: '${params.event} == tag'}
+";
+    fs::write(&file, pipeline).unwrap();
+
+    for (param, is_warned) in [("event=push", false), ("event=tag", true)] {
+        let submitted = cluster.cli().run(&["pipeline", "submit", "-f", &file, "--param", param]).await.expect(0);
+        assert_eq!(submitted.stderr.contains("fits no worker"), is_warned, "{param}: {}", submitted.stderr);
+    }
+}
+
+#[tokio::test]
 async fn a_slow_nvidia_smi_is_named_until_its_report_arrives() {
     let mut cluster = Cluster::start(1).await;
     let program = cluster.dir().join("nvidia-smi");

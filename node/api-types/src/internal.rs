@@ -36,6 +36,9 @@ pub fn constraint_text(constraint: &v1::Constraint) -> String {
         Some(Pool::LABEL) if is_internal_constraint(constraint) => "a worker outside of pools".to_owned(),
         Some(Pool::LABEL) => named("pool"),
         Some(GPU_LABEL) => named("GPU model"),
+        None if constraint.attribute == "image" && constraint.value.is_empty() => {
+            "a worker without an image".to_owned()
+        }
         _ => constraint_as_written(constraint),
     }
 }

@@ -136,6 +136,10 @@ fn limit_warning(state: &hodei_state::State, owner: Caller, submission: &Submiss
 
 /// Whether the job may fit no worker or pool. This quick check spares most submissions the slower [`fit_warning`].
 fn seems_to_fit_nothing(state: &hodei_state::State, owner: Caller, submission: &Submission) -> bool {
+    if !submission.expects_worker() {
+        return false;
+    }
+
     let Submission { job, team, charged_team, machines, pipeline, is_exclusive, .. } = submission;
     let team = team.clone().or_else(|| state.pipeline((*pipeline)?)?.team());
     let charged_team = state.team_to_charge(owner, charged_team.clone(), *pipeline);

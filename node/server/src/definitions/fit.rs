@@ -3,7 +3,7 @@
 use hodei_api_types::summary::misfit_warning;
 use hodei_common::blocking::spawn_blocking;
 use hodei_scheduler::{explain::Subject, misfit::misfit, pools};
-use hodei_state::{State, command::Submission, dependencies::RunWhen, gang, ids::Caller};
+use hodei_state::{State, command::Submission, gang, ids::Caller};
 
 use super::{Rules, Source, parse_file};
 
@@ -23,13 +23,12 @@ pub async fn warnings(state: &State, source: Source, owner: Caller, team: Option
 }
 
 fn warning(state: &State, submission: Submission, owner: Caller, team: Option<&str>) -> Option<String> {
-    let mut spec = submission.job.spec;
-    let is_disabled = submission.dependencies.is_some_and(|dependencies| dependencies.when == RunWhen::Never);
     // A missing pool has its own warning.
-    if is_disabled || pools::missing(state, &spec).next().is_some() {
+    if !submission.expects_worker() || pools::missing(state, &submission.job.spec).next().is_some() {
         return None;
     }
 
+    let mut spec = submission.job.spec;
     if submission.machines.is_some() {
         gang::exclude_pools(&mut spec);
     }

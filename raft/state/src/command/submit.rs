@@ -16,7 +16,7 @@ use crate::model::{
     array::{self, Entries, TaskSet},
     checkpoint::{CheckpointOptions, MAX_CHECKPOINTED_TASKS, Resume},
     condition::Condition,
-    dependencies::{self, Dependencies, MAX_UNDONE, RollbackTargets},
+    dependencies::{self, Dependencies, MAX_UNDONE, RollbackTargets, RunWhen},
     files::JobFiles,
     gang,
     gpu_fraction::{self, GpuFraction},
@@ -99,6 +99,14 @@ pub struct Submission {
 }
 
 impl Submission {
+    /// Whether the job is meant to get a worker. A disabled job is skipped, and a pipeline's held job can be marked as
+    /// an approval step.
+    pub fn expects_worker(&self) -> bool {
+        let is_disabled = self.dependencies.as_ref().is_some_and(|dependencies| dependencies.when == RunWhen::Never);
+        let is_approval = self.hold && self.pipeline.is_some();
+        !is_disabled && !is_approval
+    }
+
     /// Encodes the submission without its entries. A plain job becomes a [`Command::SubmitJob`], which every feature
     /// level supports.
     pub fn into_command(self) -> Command {
