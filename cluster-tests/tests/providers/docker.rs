@@ -218,6 +218,25 @@ async fn only_the_workers_of_an_unconfined_provider_run_without_seccomp() {
 
 #[tokio::test]
 #[ignore = "needs root"]
+async fn a_worker_has_its_provider_for_constraints_and_for_doctor() {
+    let docker = DockerCluster::start().await;
+    let token = docker.ok(&["token", "create", "--role", "user", "--name", "ana", "--output", "quiet"]);
+    let identity = docker.dir().join("ana").display().to_string();
+    docker.ok(&["--identity", &identity, "enroll", "127.0.0.1:50051", "--token", &token]);
+
+    let submit = ["job", "submit", "--output", "quiet", "--image", BUSYBOX, "--constraint", "provider=docker"];
+    let job = docker.ok(&[submit.as_slice(), &["--", "sleep", "600"]].concat());
+    docker.runs(&job).await;
+    assert_eq!(docker.json(&["worker", "list"])[0]["provider"], "docker");
+
+    // Root in a container needs no `--isolate`.
+    let findings = docker.run(&["doctor", "--output", "json"]);
+    let findings = String::from_utf8_lossy(&findings.stdout);
+    assert!(findings.contains("shared_rights") && !findings.contains("jobs_as_root"), "{findings}");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
 async fn a_pool_keeps_its_pull_policy_and_a_schedule_that_fits_none_gets_a_warning() {
     let docker = DockerCluster::start().await;
     let set = |flags: &[&str]| {

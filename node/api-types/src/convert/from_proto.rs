@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use hodei_proto::v1;
 use hodei_state::{
-    agent, captured, codec,
+    State, agent, captured, codec,
     command::{Command, DrainWithOptions, DrainWorker, OpenSession, SchedulerChange, SubmitJob},
     flapping::SetAsideChange,
     ids::{AttemptRef, Caller, JobId, SessionId, WallTime, WorkerId},
@@ -250,8 +250,8 @@ pub fn log_end(end: Option<&v1::LogEnd>) -> LogEnd {
     })
 }
 
-/// The command that opens a new session of a worker.
-pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSession, FieldError> {
+/// The command that opens a new session of a worker. Its provider comes from the `state`, so an agent cannot claim one.
+pub fn session(state: &State, request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSession, FieldError> {
     let session: SessionId = id(&request.session_id, "session_id")?;
     let previous = Some(request.previous_session_id).filter(|previous| !previous.is_empty());
     let previous = previous.map(|previous| id(&previous, "previous_session_id")).transpose()?;
@@ -272,7 +272,7 @@ pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSes
             kernel: request.kernel,
             hostname: request.hostname,
             boot_id: request.boot_id,
-            provider: None,
+            provider: state.provisioned_worker(worker).map(|provisioned| provisioned.provider.clone()),
         },
         adopted: attempts(&request.adopted)?,
         dead: attempts(&request.dead)?,

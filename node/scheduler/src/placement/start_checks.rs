@@ -490,8 +490,7 @@ impl Check {
 
         let demand = Demand::of(state, job);
         let is_awaited = |worker: &Worker| {
-            // A provisioned worker never reconnects.
-            let may_reconnect = worker.gateway.is_none() && worker.removed_at.is_none() && worker.provider.is_none();
+            let may_reconnect = worker.gateway.is_none() && worker.removed_at.is_none();
             may_reconnect
                 && has_recent_heartbeat(worker.id)
                 && !self.unfit_workers.contains(&worker.id)

@@ -214,7 +214,7 @@ impl Gateway {
         }
 
         let info = match attach.registration.clone() {
-            Some(registration) => from_proto::session(registration, on.worker)?.info,
+            Some(registration) => from_proto::session(state, registration, on.worker)?.info,
             None => state.worker(on.worker).ok_or_else(not_open)?.info(),
         };
         let adopted = attach.attempts.iter().filter_map(|status| from_proto::attempt(status.attempt.as_ref()).ok());

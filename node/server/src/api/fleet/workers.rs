@@ -42,7 +42,7 @@ impl Workers {
     /// The caller is not an agent; bad input, a refused command, no quorum.
     pub async fn register(&self, call: Call, request: RegisterRequest) -> Result<RegisterResponse, Status> {
         let worker = worker(call.caller)?;
-        let open = from_proto::session(request, worker)?;
+        let open = self.gateway.handle.inspect(|state| from_proto::session(state, request, worker))?;
         let never_started = match open.previous {
             Some(_) => call.view(&self.gateway.handle, false).await?.state.decline_never_started(&open),
             None => Vec::new(),
