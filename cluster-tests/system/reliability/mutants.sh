@@ -16,13 +16,6 @@ list=$PWD/cluster-tests/mutants.txt
 
 (($# > 0)) || need_root "because some of the tests do"
 
-# has_no_violation CHECKER COMMAND…: whether that checker finds the run valid, and no other one finds it invalid. The run's own verdict
-# may be unknown, because a run with one fault need not exercise every promise.
-has_no_violation() {
-  "${@:2}" > "$work/control" 2>&1 || true
-  grep -qE "^$1 .* valid " "$work/control" && ! grep -q ' INVALID ' "$work/control"
-}
-
 # in_soak BUGS CHECKER ARGUMENT…: prints the verdict.
 in_soak() {
   # With small logs, so that snapshots are taken and installed.
@@ -30,7 +23,7 @@ in_soak() {
   FAILPOINTS=$1 "${run[@]}" > "$work/output" 2>&1 || true
   if ! grep -qE "^$2 .* INVALID " "$work/output"; then
     say MISSED
-  elif { [[ $2 == liveness ]] || grep -q 'INVALID: L9' "$work/output"; } && ! has_no_violation "$2" "${run[@]}"; then
+  elif { [[ $2 == liveness ]] || grep -q 'INVALID: L9' "$work/output"; } && ! "${run[@]}" > /dev/null 2>&1; then
     say unclear # It is not valid without the bug, either: this machine is too slow for it.
   else
     say caught
