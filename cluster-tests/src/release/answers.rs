@@ -93,6 +93,7 @@ pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<Str
     for ((command, released), (_, now)) in released.iter_mut().zip(&mut now) {
         if command == "cluster status" && released.get("findings").is_some() {
             drop_passing_findings(&mut released["findings"]);
+            restore_notifying_leader(cluster, released).await;
             await_findings(cluster, &released["findings"], &mut now["findings"]).await;
         }
     }
@@ -108,6 +109,18 @@ fn drop_passing_findings(findings: &mut Value) {
     if let Some(all) = findings.as_array_mut() {
         all.retain(|finding| finding["code"] != "jobs_read_keys" || !is_about_worker(finding));
         all.retain(|finding| finding["code"] != "logs_one_copy");
+    }
+}
+
+/// Only the leader delivers notifications, so a finding about them names the winner of the election. Lets the node lead
+/// that the released finding names.
+async fn restore_notifying_leader(cluster: &Cluster, released_status: &Value) {
+    let mut findings = released_status["findings"].as_array().into_iter().flatten();
+    let leader = &released_status["leader"];
+    if findings.any(|finding| finding["code"] == "notify_fails")
+        && answer(cluster, "cluster status").await["leader"] != *leader
+    {
+        cluster.cli().ok(&["cluster", "transfer-leader", &leader.to_string()]).await;
     }
 }
 
