@@ -1,13 +1,17 @@
 //! Jobs: their options, tasks, files, logs, times and results.
 
+mod archive;
 mod arrays;
 mod attempt_outputs;
+mod bundle_users;
+mod bundles;
 mod checkpoints;
 mod files;
 mod gangs;
 mod history;
 pub(crate) mod location;
 mod options;
+mod outputs;
 mod prepared_tasks;
 mod progress;
 mod results;
