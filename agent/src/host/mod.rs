@@ -21,5 +21,5 @@ pub mod reserve;
 pub mod shortage;
 pub mod slow_mounts;
 pub mod socket;
+pub mod sqlite;
 pub mod users;
-pub mod writers;

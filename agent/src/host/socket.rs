@@ -52,6 +52,10 @@ impl Socket {
         Self(descriptor)
     }
 
+    pub fn try_clone(&self) -> io::Result<Self> {
+        self.0.try_clone().map(Self)
+    }
+
     /// Listens at `path`, which must be shorter than 108 bytes.
     pub fn listen(path: &Path) -> io::Result<Self> {
         let listener = Self::new()?;

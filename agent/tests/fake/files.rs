@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use futures::{StreamExt as _, stream};
 use hodei_bundle::{Digest, Outputs, Pattern};
 use hodei_proto::v1::{
-    Bundle, CheckpointKind, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse, PlacedBundle,
-    ReadBundlesRequest, ReadBundlesResponse, SaveCheckpointRequest, SaveCheckpointResponse, UploadRequest,
-    UploadResponse, file_service_server::FileService, upload_response,
+    self, Bundle, CheckpointKind, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse,
+    PlacedBundle, ReadBundlesRequest, ReadBundlesResponse, SaveCheckpointRequest, SaveCheckpointResponse,
+    UploadRequest, UploadResponse, file_service_server::FileService, upload_response,
 };
 
 use super::*;
@@ -105,6 +105,18 @@ impl FileService for Service {
             }
         });
         Ok(Response::new(SaveCheckpointResponse {}))
+    }
+
+    async fn find_parts(&self, _: Request<v1::FindPartsRequest>) -> Result<Response<v1::FindPartsResponse>, Status> {
+        Err(Status::unimplemented("this node is older than parts"))
+    }
+
+    async fn add_parts(&self, _: Request<v1::AddPartsRequest>) -> Result<Response<v1::AddPartsResponse>, Status> {
+        Err(Status::unimplemented("this node is older than parts"))
+    }
+
+    async fn list_parts(&self, _: Request<v1::ListPartsRequest>) -> Result<Response<v1::ListPartsResponse>, Status> {
+        Err(Status::unimplemented("this node is older than parts"))
     }
 
     async fn upload(&self, request: Request<Streaming<UploadRequest>>) -> Result<Response<Self::UploadStream>, Status> {

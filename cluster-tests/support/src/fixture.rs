@@ -49,7 +49,8 @@ pub fn founding_at(feature_level: u32) -> Vec<Envelope> {
     commands
 }
 
-fn enrolment(number: u8, role: Role, feature_level: u32) -> [Envelope; 2] {
+/// The commands that enroll a node or an agent. Each needs another `number`; those up to 4 are taken.
+pub fn enrolment(number: u8, role: Role, feature_level: u32) -> [Envelope; 2] {
     let secret = [number; 32];
     let token = CreateToken { token: TokenId(u128::from(number)), role, secret, ttl_ms: 3_600_000, uses: 1 };
     let used = UseToken {

@@ -15,6 +15,7 @@
 mod call;
 pub mod download;
 pub mod listing;
+mod parts;
 pub mod resuming;
 pub mod submitter;
 mod transfer;

@@ -166,6 +166,15 @@ struct Budget {
 }
 
 impl Budget {
+    fn check_fit(&self, disk: Disk, size: u64) -> io::Result<()> {
+        let limit = disk.limit(self.limit);
+        if size <= limit {
+            return Ok(());
+        }
+        let reason = format!("they have {} MiB, and log_space is {} MiB", size.div_ceil(1 << 20), limit >> 20);
+        Err(io::Error::new(io::ErrorKind::FileTooLarge, reason))
+    }
+
     /// Reserves space for the rest of a bundle of which `present` bytes are already stored.
     ///
     /// The last bundle may overshoot the limit, as a log may. Otherwise usage would stay just below the limit, no old
@@ -173,10 +182,7 @@ impl Budget {
     fn claim(&mut self, disk: Disk, size: u64, present: u64) -> io::Result<()> {
         let limit = disk.limit(self.limit);
         let full = |reason: String| Err(io::Error::new(io::ErrorKind::StorageFull, reason));
-        if size > limit {
-            let reason = format!("they have {} MiB, and log_space is {} MiB", size.div_ceil(1 << 20), limit >> 20);
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, reason));
-        }
+        self.check_fit(disk, size)?;
 
         if (self.used + self.claimed).saturating_sub(present) >= limit {
             self.is_used_up = true;
@@ -232,6 +238,12 @@ impl Space {
         let disk = Disk::of(&self.dir)?;
         self.budget.lock().claim(disk, size, present)?;
         Ok(Claim { space: self.clone(), bytes: size - present })
+    }
+
+    /// Fails with `FileTooLarge` if files of this size can never fit. Blocking.
+    pub fn check_fit(&self, size: u64) -> io::Result<()> {
+        let disk = Disk::of(&self.dir)?;
+        self.budget.lock().check_fit(disk, size)
     }
 
     /// See [`Budget::grow`]. With 0 bytes, it only refreshes the disk check. Blocking.

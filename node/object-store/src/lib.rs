@@ -106,9 +106,11 @@ impl Store {
     ///
     /// # Errors
     /// The store is unreachable or rejects the request, or `chunks` yields an error. No object is written then.
-    pub fn put_stream<'a>(&'a self, name: &str, chunks: ChunkStream<'a>) -> StoreFuture<'a, Checksum> {
+    ///
+    /// `max_len` bounds the object's length, or is 0 if that is unknown. The object then cannot exceed 97 GiB.
+    pub fn put_stream<'a>(&'a self, name: &str, chunks: ChunkStream<'a>, max_len: u64) -> StoreFuture<'a, Checksum> {
         let (feed, received) = upload::relay(chunks);
-        let mut writing = self.write(name, move || Ok((received, 0)));
+        let mut writing = self.write(name, move || Ok((received, max_len)));
         Box::pin(async move {
             tokio::select! {
                 written = &mut writing => written,

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hodei_state::{
     MAX_REMOVALS, State,
     command::Command,
-    files::Digest,
+    files::{BundleInfo, Digest},
     ids::{JobId, Millis, PipelineId},
     index::BundleUse,
     job::Attempt,
@@ -142,6 +142,9 @@ struct DiskMeter<'a> {
     task_logs: BTreeMap<JobId, u64>,
     /// For each upload, how many of the jobs that use it have been measured.
     upload_users: BTreeMap<Digest, u32>,
+    /// The bundles with parts that the measured work frees, and how often they list each part.
+    freed_lists: BTreeSet<Digest>,
+    freed_part_uses: BTreeMap<Digest, u32>,
 }
 
 impl<'a> DiskMeter<'a> {
@@ -158,6 +161,8 @@ impl<'a> DiskMeter<'a> {
             intermediate: state.intermediate_bundles(),
             task_logs,
             upload_users: BTreeMap::new(),
+            freed_lists: BTreeSet::new(),
+            freed_part_uses: BTreeMap::new(),
         }
     }
 
@@ -173,32 +178,58 @@ impl<'a> DiskMeter<'a> {
             return None;
         }
 
-        // `bytes` is what the removal frees. `shared` has the sizes of the uploads that other jobs would still use.
+        // `bytes` is what the removal frees. `shared` has the sizes of the uploads and parts that other jobs would still use.
         let mut bytes = 0_u64;
         let mut shared = BTreeMap::new();
         for job in jobs {
             let intermediate = self.intermediate.range((job, [0; 32])..=(job, [u8::MAX; 32]));
             let intermediate = intermediate.filter_map(|(_, digest)| state.bundle(digest)).map(|bundle| bundle.info);
             let outputs = state.outputs(job, None).map(|output| output.bundle).chain(intermediate);
-            let outputs = outputs.filter(|bundle| !self.pinned.contains(&bundle.digest)).map(|bundle| bundle.size);
+            let mut freed: Vec<_> = outputs.filter(|bundle| !self.pinned.contains(&bundle.digest)).collect();
             let logs = [log_bytes(state, job), self.task_logs.get(&job).copied().unwrap_or(0)];
-            bytes = outputs.chain(logs).fold(bytes, u64::saturating_add);
+            bytes = logs.into_iter().fold(bytes, u64::saturating_add);
 
             for digest in state.uploads(job).iter().filter(|digest| !self.pinned.contains(*digest)) {
                 let upload_users = self.upload_users.entry(*digest).or_default();
                 *upload_users += 1;
-                let size = state.bundle(digest).map_or(0, |bundle| bundle.info.size);
+                let Some(bundle) = state.bundle(digest) else { continue };
                 let is_last_user = state.indexes().files.uses.get(&(*digest, BundleUse::Upload)) == Some(upload_users);
                 if is_last_user {
-                    bytes = bytes.saturating_add(size);
+                    freed.push(bundle.info);
                     shared.remove(digest);
                 } else {
-                    shared.insert(digest, size);
+                    shared.insert(*digest, bundle.info.size);
                 }
+            }
+
+            for bundle in freed {
+                bytes = bytes.saturating_add(self.free(bundle, &mut shared));
             }
         }
 
         let holds = shared.into_values().fold(bytes, u64::saturating_add);
         (holds > 0).then_some(DiskUsage { frees: bytes, holds })
+    }
+
+    /// The bytes that the deletion of a bundle frees. Adds the parts that other bundles still have to `shared`.
+    fn free(&mut self, bundle: BundleInfo, shared: &mut BTreeMap<Digest, u64>) -> u64 {
+        let state = self.state;
+        let Some(row) = state.bundle(&bundle.digest).filter(|row| row.has_parts()) else { return bundle.size };
+        if !self.freed_lists.insert(bundle.digest) {
+            return 0;
+        }
+
+        let mut bytes = 0;
+        for part in state.pieces(row).map(|part| part.info).filter(|part| !self.pinned.contains(&part.digest)) {
+            let uses = self.freed_part_uses.entry(part.digest).or_default();
+            *uses += 1;
+            if state.indexes().files.uses.get(&(part.digest, BundleUse::Part)) == Some(uses) {
+                bytes += part.size;
+                shared.remove(&part.digest);
+            } else {
+                shared.insert(part.digest, part.size);
+            }
+        }
+        bytes
     }
 }

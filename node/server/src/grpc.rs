@@ -350,6 +350,9 @@ serve! {
 serve! {
     FileService for Files {
         save_checkpoint(call; SaveCheckpointRequest) -> SaveCheckpointResponse;
+        find_parts(call; FindPartsRequest) -> FindPartsResponse;
+        add_parts(call; AddPartsRequest) -> AddPartsResponse;
+        list_parts(call; ListPartsRequest) -> ListPartsResponse;
         [UploadStream] upload(call; Streaming<UploadRequest>) -> UploadResponse;
         [ListBundlesStream] list_bundles(call; ListBundlesRequest) -> ListBundlesResponse;
         [ListFilesStream] list_files(call; ListFilesRequest) -> ListFilesResponse;

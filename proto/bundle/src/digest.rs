@@ -1,9 +1,10 @@
-//! The name of a bundle: the SHA-256 of its bytes.
+//! The name of a bundle or a [part](crate::parts). For a bundle of format 1, it is the SHA-256 of its bytes.
 
 use std::str::FromStr;
 use std::{fmt, io};
 
 use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::{Error, Result};
 
@@ -41,6 +42,18 @@ impl FromStr for Digest {
             }
             _ => Err(Error::Invalid("a digest has 64 hexadecimal digits".to_owned())),
         }
+    }
+}
+
+impl Serialize for Digest {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.to_string())
+    }
+}
+
+impl<'de> Deserialize<'de> for Digest {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
 }
 

@@ -82,6 +82,11 @@ impl Meta {
         (extension_len(name_len) + extension_len(self.target().len()) + BLOCK) as u64
     }
 
+    /// [`Self::header`] without the modification time.
+    pub fn undated_header(&self, path: &Path) -> Vec<u8> {
+        Self { modified: UNIX_EPOCH, ..self.clone() }.header(path)
+    }
+
     pub fn header(&self, path: &Path) -> Vec<u8> {
         let (kind, suffix) = match self.kind {
             Kind::File => (EntryType::Regular, ""),

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use tar::EntryType;
 
 use crate::entry::{Meta, bytes, parent, path_of, relative};
+use crate::parts::{Contents, FileReader, PartCache, PartSink, PartWriter, PartedBundle};
 use crate::tree::Tree;
 use crate::writer::Writer;
-use crate::{Error, Kind, MAX_SIZE, MAX_UNPACKED, Result, Summary};
+use crate::{Error, Kind, MAX_WHOLE_SIZE, MAX_WHOLE_UNPACKED, Result, Summary};
 
 /// The limit on header bytes between the contents of two files. The `tar` crate buffers long names and extended headers
 /// without a limit of its own.
@@ -30,35 +31,69 @@ const OTHER_FORMATS: [(&[u8], &str); 5] = [
 /// last wins. Hard links become copies, and missing parent directories are added. The scratch file is unlinked, so
 /// nothing is left behind.
 pub fn from_tar(mut tar: impl Read, scratch_dir: &Path, mut out: impl Write) -> Result<Summary> {
-    from_tar_reserving(&mut tar, scratch_dir, &mut out, &|_| Ok(()))
+    SpooledTar::read(&mut tar, scratch_dir, &|_| Ok(()))?.pack(&mut out)
 }
 
-/// Like [`from_tar`], but calls `reserve` with the size of each write to the scratch file. The total can exceed the
-/// tar's length, because holes in sparse files are written out.
-pub fn from_tar_reserving(
-    tar: &mut dyn Read,
-    scratch_dir: &Path,
-    out: &mut dyn Write,
-    reserve: &dyn Fn(usize) -> io::Result<()>,
-) -> Result<Summary> {
-    let file =
-        tempfile::tempfile_in(scratch_dir).map_err(|error| Error::file("create a file in", scratch_dir, error))?;
-    let mut spool =
-        Spool { tree: Tree::default(), file, dir: scratch_dir, reserve, len: 0, buffer: vec![0; BUFFER_LEN] };
-    spool.read(tar)?;
+/// A tar that was read to its end, as [`from_tar`] does it.
+pub struct SpooledTar<'a> {
+    /// The entries, each with the offset of its content in the scratch file.
+    tree: Tree<u64>,
+    scratch: Scratch<'a>,
+}
 
-    let Spool { mut tree, mut file, .. } = spool;
-    add_missing_dirs(&mut tree)?;
-    tree.check()?;
+struct Scratch<'a> {
+    file: File,
+    dir: &'a Path,
+}
 
-    let unreadable = |error| Error::file("read a file in", scratch_dir, error);
-    let mut no_progress = |_| {};
-    let mut writer = Writer::new(out, &mut no_progress)?;
-    for (path, (meta, offset)) in tree.entries() {
-        file.seek(SeekFrom::Start(*offset)).map_err(unreadable)?;
-        writer.add(path, meta, &file, unreadable)?;
+impl<'a> SpooledTar<'a> {
+    /// Calls `reserve` with the size of each write to the scratch file. The total can exceed the tar's length, because
+    /// holes in sparse files are written out.
+    pub fn read(tar: &mut dyn Read, dir: &'a Path, reserve: &dyn Fn(usize) -> io::Result<()>) -> Result<Self> {
+        let file = tempfile::tempfile_in(dir).map_err(|error| Error::file("create a file in", dir, error))?;
+        let mut spool = Spool { tree: Tree::default(), file, dir, reserve, len: 0, buffer: vec![0; BUFFER_LEN] };
+        spool.read(tar)?;
+
+        let Spool { mut tree, file, .. } = spool;
+        add_missing_dirs(&mut tree)?;
+        tree.check_within(MAX_WHOLE_UNPACKED)?;
+        Ok(Self { tree, scratch: Scratch { file, dir } })
     }
-    writer.finish()
+
+    /// The total size of all files, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.tree.bytes()
+    }
+
+    /// Writes a bundle of format 1.
+    pub fn pack(mut self, out: &mut dyn Write) -> Result<Summary> {
+        let mut no_progress = |_| {};
+        let mut writer = Writer::new(out, &mut no_progress)?;
+        for (path, (meta, start)) in self.tree.entries() {
+            let FileReader { content, unreadable, .. } = self.scratch.open(start, 0)?;
+            writer.add(path, meta, content, unreadable)?;
+        }
+        writer.finish()
+    }
+
+    /// Writes a bundle in [parts](crate::parts). The files must have more than [`crate::parts::MAX_WHOLE_BYTES`].
+    pub fn pack_parts(mut self, cache: &mut PartCache, sink: &mut dyn PartSink) -> Result<PartedBundle> {
+        let mut no_progress = |_| {};
+        let mut writer = PartWriter::new(&self.tree, &mut self.scratch, cache, sink, &mut no_progress)?;
+        for (path, (meta, start)) in self.tree.entries() {
+            writer.add(path, meta, *start, None)?;
+        }
+        writer.finish()?.ok_or_else(|| Error::Invalid("files of at most 8 MiB have no parts".to_owned()))
+    }
+}
+
+impl Contents<u64> for Scratch<'_> {
+    fn open(&mut self, start: &u64, offset: u64) -> Result<FileReader<'_>> {
+        let dir = self.dir;
+        let unreadable = move |error| Error::file("read a file in", dir, error);
+        self.file.seek(SeekFrom::Start(start + offset)).map_err(unreadable)?;
+        Ok(FileReader { content: Box::new(&self.file), unreadable: Box::new(unreadable), has_writer: false })
+    }
 }
 
 /// Builds a bundle from paths and contents. Each file gets mode 644 and modification time 0.
@@ -68,7 +103,7 @@ pub fn from_contents(files: &[(String, Vec<u8>)], out: &mut dyn Write) -> Result
         tree.insert(&relative(Path::new(path))?, Meta::new(Kind::File, content.len() as u64, 0o644, 0, 0), index)?;
     }
     add_missing_dirs(&mut tree)?;
-    tree.check()?;
+    tree.check_within(MAX_WHOLE_UNPACKED)?;
 
     let mut no_progress = |_| {};
     let mut writer = Writer::new(out, &mut no_progress)?;
@@ -97,7 +132,7 @@ impl Spool<'_> {
         let has_tar_magic = start.get(USTAR_MAGIC_AT..).unwrap_or_default().starts_with(b"ustar");
 
         let guard = ReadGuard { allowance: Cell::new(MAX_HEADERS_LEN), failure: Cell::new(None) };
-        let source = BufReader::with_capacity(BUFFER_LEN, start.chain(tar).take(MAX_SIZE));
+        let source = BufReader::with_capacity(BUFFER_LEN, start.chain(tar).take(MAX_WHOLE_SIZE));
         let mut archive = tar::Archive::new(GuardedReader { source, guard: &guard });
 
         for (number, entry) in archive.entries()?.enumerate() {
@@ -159,8 +194,8 @@ impl Spool<'_> {
         let offset = self.len;
         self.tree.insert(&path, meta, offset)?;
         self.len = self.len.saturating_add(size);
-        if self.len > MAX_UNPACKED {
-            return Err(self.tree.too_large(self.len));
+        if self.len > MAX_WHOLE_UNPACKED {
+            return Err(self.tree.too_large(self.len, MAX_WHOLE_UNPACKED));
         }
 
         // Raise the read limit only while the content is copied.
@@ -278,7 +313,7 @@ impl<R: Read> Read for GuardedReader<'_, R> {
             Err(error) => Error::Stream(error),
             Ok(0) if buffer.is_empty() => return Ok(0),
             Ok(0) if self.source.get_ref().limit() == 0 => {
-                Error::TooLarge(format!("the tar has more than {} GiB", MAX_SIZE >> 30))
+                Error::TooLarge(format!("the tar has more than {} GiB", MAX_WHOLE_SIZE >> 30))
             }
             Ok(0) => Error::Invalid("the tar is truncated: it stops before its end".to_owned()),
             Ok(len) => match self.guard.allowance.get().checked_sub(len as u64) {

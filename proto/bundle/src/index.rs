@@ -1,7 +1,7 @@
 //! The index and the footer of a bundle: written by [`IndexWriter`], checked and read as [`Index`].
 //!
-//! The index has the number of entries (4 bytes), the entries, and the compressed length of each frame (4 bytes). An
-//! entry has these fields:
+//! The index has the number of entries (4 bytes), the entries, and the compressed length of each frame (4 bytes). In
+//! format 2, the frame's uncompressed length follows it (4 bytes). An entry has these fields:
 //!
 //! | field | bytes |
 //! | --- | --- |
@@ -20,27 +20,34 @@ use std::path::Path;
 use zstd::zstd_safe;
 
 use crate::entry::{Meta, TAR_END, bytes, invalid_reason, padding, parent, path_of, since_epoch};
-use crate::{Entry, Error, Kind, MAX_ENTRIES, MAX_NAMES, MAX_UNPACKED, Result};
+use crate::frames::{FRAME_LEN, FrameLens, SKIPPABLE_HEADER_LEN, skippable};
+use crate::{Entry, Error, Kind, MAX_ENTRIES, MAX_NAMES, MAX_UNPACKED, MAX_WHOLE_UNPACKED, Result};
 
 pub const FOOTER_LEN: usize = 24;
-/// The uncompressed size of a frame.
-pub(crate) const FRAME_LEN: usize = 1 << 20;
-/// The size limit of the index, both compressed and uncompressed: the limit on names, plus 8 MiB for all other fields.
-const MAX_INDEX_LEN: u64 = MAX_NAMES as u64 + (8 << 20);
-const VERSION: u32 = 1;
+/// The size limit of the index, both compressed and uncompressed: the limit on names, plus 24 MiB for all other fields.
+const MAX_INDEX_LEN: u64 = MAX_NAMES as u64 + (24 << 20);
 const MAGIC: [u8; 8] = *b"hodeibdl";
-const SKIPPABLE_MAGIC: u32 = 0x184D_2A5B;
-const SKIPPABLE_HEADER_LEN: usize = 8;
+
+/// The version of the format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Whole = 1,
+    Parts = 2,
+}
 
 pub(crate) struct IndexWriter {
     bytes: Vec<u8>,
     count: u32,
     previous: Vec<u8>,
+    /// The total size of all files, in bytes.
+    pub unpacked: u64,
+    /// The number of files and links.
+    pub files: u64,
 }
 
 impl IndexWriter {
     pub fn new() -> Self {
-        Self { bytes: vec![0; size_of::<u32>()], count: 0, previous: Vec::new() }
+        Self { bytes: vec![0; size_of::<u32>()], count: 0, previous: Vec::new(), unpacked: 0, files: 0 }
     }
 
     pub fn add(&mut self, path: &Path, meta: &Meta) {
@@ -65,94 +72,113 @@ impl IndexWriter {
 
         path.clone_into(&mut self.previous);
         self.count += 1;
+        self.unpacked = self.unpacked.saturating_add(meta.size);
+        self.files += u64::from(meta.kind != Kind::Directory);
     }
 
     /// The index, not yet compressed.
-    pub fn finish(mut self, frame_lens: &[u32]) -> Vec<u8> {
+    pub fn finish(mut self, format: Format, frames: &[FrameLens]) -> Vec<u8> {
         self.bytes[..size_of::<u32>()].copy_from_slice(&self.count.to_le_bytes());
-        self.bytes.extend(frame_lens.iter().flat_map(|len| len.to_le_bytes()));
+        for FrameLens(compressed, plain) in frames {
+            self.bytes.extend_from_slice(&compressed.to_le_bytes());
+            if format == Format::Parts {
+                self.bytes.extend_from_slice(&plain.to_le_bytes());
+            }
+        }
         self.bytes
     }
 }
 
 /// What follows the frames of the tar: the compressed index and the footer.
-pub(crate) fn trailer(index: &[u8]) -> Vec<u8> {
-    let skippable =
-        |content: &[u8]| [&SKIPPABLE_MAGIC.to_le_bytes(), &(content.len() as u32).to_le_bytes(), content].concat();
-    let footer = [&(index.len() as u32).to_le_bytes()[..], &VERSION.to_le_bytes(), &MAGIC].concat();
+pub(crate) fn trailer(format: Format, index: &[u8]) -> Vec<u8> {
+    let footer = [&(index.len() as u32).to_le_bytes()[..], &(format as u32).to_le_bytes(), &MAGIC].concat();
     [skippable(index), skippable(&footer)].concat()
 }
 
 /// What a bundle holds, and where.
 #[derive(Clone, Debug)]
 pub struct Index {
+    format: Format,
     entries: Vec<Entry>,
     /// Where each frame starts in the bundle, and where the last one ends.
     frame_bounds: Vec<u64>,
-    tar_len: u64,
+    /// The same positions in the tar.
+    tar_bounds: Vec<u64>,
 }
 
 impl Index {
-    /// The byte range of the compressed index, for [`Self::parse`]. `footer` is the last [`FOOTER_LEN`] bytes of the
-    /// bundle.
-    pub fn locate(footer: &[u8], bundle_size: u64) -> Result<Range<u64>> {
+    /// The format, and the byte range of the compressed index. `footer` is the last [`FOOTER_LEN`] bytes of the bundle.
+    pub(crate) fn locate(footer: &[u8], bundle_size: u64) -> Result<(Format, Range<u64>)> {
         if footer.len() != FOOTER_LEN || !footer.ends_with(&MAGIC) {
             return Err(Error::damaged("it has no footer"));
         }
 
         let mut fields = Fields(&footer[SKIPPABLE_HEADER_LEN..]);
         let len = u64::from(fields.u32()?);
-        let version = fields.u32()?;
-        if version != VERSION {
-            return Err(Error::Invalid(format!(
-                "the bundle has format {version}, and this program reads {VERSION}: upgrade it"
-            )));
-        }
+        let format = match fields.u32()? {
+            1 => Format::Whole,
+            2 => Format::Parts,
+            version => {
+                let message = format!("the bundle has format {version}, and this program reads 1 and 2: upgrade it");
+                return Err(Error::Invalid(message));
+            }
+        };
 
         match bundle_size.checked_sub(len + FOOTER_LEN as u64) {
-            Some(start) if len <= MAX_INDEX_LEN => Ok(start..start + len),
+            Some(start) if len <= MAX_INDEX_LEN => Ok((format, start..start + len)),
             _ => Err(Error::damaged("its index is too long")),
         }
     }
 
-    pub fn parse(compressed: &[u8]) -> Result<Self> {
+    pub(crate) fn parse(format: Format, compressed: &[u8]) -> Result<Self> {
         let len = zstd_safe::get_frame_content_size(compressed).ok().flatten().filter(|len| *len <= MAX_INDEX_LEN);
         let plain = len.and_then(|len| zstd::bulk::decompress(compressed, len as usize).ok());
         let plain = plain.ok_or_else(|| Error::damaged("its index cannot be decompressed"))?;
 
         let mut fields = Fields(&plain);
-        let (entries, tar_len) = parse_entries(&mut fields)?;
+        let max_unpacked = if format == Format::Whole { MAX_WHOLE_UNPACKED } else { MAX_UNPACKED };
+        let (entries, tar_len) = parse_entries(&mut fields, max_unpacked)?;
 
-        let mut frame_bounds = vec![0];
-        let mut end = 0;
-        for _ in 0..tar_len.div_ceil(FRAME_LEN as u64) {
+        let mut index = Self { format, entries, frame_bounds: vec![0], tar_bounds: vec![0] };
+        while index.tar_len() < tar_len {
             let len = fields.u32()?;
-            if len as usize > zstd_safe::compress_bound(FRAME_LEN) {
+            let max_plain_len = (tar_len - index.tar_len()).min(FRAME_LEN as u64);
+            let plain_len = if format == Format::Whole { max_plain_len } else { fields.u32()?.into() };
+            if len as usize > zstd_safe::compress_bound(FRAME_LEN) || plain_len > max_plain_len {
                 return Err(Error::damaged("a frame is too long"));
             }
-            end += u64::from(len);
-            frame_bounds.push(end);
+            if plain_len == 0 {
+                return Err(Error::damaged("a frame is empty"));
+            }
+
+            index.frame_bounds.push(index.frames_len() + u64::from(len));
+            index.tar_bounds.push(index.tar_len() + plain_len);
         }
 
         if !fields.0.is_empty() {
             return Err(Error::damaged("its index has too many frames"));
         }
-        Ok(Self { entries, frame_bounds, tar_len })
+        Ok(index)
     }
 
     pub fn read(mut source: impl Read + Seek) -> Result<Self> {
         let size = source.seek(SeekFrom::End(0))?;
         let mut bytes = Vec::new();
         read_range(&mut source, size.saturating_sub(FOOTER_LEN as u64)..size, &mut bytes)?;
-        let range = Self::locate(&bytes, size)?;
+        let (format, range) = Self::locate(&bytes, size)?;
 
         read_range(&mut source, range.clone(), &mut bytes)?;
-        let index = Self::parse(&bytes)?;
+        let index = Self::parse(format, &bytes)?;
 
-        if index.frame_bounds.last().map(|end| end + SKIPPABLE_HEADER_LEN as u64) != Some(range.start) {
+        if index.frames_len() + SKIPPABLE_HEADER_LEN as u64 != range.start {
             return Err(Error::damaged("its length does not agree with its index"));
         }
         Ok(index)
+    }
+
+    /// Whether the bundle has format 2.
+    pub fn has_parts(&self) -> bool {
+        self.format == Format::Parts
     }
 
     /// The entries, sorted by path. A directory directly precedes its content.
@@ -182,18 +208,38 @@ impl Index {
     /// The bytes of the bundle that [`crate::Reader::copy`] reads for this part of a file.
     pub fn span(&self, entry: &Entry, range: Range<u64>) -> Range<u64> {
         let part = in_tar(entry, range);
-        let bound = |frame: u64| self.frame_bounds[(frame as usize).min(self.frame_bounds.len() - 1)];
         if part.is_empty() {
-            0..0
-        } else {
-            bound(part.start / FRAME_LEN as u64)..bound(part.end.div_ceil(FRAME_LEN as u64))
+            return 0..0;
         }
+
+        let bound = |frame: usize| self.frame_bounds[frame.min(self.frame_bounds.len() - 1)];
+        bound(self.frame_at(part.start))..bound(self.frame_at(part.end - 1) + 1)
     }
 
-    /// A frame's byte range in the bundle, and its uncompressed length.
-    pub(crate) fn frame(&self, number: usize) -> Option<(Range<u64>, usize)> {
-        let &[start, end] = self.frame_bounds.get(number..number + 2)? else { return None };
-        Some((start..end, (self.tar_len - number as u64 * FRAME_LEN as u64).min(FRAME_LEN as u64) as usize))
+    /// The number of the frame with this offset of the tar.
+    pub(crate) fn frame_at(&self, offset: u64) -> usize {
+        self.tar_bounds.partition_point(|start| *start <= offset) - 1
+    }
+
+    /// A frame's byte ranges in the bundle and in the tar.
+    pub(crate) fn frame(&self, number: usize) -> Option<(Range<u64>, Range<u64>)> {
+        let range = |bounds: &[u64]| Some(*bounds.get(number)?..*bounds.get(number + 1)?);
+        range(&self.frame_bounds).zip(range(&self.tar_bounds))
+    }
+
+    pub(crate) fn tar_len(&self) -> u64 {
+        self.tar_bounds.last().copied().unwrap_or(0)
+    }
+
+    /// The compressed length of all frames.
+    pub(crate) fn frames_len(&self) -> u64 {
+        self.frame_bounds.last().copied().unwrap_or(0)
+    }
+
+    /// The entries whose headers overlap a range of the tar.
+    pub(crate) fn headers_in(&self, range: Range<u64>) -> impl Iterator<Item = &Entry> {
+        let later = &self.entries[self.entries.partition_point(|entry| entry.offset <= range.start)..];
+        later.iter().take_while(move |entry| entry.offset - entry.meta().header_len(&entry.path) < range.end)
     }
 }
 
@@ -215,7 +261,7 @@ pub(crate) fn read_range(source: &mut (impl Read + Seek), range: Range<u64>, int
 }
 
 /// Parses and validates the index's entries. Returns them with the length of the uncompressed tar.
-fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
+fn parse_entries(fields: &mut Fields<'_>, max_unpacked: u64) -> Result<(Vec<Entry>, u64)> {
     let over_limit = || Error::damaged("it is larger than the limits allow");
     let count = fields.u32()? as usize;
     if count > MAX_ENTRIES {
@@ -243,7 +289,7 @@ fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
 
         unpacked = unpacked.saturating_add(meta.size);
         names += bytes(path).len() + meta.target().len();
-        if unpacked > MAX_UNPACKED || names > MAX_NAMES {
+        if unpacked > max_unpacked || names > MAX_NAMES {
             return Err(over_limit());
         }
 

@@ -6,7 +6,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FileType;
@@ -14,9 +14,20 @@ use rustix::fs::FileType;
 use crate::entry::Meta;
 use crate::outputs::kind_on_disk;
 use crate::pack::OpenDirs;
+use crate::parts::{Contents, FileReader, Identity, PartCache, PartSink, PartWriter, PartedBundle};
 use crate::selection::{Filter, meta};
 use crate::writer::Writer;
-use crate::{Digest, Error, Hasher, Kind, Result, Selection, Summary};
+use crate::{Digest, Error, Hasher, Kind, MAX_WHOLE_UNPACKED, Result, Selection, Summary, is_open_for_writing};
+
+/// The content that a file had when it was opened.
+#[derive(Clone, Copy)]
+pub enum Snapshot<'a> {
+    Memory(&'a [u8]),
+    File(&'a File),
+}
+
+/// Returns the caller's copy of a file, if it has one.
+type SnapshotOf<'a> = &'a dyn Fn(OpenedEntry<'_>) -> Option<Snapshot<'a>>;
 
 /// The content of a directory. It holds a file descriptor for each file.
 pub struct OpenedDir {
@@ -32,6 +43,7 @@ struct OpenedFile {
     file: File,
     inode: u64,
     changed_at: (i64, i64),
+    identity: Option<Identity>,
 }
 
 /// A file, link or directory, as it was when it was opened.
@@ -81,7 +93,7 @@ impl OpenedDir {
             write!(hasher, "{path:?} {:?};", selected.kind)?;
             write!(hasher, "{} {} {} {};", stat.st_ino, stat.st_size, stat.st_ctime, stat.st_ctime_nsec)?;
             let changed_at = (stat.st_ctime, stat.st_ctime_nsec as i64);
-            files.push(Some(OpenedFile { file, inode: stat.st_ino, changed_at }));
+            files.push(Some(OpenedFile { file, inode: stat.st_ino, changed_at, identity: Identity::of(&stat) }));
         }
         drop(parents);
 
@@ -115,41 +127,81 @@ impl OpenedDir {
         if is_current { Ok(()) } else { Err(Error::Changed(self.dir.clone())) }
     }
 
-    /// Writes the content as a bundle. `copy_of` may return the content that a file had when it was opened. Fails with
-    /// [`Error::Changed`] if any other file is modified before the last is read.
-    pub fn pack<'a>(
-        &self,
-        out: &mut dyn Write,
-        copy_of: &dyn Fn(OpenedEntry<'_>) -> Option<Box<dyn Read + 'a>>,
-    ) -> Result<Summary> {
+    /// Writes the content as a bundle of format 1. Fails with [`Error::Changed`] if a file without a snapshot is
+    /// modified before the last is read.
+    pub fn pack(&self, out: &mut dyn Write, snapshot_of: SnapshotOf<'_>) -> Result<Summary> {
+        self.selection.tree.check_within(MAX_WHOLE_UNPACKED)?;
         let mut progress = |_| {};
         let mut writer = Writer::new(out, &mut progress)?;
-        let mut originals = Vec::new();
 
         for entry in self.entries() {
-            let OpenedEntry { path, meta, .. } = entry;
-            let unreadable = |error: io::Error| match error.kind() {
-                ErrorKind::UnexpectedEof => Error::Changed(self.dir.join(path)),
-                _ => Error::file("read", &self.dir.join(path), error),
-            };
-
-            let Some(mut file) = entry.file() else {
-                writer.add(path, meta, io::empty(), Error::Stream)?;
-                continue;
-            };
-            if let Some(copy) = copy_of(entry) {
-                writer.add(path, meta, copy, unreadable)?;
-            } else {
-                file.rewind()?;
-                writer.add(path, meta, file, unreadable)?;
-                originals.push(entry);
-            }
+            let content = read_from(entry, snapshot_of(entry), 0)?;
+            writer.add(entry.path, entry.meta, content, |error| self.unreadable(entry, error))?;
         }
 
-        match originals.into_iter().find(|entry| entry.is_modified()) {
+        self.check_unmodified(snapshot_of)?;
+        writer.finish()
+    }
+
+    /// Like [`Self::pack`], in [parts](crate::parts). The files must have more than [`crate::parts::MAX_WHOLE_BYTES`].
+    pub fn pack_parts(
+        &self,
+        cache: &mut PartCache,
+        sink: &mut dyn PartSink,
+        snapshot_of: SnapshotOf<'_>,
+    ) -> Result<PartedBundle> {
+        let mut progress = |_| {};
+        let mut files = OpenedFiles { dir: self, snapshot_of };
+        let mut writer = PartWriter::new(&self.selection.tree, &mut files, cache, sink, &mut progress)?;
+
+        for entry in self.entries() {
+            // A writer may have closed the file since its snapshot, without a new timestamp.
+            let identity = entry.opened.and_then(|opened| opened.identity).filter(|_| snapshot_of(entry).is_none());
+            writer.add(entry.path, entry.meta, entry, identity)?;
+        }
+
+        let bundle = writer.finish()?.ok_or_else(|| Error::Changed(self.dir.clone()))?;
+        self.check_unmodified(snapshot_of).map(|()| bundle)
+    }
+
+    fn check_unmodified(&self, snapshot_of: SnapshotOf<'_>) -> Result<()> {
+        match self.entries().find(|entry| snapshot_of(*entry).is_none() && entry.is_modified()) {
             Some(modified) => Err(Error::Changed(self.dir.join(modified.path))),
-            None => writer.finish(),
+            None => Ok(()),
         }
+    }
+
+    fn unreadable(&self, entry: OpenedEntry<'_>, error: io::Error) -> Error {
+        match error.kind() {
+            ErrorKind::UnexpectedEof => Error::Changed(self.dir.join(entry.path)),
+            _ => Error::file("read", &self.dir.join(entry.path), error),
+        }
+    }
+}
+
+/// An entry's content from an offset on. It is empty for a link or a directory.
+fn read_from<'a>(entry: OpenedEntry<'a>, snapshot: Option<Snapshot<'a>>, offset: u64) -> Result<Box<dyn Read + 'a>> {
+    Ok(match entry.file().map(|file| snapshot.unwrap_or(Snapshot::File(file))) {
+        None => Box::new(io::empty()),
+        Some(Snapshot::Memory(bytes)) => Box::new(bytes.get(offset as usize..).unwrap_or_default()),
+        Some(Snapshot::File(mut file)) => {
+            file.seek(SeekFrom::Start(offset))?;
+            Box::new(file)
+        }
+    })
+}
+
+struct OpenedFiles<'a, 'b> {
+    dir: &'a OpenedDir,
+    snapshot_of: SnapshotOf<'b>,
+}
+
+impl<'a> Contents<OpenedEntry<'a>> for OpenedFiles<'a, '_> {
+    fn open(&mut self, &entry: &OpenedEntry<'a>, offset: u64) -> Result<FileReader<'_>> {
+        let has_writer = entry.file().is_some_and(|file| is_open_for_writing(file).unwrap_or(false));
+        let content = read_from(entry, (self.snapshot_of)(entry), offset)?;
+        let dir = self.dir;
+        Ok(FileReader { content, unreadable: Box::new(move |error| dir.unreadable(entry, error)), has_writer })
     }
 }
 

@@ -3,12 +3,10 @@
 use std::io::{Read, Seek, Write};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
 
 use zstd::bulk::Decompressor;
 
-use crate::entry::Meta;
-use crate::index::{FRAME_LEN, in_tar, read_range};
+use crate::index::{in_tar, read_range};
 use crate::{Digest, Entry, Error, Hasher, Index, Result};
 
 /// Decodes only the frames that it needs, and caches the last one. Reading files in index order reads the source
@@ -41,7 +39,7 @@ impl<R: Read + Seek> Reader<R> {
         let mut hasher = Hasher::new();
         let index = Arc::clone(self.index());
         for entry in index.entries() {
-            hasher.update(&Meta { modified: UNIX_EPOCH, ..entry.meta() }.header(&entry.path));
+            hasher.update(&entry.meta().undated_header(&entry.path));
             self.copy(entry, 0..entry.size, &mut hasher)?;
         }
         Ok(hasher.finish())
@@ -63,20 +61,47 @@ impl<R: Read + Seek> Reader<R> {
         range: Range<u64>,
         sink: &mut dyn FnMut(&[u8]) -> Result<()>,
     ) -> Result<()> {
-        let foreign = || Error::Invalid(format!("{} does not belong to this bundle", entry.path.display()));
-        let mut part = in_tar(entry, range);
+        let range = in_tar(entry, range);
+        if range.end > self.index.tar_len() {
+            return Err(Error::Invalid(format!("{} does not belong to this bundle", entry.path.display())));
+        }
+        self.read_tar(range, sink)
+    }
 
-        while !part.is_empty() {
-            let number = (part.start / FRAME_LEN as u64) as usize;
-            let start = (part.start % FRAME_LEN as u64) as usize;
-            let len = (part.end - part.start).min((FRAME_LEN - start) as u64);
+    /// A range of the tar, with the modification times in its headers.
+    pub(crate) fn dated_tar(&mut self, range: Range<u64>) -> Result<Vec<u8>> {
+        let mut tar = Vec::new();
+        self.read_tar(range.clone(), &mut |bytes| {
+            tar.extend_from_slice(bytes);
+            Ok(())
+        })?;
 
+        for entry in self.index.headers_in(range.clone()) {
+            let header = entry.meta().header(&entry.path);
+            let header_start = entry.offset - header.len() as u64;
+            let overlap = header_start.max(range.start)..entry.offset.min(range.end);
+            let from = |start: u64| (overlap.start - start) as usize..(overlap.end - start) as usize;
+            tar[from(range.start)].copy_from_slice(&header[from(header_start)]);
+        }
+        Ok(tar)
+    }
+
+    /// The compressed bytes of the frame that was read last.
+    pub(crate) fn compressed_frame(&self) -> &[u8] {
+        &self.compressed
+    }
+
+    pub(crate) fn read_tar(&mut self, mut range: Range<u64>, sink: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
+        while !range.is_empty() {
+            let number = self.index.frame_at(range.start);
+            let (in_bundle, in_tar) = self.index.frame(number).ok_or_else(|| Error::damaged("it ends too early"))?;
             if self.loaded != Some(number) {
-                let (range, plain_len) = self.index.frame(number).ok_or_else(foreign)?;
-                self.load(number, range, plain_len)?;
+                self.load(number, in_bundle, (in_tar.end - in_tar.start) as usize)?;
             }
-            sink(self.plain.get(start..start + len as usize).ok_or_else(foreign)?)?;
-            part.start += len;
+
+            let end = range.end.min(in_tar.end);
+            sink(&self.plain[(range.start - in_tar.start) as usize..(end - in_tar.start) as usize])?;
+            range.start = end;
         }
         Ok(())
     }

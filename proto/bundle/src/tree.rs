@@ -83,17 +83,18 @@ impl<T> Tree<T> {
     }
 
     pub fn check(&self) -> Result<()> {
-        self.check_count()?;
-        match self.bytes() {
-            ..=MAX_UNPACKED => Ok(()),
-            bytes => Err(self.too_large(bytes)),
-        }
+        self.check_within(MAX_UNPACKED)
     }
 
-    pub fn too_large(&self, bytes: u64) -> Error {
+    pub fn check_within(&self, max_bytes: u64) -> Result<()> {
+        self.check_count()?;
+        if self.bytes() <= max_bytes { Ok(()) } else { Err(self.too_large(self.bytes(), max_bytes)) }
+    }
+
+    pub fn too_large(&self, bytes: u64, max_bytes: u64) -> Error {
         let sizes = self.entries.iter().map(|(path, (meta, _))| (&**path, meta.size)).filter(|(_, size)| *size > 0);
         let total = format_size(bytes);
-        let limit = format_size(MAX_UNPACKED);
+        let limit = format_size(max_bytes);
         let largest = largest(sizes.collect(), format_size);
         Error::TooLarge(format!("the files have {total}, and the limit is {limit}; the largest: {largest}"))
     }

@@ -1,16 +1,12 @@
-//! Writes entries as a bundle. They must be sorted and within the limits, which a `Tree` ensures.
+//! Writes entries as a bundle of format 1. They must be sorted and within the limits, which a `Tree` ensures.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 
-use zstd::bulk::Compressor;
-
 use crate::entry::{Meta, TAR_END, padding};
-use crate::index::{FRAME_LEN, IndexWriter, trailer};
-use crate::{Digest, Error, Hasher, Kind, Result};
-
-/// The fastest zstd level that still entropy-codes literals.
-const COMPRESSION_LEVEL: i32 = 1;
+use crate::frames::FrameWriter;
+use crate::index::{Format, IndexWriter, trailer};
+use crate::{Digest, Error, Hasher, Result};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
@@ -23,37 +19,18 @@ pub struct Summary {
     pub files: u64,
 }
 
-/// Writes a bundle. Its buffers and zstd's tables grow on demand, so a small bundle needs little memory.
 pub(crate) struct Writer<'a> {
-    out: &'a mut dyn Write,
+    out: HashedOutput<'a>,
     progress: &'a mut dyn FnMut(u64),
-    compressor: Compressor<'static>,
-    hasher: Hasher,
-    /// Tar bytes that are not yet compressed. Between calls, this is always less than a frame.
-    plain: Vec<u8>,
-    compressed: Vec<u8>,
-    frame_lens: Vec<u32>,
+    frames: FrameWriter,
     index: IndexWriter,
-    unpacked: u64,
-    files: u64,
+    written_bytes: u64,
 }
 
 impl<'a> Writer<'a> {
     pub fn new(out: &'a mut dyn Write, progress: &'a mut dyn FnMut(u64)) -> Result<Self> {
-        let mut compressor = Compressor::new(COMPRESSION_LEVEL)?;
-        compressor.include_checksum(true)?;
-        Ok(Self {
-            out,
-            progress,
-            compressor,
-            hasher: Hasher::new(),
-            plain: Vec::new(),
-            compressed: Vec::new(),
-            frame_lens: Vec::new(),
-            index: IndexWriter::new(),
-            unpacked: 0,
-            files: 0,
-        })
+        let out = HashedOutput { out, hasher: Hasher::new(), len: 0 };
+        Ok(Self { out, progress, frames: FrameWriter::new()?, index: IndexWriter::new(), written_bytes: 0 })
     }
 
     /// Appends an entry. `unreadable` converts errors of `content`, including `UnexpectedEof` if it has fewer than
@@ -66,64 +43,45 @@ impl<'a> Writer<'a> {
         unreadable: impl Fn(io::Error) -> Error,
     ) -> Result<()> {
         self.index.add(path, meta);
-        self.files += u64::from(meta.kind != Kind::Directory);
-        self.append(&meta.header(path))?;
+        self.frames.append(&meta.header(path), &mut self.out)?;
 
-        let mut remaining = meta.size;
-        while remaining > 0 {
-            let len = remaining.min((FRAME_LEN - self.plain.len()) as u64);
-            self.plain.reserve(len as usize);
-            if content.by_ref().take(len).read_to_end(&mut self.plain).map_err(&unreadable)? < len as usize {
-                return Err(unreadable(ErrorKind::UnexpectedEof.into()));
-            }
-            self.write_full_frame()?;
-
-            remaining -= len;
-            self.unpacked += len;
-            (self.progress)(self.unpacked);
+        let end = self.written_bytes + meta.size;
+        while self.written_bytes < end {
+            let remaining = end - self.written_bytes;
+            self.written_bytes += self.frames.append_some(&mut content, remaining, &unreadable, &mut self.out)?;
+            (self.progress)(self.written_bytes);
         }
 
-        self.append(padding(meta.size))
+        self.frames.append(padding(meta.size), &mut self.out)
     }
 
     pub fn finish(mut self) -> Result<Summary> {
-        self.append(TAR_END)?;
-        if !self.plain.is_empty() {
-            self.write_frame()?;
-        }
+        self.frames.append(TAR_END, &mut self.out)?;
+        self.frames.end_frame(&mut self.out)?;
 
-        let index = self.index.finish(&self.frame_lens);
-        let trailer = trailer(&self.compressor.compress(&index)?);
-        self.hasher.update(&trailer);
-        self.out.write_all(&trailer)?;
+        let IndexWriter { unpacked, files, .. } = self.index;
+        let index = self.index.finish(Format::Whole, &self.frames.frames);
+        self.out.write_all(&trailer(Format::Whole, &self.frames.compress(&index)?))?;
         self.out.flush()?;
+        Ok(Summary { digest: self.out.hasher.finish(), size: self.out.len, unpacked, files })
+    }
+}
 
-        let size = self.frame_lens.iter().copied().map(u64::from).sum::<u64>() + trailer.len() as u64;
-        Ok(Summary { digest: self.hasher.finish(), size, unpacked: self.unpacked, files: self.files })
+struct HashedOutput<'a> {
+    out: &'a mut dyn Write,
+    hasher: Hasher,
+    len: u64,
+}
+
+impl Write for HashedOutput<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write_all(bytes)?;
+        self.hasher.update(bytes);
+        self.len += bytes.len() as u64;
+        Ok(bytes.len())
     }
 
-    fn append(&mut self, mut bytes: &[u8]) -> Result<()> {
-        while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(FRAME_LEN - self.plain.len()));
-            self.plain.extend_from_slice(now);
-            self.write_full_frame()?;
-            bytes = later;
-        }
-        Ok(())
-    }
-
-    fn write_full_frame(&mut self) -> Result<()> {
-        if self.plain.len() == FRAME_LEN { self.write_frame() } else { Ok(()) }
-    }
-
-    fn write_frame(&mut self) -> Result<()> {
-        self.compressed.clear();
-        self.compressed.reserve(zstd::zstd_safe::compress_bound(self.plain.len()));
-        self.compressor.compress_to_buffer(&self.plain, &mut self.compressed)?;
-        self.plain.clear();
-
-        self.frame_lens.push(self.compressed.len() as u32);
-        self.hasher.update(&self.compressed);
-        Ok(self.out.write_all(&self.compressed)?)
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
     }
 }

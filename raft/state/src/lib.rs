@@ -99,8 +99,8 @@ pub use hodei_common::{EXCUSED_BY_HEALTH_CHECK, LACKS_HEALTH, armed, failpoint};
 pub use model::{
     access, agent, array, borrowing, ca, captured, checkpoint, clock_step, condition, delivery, dependencies, events,
     files, fit, flapping, footprint, gang, gpu_fraction, gpus, history, ids, interactive, job, key, limit, maintenance,
-    mark, notification, outcome, pipeline, price, progress, provider, registry, request, retention, schedule, score,
-    secret, secret_link, secrets_key, service, shares, spec, start_time, team, template, timeout, usage,
+    mark, notification, outcome, parts, pipeline, price, progress, provider, registry, request, retention, schedule,
+    score, secret, secret_link, secrets_key, service, shares, spec, start_time, team, template, timeout, usage,
 };
 pub use model::{fit::architecture_name, ids::Now};
 pub use state::{

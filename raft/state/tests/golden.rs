@@ -33,7 +33,7 @@ fn commands() {
     let level_8 = samples::level_8::history();
     let all = [&released, &level_2, &level_3, &level_4, &level_5, &level_6, &level_7, &level_8].into_iter().flatten();
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
-    assert_eq!(kinds.len(), 100, "each kind of command has a sample: {kinds:?}");
+    assert_eq!(kinds.len(), 101, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
@@ -69,7 +69,7 @@ fn rows() {
     kinds.extend(check_rows("rows_6.hex", samples::level_6::history(), samples::level_6::HASH));
     kinds.extend(check_rows("rows_7.hex", samples::level_7::history(), samples::level_7::HASH));
     kinds.extend(check_rows("rows_8.hex", samples::level_8::history(), samples::level_8::HASH));
-    assert_eq!(kinds, (0..73).collect(), "each kind of row has a sample");
+    assert_eq!(kinds, (0..74).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.
@@ -239,5 +239,6 @@ fn kind(command: &Command) -> &'static str {
         Command::SaveServiceOutput(_) => "SaveServiceOutput",
         Command::Gpus(_) => "Gpus",
         Command::SaveShares(_) => "SaveShares",
+        Command::Parts(_) => "Parts",
     }
 }

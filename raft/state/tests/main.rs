@@ -11,6 +11,7 @@ mod golden;
 mod history;
 mod malformed;
 mod notifications;
+mod parts;
 mod properties;
 mod replicas;
 mod rights;

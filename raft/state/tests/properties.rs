@@ -115,6 +115,7 @@ fn row_key() -> impl Strategy<Value = RowKey> {
         any::<u128>().prop_map(|id| RowKey::SecretLink(SecretId(id))),
         any::<(u128, u32)>().prop_map(|(id, n)| RowKey::WorkerGpu(WorkerId(id), n)),
         any::<u32>().prop_map(RowKey::SavedShares),
+        any::<([u8; 32], u32)>().prop_map(|(bundle, n)| RowKey::PartList(bundle, n)),
     ]
 }
 

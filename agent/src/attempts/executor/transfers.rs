@@ -339,10 +339,10 @@ impl Executor {
     /// reports the result again without the embedded files. The journal keeps the original result.
     pub async fn upload_outputs(&self, attempt: Arc<Attempt>, mut result: JobResult) {
         if let Some(small) = result.bundle.take() {
-            let packed = PackedOutputs::from(*small);
+            let mut packed = PackedOutputs::from(*small);
             let private = attempt.private_dir().unwrap_or(Path::new(""));
             let failure = tokio::select! {
-                uploaded = self.files.upload(&attempt, &packed) => {
+                uploaded = self.files.upload(&attempt, &mut packed) => {
                     uploaded.err().map(|error| outputs_missing(error.to_string()))
                 }
                 reason = self.watch_upload(&attempt, private, &result, UPLOAD_TIMEOUT) => Some(reason),

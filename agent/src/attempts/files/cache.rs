@@ -1,8 +1,12 @@
-//! An LRU cache of input bundles, keyed by digest. It does not survive a restart of the agent.
+//! An LRU cache of input bundles, keyed by digest. Downloads copy the parts that it has. It does not survive a restart
+//! of the agent.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
-use hodei_bundle::Digest;
+use hodei_bundle::{Digest, parts::Part};
 use hodei_proto::v1::{Bundle, SmallBundle};
 use parking_lot::Mutex;
 
@@ -24,6 +28,8 @@ pub(super) struct Entry {
     pub bundle: Bundle,
     /// The bundle's content, once it is downloaded. The first task that finds `None` downloads it under the lock.
     pub file: tokio::sync::Mutex<Option<Arc<ScratchFile>>>,
+    /// Empty for a whole bundle.
+    pub parts: OnceLock<Vec<Part>>,
 }
 
 impl Cache {
@@ -39,7 +45,7 @@ impl Cache {
         let mut entries = self.entries.lock();
         let entry = match entries.iter().position(|entry| entry.bundle.digest == bundle.digest) {
             Some(index) => entries.remove(index),
-            None => Arc::new(Entry { bundle, file: tokio::sync::Mutex::default() }),
+            None => Arc::new(Entry { bundle, file: tokio::sync::Mutex::default(), parts: OnceLock::new() }),
         };
         entries.push(Arc::clone(&entry));
         entry
@@ -64,6 +70,20 @@ impl Cache {
     pub(super) fn find(&self, digest: &str) -> Option<Bundle> {
         let entries = self.entries.lock();
         entries.iter().find(|entry| entry.bundle.digest == digest && has_file(entry)).map(|entry| entry.bundle.clone())
+    }
+
+    /// For each part of the downloaded bundles, a file that has it and its offset there.
+    pub(super) fn parts(&self) -> BTreeMap<Digest, (Arc<ScratchFile>, u64)> {
+        let mut found = BTreeMap::new();
+        for entry in self.entries.lock().iter() {
+            let Some(file) = entry.file.try_lock().ok().and_then(|file| file.clone()) else { continue };
+            let mut start = 0;
+            for part in entry.parts.get().into_iter().flatten() {
+                found.insert(part.digest, (Arc::clone(&file), start));
+                start += part.size;
+            }
+        }
+        found
     }
 
     /// Removes unused entries until the cache is within its limits.

@@ -12,9 +12,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use hodei_bundle::parts::Part;
 use hodei_proto::v1::{
-    Bundle, BundleRange, FileSelector, Input, JobFiles, ListBundlesRequest, ListBundlesResponse, PlacedBundle,
-    file_selector::Of,
+    Bundle, FileSelector, Input, JobFiles, ListBundlesRequest, ListBundlesResponse, PlacedBundle, file_selector::Of,
 };
 use nix::sys::statvfs::statvfs;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +23,7 @@ use tonic::Status;
 use super::{
     Destination, Files, ScratchFile, TransferError,
     cache::Cache,
+    download::MAX_RANGES,
     nodes::{self, RetryState},
     task::{BundleLocation, Task},
 };
@@ -35,8 +36,6 @@ use crate::{
 
 const LIST_BUNDLES: &str = "/hodei.v1.FileService/ListBundles";
 const CACHED_BUNDLES_PER_JOB: usize = 16;
-/// The limit of `ReadBundlesRequest.ranges`.
-const MAX_BATCH_BUNDLES: usize = 1_000;
 /// A batch is complete once it reaches this size.
 const BATCH_BYTES: u64 = 32 << 20;
 
@@ -134,7 +133,7 @@ impl Fetch<'_> {
 
                 batch_bytes += bundle(&placed).size;
                 batch.push(placed);
-                if batch.len() == MAX_BATCH_BUNDLES || batch_bytes >= BATCH_BYTES {
+                if batch.len() == MAX_RANGES || batch_bytes >= BATCH_BYTES {
                     self.fetch_batch(&std::mem::take(&mut batch)).await?;
                     batch_bytes = 0;
                 }
@@ -186,7 +185,9 @@ impl Fetch<'_> {
                     return Ok(Arc::clone(file));
                 }
 
-                let downloaded = self.download(&placed).await?;
+                let parts = self.files.parts_of(self.attempt, &entry.bundle).await?;
+                let _ = entry.parts.set(parts.clone());
+                let downloaded = self.download(&placed, vec![parts]).await?;
                 *cached_file = Some(Arc::clone(&downloaded));
                 Ok(downloaded)
             };
@@ -210,22 +211,25 @@ impl Fetch<'_> {
     }
 
     async fn fetch_batch(&mut self, batch: &[PlacedBundle]) -> Result<(), TransferError> {
-        let file = self.unless_stopped(self.download(batch)).await?;
+        let download = async {
+            let mut parts = Vec::new();
+            for placed in batch {
+                parts.push(self.files.parts_of(self.attempt, &bundle(placed)).await?);
+            }
+            self.download(batch, parts).await
+        };
+        let file = self.unless_stopped(download).await?;
         self.unpack(batch, file).await
     }
 
-    async fn download(&self, batch: &[PlacedBundle]) -> Result<Arc<ScratchFile>, TransferError> {
-        let range = |placed: &PlacedBundle| {
-            let Bundle { digest, size, .. } = bundle(placed);
-            BundleRange { digest, job_id: placed.job_id.clone(), offset: 0, length: size }
-        };
-        let ranges: Vec<_> = batch.iter().map(range).collect();
-
-        let needed = hodei_common::disk_for_files(ranges.iter().map(|range| range.length).sum(), known_size(batch));
+    /// `parts` has a list for each bundle.
+    async fn download(&self, batch: &[PlacedBundle], parts: Vec<Vec<Part>>) -> Result<Arc<ScratchFile>, TransferError> {
+        let needed =
+            hodei_common::disk_for_files(batch.iter().map(|placed| bundle(placed).size).sum(), known_size(batch));
         let work = self.files.work.clone();
         let cache = Arc::clone(&self.files.cache);
         blocking(move || ensure_disk_space(&work, &cache, needed)).await?;
-        self.files.download(self.attempt, ranges).await
+        self.files.download(self.attempt, &batch.iter().zip(parts).collect::<Vec<_>>()).await
     }
 
     /// Unpacks a batch of bundles, which are concatenated in `file`.
@@ -284,7 +288,7 @@ async fn list(tries: &mut RetryState<'_>) -> Result<Vec<Bytes>, Status> {
         inputs: true,
         ..FileSelector::default()
     });
-    let (_, requests) = nodes::requests(&ListBundlesRequest { files });
+    let (_, requests) = nodes::requests(&ListBundlesRequest { files, reads_parts: true });
     let mut responses = tries.call(LIST_BUNDLES, requests).await?;
 
     let mut pages = Vec::new();

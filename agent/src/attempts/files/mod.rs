@@ -8,6 +8,8 @@
 //! heartbeats never wait behind files. Whatever touches the job's directory is a [`task`], and runs as the job's user.
 //! The executor decides when they run, and what their [`TransferError`] means for the attempt.
 //!
+//! Of a large bundle, only the [`parts`] travel that the other side lacks. They wait for their upload on a [`stage`].
+//!
 //! A [`checkpoint`] travels both ways, and is also uploaded while its job runs.
 //!
 //! Small bundles need no call: inputs come with `RunJob` into the cache, and outputs leave with the result.
@@ -24,6 +26,8 @@ mod download;
 mod inputs;
 pub mod nodes;
 pub mod outputs;
+mod parts;
+mod stage;
 pub mod task;
 
 use std::{
@@ -36,10 +40,11 @@ use std::{
 
 use hodei_proto::v1::{JobFiles, JobSpec};
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
 
 use self::{cache::Cache, nodes::Nodes};
 use crate::{
-    host::{job_dir::User, reserve::is_full},
+    host::{blocking_queue::blocking, job_dir::User, reserve::is_full},
     process::spawn::Program,
 };
 
@@ -81,6 +86,9 @@ pub enum TransferError {
     #[serde(rename = "Kept")]
     #[error("an input has the name of a file that the warm process keeps")]
     ConflictsWithKeptFile,
+    /// Packing the bundle again stages these parts too.
+    #[error("the nodes have lost some of the files during the upload")]
+    PartsLost,
     /// The transfer may succeed later, or on another worker.
     #[serde(rename = "Passing")]
     #[error("{0}")]
@@ -134,6 +142,13 @@ impl Drop for ScratchFile {
             drop(runtime.spawn_blocking(move || drop(file)));
         }
     }
+}
+
+/// Runs blocking work. Dropping the future cancels the token that `work` gets.
+async fn cancellable<T: Send + 'static>(work: impl FnOnce(&CancellationToken) -> T + Send + 'static) -> T {
+    let stop = CancellationToken::new();
+    let _stop_on_drop = stop.clone().drop_guard();
+    blocking(move || work(&stop)).await
 }
 
 /// Formats a transfer's progress for users.

@@ -76,6 +76,13 @@ pub(super) enum Purpose {
     FinalCheckpoint,
 }
 
+impl Purpose {
+    /// What users see while an upload runs.
+    pub(super) fn action(self) -> &'static str {
+        if self == Self::Files { "uploading outputs" } else { "uploading the checkpoint" }
+    }
+}
+
 /// The retry state of one transfer.
 pub struct RetryState<'a> {
     nodes: &'a Nodes,
@@ -156,13 +163,22 @@ impl RetryState<'_> {
 
     /// Calls a method with one request, and waits for its response.
     pub async fn call_unary(&mut self, path: &'static str, request: &impl Message) -> Result<(), Status> {
+        self.ask::<()>(path, request).await
+    }
+
+    /// Like [`Self::call_unary`], and returns the response.
+    pub(super) async fn ask<T: Message + Default>(
+        &mut self,
+        path: &'static str,
+        request: &impl Message,
+    ) -> Result<T, Status> {
         let (_, requests) = requests(request);
         let mut responses = self.call(path, requests).await?;
-        next(&mut responses).await?.ok_or_else(stalled)?;
+        let response = next(&mut responses).await?.ok_or_else(stalled)?;
 
         // Read the end of the stream. Dropping it earlier would reset it, and nodes close connections with many resets.
         let _ = next(&mut responses).await;
-        Ok(())
+        decode(response)
     }
 
     /// Returns the shared connection to the current node, and opens it if there is none.

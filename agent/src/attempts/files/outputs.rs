@@ -3,6 +3,8 @@
 //! An upload begins with the digest, so the bundle is packed first: in memory if it is small, or else in a scratch
 //! file. If the disk is too full, the first pass only computes the digest, and the bundle is packed again during the
 //! upload. This works because packing is deterministic.
+//!
+//! Large outputs are packed only during their upload, in [parts](super::parts), if the cluster takes those.
 
 use std::{
     fs::File,
@@ -15,7 +17,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use hodei_proto::v1::{Bundle, SmallBundle, UploadRequest, UploadResponse, upload_response::Kind};
+use hodei_bundle::{MAX_WHOLE_UNPACKED, parts::MAX_WHOLE_BYTES};
+use hodei_proto::v1::{Bundle, PartUpload, SmallBundle, UploadRequest, UploadResponse, upload_response::Kind};
 use prost::Message as _;
 use tokio::{
     sync::mpsc,
@@ -26,9 +29,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{
-    Files, ScratchFile, TransferError,
+    Files, ScratchFile, TransferError, cancellable,
     nodes::{self, Purpose, RetryState, STALL_TIMEOUT},
+    parts::{self, PartTransfer, Portion},
     progress, scratch_file,
+    stage::{SentParts, Space, create_bundle_file},
     task::{Task, TaskOutput},
 };
 use crate::{
@@ -44,23 +49,33 @@ const UPLOAD: &str = "/hodei.v1.FileService/Upload";
 const MAX_INLINE_BYTES: u64 = 64 << 10;
 /// The largest bundle that is sent inline with the result, and so is stored in the journal.
 const MAX_RESULT_BYTES: u64 = 16 << 10;
+/// How often outputs are packed again because the nodes have lost some of their parts.
+const MAX_REPACKS: u32 = 3;
 const CHUNK_BYTES: u64 = 256 << 10;
 /// The slowest rate at which a node is expected to sync a received bundle and copy it to a second node.
 const MIN_STORED_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// The outputs of a job, ready for the upload.
 pub struct PackedOutputs {
-    /// `None` if no pattern matches anything.
-    bundle: Option<(Bundle, Content)>,
+    bundle: OutputBundle,
     /// Why the outputs are not complete.
     pub missing: Option<String>,
     /// Warnings about other files that were left out.
     pub warnings: Vec<String>,
 }
 
+enum OutputBundle {
+    /// No pattern matches anything.
+    None,
+    Whole(Bundle, Content),
+    /// The files have this many bytes, which is enough for parts.
+    Large(Arc<Packer>, u64),
+}
+
 impl From<SmallBundle> for PackedOutputs {
     fn from(SmallBundle { bundle, data }: SmallBundle) -> Self {
-        Self { bundle: bundle.map(|bundle| (bundle, Content::Inline(data))), missing: None, warnings: Vec::new() }
+        let bundle = bundle.map_or(OutputBundle::None, |bundle| OutputBundle::Whole(bundle, Content::Inline(data)));
+        Self { bundle, missing: None, warnings: Vec::new() }
     }
 }
 
@@ -73,15 +88,21 @@ pub(super) enum Content {
 impl Content {
     /// The content of a file that holds a whole bundle. Blocking.
     pub fn of(file: File, size: u64) -> io::Result<Self> {
+        Self::within(Arc::new(file.into()), 0, size)
+    }
+
+    /// The `size` bytes from the offset `start` on. Blocking.
+    pub fn within(file: Arc<ScratchFile>, start: u64, size: u64) -> io::Result<Self> {
         Ok(match size {
-            ..=MAX_INLINE_BYTES => Self::Inline(read(&file, 0, size)?),
-            _ => Self::Streamed(Source::File(Arc::new(file.into()))),
+            ..=MAX_INLINE_BYTES => Self::Inline(read(file.file(), start, size)?),
+            _ => Self::Streamed(Source::File(file, start)),
         })
     }
 }
 
 pub(super) enum Source {
-    File(Arc<ScratchFile>),
+    /// A file, and the offset at which the bytes start.
+    File(Arc<ScratchFile>, u64),
     /// The disk was too full for a scratch file, so the bundle is packed again during the upload.
     Repacked(Arc<Packer>),
 }
@@ -99,15 +120,14 @@ impl Files {
     /// Packs the outputs in the job's directory. Dropping the future cancels the packing.
     pub async fn pack(&self, outputs: &Outputs, private: &Path) -> Result<PackedOutputs, TransferError> {
         let packer = Packer { private: private.to_owned(), outputs: outputs.clone(), program: self.program.clone() };
+        let packer = Arc::new(packer);
         let work = self.work.clone();
-        let stop = CancellationToken::new();
-        let _stop_on_drop = stop.clone().drop_guard();
-        blocking(move || packer.pack(&work, &stop)).await
+        cancellable(move |stop| packer.pack(&work, stop)).await
     }
 
     /// Returns the digest and the bundle if they can be sent inline with the result, instead of being uploaded.
     pub fn inline_bundle(&self, packed: &PackedOutputs) -> Option<(String, SmallBundle)> {
-        let (bundle, Content::Inline(data)) = packed.bundle.as_ref()? else { return None };
+        let OutputBundle::Whole(bundle, Content::Inline(data)) = &packed.bundle else { return None };
         let can_inline = bundle.size <= MAX_RESULT_BYTES && self.nodes.takes_small_outputs.load(Ordering::Relaxed);
         can_inline.then(|| (bundle.digest.clone(), SmallBundle { bundle: Some(bundle.clone()), data: data.clone() }))
     }
@@ -120,54 +140,141 @@ impl Files {
         private: &Path,
         packed: &mut PackedOutputs,
     ) -> Result<String, TransferError> {
+        let mut refusals = Vec::new();
         loop {
-            let unpacked = packed.bundle.as_ref().map_or(0, |(bundle, _)| bundle.unpacked);
+            let unpacked = match &packed.bundle {
+                OutputBundle::None => 0,
+                OutputBundle::Whole(bundle, _) => bundle.unpacked,
+                OutputBundle::Large(_, bytes) => *bytes,
+            };
             match self.upload(attempt, packed).await {
                 Err(TransferError::TooLarge(message)) if unpacked > MAX_INLINE_BYTES => {
                     *packed = self.pack(&Outputs { max_bytes: Some(unpacked / 2), ..outputs.clone() }, private).await?;
-                    packed.warnings.insert(0, message);
+                    refusals = vec![message];
                 }
-                uploaded => return uploaded,
+                uploaded => {
+                    packed.warnings.splice(..0, refusals);
+                    return uploaded;
+                }
             }
         }
     }
 
     /// Uploads the bundle, with retries. Returns its digest, or an empty string if there are no outputs.
-    pub async fn upload(&self, attempt: &Attempt, packed: &PackedOutputs) -> Result<String, TransferError> {
-        let Some((bundle, content)) = &packed.bundle else { return Ok(String::new()) };
+    pub async fn upload(&self, attempt: &Attempt, packed: &mut PackedOutputs) -> Result<String, TransferError> {
+        if let OutputBundle::Large(packer, bytes) = &packed.bundle {
+            let packer = Arc::clone(packer);
+            if let Some((digest, output)) = Box::pin(self.upload_in_parts(attempt, &packer, *bytes)).await? {
+                (packed.missing, packed.warnings) = (output.missing, output.warnings);
+                return Ok(digest);
+            }
+
+            let work = self.work.clone();
+            *packed = cancellable(move |stop| packer.pack_to_disk(&work, stop)).await?;
+        }
+
+        let OutputBundle::Whole(bundle, content) = &packed.bundle else { return Ok(String::new()) };
         let mut tries = self.nodes.retry_state(attempt);
-        while let Err(status) = upload(&mut tries, bundle, content).await {
+        while let Err(status) = upload(&mut tries, bundle, None, content).await {
             tries.back_off(&status).await?;
         }
         Ok(bundle.digest.clone())
     }
+
+    /// Returns `None` if the outputs must be uploaded whole: the cluster takes no parts, not even one part fits into
+    /// this machine, or the files have shrunk.
+    async fn upload_in_parts(
+        &self,
+        attempt: &Attempt,
+        packer: &Arc<Packer>,
+        bytes: u64,
+    ) -> Result<Option<(String, TaskOutput)>, TransferError> {
+        let mut tries = self.nodes.retry_state(attempt);
+        let mut transfer = loop {
+            match parts::refresh(&mut tries, None).await {
+                Ok(Some(sent)) => break PartTransfer::new(sent),
+                Ok(None) => return Ok(None),
+                Err(status) => tries.back_off(&status).await?,
+            }
+        };
+
+        let mut losses = 0;
+        loop {
+            attempt.set_transfer(Some("packing outputs".to_owned()));
+            let (packer, sent) = (Arc::clone(packer), transfer.sent.clone());
+            let (work, cache) = (self.work.clone(), Arc::clone(&self.cache));
+            let staging = cancellable(move |stop| packer.stage(create_bundle_file(&work, &cache, bytes)?, sent, stop));
+            let (portion, output) = match staging.await {
+                Ok((Some(portion), output)) => (portion, output),
+                Err(TransferError::NoSpace(_)) if bytes <= MAX_WHOLE_UNPACKED => return Ok(None),
+                unstaged => return unstaged.map(|_| None),
+            };
+
+            match self.send_portion(attempt, Purpose::Files, &mut transfer, &portion).await {
+                Ok(Some(digest)) => return Ok(Some((digest, output))),
+                Ok(None) => {}
+                Err(TransferError::PartsLost) if losses < MAX_REPACKS => losses += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
 }
 
 impl Packer {
-    /// Packs into memory or a scratch file. Blocking.
-    fn pack(self, work: &Path, stop: &CancellationToken) -> Result<PackedOutputs, TransferError> {
+    /// Packs into memory or a scratch file, unless the files are large enough for parts. Blocking.
+    fn pack(self: Arc<Self>, work: &Path, stop: &CancellationToken) -> Result<PackedOutputs, TransferError> {
         // Try memory first: for a short job, creating a file on disk costs more than the packing.
-        let mut file = disk::memory_file(c"hodei-outputs", &[])?;
-        let mut output = self.run(&file, None, stop)?;
-        if output.needs_disk {
-            let mut free_bytes = 0;
-            if let Ok(scratch) = scratch_file(work) {
-                file = scratch;
-                free_bytes = spare_disk_space(work);
-            }
-            output = self.run(&file, Some(0..free_bytes), stop)?;
-        }
+        let file = disk::memory_file(c"hodei-outputs", &[])?;
+        let output = self.run(&file, None, stop)?;
 
-        let Some((digest, size, unpacked, files)) = output.bundle else {
-            return Ok(PackedOutputs { bundle: None, missing: output.missing, warnings: output.warnings });
-        };
-        let content = if output.is_written {
-            Content::of(file, size)?
+        if output.selected_bytes > MAX_WHOLE_BYTES {
+            let bundle = OutputBundle::Large(self, output.selected_bytes);
+            Ok(PackedOutputs { bundle, missing: output.missing, warnings: output.warnings })
+        } else if output.needs_disk {
+            self.pack_to_disk(work, stop)
         } else {
-            Content::Streamed(Source::Repacked(Arc::new(self)))
+            self.packed(file, output)
+        }
+    }
+
+    /// Packs a whole bundle into a scratch file, as far as it fits. Blocking.
+    fn pack_to_disk(self: Arc<Self>, work: &Path, stop: &CancellationToken) -> Result<PackedOutputs, TransferError> {
+        let (file, free_bytes) = match scratch_file(work) {
+            Ok(scratch) => (scratch, spare_disk_space(work)),
+            Err(_) => (disk::memory_file(c"hodei-outputs", &[])?, 0),
         };
-        let bundle = Some((Bundle { digest, size, unpacked, files }, content));
+        let output = self.run(&file, Some(0..free_bytes), stop)?;
+        self.packed(file, output)
+    }
+
+    fn packed(self: Arc<Self>, file: File, output: TaskOutput) -> Result<PackedOutputs, TransferError> {
+        let Some((digest, size, unpacked, files)) = output.bundle else {
+            return Ok(PackedOutputs {
+                bundle: OutputBundle::None,
+                missing: output.missing,
+                warnings: output.warnings,
+            });
+        };
+
+        let content =
+            if output.is_written { Content::of(file, size)? } else { Content::Streamed(Source::Repacked(self)) };
+        let bundle = OutputBundle::Whole(Bundle { digest, size, unpacked, files }, content);
         Ok(PackedOutputs { bundle, missing: output.missing, warnings: output.warnings })
+    }
+
+    /// Runs [`Task::Stage`] as the job's user. Blocking.
+    fn stage(
+        &self,
+        (file, space): (File, Space),
+        sent: SentParts,
+        stop: &CancellationToken,
+    ) -> Result<(Option<Portion>, TaskOutput), TransferError> {
+        let (private, outputs) = (self.private.clone(), self.outputs.clone());
+        let task = Task::Stage { private, outputs, sent, max_bytes: space.bytes };
+        let output = task.run_as(self.outputs.user.as_ref(), &self.program, &file, stop)?;
+
+        let portion = output.staged_at.map(|offset| Portion::read(file, offset)).transpose()?;
+        Ok((portion, output))
     }
 
     /// Runs [`Task::Pack`] as the job's user. Blocking.
@@ -186,9 +293,9 @@ impl Source {
     /// Returns a reader for the bundle, starting at `offset`. Dropping the reader cancels any repacking.
     fn open(&self, offset: u64) -> io::Result<ChunkReader> {
         let packer = match self {
-            Self::File(file) => {
+            &Self::File(ref file, start) => {
                 let file = Arc::clone(file);
-                return Ok(Box::new(move |offset: u64, len: u64| read(file.file(), offset, len)));
+                return Ok(Box::new(move |offset: u64, len: u64| read(file.file(), start + offset, len)));
             }
             Self::Repacked(packer) => Arc::clone(packer),
         };
@@ -216,8 +323,13 @@ impl Source {
     }
 }
 
-/// Uploads a bundle with one call. The node replies with the offset from which it needs the data.
-pub(super) async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content: &Content) -> Result<(), Status> {
+/// Uploads a bundle or a `part` with one call. The node replies with the offset from which it needs the data.
+pub(super) async fn upload(
+    tries: &mut RetryState<'_>,
+    bundle: &Bundle,
+    part: Option<PartUpload>,
+    content: &Content,
+) -> Result<(), Status> {
     let (data, source) = match content {
         Content::Inline(data) => (data.clone(), None),
         Content::Streamed(source) => (Bytes::new(), Some(source)),
@@ -226,6 +338,7 @@ pub(super) async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content:
         bundle: Some(bundle.clone()),
         attempt: Some(tries.attempt.wire.clone()),
         data,
+        part,
         ..Default::default()
     };
     let (sender, requests) = nodes::requests(&first);
@@ -243,7 +356,7 @@ pub(super) async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content:
         let offset = *offset;
         response = tokio::select! {
             response = responses.message() => kind(response?)?,
-            status = send(tries, sender, source, offset, bundle.size) => return Err(status),
+            status = send(tries, sender, source, offset..bundle.size, part) => return Err(status),
         };
     }
 
@@ -255,13 +368,13 @@ pub(super) async fn upload(tries: &mut RetryState<'_>, bundle: &Bundle, content:
     Ok(())
 }
 
-/// Sends the bundle from `offset` on. Returns only if that fails, or if the node's answer is overdue.
+/// Sends the rest of a bundle or a `part`. Returns only if that fails, or if the node's answer is overdue.
 async fn send(
     tries: &mut RetryState<'_>,
     sender: mpsc::Sender<Bytes>,
     source: &Source,
-    mut offset: u64,
-    size: u64,
+    Range { start: mut offset, end: size }: Range<u64>,
+    part: Option<PartUpload>,
 ) -> Status {
     let mut next = match source.open(offset) {
         Ok(next) => next,
@@ -269,8 +382,10 @@ async fn send(
     };
 
     while offset < size {
-        let action = if tries.purpose == Purpose::Files { "uploading outputs" } else { "uploading the checkpoint" };
-        tries.show(progress(action, offset, size));
+        // The progress of a bundle's parts is shown for all of them together.
+        if part.is_none() {
+            tries.show(progress(tries.purpose.action(), offset, size));
+        }
 
         // Read and encode a chunk on a blocking thread, which hands the reader back.
         let len = CHUNK_BYTES.min(size - offset);

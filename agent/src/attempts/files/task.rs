@@ -11,12 +11,15 @@ use std::{
     process::ExitCode,
 };
 
-use hodei_bundle::{Entry, Error, Index, MAX_UNPACKED, Pattern, SelectedOutputs, Summary};
+use hodei_bundle::{
+    Entry, Error, Index, MAX_UNPACKED, MAX_WHOLE_UNPACKED, Pattern, SelectedOutputs, Selection, Summary, pack_parts,
+    parts::MAX_WHOLE_BYTES,
+};
 use nix::libc::{EIO, ENOMEM, EROFS};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::TransferError;
+use super::{TransferError, stage::SentParts};
 use crate::{
     host::{
         job_dir::{FOLDER, User},
@@ -46,6 +49,8 @@ pub(super) enum Task {
     /// Packs a bundle, and appends the byte range `part` of it to the file. If `part` is `None`, the file is in memory:
     /// a small bundle is written whole, and a large one not at all.
     Pack { private: PathBuf, outputs: Outputs, part: Option<Range<u64>> },
+    /// [Stages](super::stage) up to `max_bytes` of new parts in the file.
+    Stage { private: PathBuf, outputs: Outputs, sent: SentParts, max_bytes: u64 },
 }
 
 /// A bundle's byte range in the file, with the fields of its `PlacedBundle` that say how to unpack it.
@@ -84,6 +89,12 @@ pub(super) struct TaskOutput {
     pub warnings: Vec<String>,
     /// After packing: nothing was written, because the files are too many or too large for memory.
     pub needs_disk: bool,
+    /// After packing or staging: the total size of the selected files.
+    #[serde(default)]
+    pub selected_bytes: u64,
+    /// After staging: the offset for [`Staged::read`](super::stage::Staged::read), unless the files are too small for parts.
+    #[serde(default)]
+    pub staged_at: Option<u64>,
 }
 
 impl Task {
@@ -104,8 +115,10 @@ impl Task {
 
     fn run(&self, file: &File, stop: &CancellationToken) -> Result<TaskOutput, TransferError> {
         let dir = match self {
-            Self::Pack { outputs: Outputs { directory: Some(named), .. }, .. } => resolve(named)?,
-            Self::Pack { private, .. } | Self::Unpack { private, .. } => folder(private)?,
+            Self::Pack { private, outputs, .. } | Self::Stage { private, outputs, .. } => {
+                outputs.directory.as_deref().map_or_else(|| folder(private), resolve)?
+            }
+            Self::Unpack { private, .. } => folder(private)?,
         };
 
         let output = match self {
@@ -114,6 +127,7 @@ impl Task {
             }
             Self::Unpack { pieces, task, .. } => unpack(pieces, task.as_deref(), &dir, file, stop),
             Self::Pack { outputs, part, .. } => pack(outputs, &dir, part.clone(), file, stop),
+            Self::Stage { outputs, sent, max_bytes, .. } => stage(outputs, &dir, sent, *max_bytes, file, stop),
         };
         output.map_err(|error| classify_error(&error, &dir))
     }
@@ -172,7 +186,7 @@ fn is_for_another_task(path: &Path, task: &str) -> bool {
     names.next().is_some_and(|name| name == TASKS_FOLDER) && names.next().is_some_and(|name| name != task)
 }
 
-/// Carries out [`Task::Pack`]: selects the files in `dir` that match the output patterns, and packs them into `file`.
+/// Carries out [`Task::Pack`].
 fn pack(
     outputs: &Outputs,
     dir: &Path,
@@ -180,11 +194,46 @@ fn pack(
     file: &File,
     stop: &CancellationToken,
 ) -> Result<TaskOutput, Error> {
+    // The try in memory also finds out whether the files need parts, so it must see all of them.
+    let max_bytes = if part.is_none() { MAX_UNPACKED } else { MAX_WHOLE_UNPACKED };
+    let (selection, mut output) = select(outputs, dir, max_bytes)?;
+    output.needs_disk =
+        part.is_none() && (selection.bytes() > MAX_MEMORY_BYTES || selection.files() > MAX_MEMORY_FILES);
+
+    if !selection.is_empty() && !output.needs_disk {
+        let mut out = RangeWriter { file, part: part.unwrap_or(0..u64::MAX), position: 0, stop };
+        let Summary { digest, size, unpacked, files } = hodei_bundle::pack(&selection, &mut out, &mut |_| {})?;
+        output.bundle = Some((digest.to_string(), size, unpacked, u32::try_from(files).unwrap_or(u32::MAX)));
+        output.is_written = out.part.end >= size;
+    }
+    Ok(output)
+}
+
+/// Carries out [`Task::Stage`].
+fn stage(
+    outputs: &Outputs,
+    dir: &Path,
+    sent: &SentParts,
+    max_bytes: u64,
+    file: &File,
+    stop: &CancellationToken,
+) -> Result<TaskOutput, Error> {
+    let (selection, mut output) = select(outputs, dir, MAX_UNPACKED)?;
+    if selection.bytes() > MAX_WHOLE_BYTES {
+        let staged_at =
+            sent.stage(file, max_bytes, stop, |cache, sink| pack_parts(&selection, cache, sink, &mut |_| {}));
+        output.staged_at = Some(staged_at?);
+    }
+    Ok(output)
+}
+
+/// Selects the files in `dir` that match the output patterns, up to `limit` bytes, and says what is left out.
+fn select(outputs: &Outputs, dir: &Path, limit: u64) -> Result<(Selection, TaskOutput), Error> {
     let patterns = outputs.patterns.iter().map(|(text, is_optional)| Ok((Pattern::parse(text)?, *is_optional)));
     let patterns = patterns.collect::<Result<Vec<_>, Error>>()?;
     let excluded = outputs.excluded.iter().map(|text| Pattern::parse(text)).collect::<Result<Vec<_>, _>>()?;
 
-    let max_bytes = outputs.max_bytes.unwrap_or(MAX_UNPACKED);
+    let max_bytes = outputs.max_bytes.unwrap_or(limit).min(limit);
     let SelectedOutputs { selection, mut missing, matched: found, warnings } =
         hodei_bundle::Outputs { patterns: &patterns, excluded: &excluded, max_bytes }.choose(dir)?;
 
@@ -200,16 +249,8 @@ fn pack(
 
     let missing = missing.map(truncated);
     let warnings = warnings.into_iter().take(MAX_WARNINGS).map(truncated).collect();
-    let needs_disk = part.is_none() && (selection.bytes() > MAX_MEMORY_BYTES || selection.files() > MAX_MEMORY_FILES);
-    let mut output = TaskOutput { missing, warnings, needs_disk, ..TaskOutput::default() };
-
-    if !selection.is_empty() && !needs_disk {
-        let mut out = PartWriter { file, part: part.unwrap_or(0..u64::MAX), position: 0, stop };
-        let Summary { digest, size, unpacked, files } = hodei_bundle::pack(&selection, &mut out, &mut |_| {})?;
-        output.bundle = Some((digest.to_string(), size, unpacked, u32::try_from(files).unwrap_or(u32::MAX)));
-        output.is_written = out.part.end >= size;
-    }
-    Ok(output)
+    let output = TaskOutput { missing, warnings, selected_bytes: selection.bytes(), ..TaskOutput::default() };
+    Ok((selection, output))
 }
 
 pub(super) fn truncated(mut message: String) -> String {
@@ -267,14 +308,14 @@ impl Seek for RangeReader<'_> {
 
 /// Appends the range `part` of a byte stream to a file, and discards the rest. If the disk fills up, it discards all
 /// further bytes. Writes fail once `stop` is cancelled.
-struct PartWriter<'a> {
+struct RangeWriter<'a> {
     file: &'a File,
     part: Range<u64>,
     position: u64,
     stop: &'a CancellationToken,
 }
 
-impl Write for PartWriter<'_> {
+impl Write for RangeWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         check_not_stopped(self.stop)?;
         let index_of =
@@ -328,7 +369,7 @@ mod tests {
 
         assert_round_trip::<TaskOutput>(
             r#"{"matched":[0], "bundle":["digest", 1, 2, 3], "is_written":true, "missing":"m", "warnings":["w"],
-                "needs_disk":true}"#,
+                "needs_disk":true, "selected_bytes":2, "staged_at":1}"#,
         );
         assert_round_trip::<Vec<TransferError>>(
             r#"[{"Refused":"e"}, {"Damaged":"e"}, {"NoSpace":"e"}, {"TooLarge":"e"}, {"Passing":"e"}, "Kept"]"#,

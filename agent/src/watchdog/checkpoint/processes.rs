@@ -16,7 +16,7 @@ use crate::{
     host::{
         job_processes::read_as_owner,
         procfs::{self, Stat},
-        writers::is_journal,
+        sqlite::is_journal,
     },
     watchdog::tree,
 };

@@ -3,12 +3,13 @@
 use hodei_state::{
     State,
     array::{TaskNumbers, TaskSet},
-    command::{Command, CreatePipeline, JobFinished, PutSchedule, SubmitWithOptions},
+    command::{Command, CreatePipeline, JobFinished, PartsCommand, PutSchedule, SubmitWithOptions},
     dependencies::Dependencies,
     extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, Output},
-    ids::{Caller, JobId, Millis, PipelineId},
+    ids::{Caller, JobId, Millis, PipelineId, UserId},
     job::{LogEnd, Reason, StartFailure},
+    parts::PARTS_LEVEL,
 };
 
 use super::{ADMIN, Dice, pipelines::on_terms};
@@ -25,6 +26,9 @@ impl Dice {
             state.all_live_attempts().nth(usize::from(self.a % 2)).map(|attempt| attempt.id).unwrap_or_default();
         let by = self.owner(state, attempt);
         let command = match self.b % 16 {
+            1 if state.feature_level() >= PARTS_LEVEL => {
+                Command::Parts(Box::new(self.parts(holder, (attempt.job, attempt.attempt))))
+            }
             0 | 1 => {
                 let info =
                     BundleInfo { digest: digest(self.a), size: 9, unpacked: u64::from(self.a % 4) << 19, files: 2 };
@@ -70,6 +74,24 @@ impl Dice {
             _ => return (ADMIN, self.with_files(state, job)),
         };
         (Caller::Node(1), command)
+    }
+
+    /// A command about the parts 4 and 5. Their bundle has the name of one that others upload whole.
+    fn parts(&self, holder: u64, attempt: (JobId, u32)) -> PartsCommand {
+        let part = [4 + self.c % 2; 32];
+        let owner = UserId(u128::from(self.c > 240));
+        let extensions = Extensions::default();
+        match self.a % 6 {
+            0..=2 => {
+                let attempt = (self.a > 128).then_some(attempt);
+                PartsCommand::Store { digest: part, size: 9, holders: vec![holder], owner, attempt, extensions }
+            }
+            3 | 4 => {
+                let info = BundleInfo { digest: digest(2 + self.c % 2), size: 18, unpacked: 11 << 30, files: 2 };
+                PartsCommand::Join { info, parts: vec![part; 2], owner, uploader: None, extensions }
+            }
+            _ => PartsCommand::Release { parts: vec![part], extensions },
+        }
     }
 
     fn run(&self) -> PipelineId {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hodei_bundle::{MAX_ENTRIES, MAX_SIZE, MAX_UNPACKED, Pattern, Summary};
+use hodei_bundle::{MAX_ENTRIES, MAX_WHOLE_SIZE, MAX_WHOLE_UNPACKED, Pattern, Summary};
 use hodei_proto::v1;
 use hodei_state::{
     State,
@@ -36,7 +36,7 @@ pub fn hex(digest: &Digest) -> String {
     hodei_bundle::Digest(*digest).to_string()
 }
 
-/// Validates and converts a bundle's metadata. `field` is its path, for errors.
+/// Validates and converts the metadata of a bundle or part that is uploaded in one piece. `field` is its path, for errors.
 ///
 /// # Errors
 /// The digest is malformed, or the bundle exceeds a limit.
@@ -45,8 +45,8 @@ pub fn bundle_info(bundle: &v1::Bundle, field: &str) -> Result<BundleInfo, Field
     let digest = digest(&bundle.digest, &format!("{field}.digest"))?;
 
     let limits = [
-        ("size", (1..=MAX_SIZE).contains(&size), "1 byte to 11 GiB"),
-        ("unpacked", unpacked <= MAX_UNPACKED, "at most 10 GiB"),
+        ("size", (1..=MAX_WHOLE_SIZE).contains(&size), "1 byte to 11 GiB"),
+        ("unpacked", unpacked <= MAX_WHOLE_UNPACKED, "at most 10 GiB"),
         ("files", files as usize <= MAX_ENTRIES, "at most 200,000"),
     ];
     match limits.into_iter().find(|(_, is_met, _)| !is_met) {

@@ -228,7 +228,8 @@ impl ReadRequest {
 impl Transfer for ReadRequest {
     fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>> {
         Box::pin(async move {
-            let request = ReadBundlesRequest { ranges: self.ranges.iter().cloned().collect(), attempt: None };
+            let request =
+                ReadBundlesRequest { ranges: self.ranges.iter().cloned().collect(), attempt: None, reads_parts: true };
             let mut responses = link.start(link.service().read_bundles(request)).await?;
 
             while !self.ranges.is_empty() {

@@ -68,7 +68,7 @@ impl Transfer for BundleListing {
     fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>> {
         Box::pin(async move {
             self.list = BundleList::default();
-            let request = ListBundlesRequest { files: Some(self.files.clone()) };
+            let request = ListBundlesRequest { files: Some(self.files.clone()), reads_parts: true };
             let mut pages = link.start(link.service().list_bundles(request)).await?;
 
             while let Some(page) = link.step(pages.message()).await? {

@@ -8,7 +8,7 @@ use hodei_proto::{MAX_MESSAGE_BYTES, v1::file_service_client::FileServiceClient}
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, transport::Channel};
 
-use super::{Client, FailedTries, RequestKind, TryError, classify, show_notes};
+use super::{Client, FailedTries, RETRY_DELAY, RequestKind, TryError, classify, show_notes};
 use crate::failure::Failure;
 
 /// How long a started transfer may stall, unless the request timeout is longer. Keepalives detect a dead node sooner.
@@ -91,7 +91,7 @@ impl Client {
         let mut last_refusal = None;
         let mut other_errors = FailedTries::default();
         loop {
-            let (result, has_advanced) = self.try_transfer(transfer, stall_timeout).await;
+            let (server, result, has_advanced) = self.try_transfer(transfer, stall_timeout).await;
             match result {
                 Ok(()) => {
                     self.was_answered.store(true, Ordering::Relaxed);
@@ -136,19 +136,30 @@ impl Client {
                 self.next_server();
                 return Err(last_refusal.unwrap_or_else(|| other_errors.failure(RequestKind::Read)));
             }
-            self.fail_over(tries_since_progress).await;
+
+            // Transfers that fail together must cause one failover, or they could circle back to the same server.
+            if self.server() == server {
+                self.next_server();
+            }
+            if tries_since_progress.is_multiple_of(self.server_count()) {
+                sleep(RETRY_DELAY).await;
+            }
         }
     }
 
-    /// Makes one try on the current server. Returns its result, and whether the transfer has made progress.
-    async fn try_transfer(&self, transfer: &mut dyn Transfer, stall_timeout: Duration) -> (Result<(), TryError>, bool) {
+    /// Makes one try. Returns the server, the result, and whether the transfer has made progress.
+    async fn try_transfer(
+        &self,
+        transfer: &mut dyn Transfer,
+        stall_timeout: Duration,
+    ) -> (String, Result<(), TryError>, bool) {
         match self.connected(Instant::now() + self.request_timeout).await {
             Ok((server, channel)) => {
                 let mut link = Link { server, channel, stall_timeout, has_advanced: false };
                 let result = transfer.resume(&mut link).await;
-                (result, link.has_advanced)
+                (link.server, result, link.has_advanced)
             }
-            Err(error) => (Err(error), false),
+            Err(error) => (self.server(), Err(error), false),
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Uploads a bundle from a file. Each node says from which offset it needs the bytes.
+//! Uploads a bundle or a part from a file. Each node says from which offset it needs the bytes.
 
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use hodei_common::blocking::spawn_blocking;
-use hodei_proto::v1::{Bundle, UploadRequest, UploadResponse, upload_response::Kind};
+use hodei_proto::v1::{Bundle, PartUpload, UploadRequest, UploadResponse, upload_response::Kind};
 use prost::bytes::Bytes;
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,13 +30,21 @@ impl Client {
     /// # Errors
     /// A definite refusal, all nodes are full, or the upload makes no progress (exit code 69).
     pub fn upload<'a>(&'a self, bundle: Bundle, file: File, progress: &'a (dyn Fn(u64) + Sync)) -> Reply<'a, ()> {
-        let mut upload = Upload { bundle, file: Arc::new(file), progress, furthest: BTreeMap::new() };
+        let mut upload = Upload { bundle, part: None, file: Arc::new(file), progress, furthest: BTreeMap::new() };
+        Box::pin(async move { self.transfer(&mut upload).await })
+    }
+
+    /// Like [`Client::upload`], for the part whose digest and size are in `bundle`.
+    pub fn upload_part(&self, bundle: Bundle, part: PartUpload, file: File) -> Reply<'_, ()> {
+        let file = Arc::new(file);
+        let mut upload = Upload { bundle, part: Some(part), file, progress: &|_| {}, furthest: BTreeMap::new() };
         Box::pin(async move { self.transfer(&mut upload).await })
     }
 }
 
 struct Upload<'a> {
     bundle: Bundle,
+    part: Option<PartUpload>,
     file: Arc<File>,
     progress: &'a (dyn Fn(u64) + Sync),
     /// The progress on each server, because each keeps its own partial upload.
@@ -71,7 +79,8 @@ impl Upload<'_> {
         let is_inline = self.bundle.size <= MAX_INLINE_BYTES;
         let data = if is_inline { self.read(0).await? } else { Bytes::new() };
         let (requests, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
-        let first = UploadRequest { bundle: Some(self.bundle.clone()), data, ..UploadRequest::default() };
+        let first =
+            UploadRequest { bundle: Some(self.bundle.clone()), part: self.part, data, ..UploadRequest::default() };
         requests.try_send(first).expect("the queue is new");
         // For an inline bundle, this drops the sender and so ends the request stream.
         let requests = (!is_inline).then_some(requests);

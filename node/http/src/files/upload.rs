@@ -2,6 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     fs::File,
     io::{self, Read, Write},
 };
@@ -14,7 +15,10 @@ use axum::{
 };
 use futures::StreamExt as _;
 use hodei_api_types::{convert, error, json};
-use hodei_bundle::{Error, Summary};
+use hodei_bundle::{
+    Error, SpooledTar, Summary,
+    parts::{MAX_WHOLE_BYTES, Owner, PartCache, PartedBundle, Stage, StagedPart},
+};
 use hodei_logs::bundles::{Bundles, Reservation};
 use hodei_server::api::Call;
 use hodei_web::error::HttpError;
@@ -45,12 +49,15 @@ pub async fn bundle(
     let reservation = bundles.reserve(0).await?;
 
     let (sender, chunks) = mpsc::channel(8);
-    let packing =
-        transfer(call, move || pack(&bundles, reservation, BodyReader { chunks, rest: Bytes::new() })).await?;
+    let owner = api.files.owner_of_packed(call);
+    let tar = BodyReader { chunks, rest: Bytes::new() };
+    let packing = transfer(call, move || pack(&bundles, reservation, tar, owner).map_err(pack_error)).await?;
     receive(body, sender).await?;
-    let (summary, file) = packing.await.map_err(error::internal)??;
 
-    let stored = api.files.put_packed(call, summary, file).await?;
+    let stored = match packing.await.map_err(error::internal)?? {
+        (Packed::Whole(summary), file) => api.files.put_packed(call, summary, file).await?,
+        (Packed::Parts(bundle, staged), file) => api.files.put_packed_parts(call, bundle, (file, staged)).await?,
+    };
     Ok((StatusCode::CREATED, Json(json::Bundle::from(&convert::files::bundle(&stored)))))
 }
 
@@ -74,12 +81,36 @@ async fn receive(body: Body, sender: mpsc::Sender<Bytes>) -> Result<(), Status> 
     }
 }
 
-fn pack(bundles: &Bundles, reservation: Reservation, mut tar: BodyReader) -> Result<(Summary, File), HttpError> {
+enum Packed {
+    Whole(Summary),
+    Parts(PartedBundle, Vec<StagedPart>),
+}
+
+/// Packs a large tar in parts, if they can have an `owner`.
+fn pack(
+    bundles: &Bundles,
+    reservation: Reservation,
+    mut tar: BodyReader,
+    owner: Option<Owner>,
+) -> Result<(Packed, File), Error> {
     let space = DiskBudget { reservation: RefCell::new(reservation), unused: Cell::new(0) };
-    let file = tempfile::tempfile_in(bundles.scratch_dir()).map_err(|cause| pack_error(cause.into()))?;
-    let mut out = ReservingWriter { file, space: &space };
-    let packed = hodei_bundle::from_tar_reserving(&mut tar, bundles.scratch_dir(), &mut out, &|len| space.take(len));
-    Ok((packed.map_err(pack_error)?, out.file))
+    let file = tempfile::tempfile_in(bundles.scratch_dir())?;
+    let spooled = SpooledTar::read(&mut tar, bundles.scratch_dir(), &|len| space.take(len))?;
+
+    let Some(owner) = owner.filter(|_| spooled.bytes() > MAX_WHOLE_BYTES) else {
+        let mut out = ReservingWriter { file, space: &space };
+        return Ok((Packed::Whole(spooled.pack(&mut out)?), out.file));
+    };
+
+    let reserved_len = Cell::new(0_u64);
+    let reserve = |len: u64| {
+        let growth = len.saturating_sub(reserved_len.get());
+        reserved_len.set(reserved_len.get() + growth);
+        space.take(growth as usize)
+    };
+    let mut stage = Stage::new(&file, BTreeSet::new(), &reserve);
+    let bundle = spooled.pack_parts(&mut PartCache::new(owner), &mut stage)?;
+    Ok((Packed::Parts(bundle, stage.finish()?), file))
 }
 
 fn pack_error(cause: Error) -> HttpError {

@@ -113,7 +113,7 @@ async fn a_checkpoint_reaches_its_owner_and_a_retry_but_no_stranger() {
     let stranger = Call::new(Caller::User(UserId(77)), deadline::after(None));
     for (call, refusal) in [(as_agent(), None), (stranger, Some(Code::PermissionDenied))] {
         let ranges = vec![v1::BundleRange { digest: older.digest.clone(), ..Default::default() }];
-        let request = v1::ReadBundlesRequest { ranges, attempt: second.attempt.clone() };
+        let request = v1::ReadBundlesRequest { ranges, attempt: second.attempt.clone(), reads_parts: true };
         assert_eq!(node.api.files.read_bundles(call, request).await.err().map(|status| status.code()), refusal);
     }
     node.stop().await;

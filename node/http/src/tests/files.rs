@@ -14,8 +14,10 @@ async fn an_agent_lists_nothing_without_a_live_attempt() {
     let (_, job) = node.post("/jobs", "", &json!({"command": ":", "hold": true})).await;
     let id = job["id"].as_str().unwrap().replace("job_", "");
     let list = async |caller: Caller, of: Of| {
-        let request =
-            ListBundlesRequest { files: Some(FileSelector { of: Some(of), inputs: true, ..FileSelector::default() }) };
+        let request = ListBundlesRequest {
+            reads_parts: true,
+            files: Some(FileSelector { of: Some(of), inputs: true, ..FileSelector::default() }),
+        };
         node.api.files.list_bundles(Call::new(caller, deadline::after(None)), request).await
     };
     let by_id = Of::Job(JobSelector { text: id.clone() });

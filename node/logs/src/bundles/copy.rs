@@ -1,10 +1,10 @@
-//! Replicates bundles to the partner, or to any other member that accepts them.
+//! Replicates bundles to the next members in the ring of partners that accept them.
 
 use std::{sync::Arc, time::Duration};
 
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
 use hodei_api_types::{convert::files, error};
-use hodei_proto::v1::{CopySmallBundlesRequest, UploadRequest, upload_response::Kind};
+use hodei_proto::v1::{CopySmallBundlesRequest, PartUpload, UploadRequest, upload_response::Kind};
 use hodei_state::{files::BundleInfo, ids::NodeId};
 use tokio::sync::{Notify, mpsc, watch};
 use tonic::Status;
@@ -33,20 +33,27 @@ pub(super) struct CopySource {
     pub written: watch::Receiver<u64>,
     /// Who may resume the upload on the other node, as in [`super::store::BundleStore::slot`].
     pub uploader: String,
+    /// As in [`PartUpload`].
+    pub earlier_bytes: u64,
 }
 
 impl CopySource {
     pub fn whole(info: BundleInfo, file: BundleFile) -> Self {
-        Self { info, file: Arc::new(file), written: watch::channel(info.size).1, uploader: String::new() }
+        let written = watch::channel(info.size).1;
+        Self { info, file: Arc::new(file), written, uploader: String::new(), earlier_bytes: 0 }
     }
 }
 
 impl Bundles {
-    /// Replicates small bundles. Returns the node that has made them durable, or `None` in a cluster of one member.
-    pub(super) async fn copy_small(&self, bundles: &[SmallBundle]) -> Result<Option<NodeId>, Status> {
-        let message = |small: &SmallBundle| UploadRequest { data: small.bytes.clone(), ..first_request(&small.info) };
+    /// Replicates small bundles. Returns the nodes that have made them durable, which are none in a cluster of one
+    /// member. `holders` are the other live members that have all of them already.
+    pub(super) async fn copy_small(&self, bundles: &[SmallBundle], holders: &[NodeId]) -> Result<Vec<NodeId>, Status> {
+        let message = |small: &SmallBundle| UploadRequest {
+            data: small.bytes.clone(),
+            ..first_request(&small.info, small.earlier_bytes)
+        };
         let request = CopySmallBundlesRequest { bundles: bundles.iter().map(message).collect() };
-        self.try_each_member(|node| {
+        self.copy_to_members(holders, |node| {
             with_timeout(
                 self.hub.extend_timeout(RESPONSE_TIMEOUT),
                 self.shared.peers.copy_small_bundles(node, request.clone()),
@@ -57,40 +64,56 @@ impl Bundles {
 
     /// Like [`Self::copy_small`], for a large bundle. Notifies `accepted` once a node has reserved space, or if no copy
     /// is needed.
-    pub(super) async fn copy_large(&self, source: &CopySource, accepted: &Notify) -> Result<Option<NodeId>, Status> {
-        self.try_each_member(|node| self.copy_to(node, source, accepted)).await.inspect(|_| accepted.notify_one())
+    pub(super) async fn copy_large(
+        &self,
+        source: &CopySource,
+        holders: &[NodeId],
+        accepted: &Notify,
+    ) -> Result<Vec<NodeId>, Status> {
+        let copied = self.copy_to_members(holders, |node| self.copy_to(node, source, accepted)).await;
+        copied.inspect(|_| accepted.notify_one())
     }
 
-    /// Tries `copy` on one member after another, and returns the first on which it succeeds.
-    async fn try_each_member<F: Future<Output = Result<(), Status>>>(
+    /// Runs `copy` on as many members at once as copies are missing, and replaces each member that fails by the next.
+    /// Returns those on which it has succeeded. If too few accept, one suffices.
+    async fn copy_to_members<F: Future<Output = Result<(), Status>>>(
         &self,
+        holders: &[NodeId],
         copy: impl Fn(NodeId) -> F,
-    ) -> Result<Option<NodeId>, Status> {
-        let mut reasons = Vec::new();
-        let mut is_any_full = false;
-        let others = self.others(&self.hub.ledger().state());
-        for node in others {
-            let Err(status) = copy(node).await else { return Ok(Some(node)) };
-            self.note_failure(node, &status);
-            let is_full = error::detail(&status).is_some_and(|detail| detail.code == error::code::NO_SPACE);
-            reasons.push(if is_full {
-                status.message().to_owned()
-            } else {
-                format!("node {node}: {}", status.message())
-            });
-            is_any_full |= is_full;
-        }
+    ) -> Result<Vec<NodeId>, Status> {
+        let state = self.hub.ledger().state();
+        let missing = state.wanted_copies().saturating_sub(1 + holders.len());
+        let mut candidates = self.others(&state).into_iter().filter(|node| !holders.contains(node)).peekable();
+        let mut running = FuturesUnordered::new();
+        let mut copies = Vec::new();
+        let mut failures = Vec::new();
 
-        if reasons.is_empty() {
-            return Ok(None);
+        loop {
+            // An upload does not wait for a doubtful member, unless it has no other. Repair tries that member later.
+            while copies.len() + running.len() < missing {
+                let is_needed = copies.is_empty() && running.is_empty();
+                let is_promising = |node: NodeId| !self.is_unhealthy(node) && !self.has_failed(node);
+                let Some(node) = candidates.next_if(|node| is_needed || is_promising(*node)) else { break };
+                let copying = copy(node);
+                running.push(async move { (node, copying.await) });
+            }
+
+            match running.next().await {
+                Some((node, Ok(()))) => copies.push(node),
+                Some((node, Err(status))) => {
+                    self.note_failure(node, &status);
+                    failures.push((node, status));
+                }
+                None if copies.is_empty() && !failures.is_empty() => return Err(refused_by_all(&failures, holders)),
+                None => return Ok(copies),
+            }
         }
-        let message = format!("no node accepts the second copy ({})", reasons.join("; "));
-        Err(if is_any_full { no_space(message) } else { error::unavailable(message) })
     }
 
     async fn copy_to(&self, node: NodeId, source: &CopySource, accepted: &Notify) -> Result<(), Status> {
         let (requests, body) = mpsc::channel(1);
-        let _ = requests.try_send(UploadRequest { uploader: source.uploader.clone(), ..first_request(&source.info) });
+        let first = first_request(&source.info, source.earlier_bytes);
+        let _ = requests.try_send(UploadRequest { uploader: source.uploader.clone(), ..first });
         let opening = async {
             let mut answers = self.shared.peers.copy_bundle(node, body).await?;
             let Kind::Offset(offset) = next(&mut answers).await? else { return Err(unexpected()) };
@@ -140,8 +163,21 @@ impl Bundles {
     }
 }
 
-fn first_request(info: &BundleInfo) -> UploadRequest {
-    UploadRequest { bundle: Some(files::bundle(info)), ..UploadRequest::default() }
+fn first_request(info: &BundleInfo, earlier_bytes: u64) -> UploadRequest {
+    let part = (earlier_bytes > 0).then_some(PartUpload { earlier_bytes, bundle_bytes: 0 });
+    UploadRequest { bundle: Some(files::bundle(info)), part, ..UploadRequest::default() }
+}
+
+fn refused_by_all(failures: &[(NodeId, Status)], holders: &[NodeId]) -> Status {
+    let is_full = |status: &Status| error::detail(status).is_some_and(|detail| detail.code == error::code::NO_SPACE);
+    let describe = |(node, status): &(NodeId, Status)| {
+        if is_full(status) { status.message().to_owned() } else { format!("node {node}: {}", status.message()) }
+    };
+
+    let reasons: Vec<_> = failures.iter().map(describe).collect();
+    let copy = if holders.is_empty() { "the second copy" } else { "a further copy" };
+    let message = format!("no node accepts {copy} ({})", reasons.join("; "));
+    if failures.iter().any(|(_, status)| is_full(status)) { no_space(message) } else { error::unavailable(message) }
 }
 
 async fn next(answers: &mut UploadResponses) -> Result<Kind, Status> {

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use hodei_bundle::Hasher;
+use hodei_bundle::parts::Verifier;
 use hodei_state::files::{BundleInfo, Digest};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -102,7 +102,7 @@ pub struct PartialUpload {
     pub info: BundleInfo,
     pub len: u64,
     pub written_at: Instant,
-    hasher: Hasher,
+    hasher: Verifier,
     crcs: Vec<u32>,
     sync_failure: SyncFailure,
 }
@@ -117,7 +117,7 @@ impl PartialUpload {
             info,
             len: 0,
             written_at: Instant::now(),
-            hasher: Hasher::new(),
+            hasher: Verifier::default(),
             crcs: Vec::new(),
             sync_failure: Arc::default(),
         })

@@ -1,4 +1,4 @@
-//! Keeps the files of jobs, as bundles, on two nodes each, and makes them readable from any node.
+//! Keeps the files of jobs, as bundles, on two to four nodes each, and makes them readable from any node.
 //!
 //! ```text
 //! client ─Upload→ receive ─ disk ─ copy ══ CopyBundle ══► receive ─ disk      then AddBundle, then `stored`
@@ -6,16 +6,18 @@
 //! ```
 //!
 //! - The state has a row for each bundle, which names its **holders**. It alone decides how long a bundle stays.
-//! - An [`upload`] ends when two members have the bundle durably and the row is committed. A large bundle is forwarded
-//!   to the second node while it arrives ([`copy`]). Small ones are batched, to share a sync and a message.
+//! - An [`upload`] ends when enough members have the bundle durably and the row is committed. A large bundle is
+//!   forwarded to them while it arrives ([`copy`]). Small ones are batched, to share a sync and a message.
+//! - Each of a bundle's [`parts`] is stored, copied and repaired like a whole bundle. Reads map ranges to parts.
 //! - A small bundle may come with a submission or a result ([`Bundles::store_small`]), whose command then adds the row.
 //! - Each node compares its disk ([`store`]) with the state ([`repair`]). It deletes unused bundles, reports lost ones,
-//!   and replicates those of which it is the last live holder.
+//!   and replicates those that have too few live holders.
 
 mod copy;
 #[cfg(test)]
 mod damage;
 mod file;
+mod parts;
 mod read;
 mod receive;
 pub mod repair;
@@ -49,6 +51,7 @@ use tonic::{Code, Status};
 
 use self::store::{BundleStore, Pin};
 pub use self::{
+    parts::{Joined, PartSender},
     read::{BundleReader, Span},
     receive::named_bundle,
     upload::Uploader,
@@ -127,6 +130,8 @@ struct Shared {
     index_checks: Arc<Semaphore>,
     /// When a call to each member last failed.
     failed: Mutex<HashMap<NodeId, Instant>>,
+    /// A time of this node, and the state's stamp then. It tells which parts are old, without comparing wall clocks.
+    stamp_mark: Mutex<(Instant, Millis)>,
     /// Keeps the deletion of unused copies from overlapping with the early release of a [`Pin`], which protects a new
     /// copy from deletion.
     cleanup_lock: tokio::sync::Mutex<()>,
@@ -144,6 +149,7 @@ impl Bundles {
             reads: Arc::new(Semaphore::new(MAX_TRANSFERS)),
             index_checks: Arc::new(Semaphore::new(2)),
             failed: Mutex::default(),
+            stamp_mark: Mutex::new((Instant::now(), Millis(0))),
             cleanup_lock: tokio::sync::Mutex::default(),
         };
 
@@ -193,31 +199,32 @@ impl Bundles {
 
     /// The time of a bundle's newest upload, if the state says that this node holds it.
     fn recorded_at(&self, state: &State, digest: &Digest) -> Option<Millis> {
-        state.bundle(digest).filter(|bundle| bundle.holders.contains(&self.hub.node())).map(|bundle| bundle.uploaded_at)
+        let row = state.bundle_or_part(digest)?;
+        row.holders.contains(&self.hub.node()).then_some(row.uploaded_at)
     }
 
-    /// How many of `holders` are members that this node has heard from within [`MEMBER_SILENCE_TIMEOUT`].
-    fn count_live_holders(&self, state: &State, holders: &[NodeId]) -> usize {
-        holders.iter().filter(|node| self.is_recently_heard(state, **node, MEMBER_SILENCE_TIMEOUT)).count()
+    /// Those of `holders` that are members, and that this node has heard from within [`MEMBER_SILENCE_TIMEOUT`].
+    fn live_holders(&self, state: &State, holders: &[NodeId]) -> Vec<NodeId> {
+        holders.iter().copied().filter(|node| self.is_recently_heard(state, *node, MEMBER_SILENCE_TIMEOUT)).collect()
     }
 
     fn is_recently_heard(&self, state: &State, node: NodeId, max_silence: Duration) -> bool {
         state.is_member(node) && (node == self.hub.node() || self.hub.upstream().silent_for(node) <= max_silence)
     }
 
-    /// The replication factor: 2, or 1 in a cluster of one member.
-    fn wanted_copies(&self, state: &State) -> usize {
-        1 + partners(state, self.hub.node()).take(1).count()
-    }
-
     /// The other members in the order of [`partners`], except that unhealthy and recently failed ones come last.
     fn others(&self, state: &State) -> Vec<NodeId> {
         let mut others: Vec<_> = partners(state, self.hub.node()).collect();
-        let has_failed = |node| self.shared.failed.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF);
-        others.sort_by_cached_key(|node| {
-            (self.hub.upstream().unhealthy_for(*node) > PARTNER_FAILOVER_DELAY, has_failed(*node))
-        });
+        others.sort_by_cached_key(|node| (self.is_unhealthy(*node), self.has_failed(*node)));
         others
+    }
+
+    fn is_unhealthy(&self, node: NodeId) -> bool {
+        self.hub.upstream().unhealthy_for(node) > PARTNER_FAILOVER_DELAY
+    }
+
+    fn has_failed(&self, node: NodeId) -> bool {
+        self.shared.failed.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF)
     }
 
     fn note_failure(&self, node: NodeId, status: &Status) {

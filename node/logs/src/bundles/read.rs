@@ -1,9 +1,11 @@
 //! Reads ranges of bundles: from this disk, else from a holder, else from the archive.
 //!
-//! Ranges are split and grouped into pages, and each page is fetched separately. So a reader can fail over to another
+//! Ranges are split and grouped into pages, and each page is fetched separately. Within a page, the range of a bundle
+//! with parts is read as ranges of those parts. So a reader can fail over to another
 //! holder, many small bundles cost one request, and a slow reader never blocks a connection between nodes.
 
 use std::{
+    collections::BTreeSet,
     io::{self, Read, Seek, SeekFrom},
     ops::Range,
     sync::Arc,
@@ -17,7 +19,7 @@ use hodei_common::blocking::block_on;
 use hodei_proto::v1::{BundleRange, PullBundlesResponse, ReadBundlesRequest, ReadBundlesResponse};
 use hodei_state::{
     State,
-    files::{BundleInfo, Digest},
+    files::{Bundle, BundleInfo, Digest},
     ids::{JobId, NodeId},
 };
 use tokio::{runtime, time::timeout};
@@ -145,26 +147,54 @@ impl Bundles {
 
     fn fetch(self, spans: Vec<Span>) -> BoxFuture<'static, Result<Vec<Bytes>, Status>> {
         async move {
-            let spans: Arc<[Span]> = spans.into();
-            let mut page = Page { found: self.read_local(spans.clone()).await?, spans, silent: Vec::new() };
+            let mut page = Page { found: vec![None; spans.len()], spans: spans.into(), silent: Vec::new() };
+            self.gather(&mut page, |holders, node| holders.contains(&node)).await?;
 
             let mut is_current = true;
             if page.missing().next().is_some() {
-                self.pull(&mut page, |holders, node| holders.contains(&node)).await;
-            }
-            if page.missing().next().is_some() {
                 // Ask all nodes, because this node's state may be stale, or a copy may not be recorded yet.
                 is_current = self.catch_up().await;
-                self.pull(&mut page, |_, _| true).await;
+                self.gather(&mut page, |_, _| true).await?;
                 self.read_archive(&mut page).await?;
             }
 
             if let Some((_, span)) = page.missing().next() {
-                return Err(missing_error(&self.hub.ledger().state(), &span.digest, is_current));
+                return Err(missing_error(&self.hub.ledger().state(), span, is_current));
             }
             Ok(page.found.into_iter().flatten().collect())
         }
         .boxed()
+    }
+
+    /// Looks for the page's missing spans on this disk, and then asks other nodes as [`Self::pull`] does.
+    async fn gather(&self, page: &mut Page, may_have: fn(&[NodeId], NodeId) -> bool) -> Result<(), Status> {
+        let state = self.hub.ledger().state();
+        let mut counts = Vec::new();
+        let mut pieces = Vec::new();
+        for (at, span) in page.missing() {
+            let of_span = pieces_of(&state, span);
+            counts.push((at, of_span.len()));
+            pieces.extend(of_span);
+        }
+
+        let mut found = Vec::new();
+        for spans in pieces.chunks(PAGE_SPANS) {
+            let spans: Arc<[Span]> = spans.into();
+            let silent = std::mem::take(&mut page.silent);
+            let mut of_pieces = Page { found: self.read_local(spans.clone()).await?, spans, silent };
+            if of_pieces.missing().next().is_some() {
+                self.pull(&mut of_pieces, may_have).await;
+            }
+            page.silent = of_pieces.silent;
+            found.extend(of_pieces.found);
+        }
+
+        let mut found = found.into_iter();
+        for (at, count) in counts {
+            let mut pieces: Vec<_> = found.by_ref().take(count).flatten().collect();
+            page.fill(at, if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() });
+        }
+        Ok(())
     }
 
     pub(super) async fn read_local(&self, spans: Arc<[Span]>) -> Result<Vec<Option<Bytes>>, Status> {
@@ -180,7 +210,7 @@ impl Bundles {
             let mut positions = Vec::new();
             let mut request = ReadBundlesRequest::default();
             for (at, span) in page.missing() {
-                if state.bundle(&span.digest).is_some_and(|bundle| may_have(&state.holders(bundle), node)) {
+                if state.bundle_or_part(&span.digest).is_some_and(|row| may_have(&state.holders(row), node)) {
                     positions.push(at);
                     let digest = files::hex(&span.digest);
                     let offset = span.range.start;
@@ -248,12 +278,26 @@ impl Bundles {
     }
 }
 
-/// The error for a bundle that could not be read. It counts as gone only if it has no holder: a holder that cannot read
-/// its copy either recovers or soon reports the loss.
-fn missing_error(state: &State, digest: &Digest, is_current: bool) -> Status {
-    let holders = state.bundle(digest).into_iter().flat_map(|bundle| state.holders(bundle));
+/// The spans under which nodes store a span: those of parts, or else the span itself.
+fn pieces_of(state: &State, span: &Span) -> Vec<Span> {
+    if !state.bundle(&span.digest).is_some_and(Bundle::has_parts) {
+        return vec![span.clone()];
+    }
+    let ranges = state.part_ranges(&span.digest, span.range.clone());
+    ranges.into_iter().map(|(digest, range)| Span { job: None, digest, range }).collect()
+}
+
+/// The error for a span that could not be read. Its bundle counts as gone only if some of it has no holder: a holder
+/// that cannot read its copy either recovers or soon reports the loss.
+fn missing_error(state: &State, span: &Span, is_current: bool) -> Status {
+    let digest = &span.digest;
+    let is_stored = state.bundle_or_part(digest).is_some_and(|row| state.is_stored(row));
+    let pieces = pieces_of(state, span).into_iter().filter(|_| is_stored);
+    let holders: BTreeSet<_> =
+        pieces.filter_map(|piece| state.bundle_or_part(&piece.digest)).flat_map(|row| state.holders(row)).collect();
+
     let name = files::hex(digest);
-    let holders = holders.map(|node| node.to_string()).collect::<Vec<_>>();
+    let holders: Vec<_> = holders.iter().map(NodeId::to_string).collect();
     if !holders.is_empty() {
         error::output_unreachable(format!(
             "bundle {name} is on nodes that do not answer or cannot read it: {}",

@@ -8,6 +8,7 @@ use futures::{
     future::{BoxFuture, OptionFuture},
 };
 use hodei_api_types::{convert::files, error};
+use hodei_bundle::parts::Verifier;
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{CopySmallBundlesRequest, UploadRequest, UploadResponse, upload_response::Kind};
 use hodei_state::files::BundleInfo;
@@ -37,24 +38,30 @@ const SYNC_BYTES: u64 = 16 << 20;
 
 pub(super) type Answers = mpsc::Receiver<Result<UploadResponse, Status>>;
 
-/// A whole small bundle.
+/// A whole small bundle or part.
 #[derive(Clone)]
 pub(super) struct SmallBundle {
     pub info: BundleInfo,
     pub bytes: Bytes,
+    /// As in [`hodei_proto::v1::PartUpload`].
+    pub earlier_bytes: u64,
 }
 
 impl SmallBundle {
+    pub fn new(info: BundleInfo, bytes: Bytes) -> Self {
+        Self { info, bytes, earlier_bytes: 0 }
+    }
+
     pub fn check(&self) -> Result<(), Status> {
         if self.info.size > SMALL_BYTES || self.bytes.len() as u64 != self.info.size {
             return Err(error::invalid("data", "exactly `bundle.size` bytes, and in the first request at most 64 KiB"));
         }
-        if hodei_bundle::Digest::of(&self.bytes).0 == self.info.digest { Ok(()) } else { Err(wrong_digest()) }
+        if Verifier::digest_of(&self.bytes).0 == self.info.digest { Ok(()) } else { Err(wrong_digest()) }
     }
 }
 
 pub(super) fn wrong_digest() -> Status {
-    error::invalid("bundle.digest", "the SHA-256 of the bytes that were sent")
+    error::invalid("bundle.digest", "the SHA-256 of the bytes that were sent, or for a part their BLAKE3")
 }
 
 pub(super) fn ended_early() -> Status {
@@ -120,8 +127,14 @@ impl Writer {
 }
 
 impl Bundles {
-    /// Starts or resumes receiving a large bundle, and reserves disk space for its missing bytes.
-    pub(super) async fn start_reception(&self, info: BundleInfo, uploader: String) -> Result<Reception, Status> {
+    /// Starts or resumes receiving a large bundle, and reserves disk space for its missing bytes. The
+    /// `earlier_bytes` of a part's upload do not count as used space.
+    pub(super) async fn start_reception(
+        &self,
+        info: BundleInfo,
+        uploader: String,
+        earlier_bytes: u64,
+    ) -> Result<Reception, Status> {
         let pin = self.pin(info.digest);
         let busy = |_| error::unavailable(format!("node {} receives too many uploads", self.hub.node()));
         let permit = self.shared.receptions.clone().try_acquire_owned().map_err(busy)?;
@@ -139,7 +152,7 @@ impl Bundles {
                 *slot = None;
                 return Ok(Reception {
                     offset: info.size,
-                    source: CopySource::whole(info, file),
+                    source: CopySource { earlier_bytes, ..CopySource::whole(info, file) },
                     writer: None,
                     _pin: pin,
                 });
@@ -149,7 +162,7 @@ impl Bundles {
             let earlier_upload = slot.take().filter(|partial| partial.info == info);
             let resumed = earlier_upload.and_then(|partial| Some((partial.open().ok()?, partial)));
             let offset = resumed.as_ref().map_or(0, |(_, partial)| partial.len);
-            let claim = space.claim(info.size, offset)?;
+            let claim = space.claim(earlier_bytes + info.size, earlier_bytes + offset)?;
             let (file, partial) = match resumed {
                 Some(resumed) => resumed,
                 None => PartialUpload::create(store.partial_dir(), info).and_then(|new| Ok((new.open()?, new)))?,
@@ -158,7 +171,7 @@ impl Bundles {
 
             let file = Arc::new(file);
             let written = watch::Sender::new(offset);
-            let source = CopySource { info, file: file.clone(), written: written.subscribe(), uploader };
+            let source = CopySource { info, file: file.clone(), written: written.subscribe(), uploader, earlier_bytes };
             let writer = Writer { slot, file, claim, written, _permit: permit };
             Ok(Reception { offset, source, writer: Some(writer), _pin: pin })
         });
@@ -210,13 +223,17 @@ impl Bundles {
     pub(super) async fn write_small(&self, bundles: &[SmallBundle]) -> Result<(), Status> {
         let pins: Vec<_> = bundles.iter().map(|small| self.pin(small.info.digest)).collect();
         let records: Vec<_> = bundles.iter().map(|small| (small.info.digest, small.bytes.to_vec())).collect();
-        let bytes = bundles.iter().map(|small| small.info.size).sum();
+        let bytes: u64 = bundles.iter().map(|small| small.info.size).sum();
+        let earlier_bytes = bundles.iter().map(|small| small.earlier_bytes).max().unwrap_or(0);
         let store = self.store.clone();
         let space = self.hub.space().clone();
 
         let writing = blocking(move || {
             let _pins = pins;
-            let mut claim = space.claim(bytes, 0)?;
+            // One part's earlier bytes must not make the whole batch too large to ever fit.
+            let earlier_bytes =
+                Some(earlier_bytes).filter(|n| *n > 0 && space.check_fit(n + bytes).is_ok()).unwrap_or(0);
+            let mut claim = space.claim(earlier_bytes + bytes, earlier_bytes)?;
             store.pack_files.write(|| records).map(|()| claim.spend(bytes))
         });
         writing.await.map_err(|error| self.disk_error(&error))
@@ -225,7 +242,8 @@ impl Bundles {
     /// Stores copies of small bundles for another node.
     pub fn store_small_copies(&self, request: CopySmallBundlesRequest) -> BoxFuture<'_, Result<(), Status>> {
         let small = |request: UploadRequest| {
-            let small = SmallBundle { info: named_bundle(&request)?, bytes: request.data };
+            let earlier_bytes = earlier_bytes(&request);
+            let small = SmallBundle { info: named_bundle(&request)?, bytes: request.data, earlier_bytes };
             small.check().map(|()| small)
         };
         let bundles: Result<Vec<_>, Status> = request.bundles.into_iter().map(small).collect();
@@ -244,7 +262,8 @@ impl Bundles {
                 return Err(error::invalid("bundle.size", "more than 64 KiB"));
             }
 
-            let reception = bundles.start_reception(info, first.uploader).await?;
+            let earlier_bytes = earlier_bytes(&first);
+            let reception = bundles.start_reception(info, first.uploader, earlier_bytes).await?;
             offset.ask_from(reception.offset);
             bundles.receive(reception, data(requests)).await.map(|()| info)
         })
@@ -296,6 +315,10 @@ impl OffsetAnswer {
 pub fn named_bundle(first: &UploadRequest) -> Result<BundleInfo, Status> {
     let bundle = first.bundle.as_ref().ok_or_else(|| error::invalid("bundle", "a bundle in the first request"))?;
     Ok(files::bundle_info(bundle, "bundle")?)
+}
+
+fn earlier_bytes(first: &UploadRequest) -> u64 {
+    first.part.map_or(0, |part| part.earlier_bytes.min(hodei_bundle::MAX_SIZE))
 }
 
 /// The data of the requests after the first. Empty ones are skipped, so that they do not reset the idle timeout.

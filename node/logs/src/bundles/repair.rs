@@ -6,7 +6,7 @@
 //! | has too few holders, and not this node | has a copy | records that it holds one |
 //! | has too few holders | has a damaged copy | keeps it, because the others may be damaged elsewhere |
 //! | names this node | has none, or a damaged one | records that it has lost it |
-//! | names this node as the only living holder | has a copy | sends it to another node, and records that |
+//! | has too few live holders, and this node is their first | has a copy | sends it to other nodes, and records that |
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -51,7 +51,8 @@ struct Differences {
     found: Vec<Digest>,
     /// Recorded copies that are missing or damaged.
     lost: Vec<Digest>,
-    under_replicated: Vec<BundleInfo>,
+    /// The bundles that lack copies, by their other live holders.
+    under_replicated: BTreeMap<Vec<NodeId>, Vec<BundleInfo>>,
 }
 
 /// The result of [`Bundles::clean_up`].
@@ -143,21 +144,29 @@ impl Bundles {
             self.record(self.hub.node(), found, &[]).await?;
         }
 
-        self.replicate(under_replicated).await.and(swept).map(|()| delay)
+        let mut repaired = self.release_abandoned_parts().await;
+        let until = Instant::now() + COPY_TIME_LIMIT;
+        let mut groups = Vec::from_iter(under_replicated);
+        groups.sort_by_key(|(holders, _)| holders.len());
+        for (holders, bundles) in groups {
+            repaired = repaired.and(self.replicate(bundles, &holders, until).await);
+        }
+        repaired.and(swept).map(|()| delay)
     }
 
     /// Compares the state with `inventory`, the bundles on this disk, to find what needs repair or deletion. Blocking.
     fn compare(&self, state: &State, inventory: Vec<Digest>) -> Differences {
         let me = self.hub.node();
-        let wanted = self.wanted_copies(state);
+        let wanted = state.wanted_copies();
         let mut differences = Differences::default();
 
         // Check the copies that the state records for this node.
         for bundle in state.bundles_held(|holders| holders.contains(&me)) {
             if self.store.has(&bundle.info) {
                 differences.held_bytes += bundle.info.size;
-                if self.count_live_holders(state, &state.holders(bundle)) < wanted {
-                    differences.under_replicated.push(bundle.info);
+                let mut live = self.live_holders(state, &state.holders(bundle));
+                if live.len() < wanted && live.first() == Some(&me) {
+                    differences.under_replicated.entry(live.split_off(1)).or_default().push(bundle.info);
                 }
             } else {
                 differences.lost.push(bundle.info.digest);
@@ -166,7 +175,7 @@ impl Bundles {
 
         // Check the copies that are on this disk but not recorded.
         for digest in inventory {
-            let Some(bundle) = state.bundle(&digest) else {
+            let Some(bundle) = state.bundle_or_part(&digest) else {
                 differences.unused.push(digest);
                 continue;
             };
@@ -175,13 +184,14 @@ impl Bundles {
                 continue;
             }
 
-            if self.count_live_holders(state, &holders) < 2 && self.store.has(&bundle.info) {
+            let copies = self.live_holders(state, &holders).len();
+            if copies < wanted.max(2) && self.store.has(&bundle.info) {
                 differences.found.push(digest);
                 continue;
             }
 
             // Keep a damaged copy while holders are too few, because its intact blocks may be needed.
-            let may_be_needed = self.store.is_damaged(&digest) && self.count_live_holders(state, &holders) < wanted;
+            let may_be_needed = self.store.is_damaged(&digest) && copies < wanted;
             if !may_be_needed {
                 differences.unused.push(digest);
             }
@@ -199,18 +209,17 @@ impl Bundles {
         self.hub.ledger().commit(command, Instant::now() + self.hub.extend_timeout(QUORUM_TIMEOUT)).await
     }
 
-    /// Creates second copies, smallest first. Stops at the first failure, since larger bundles would not fit either.
-    async fn replicate(&self, mut bundles: Vec<BundleInfo>) -> Result<(), Status> {
+    /// Creates the missing copies, smallest first. Stops at the first failure, since larger bundles would not fit either.
+    async fn replicate(&self, mut bundles: Vec<BundleInfo>, holders: &[NodeId], until: Instant) -> Result<(), Status> {
         bundles.sort_unstable_by_key(|info| info.size);
         let (small, large) = bundles.split_at(bundles.partition_point(|info| info.size <= SMALL_BYTES));
-        let until = Instant::now() + COPY_TIME_LIMIT;
 
         for group in small.chunks(MAX_PLACED).chain(large.chunks(1)) {
             let mut copies = BTreeMap::<NodeId, Vec<Digest>>::new();
             let mut copied = Ok(());
             for batch in group.chunks(MAX_BATCH_BUNDLES) {
                 if copied.is_ok() && Instant::now() < until {
-                    copied = self.copy_stored(batch, &mut copies).await;
+                    copied = self.copy_stored(batch, holders, &mut copies).await;
                 }
             }
 
@@ -227,28 +236,28 @@ impl Bundles {
     async fn copy_stored(
         &self,
         batch: &[BundleInfo],
+        holders: &[NodeId],
         copies: &mut BTreeMap<NodeId, Vec<Digest>>,
     ) -> Result<(), Status> {
-        let (node, digests) = match *batch {
+        let (nodes, digests) = match *batch {
             [info] if info.size > SMALL_BYTES => {
                 let store = self.store.clone();
                 let Ok(Some(file)) = blocking(move || store.existing(&info)).await else { return Ok(()) };
-                (self.copy_large(&CopySource::whole(info, file), &Notify::new()).await?, vec![info.digest])
+                (self.copy_large(&CopySource::whole(info, file), holders, &Notify::new()).await?, vec![info.digest])
             }
             _ => {
                 let spans: Arc<[Span]> = batch.iter().map(|info| Span::whole(*info, None)).collect();
                 let read = self.read_local(spans).await?.into_iter().zip(batch);
-                let small: Vec<_> =
-                    read.filter_map(|(bytes, info)| Some(SmallBundle { info: *info, bytes: bytes? })).collect();
+                let small: Vec<_> = read.filter_map(|(bytes, info)| Some(SmallBundle::new(*info, bytes?))).collect();
                 if small.is_empty() {
                     return Ok(());
                 }
-                (self.copy_small(&small).await?, small.iter().map(|small| small.info.digest).collect())
+                (self.copy_small(&small, holders).await?, small.iter().map(|small| small.info.digest).collect())
             }
         };
 
-        if let Some(node) = node {
-            copies.entry(node).or_default().extend(digests);
+        for node in nodes {
+            copies.entry(node).or_default().extend(&digests);
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
-//! Adds a bundle to the cluster: verifies it, stores it on two nodes, and commits its row.
+//! Adds a whole bundle or a part to the cluster: verifies it, stores it on enough nodes, and commits its row.
 
 use std::{
     error::Error,
+    fmt::Display,
     fs::File,
     io::{Cursor, Read, Seek},
     os::unix::fs::FileExt as _,
@@ -11,7 +12,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use hodei_api_types::{convert::files, error};
-use hodei_bundle::{Hasher, Index, Summary};
+use hodei_bundle::{Index, Summary, parts::Verifier};
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::UploadRequest;
 use hodei_state::{
@@ -30,6 +31,7 @@ use tonic::Status;
 use super::{
     Bundles, CHUNK_BYTES, CLIENT_IDLE_TIMEOUT, Chunks, IDLE_TIMEOUT, QUORUM_TIMEOUT, SMALL_BYTES, SUSPECT_TIMEOUT,
     copy::MAX_BATCH_BUNDLES,
+    parts::{PartSender, wrong_owner},
     receive::{Answers, SmallBundle, data, ended_early, wrong_digest},
     with_timeout,
 };
@@ -38,8 +40,11 @@ use crate::{file::blocking, writer::SYNC_INTERVAL};
 /// The maximum number of small bundles that wait for a sync. When the queue is full, uploads wait.
 pub(super) const QUEUE_CAPACITY: usize = 256;
 
+/// What a part yields if it is read as a bundle.
+const NO_FOOTER: &str = "the bundle is damaged: it has no footer";
+
 /// Asks the sender for the bytes from an offset on.
-type RequestBytes = Box<dyn FnOnce(u64) -> Chunks + Send>;
+pub(super) type RequestBytes = Box<dyn FnOnce(u64) -> Chunks + Send>;
 
 /// Whether a small bundle waits for others to share its sync.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,9 +56,11 @@ enum Flush {
 /// A small bundle that waits to be stored.
 pub(super) struct QueuedBundle {
     small: SmallBundle,
+    /// A part has no index to check.
+    is_part: bool,
     flush: Flush,
-    /// Receives the node that holds the second copy.
-    reply: oneshot::Sender<Result<Option<NodeId>, Status>>,
+    /// Receives the other nodes that hold a copy.
+    reply: oneshot::Sender<Result<Vec<NodeId>, Status>>,
 }
 
 /// The sender of a bundle.
@@ -65,6 +72,14 @@ pub struct Uploader {
     pub caller: Option<Caller>,
     /// The user must send all bytes even if the cluster has them, because an upload gives the right to read the bundle.
     pub must_prove: bool,
+    /// Set if the upload is a part.
+    pub part: Option<PartSender>,
+}
+
+impl Uploader {
+    fn earlier_bytes(&self) -> u64 {
+        self.part.map_or(0, |part| part.earlier_bytes)
+    }
 }
 
 impl Bundles {
@@ -93,31 +108,17 @@ impl Bundles {
         file: File,
     ) -> BoxFuture<'_, Result<BundleInfo, Status>> {
         let info = files::bundle_info_from_summary(summary);
-        let size = summary.size;
-        let file = Arc::new(file);
-        let read = move |offset: u64| {
-            let file = file.clone();
-            let mut bytes = vec![0; CHUNK_BYTES.min(size - offset) as usize];
-            blocking(move || file.read_exact_at(&mut bytes, offset).map(|()| Bytes::from(bytes)))
-        };
-        let request_bytes = move |offset| -> Chunks {
-            stream::iter((offset..size).step_by(CHUNK_BYTES as usize)).then(read).map_err(error::internal).boxed()
-        };
-
-        async move {
-            self.ingest(info, Uploader { user, ..Uploader::default() }, Bytes::new(), Box::new(request_bytes))
-                .await
-                .map(|()| info)
-        }
-        .boxed()
+        let request_bytes = bytes_of_file(Arc::new(file), 0, summary.size);
+        let uploader = Uploader { user, ..Uploader::default() };
+        async move { self.ingest(info, uploader, Bytes::new(), request_bytes).await.map(|()| info) }.boxed()
     }
 
-    /// Makes a small bundle durable on two nodes. The caller must commit a command that records it within a minute.
+    /// Makes a small bundle durable on enough nodes. The caller must commit a command that records it within a minute.
     pub fn store_small(&self, info: BundleInfo, bytes: Bytes) -> BoxFuture<'_, Result<StoredBundle, Status>> {
         async move {
-            let second = self.ingest_small(SmallBundle { info, bytes }, Flush::Immediate).await?;
+            let others = self.ingest_small(SmallBundle::new(info, bytes), None, Flush::Immediate).await?;
             hodei_state::failpoint!("bundle::before-commit");
-            Ok(StoredBundle { info, holders: [self.hub.node()].into_iter().chain(second).collect() })
+            Ok(StoredBundle { info, holders: [self.hub.node()].into_iter().chain(others).collect() })
         }
         .boxed()
     }
@@ -138,7 +139,7 @@ impl Bundles {
     }
 
     /// Stores and records a bundle. `inline_bytes` is empty unless a small bundle came inline with the first request.
-    fn ingest(
+    pub(super) fn ingest(
         &self,
         info: BundleInfo,
         uploader: Uploader,
@@ -153,6 +154,20 @@ impl Bundles {
                 return Err(error::no_quorum("the upload could not be recorded"));
             }
 
+            if let Some(part) = uploader.part {
+                self.check_fit(part.bundle_bytes).await?;
+            }
+
+            // Another user's part must behave like an unknown digest, so it is refused only after its bytes.
+            if self.is_foreign_part(&info.digest, uploader.part) {
+                if inline_bytes.is_empty() {
+                    check_digest(request_bytes(0), info).await?;
+                } else {
+                    SmallBundle::new(info, inline_bytes).check()?;
+                }
+                return Err(if uploader.part.is_some() { wrong_owner() } else { invalid_bundle(&NO_FOOTER) });
+            }
+
             // An upload grants the right to read the bundle, so some users must prove that they have it. Verify
             // their bytes here, because the steps below request no bytes that are already stored.
             let mut is_replicated = self.is_replicated(info).await;
@@ -161,7 +176,7 @@ impl Bundles {
                     inline_bytes = with_timeout(IDLE_TIMEOUT, collect(request_bytes(0), info.size)).await?;
                     request_bytes = Box::new(bytes_consumed);
                 }
-                SmallBundle { info, bytes: inline_bytes.clone() }.check()?;
+                SmallBundle::new(info, inline_bytes.clone()).check()?;
             } else if uploader.must_prove && (is_replicated || self.is_stored_locally(info).await) {
                 check_digest(request_bytes(0), info).await?;
                 request_bytes = Box::new(bytes_consumed);
@@ -177,18 +192,20 @@ impl Bundles {
                 }
             }
 
-            // Store the bundle on this node and on one other.
-            let second_holder = if !inline_bytes.is_empty() {
-                self.ingest_small(SmallBundle { info, bytes: inline_bytes }, Flush::Batched).await?
-            } else if info.size <= SMALL_BYTES {
-                let bytes = with_timeout(IDLE_TIMEOUT, collect(request_bytes(0), info.size)).await?;
-                self.ingest_small(SmallBundle { info, bytes }, Flush::Batched).await?
-            } else {
+            // Store the bundle on this node and on others.
+            if inline_bytes.is_empty() && info.size <= SMALL_BYTES {
+                inline_bytes = with_timeout(IDLE_TIMEOUT, collect(request_bytes(0), info.size)).await?;
+                request_bytes = Box::new(bytes_consumed);
+            }
+            let others = if inline_bytes.is_empty() {
                 self.ingest_large(info, uploader, request_bytes).await?
+            } else {
+                let small = SmallBundle { info, bytes: inline_bytes, earlier_bytes: uploader.earlier_bytes() };
+                self.ingest_small(small, uploader.part, Flush::Batched).await?
             };
 
             hodei_state::failpoint!("bundle::before-commit");
-            self.add(info, uploader, [self.hub.node()].into_iter().chain(second_holder).collect()).await
+            self.add(info, uploader, [self.hub.node()].into_iter().chain(others).collect()).await
         }
         .boxed()
     }
@@ -196,7 +213,7 @@ impl Bundles {
     /// Whether enough nodes have a bundle, by this node's state.
     async fn is_replicated(&self, info: BundleInfo) -> bool {
         let state = self.hub.ledger().state();
-        let Some(bundle) = state.bundle(&info.digest).filter(|bundle| bundle.info == info) else { return false };
+        let Some(bundle) = state.bundle_or_part(&info.digest).filter(|row| row.info == info) else { return false };
 
         let is_stored_locally = self.is_stored_locally(info).await;
         let counts = |node: &&NodeId| {
@@ -206,7 +223,7 @@ impl Bundles {
                 self.is_recently_heard(&state, **node, SUSPECT_TIMEOUT)
             }
         };
-        state.holders(bundle).iter().filter(counts).count() >= self.wanted_copies(&state)
+        state.holders(bundle).iter().filter(counts).count() >= state.wanted_copies()
     }
 
     async fn is_stored_locally(&self, info: BundleInfo) -> bool {
@@ -218,7 +235,10 @@ impl Bundles {
     async fn add(&self, info: BundleInfo, uploader: Uploader, holders: Vec<NodeId>) -> Result<(), Status> {
         let user = uploader.user.filter(|_| self.hub.ledger().state().feature_level() >= TEAMS_LEVEL);
         let extensions = user.map(|user| Extensions::default().with(Command::UPLOADER, &user)).unwrap_or_default();
-        let command = Command::AddBundle { info, holders, extensions };
+        let command = match uploader.part {
+            Some(part) => part.command(info, holders),
+            None => Command::AddBundle { info, holders, extensions },
+        };
         self.hub.ledger().commit(command, Instant::now() + self.hub.extend_timeout(QUORUM_TIMEOUT)).await
     }
 
@@ -227,9 +247,9 @@ impl Bundles {
         info: BundleInfo,
         uploader: Uploader,
         request_bytes: RequestBytes,
-    ) -> Result<Option<NodeId>, Status> {
+    ) -> Result<Vec<NodeId>, Status> {
         let caller = uploader.caller.map(|caller| caller.to_string()).unwrap_or_default();
-        let reception = self.start_reception(info, caller).await?;
+        let reception = self.start_reception(info, caller, uploader.earlier_bytes()).await?;
         let source = reception.source.clone();
         let accepted = Notify::new();
 
@@ -243,24 +263,36 @@ impl Bundles {
                 chunk
             });
             self.receive(reception, chunks.boxed()).await?;
-            self.check_index(info).await
+            match uploader.part {
+                Some(part) => self.check_owner(info, part).await,
+                None => self.check_index(info).await,
+            }
         };
 
-        let ((), second) = futures::future::try_join(receiving, self.copy_large(&source, &accepted)).await?;
-        Ok(second)
+        let ((), others) = futures::future::try_join(receiving, self.copy_large(&source, &[], &accepted)).await?;
+        Ok(others)
     }
 
-    async fn ingest_small(&self, small: SmallBundle, flush: Flush) -> Result<Option<NodeId>, Status> {
+    async fn ingest_small(
+        &self,
+        small: SmallBundle,
+        part: Option<PartSender>,
+        flush: Flush,
+    ) -> Result<Vec<NodeId>, Status> {
         small.check()?;
+        if let Some(part) = part {
+            part.check_prefix(&small.bytes)?;
+        }
+
         let (reply, stored) = oneshot::channel();
         let storing = async {
-            let _ = self.shared.small.send(QueuedBundle { small, flush, reply }).await;
+            let _ = self.shared.small.send(QueuedBundle { small, is_part: part.is_some(), flush, reply }).await;
             stored.await.unwrap_or_else(|_| Err(error::unavailable("the node is stopping")))
         };
         with_timeout(IDLE_TIMEOUT, storing).await
     }
 
-    /// Stores small bundles on this node and another, in batches that share the syncs, a message and a Raft log entry.
+    /// Stores small bundles on this node and others, in batches that share the syncs, a message and a Raft log entry.
     ///
     /// The first bundle after an idle period is stored at once. Later ones wait for a full batch, a
     /// [`Flush::Immediate`] or the [`SYNC_INTERVAL`].
@@ -283,7 +315,7 @@ impl Bundles {
 
             let (bundles, replies): (Vec<_>, Vec<_>) =
                 checked.into_iter().map(|queued| (queued.small, queued.reply)).unzip();
-            let (local, remote) = tokio::join!(self.write_small(&bundles), self.copy_small(&bundles));
+            let (local, remote) = tokio::join!(self.write_small(&bundles), self.copy_small(&bundles, &[]));
             let stored = local.and(remote);
             for reply in replies {
                 let _ = reply.send(stored.clone());
@@ -294,14 +326,12 @@ impl Bundles {
     /// Rejects the bundles that fail [`Self::verify_index`], and returns the rest. Uses one thread for the whole batch.
     async fn reject_invalid(&self, batch: Vec<QueuedBundle>) -> Vec<QueuedBundle> {
         let bundles = self.clone();
-        let check = move |queued: QueuedBundle| match bundles
-            .verify_index(queued.small.info, Cursor::new(&queued.small.bytes))
-        {
-            Ok(()) => Some(queued),
-            Err(status) => {
-                let _ = queued.reply.send(Err(status));
-                None
-            }
+        let check = move |queued: QueuedBundle| {
+            let SmallBundle { info, bytes, .. } = &queued.small;
+            let checked = if queued.is_part { Ok(()) } else { bundles.verify_index(*info, Cursor::new(bytes)) };
+            let Err(status) = checked else { return Some(queued) };
+            let _ = queued.reply.send(Err(status));
+            None
         };
         blocking(move || Ok(batch.into_iter().filter_map(check).collect())).await.unwrap_or_default()
     }
@@ -321,19 +351,48 @@ impl Bundles {
     /// Checks that the bundle's index is valid and has the declared size and file count, which scheduling uses.
     /// Blocking.
     fn verify_index(&self, info: BundleInfo, bundle: impl Read + Seek) -> Result<(), Status> {
-        match Index::read(bundle).map(|index| (index.unpacked(), index.files())) {
-            Ok(totals) if totals == (info.unpacked, info.files.into()) => Ok(()),
-            Ok((unpacked, files)) => {
-                Err(error::invalid("bundle", format!("`unpacked` {unpacked} and `files` {files}, as in its index")))
-            }
-            Err(hodei_bundle::Error::Stream(error))
+        let index = Index::read(bundle).map_err(|error| self.index_error(error))?;
+        if index.has_parts() {
+            return Err(invalid_bundle(&"format 2 is uploaded in parts"));
+        }
+
+        let (unpacked, files) = (index.unpacked(), index.files());
+        if (unpacked, files) != (info.unpacked, info.files.into()) {
+            return Err(error::invalid(
+                "bundle",
+                format!("`unpacked` {unpacked} and `files` {files}, as in its index"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Tells an index that cannot be read now from an invalid one.
+    pub(super) fn index_error(&self, error: hodei_bundle::Error) -> Status {
+        match error {
+            hodei_bundle::Error::Stream(error)
                 if error.get_ref().is_some_and(<dyn Error + Send + Sync>::is::<Status>) =>
             {
-                Err(self.disk_error(&error))
+                self.disk_error(&error)
             }
-            Err(error) => Err(error::invalid("data", format!("a valid bundle ({error})"))),
+            error => invalid_bundle(&error),
         }
     }
+}
+
+fn invalid_bundle(reason: &dyn Display) -> Status {
+    error::invalid("data", format!("a valid bundle ({reason})"))
+}
+
+/// Supplies the `size` bytes that begin at the offset `start` of a file.
+pub(super) fn bytes_of_file(file: Arc<File>, start: u64, size: u64) -> RequestBytes {
+    let read = move |offset: u64| {
+        let file = file.clone();
+        let mut bytes = vec![0; CHUNK_BYTES.min(size - offset) as usize];
+        blocking(move || file.read_exact_at(&mut bytes, start + offset).map(|()| Bytes::from(bytes)))
+    };
+    Box::new(move |offset| {
+        stream::iter((offset..size).step_by(CHUNK_BYTES as usize)).then(read).map_err(error::internal).boxed()
+    })
 }
 
 /// Replaces a [`RequestBytes`] that verification has consumed. It fails, because the bytes cannot be requested twice.
@@ -343,7 +402,7 @@ fn bytes_consumed(_: u64) -> Chunks {
 
 /// Verifies the digest of a streamed bundle without storing it.
 async fn check_digest(mut chunks: Chunks, info: BundleInfo) -> Result<(), Status> {
-    let mut hasher = Hasher::new();
+    let mut hasher = Verifier::default();
     let mut len = 0;
     while len < info.size {
         let bytes = with_timeout(CLIENT_IDLE_TIMEOUT, chunks.try_next()).await?.ok_or_else(ended_early)?;

@@ -1,5 +1,7 @@
 //! Uploads, reads, repair and removal of bundles on three nodes.
 
+mod parts;
+
 use std::{fs, future::poll_fn, path::PathBuf, pin::pin};
 
 use bytes::Bytes;
@@ -59,7 +61,7 @@ impl Cluster {
 
     fn holders(&self, packed: &Packed) -> Vec<NodeId> {
         let state = self.0.replica.state();
-        state.bundle(&packed.info.digest).map(|bundle| state.holders(bundle)).unwrap_or_default()
+        state.bundle_or_part(&packed.info.digest).map(|bundle| state.holders(bundle)).unwrap_or_default()
     }
 
     fn file(&self, node: NodeId, packed: &Packed) -> PathBuf {
@@ -100,7 +102,7 @@ impl Cluster {
             length: 1,
             ..Default::default()
         };
-        let answer = self.node(node).serve(v1::ReadBundlesRequest { ranges: vec![range], attempt: None }).await;
+        let answer = self.node(node).serve(v1::ReadBundlesRequest { ranges: vec![range], ..Default::default() }).await;
         !answer.unwrap().ranges[0].data.is_empty()
     }
 

@@ -27,7 +27,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tonic::{Code, Status};
 
 use super::{
-    Archive,
+    Archive, dated,
     keys::MARKER_SUFFIX,
     pack::{self, Member, Task},
     record::Header,
@@ -124,7 +124,7 @@ impl Batch<'_> {
         // A task's small outputs go into the pack. All other outputs become separate objects.
         let mut packed_outputs = None;
         if let Some(info) = outputs.map(|output| output.bundle) {
-            if is_task && info.size <= MAX_MEMBER_BYTES as u64 {
+            if is_task && info.size <= MAX_MEMBER_BYTES as u64 && !self.has_parts(info) {
                 packed_outputs = self.read_small_bundle(info, id).await?;
                 task.is_complete = packed_outputs.is_some();
             } else {
@@ -193,6 +193,10 @@ impl Batch<'_> {
     /// supply the bundle, and it is counted as lost.
     pub async fn write_bundle(&self, info: BundleInfo) -> Result<bool, Interruption> {
         let key = self.archive.keys().bundle(&files::hex(&info.digest));
+        if self.has_parts(info) {
+            return self.write_parted_bundle(&key, info).await;
+        }
+
         let expected = Checksum { bytes: info.size, sha256: info.digest };
         if self.reuse(&key, expected).await? {
             return Ok(true);
@@ -201,7 +205,7 @@ impl Batch<'_> {
         let pieces = self.bundles.read(vec![Span::whole(info, None)]).map_err(Interruption::Failed);
         let _permit = self.acquire_permit(info.size > MAX_SMALL_OBJECT_BYTES).await;
         let store = self.archive.store()?;
-        let uploaded = self.upload(&key, pieces.boxed()).await?;
+        let uploaded = self.upload(&key, pieces.boxed(), info.size).await?;
 
         // Errors of the store were returned above. The remaining errors come from reading the bundle on the nodes.
         let read_error = match uploaded {
@@ -218,6 +222,30 @@ impl Batch<'_> {
         };
         self.lose_bundle(info, &read_error)?;
         Ok(false)
+    }
+
+    /// Like [`Self::write_bundle`], for the [dated form](hodei_bundle::dated). Its checksum is not known in advance, so
+    /// only a marker says that an existing object was verified.
+    async fn write_parted_bundle(&self, key: &str, info: BundleInfo) -> Result<bool, Interruption> {
+        let _permit = self.acquire_permit(info.size > MAX_SMALL_OBJECT_BYTES).await;
+        let store = self.archive.store()?;
+        let is_verified = store.size(key).await.map_err(store_error)?.is_some()
+            && store.size(&format!("{key}{MARKER_SUFFIX}")).await.map_err(store_error)?.is_some();
+
+        if !is_verified {
+            let content = dated::chunks(self.bundles.open(info, None)).map_err(Interruption::Failed);
+            match self.upload(key, content.boxed(), 3 * info.size).await? {
+                Ok(sent) => store.read_back(key, sent).await.map_err(store_error)?,
+                Err(Interruption::Failed(status)) => return self.lose_bundle(info, &status).map(|()| false),
+                Err(other) => return Err(other),
+            }
+        }
+        self.mark_used(key).await?;
+        Ok(true)
+    }
+
+    fn has_parts(&self, info: BundleInfo) -> bool {
+        self.state.bundle(&info.digest).is_some_and(|bundle| bundle.has_parts())
     }
 
     /// Returns whether the archive already has a bundle, and if so renews its marker.
@@ -278,18 +306,23 @@ impl Batch<'_> {
     }
 
     async fn write_without_permit(&self, key: &str, content: Content<'_>) -> Result<(), Interruption> {
-        let sent = self.upload(key, content).await??;
+        let sent = self.upload(key, content, 0).await??;
         Ok(self.archive.store()?.read_back(key, sent).await.map_err(store_error)?)
     }
 
     /// Streams `content` to the store. The outer error comes from the store, and the inner error from `content`.
-    async fn upload(&self, key: &str, content: Content<'_>) -> Result<Result<Checksum, Interruption>, Status> {
+    async fn upload(
+        &self,
+        key: &str,
+        content: Content<'_>,
+        max_len: u64,
+    ) -> Result<Result<Checksum, Interruption>, Status> {
         let mut interruption = None;
         let pieces = content.map_err(|reason| {
             interruption = Some(reason);
             "the content cannot be read".to_owned()
         });
-        let sent = self.archive.store()?.put_stream(key, pieces.boxed()).await;
+        let sent = self.archive.store()?.put_stream(key, pieces.boxed(), max_len).await;
         match interruption {
             Some(interruption) => Ok(Err(interruption)),
             None => sent.map(Ok).map_err(store_error),

@@ -1,6 +1,6 @@
 //! Lists and reads the bundles of archived jobs.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures::{
@@ -8,12 +8,31 @@ use futures::{
     future::{BoxFuture, OptionFuture},
 };
 use hodei_api_types::convert::files::hex;
+use hodei_bundle::dated::{self, Layout};
 use hodei_logs::bundles::BundleArchive;
 use hodei_proto::v1::{self, PlacedBundle};
 use hodei_state::{files::Digest, ids::JobId};
 use tonic::Status;
 
-use super::{Archive, ArchivedJob, Extent};
+use super::{Archive, ArchivedJob, Extent, damaged};
+
+/// Where a bundle's bytes are.
+#[derive(Clone)]
+pub(super) struct ArchivedBundle {
+    extent: Extent,
+    /// Set for a bundle with parts, whose bytes are spread over the extent.
+    layout: Option<Arc<Layout>>,
+}
+
+impl ArchivedBundle {
+    fn whole(extent: Extent) -> Self {
+        Self { extent, layout: None }
+    }
+
+    fn size(&self) -> u64 {
+        self.layout.as_ref().map_or(self.extent.len(), |layout| layout.bundle_size())
+    }
+}
 
 fn placed(bundle: &v1::Bundle, owner: JobId, folder: String) -> PlacedBundle {
     PlacedBundle { bundle: Some(bundle.clone()), job_id: owner.to_string(), folder, ..PlacedBundle::default() }
@@ -71,21 +90,23 @@ impl Archive {
     }
 
     /// Finds a bundle, as a separate object or inside a pack. `owner` is the job, task or array that it belongs to.
-    async fn locate(&self, owner: JobId, digest: String) -> Result<Option<Extent>, Status> {
-        let cached = || self.0.bundles.get(&digest).or_else(|| self.0.packs.find(|_, pack| pack.bundle(&digest)));
-        if let Some(extent) = cached() {
-            return Ok(Some(extent));
+    async fn locate(&self, owner: JobId, digest: String) -> Result<Option<ArchivedBundle>, Status> {
+        let packed = || self.0.packs.find(|_, pack| pack.bundle(&digest)).map(ArchivedBundle::whole);
+        let cached = || self.0.bundles.get(&digest).or_else(packed);
+        if let Some(bundle) = cached() {
+            return Ok(Some(bundle));
         }
 
         // A concurrent search may fill the cache while this one waits for the lock.
         let _one_at_a_time = self.0.search_lock.lock().await;
-        if let Some(extent) = cached() {
-            return Ok(Some(extent));
+        if let Some(bundle) = cached() {
+            return Ok(Some(bundle));
         }
 
         if let Some(extent) = self.object_extent(self.keys().bundle(&digest)).await? {
-            self.0.bundles.put(digest, extent.clone(), 1);
-            return Ok(Some(extent));
+            let bundle = ArchivedBundle { layout: self.layout(&extent).await?.map(Arc::new), extent };
+            self.0.bundles.put(digest, bundle.clone(), 1);
+            return Ok(Some(bundle));
         }
 
         let mut packs = self.packs_near(owner).await?;
@@ -94,23 +115,51 @@ impl Archive {
         packs.rotate_left(last_used.unwrap_or_default());
         for object in &packs {
             if let Some(extent) = self.pack(object).await?.bundle(&digest) {
-                return Ok(Some(extent));
+                return Ok(Some(ArchivedBundle::whole(extent)));
             }
         }
         Ok(None)
+    }
+
+    /// The size of a bundle, if the archive has it and it has parts.
+    pub async fn size_if_parted(&self, job: JobId, digest: Digest) -> Result<Option<u64>, Status> {
+        let bundle = self.locate(job, hex(&digest)).await?;
+        Ok(bundle.filter(|bundle| bundle.layout.is_some()).map(|bundle| bundle.size()))
+    }
+
+    /// `None` if the object is a bundle of format 1.
+    async fn layout(&self, object: &Extent) -> Result<Option<Layout>, Status> {
+        let invalid = |error: hodei_bundle::Error| damaged(&object.key, error);
+        let size = object.len();
+        let footer = self.read_within(object, size.saturating_sub(dated::FOOTER_LEN as u64)..size).await?;
+        let Some(range) = Layout::locate(&footer, size).map_err(invalid)? else { return Ok(None) };
+        Layout::parse(&self.read_within(object, range).await?).map(Some).map_err(invalid)
+    }
+
+    /// Reads a range of an extent, as far as the extent reaches.
+    async fn read_within(&self, extent: &Extent, range: Range<u64>) -> Result<Vec<u8>, Status> {
+        let [start, end] = [range.start, range.end].map(|offset| extent.range.start + offset.min(extent.len()));
+        let mut rest = Extent { range: start..end, ..extent.clone() };
+
+        let mut bytes = Vec::new();
+        while !rest.range.is_empty() {
+            bytes.extend_from_slice(&self.read_chunk(&mut rest).await?);
+        }
+        Ok(bytes)
     }
 }
 
 impl BundleArchive for Archive {
     fn read(&self, job: JobId, digest: Digest, range: Range<u64>) -> BoxFuture<'_, Result<Option<Bytes>, Status>> {
         async move {
-            let Some(mut extent) = self.locate(job, hex(&digest)).await? else { return Ok(None) };
-            let [start, end] = [range.start, range.end].map(|offset| extent.range.start + offset.min(extent.len()));
-            extent.range = start..end;
+            let Some(ArchivedBundle { extent, layout }) = self.locate(job, hex(&digest)).await? else {
+                return Ok(None);
+            };
+            let Some(layout) = layout else { return Ok(Some(self.read_within(&extent, range).await?.into())) };
 
             let mut bytes = Vec::new();
-            while !extent.range.is_empty() {
-                bytes.extend_from_slice(&self.read_chunk(&mut extent).await?);
+            for range in layout.ranges(range) {
+                bytes.extend(self.read_within(&extent, range).await?);
             }
             Ok(Some(bytes.into()))
         }
@@ -118,6 +167,6 @@ impl BundleArchive for Archive {
     }
 
     fn size(&self, job: JobId, digest: Digest) -> BoxFuture<'_, Result<Option<u64>, Status>> {
-        async move { Ok(self.locate(job, hex(&digest)).await?.map(|extent| extent.len())) }.boxed()
+        async move { Ok(self.locate(job, hex(&digest)).await?.map(|bundle| bundle.size())) }.boxed()
     }
 }

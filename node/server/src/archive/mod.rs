@@ -9,13 +9,14 @@
 //! CLUSTER/archive.toml                        the archive's metadata ([`ledger`])
 //! CLUSTER/jobs/7f/JOB.jsonl.zst               a job and its logs ([`record`])
 //! CLUSTER/tasks/c3/TIME/ARRAY_1_900_….zst     the records and small outputs of many tasks ([`pack`])
-//! CLUSTER/bundles/9a/DIGEST.tar.zst           an upload, or outputs
+//! CLUSTER/bundles/9a/DIGEST.tar.zst           an upload, or outputs; with parts, in the form of [`hodei_bundle::dated`]
 //! CLUSTER/…/NAME.used                         when a later job has last referred to NAME ([`expiry`])
 //! ```
 
 mod archiver;
 mod batch;
 mod bundles;
+mod dated;
 mod expiry;
 mod find;
 mod flush;
@@ -45,7 +46,7 @@ use tokio::sync::OnceCell;
 use tonic::Status;
 
 pub use self::{archiver::Archiver, find::ArchivedJob, flush::Flusher};
-use self::{flush::Flushes, keys::Keys, lru::LruCache, pack::Pack};
+use self::{bundles::ArchivedBundle, flush::Flushes, keys::Keys, lru::LruCache, pack::Pack};
 use crate::{config::archive::ArchiveConfig, error};
 
 /// How long to wait for the archive before falling back to the nodes, for a job that is still in the state.
@@ -72,7 +73,7 @@ struct Inner {
     blocks: LruCache<(String, u64, u64), Arc<OnceCell<Bytes>>>,
     packs: LruCache<String, Arc<Pack>>,
     /// Cached locations of bundles, by digest.
-    bundles: LruCache<String, Extent>,
+    bundles: LruCache<String, ArchivedBundle>,
     /// Held while searching for a bundle, so that parallel reads of one pack list the store only once.
     search_lock: tokio::sync::Mutex<()>,
     status: Mutex<ArchiveStatus>,

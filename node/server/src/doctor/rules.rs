@@ -146,7 +146,7 @@ fn differing_settings(settings: &[(NodeId, u64)], table: &str, other: &str) -> O
     Some(finding(&format!("{table}_settings"), Warning, String::new(), message, "systemctl restart hodei-node"))
 }
 
-/// Reports bundles with no copy or only one. A copy on a silent node counts until [`MEMBER_SILENCE_TIMEOUT`], when the
+/// Reports bundles and parts with too few copies. A copy on a silent node counts until [`MEMBER_SILENCE_TIMEOUT`], when the
 /// other nodes start to replace it.
 fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
     let is_alive = |node: &&NodeId| (facts.silent)(**node) <= MEMBER_SILENCE_TIMEOUT;
@@ -177,6 +177,16 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
             have(single)
         );
         findings.push(finding("files_one_copy", Warning, String::new(), message, "hodei-node cluster status"));
+    }
+
+    let wanted = facts.state.wanted_copies();
+    let few: usize = (2..wanted).map(count_with_copies).sum();
+    if few > 0 {
+        let message = format!(
+            "{} fewer than {wanted} copies; the others need further nodes that answer and have disk space",
+            have(few)
+        );
+        findings.push(finding("files_few_copies", Warning, String::new(), message, "hodei-node cluster status"));
     }
     findings
 }

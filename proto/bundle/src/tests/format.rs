@@ -5,7 +5,8 @@ use rand::seq::IndexedRandom;
 
 use super::*;
 use crate::entry::{Meta, path_of};
-use crate::index::{FRAME_LEN, IndexWriter};
+use crate::frames::{FRAME_LEN, FrameLens};
+use crate::index::{Format, IndexWriter};
 use crate::writer::Writer;
 
 /// Names around the lengths where a tar header grows, and around `/` in the order of bytes.
@@ -95,11 +96,11 @@ fn plain_index(entries: &[(&str, Meta)]) -> Vec<u8> {
     for (path, meta) in entries {
         index.add(Path::new(path), meta);
     }
-    index.finish(&[100])
+    index.finish(Format::Whole, &[FrameLens(100, 0)])
 }
 
 fn parse(plain: &[u8]) -> Result<Index> {
-    Index::parse(&zstd::bulk::compress(plain, 1).unwrap())
+    Index::parse(Format::Whole, &zstd::bulk::compress(plain, 1).unwrap())
 }
 
 #[test]
@@ -129,11 +130,30 @@ fn an_index_with_a_good_checksum_is_still_checked() {
 }
 
 #[test]
+fn the_frames_of_format_2_must_cover_the_tar_exactly() {
+    let parse = |plain_lens: &[u32]| {
+        let mut index = IndexWriter::new();
+        index.add(Path::new("a"), &meta(Kind::File, FRAME_LEN as u64));
+        let frames: Vec<_> = plain_lens.iter().map(|len| FrameLens(100, *len)).collect();
+        Index::parse(Format::Parts, &zstd::bulk::compress(&index.finish(Format::Parts, &frames), 1).unwrap())
+    };
+
+    let full = FRAME_LEN as u32;
+    assert!(parse(&[512, full, 1_024]).unwrap().has_parts());
+    refused(parse(&[512, full]), "ends too early");
+    refused(parse(&[512, full, 1_025]), "too long");
+    refused(parse(&[512, full + 1, 1_023]), "too long");
+    refused(parse(&[512, 0, full, 1_024]), "empty");
+    refused(parse(&[512, full, 1_024, 1]), "too many frames");
+}
+
+#[test]
 fn a_frame_cannot_give_more_than_the_index_declares() {
     let frame = zstd::bulk::compress(&vec![0; 4 * FRAME_LEN], 1).unwrap();
     let mut index = IndexWriter::new();
     index.add(Path::new("a"), &meta(Kind::File, 1));
-    let trailer = index::trailer(&zstd::bulk::compress(&index.finish(&[frame.len() as u32]), 1).unwrap());
+    let index = index.finish(Format::Whole, &[FrameLens(frame.len() as u32, 0)]);
+    let trailer = index::trailer(Format::Whole, &zstd::bulk::compress(&index, 1).unwrap());
     let to = folder(&[]);
     assert!(refused(unpack_all(&[frame, trailer].concat(), to.path()), "frame 0").is_damaged());
     assert!(look(to.path()).is_empty());
@@ -152,7 +172,7 @@ fn the_format_is_fixed() {
         writer.add(Path::new(path), &meta, &b"hi"[..], Error::Stream).unwrap();
     }
     writer.finish().unwrap();
-    let range = Index::locate(&bundle[bundle.len() - FOOTER_LEN..], bundle.len() as u64).unwrap();
+    let (_, range) = Index::locate(&bundle[bundle.len() - FOOTER_LEN..], bundle.len() as u64).unwrap();
     let index = zstd::decode_all(&bundle[range.start as usize..range.end as usize]).unwrap();
     let plain =
         [&zstd::decode_all(&bundle[..]).unwrap(), &index[..index.len() - 4], &bundle[bundle.len() - 12..]].concat();

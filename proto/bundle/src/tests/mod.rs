@@ -2,6 +2,7 @@
 
 mod format;
 mod opened;
+mod parts;
 mod patterns;
 mod selecting;
 mod tars;

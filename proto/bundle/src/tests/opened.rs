@@ -55,7 +55,7 @@ fn a_copy_stands_in_for_a_file_that_is_written() {
     fs::write(root.path().join("log"), "longer").unwrap();
 
     let mut bytes = Vec::new();
-    opened.pack(&mut bytes, &|_| Some(Box::new(&b"old"[..]))).unwrap();
+    opened.pack(&mut bytes, &|_| Some(Snapshot::Memory(b"old"))).unwrap();
     let restored = tempdir().unwrap();
     unpack(Cursor::new(bytes), restored.path(), &UnpackOptions::default(), &mut |_| {}).unwrap();
     assert_eq!(fs::read_to_string(restored.path().join("log")).unwrap(), "old");

@@ -134,8 +134,14 @@ fn too_many_bytes_are_refused_with_the_largest_files() {
     let message =
         "the files have 11.1 GiB, and the limit is 10.0 GiB; the largest: b (7.0 GiB), a (4.0 GiB), small (5 B)";
     let mut selection = Selection::default();
-    let added = ["small", "a", "b"].iter().try_for_each(|name| selection.add_path(&root.path().join(name)));
-    assert!(refused(added, message).is_too_large());
+    for name in ["small", "a", "b"] {
+        selection.add_path(&root.path().join(name)).unwrap();
+    }
+    assert!(refused(pack(&selection, Vec::new(), &mut |_| {}), message).is_too_large());
+
+    File::create(root.path().join("c")).unwrap().set_len(1_020 << 30).unwrap();
+    let message = "the files have 1031.1 GiB, and the limit is 1024.0 GiB; the largest: c (1020.0 GiB), b";
+    assert!(refused(selection.add_path(&root.path().join("c")), message).is_too_large());
 }
 
 #[test]

@@ -93,6 +93,7 @@ fn required_right(command: &Command) -> Right<'_> {
         | Command::ScheduleFired(_)
         | Command::SettleRuns(_)
         | Command::AddBundle { .. }
+        | Command::Parts(_)
         | Command::PlaceBundles { .. }
         | Command::MarkArchived { .. }
         | Command::RemoveNotification { .. }

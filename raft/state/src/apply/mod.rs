@@ -259,6 +259,7 @@ impl State {
             Command::AddBundle { info, holders, extensions } => {
                 self.add_bundle(info, holders, extensions.get(Command::UPLOADER)?)
             }
+            Command::Parts(command) => self.change_parts(command),
             Command::PlaceBundles { node, added, lost, extensions: _ } => self.place_bundles(*node, added, lost),
             Command::Retention(command) => self.change_retention(context, command),
             Command::RemoveFiles { extensions: _ } => Ok(self.remove_files()),

@@ -164,6 +164,7 @@ impl Command {
             Self::StartRound { .. } => 5,
             Self::ChangeScheduler(_) => 6,
             Self::MarkJob(_) => MARK_LEVEL,
+            Self::Parts(_) => crate::model::parts::PARTS_LEVEL,
             Self::Gpus(_) => crate::model::gpus::GPUS_LEVEL,
             Self::SaveShares(_) => crate::model::shares::SAVED_SHARES_LEVEL,
             Self::SaveHistory(_) => crate::model::history::HISTORY_LEVEL,

@@ -9,6 +9,7 @@ mod jobs;
 pub mod level;
 mod members;
 mod once;
+mod parts;
 mod pipelines;
 mod providers;
 mod retention;
@@ -45,6 +46,7 @@ pub use gpus::GpuCommand;
 pub use jobs::{Clearance, MarkJob, PutLimit, RemoveByName, SetPriority, UpdateJob};
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
 pub use once::Once;
+pub use parts::PartsCommand;
 pub use pipelines::{CreatePipeline, StartJob, StartPipeline};
 pub use providers::{OrderWorker, PutPool, PutProvider, SaveServiceOutput};
 pub use retention::RetentionCommand;
@@ -529,6 +531,8 @@ pub enum Command {
     Gpus(Box<GpuCommand>),
     /// Stores the leader's recent usage for its successor ([`crate::shares`]). Needs feature level 8.
     SaveShares(Box<SaveShares>),
+    /// Stores, joins or releases parts of bundles ([`crate::parts`]). Needs feature level 8.
+    Parts(Box<PartsCommand>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

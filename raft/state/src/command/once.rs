@@ -95,6 +95,7 @@ impl Command {
             | Self::CreatePipeline(_)
             | Self::StartPipeline(_)
             | Self::AddBundle { .. }
+            | Self::Parts(_)
             // No later command can reverse these.
             | Self::SetFeatureLevel { .. }
             | Self::RemoveNode { .. }

@@ -12,8 +12,8 @@ mod workflows;
 
 pub use cluster::{clock_step, events, notification, registry, request, retention};
 pub use jobs::{
-    array, captured, checkpoint, files, gang, history, interactive, job, mark, progress, service, spec, start_time,
-    timeout,
+    array, captured, checkpoint, files, gang, history, interactive, job, mark, parts, progress, service, spec,
+    start_time, timeout,
 };
 pub use scheduling::{borrowing, fit, footprint, gpu_fraction, limit, score, shares, usage};
 pub use security::{access, ca, key, secret, secret_link, secrets_key, team};

@@ -268,6 +268,7 @@ impl State {
         self.indexes.set_attempt(&attempt, self.job_options.get(&job_id), || spec.zip(footprint));
         if !attempt.is_live() {
             self.uploading.remove(&key, &mut self.dirty);
+            self.release_parts_of(key);
         }
         self.attempts.put(key, attempt, &mut self.dirty);
     }

@@ -6,6 +6,7 @@ mod checkpoints;
 mod gpus;
 pub mod histories;
 mod marks;
+mod parts;
 mod repairs;
 mod requests;
 mod services;
@@ -19,7 +20,7 @@ use hodei_state::{
 use super::{ADMIN, History};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "7dc98aa8887aa125a4c3f217e337eb6c";
+pub const HASH: &str = "db4907611d1ae06efa8f1724b6e55fda";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
@@ -38,6 +39,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     checkpoints::add(&mut history);
     histories::add(&mut history);
     services::add(&mut history);
+    parts::add(&mut history);
     shares::add(&mut history);
     gpus::add(&mut history);
     repairs::add(&mut history);

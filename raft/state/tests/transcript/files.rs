@@ -5,10 +5,10 @@ use std::{error::Error, fmt::Write as _};
 use hodei_state::{
     State,
     checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, Resume},
-    command::{Command, Envelope, JobFinished, SaveCheckpoint, StartJob, SubmitWithOptions},
+    command::{Command, Envelope, JobFinished, PartsCommand, SaveCheckpoint, StartJob, SubmitWithOptions},
     extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, Output},
-    ids::{Caller, JobId, Millis},
+    ids::{Caller, JobId, Millis, UserId},
 };
 
 use super::{names, parse::Arguments};
@@ -38,6 +38,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             let (added, lost) = (digests(arguments, "added")?, digests(arguments, "lost")?);
             Command::PlaceBundles { node: names::node(arguments.word(0)?)?, added, lost, extensions }
         }
+        "store-part" | "join" | "release-parts" => Command::Parts(Box::new(parts(arguments)?)),
         "remove-files" => Command::RemoveFiles { extensions },
         "process-ended" => {
             let (attempt, by) = (arguments.attempt(arguments.word(0)?)?, names::session_ref(arguments.word(1)?)?);
@@ -51,6 +52,31 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
         _ => return super::limits::envelope(arguments),
     };
     Ok(Some(Envelope { caller: names::caller(arguments.text("by").unwrap_or("n1"))?, command }))
+}
+
+/// store-part B NODE… [job=J attempt=N] | join B PART… [bytes=N] | release-parts B…; all with [owner=N]. A part has
+/// 100 bytes.
+fn parts(arguments: &Arguments<'_>) -> Parsed<PartsCommand> {
+    let owner = UserId(arguments.number::<u64>("owner", 1)?.into());
+    let first = digest(arguments.word(0)?)?;
+    let others = &arguments.words()[1..];
+    let as_digests = || others.iter().map(|name| digest(name)).collect::<Parsed<Vec<_>>>();
+    let extensions = Extensions::default();
+
+    Ok(match arguments.line.name.as_str() {
+        "store-part" => {
+            let holders = others.iter().map(|name| names::node(name)).collect::<Parsed<_>>()?;
+            let job = arguments.text("job").map(names::job).transpose()?;
+            let attempt = job.zip(Some(arguments.number("attempt", 1)?));
+            PartsCommand::Store { digest: first, size: 100, holders, owner, attempt, extensions }
+        }
+        "join" => {
+            let unpacked = arguments.number("bytes", 9 << 20)?;
+            let info = BundleInfo { digest: first, size: 100 * others.len() as u64, unpacked, files: 1 };
+            PartsCommand::Join { info, parts: as_digests()?, owner, uploader: None, extensions }
+        }
+        _ => PartsCommand::Release { parts: [vec![first], as_digests()?].concat(), extensions },
+    })
 }
 
 /// save ATTEMPT W/S SEQUENCE [bundle=B] [doubt=probation|unconfirmed] [error=TEXT] [failing=true]
@@ -143,6 +169,7 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<S
         "bundles" => {
             list(state.bundles().map(|bundle| format!("{} on {:?}", name(&bundle.info.digest), state.holders(bundle))))
         }
+        "lost-bundles" => list(all().filter(|digest| state.is_bundle_lost(digest)).map(|digest| name(&digest))),
         "copies" => {
             let short = state.bundles_held(|holders| holders.len() == 1).map(|bundle| name(&bundle.info.digest));
             let node = names::node(arguments.word(0)?)?;

@@ -13,21 +13,21 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
-    io::{self, Read, Seek as _},
+    io,
     os::unix::fs::FileExt as _,
     path::Path,
     thread,
     time::Duration,
 };
 
-use hodei_bundle::{Error, OpenedDir, OpenedEntry};
+use hodei_bundle::{Error, OpenedDir, OpenedEntry, Snapshot};
 
 use super::{
     activity::Activity,
     copy::FileCopy,
     directories::Directories,
     schedule::{self, Demand, QUIET_PERIOD},
-    task::{Content, Instant, LimitedWriter, Processes, SaveError, Space},
+    task::{Content, Instant, Processes, SaveError, Target},
 };
 use crate::{
     attempts::files::{TransferError, scratch_file, task::truncated},
@@ -54,7 +54,7 @@ pub(super) struct Capture<'a> {
     private: &'a Path,
     activity: Activity,
     demand: Demand,
-    space: Space,
+    target: Target,
     /// The connection to the watchdog; `None` if the watchdog cannot freeze the job.
     pause: Option<Socket>,
     /// The inodes of the files that have spoiled a try.
@@ -78,7 +78,7 @@ impl<'a> Capture<'a> {
         private: &'a Path,
         activity: Activity,
         demand: Demand,
-        space: Space,
+        target: Target,
         pause: Option<Socket>,
     ) -> Self {
         Self {
@@ -86,7 +86,7 @@ impl<'a> Capture<'a> {
             private,
             activity,
             demand,
-            space,
+            target,
             pause: pause.filter(Socket::is_open),
             modified: BTreeSet::new(),
             small: BTreeMap::new(),
@@ -95,7 +95,7 @@ impl<'a> Capture<'a> {
         }
     }
 
-    pub fn pack(mut self, mut file: &File) -> Result<Content, SaveError> {
+    pub fn pack(mut self, file: &File) -> Result<Content, SaveError> {
         for number in 1..=MAX_TRIES {
             let frozen_copy = if number == MAX_TRIES { FrozenCopy::Whole } else { FrozenCopy::ChangedParts };
             if frozen_copy == FrozenCopy::ChangedParts && self.pause.is_some() {
@@ -104,12 +104,9 @@ impl<'a> Capture<'a> {
             let (opened, instant) = self.take_instant(frozen_copy)?;
 
             if self.complete_copies(&opened)? {
-                file.set_len(0)?;
-                file.rewind()?;
-                let mut out = LimitedWriter { file, remaining: self.space.bytes };
-                match opened.pack(&mut out, &|entry| self.copy_of(entry)) {
-                    Ok(summary) => {
-                        let bundle = Some((summary.digest.to_string(), summary.size));
+                match self.target.pack(&opened, file, &|entry| self.copy_of(entry)) {
+                    Ok(packed) => {
+                        let bundle = Some(packed);
                         return Ok(Content { bundle, instant: Some(instant), ..self.directories.describe(&opened) });
                     }
                     Err(Error::Changed(_)) => {}
@@ -223,15 +220,10 @@ impl<'a> Capture<'a> {
         Ok(is_exact)
     }
 
-    fn copy_of(&self, entry: OpenedEntry<'_>) -> Option<Box<dyn Read + '_>> {
-        if let Some(bytes) = self.small.get(&entry.inode()) {
-            return Some(Box::new(bytes.as_slice()));
-        }
-
-        // Hard links share a copy. If the rewind fails, so does the packing, because the copy is too short.
-        let mut content = self.large.get(&entry.inode())?.content();
-        let _ = content.rewind();
-        Some(Box::new(content))
+    /// Hard links share a copy.
+    fn copy_of(&self, entry: OpenedEntry<'_>) -> Option<Snapshot<'_>> {
+        let in_memory = self.small.get(&entry.inode()).map(|bytes| Snapshot::Memory(bytes));
+        in_memory.or_else(|| Some(Snapshot::File(self.large.get(&entry.inode())?.content())))
     }
 
     /// Returns whether the entry is a file that fits into memory.
@@ -247,9 +239,11 @@ impl<'a> Capture<'a> {
     }
 
     fn new_copy(&mut self, entry: OpenedEntry<'_>) -> Result<FileCopy, SaveError> {
-        self.space.bytes = self.space.bytes.checked_sub(entry.size()).ok_or_else(|| self.directories.no_space())?;
+        self.target.space.bytes =
+            self.target.space.bytes.checked_sub(entry.size()).ok_or_else(|| self.directories.no_space())?;
         let original = entry.file().expect("only files change").try_clone()?;
-        let copy = if self.space.is_on_disk { scratch_file(self.private)? } else { memory_file(c"hodei-copy", &[])? };
+        let copy =
+            if self.target.space.is_on_disk { scratch_file(self.private)? } else { memory_file(c"hodei-copy", &[])? };
         Ok(FileCopy::new(original, copy))
     }
 

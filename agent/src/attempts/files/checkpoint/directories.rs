@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_bundle::{Error, OpenedDir, OpenedEntry, Selection};
+use hodei_bundle::{Error, OpenedDir, OpenedEntry, Selection, is_open_for_writing};
 
 use super::{
     activity::{Entry, Role},
@@ -21,7 +21,7 @@ use crate::{
     },
     host::{
         job_dir,
-        writers::{is_database, is_journal, is_open_for_writing},
+        sqlite::{is_database, is_journal},
     },
 };
 

@@ -1,31 +1,38 @@
 //! The steps of one save: packing the directories, uploading the bundle, and recording it in the cluster's state.
 
-use std::{fs::File, io, sync::Arc};
+use std::{fs::File, sync::Arc, time::Duration};
 
+use hodei_bundle::{MAX_WHOLE_UNPACKED, parts::MAX_WHOLE_BYTES};
 use hodei_proto::v1::{Bundle, CheckpointKind, SaveCheckpointRequest};
-use tokio_util::sync::CancellationToken;
+use parking_lot::Mutex;
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::{
     activity::Activity,
     schedule::Demand,
-    task::{Action, Content, Helper, Instant, SaveError, Space},
+    task::{Action, Content, Helper, Instant, Packed, SaveError, Target},
 };
 use crate::{
     attempts::{
         attempt::Attempt,
-        files::{Files, TransferError, nodes::Purpose, outputs, scratch_file, task::MAX_MEMORY_BYTES},
+        files::{
+            Files, TransferError, cancellable,
+            nodes::{self, Purpose},
+            outputs,
+            parts::{self, PartTransfer, Portion},
+            stage::{SentParts, create_bundle_file},
+        },
     },
-    host::{
-        blocking_queue::blocking, clock::BootTime, disk::memory_file, metrics::free_memory, shortage::spare_disk_space,
-        socket::Socket,
-    },
+    host::{clock::BootTime, socket::Socket},
     store::checkpoint::Fingerprint,
 };
 
 const SAVE_CHECKPOINT: &str = "/hodei.v1.FileService/SaveCheckpoint";
-/// A bundle in memory takes at most a quarter of the free memory, which jobs may still need.
-const FREE_MEMORY_DIVISOR: u64 = 4;
+/// How long a capture waits to hear which parts the nodes still have. A stop may be waiting for it.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+/// A save gives up when it has sent its files' size this many times ahead.
+const MAX_RESENT_FACTOR: u64 = 3;
 
 /// Takes an attempt's checkpoints to the cluster. Dropping any of its futures cancels that step.
 #[derive(Clone)]
@@ -33,6 +40,8 @@ pub(super) struct Uploader {
     pub files: Arc<Files>,
     pub attempt: Arc<Attempt>,
     pub helper: Helper,
+    /// The parts of the last checkpoint that had any.
+    sent: Arc<Mutex<Option<SentParts>>>,
 }
 
 pub(super) struct PackedCheckpoint {
@@ -41,27 +50,38 @@ pub(super) struct PackedCheckpoint {
     pub instant: Option<Instant>,
     /// The [open files](Activity::open_files) when the capture began.
     pub open_files: Vec<String>,
-    bundle: Bundle,
-    content: outputs::Content,
+    payload: Payload,
+}
+
+enum Payload {
+    Whole(Bundle, outputs::Content),
+    Parts(PartTransfer, Portion),
 }
 
 impl PackedCheckpoint {
-    /// Blocking.
-    fn new(content: Content, file: File) -> Result<Self, SaveError> {
+    /// `transfer` is the one whose parts the task was told of. Blocking.
+    fn new(content: Content, file: File, transfer: Option<PartTransfer>) -> Result<Self, SaveError> {
         let Content { fingerprint, files, bytes, bundle, instant, .. } = content;
-        let Some((digest, size)) = bundle.filter(|_| files > 0) else {
-            return Err(SaveError::Busy("the job has removed its files".to_owned()));
+        let payload = match (bundle.filter(|_| files > 0), transfer) {
+            (Some(Packed::Whole { digest, size }), _) => {
+                let bundle = Bundle { digest, size, unpacked: bytes, files: u32::try_from(files).unwrap_or(u32::MAX) };
+                Payload::Whole(bundle, outputs::Content::of(file, size)?)
+            }
+            (Some(Packed::Parts(offset)), Some(transfer)) => Payload::Parts(transfer, Portion::read(file, offset)?),
+            _ => return Err(SaveError::Busy("the job has removed its files".to_owned())),
         };
-
-        let bundle = Bundle { digest, size, unpacked: bytes, files: u32::try_from(files).unwrap_or(u32::MAX) };
-        Ok(Self { fingerprint, instant, open_files: Vec::new(), bundle, content: outputs::Content::of(file, size)? })
+        Ok(Self { fingerprint, instant, open_files: Vec::new(), payload })
     }
 }
 
 impl Uploader {
-    /// Packs what the job has left. Its files had `expected_bytes` when they were inspected.
-    pub async fn pack(&self, expected_bytes: u64) -> Result<PackedCheckpoint, SaveError> {
-        self.run(Action::Pack, None, expected_bytes).await
+    pub fn new(files: &Arc<Files>, attempt: &Arc<Attempt>, helper: Helper) -> Self {
+        Self { files: Arc::clone(files), attempt: Arc::clone(attempt), helper, sent: Arc::default() }
+    }
+
+    /// Packs what the job has left. Its files had `bytes` when they were inspected.
+    pub async fn pack(&self, bytes: u64) -> Result<PackedCheckpoint, SaveError> {
+        self.run(&Action::Pack, None, (bytes, 0), Purpose::FinalCheckpoint).await
     }
 
     /// Packs the directories of the running job. `pause` is the connection over which the job can be frozen.
@@ -75,45 +95,73 @@ impl Uploader {
         let copied_bytes: u64 = activity.changing(BootTime::now()).map(|entry| entry.size).sum();
         let open_files = activity.open_files().cloned().collect();
 
-        let capture = move |space| Action::Capture(space, activity, demand);
-        Ok(PackedCheckpoint { open_files, ..self.run(capture, pause, inspected_bytes + copied_bytes).await? })
+        let capture = move |target| Action::Capture(target, activity.clone(), demand);
+        let packed = self.run(&capture, pause, (inspected_bytes, copied_bytes), Purpose::PeriodicCheckpoint).await?;
+        Ok(PackedCheckpoint { open_files, ..packed })
     }
 
+    /// Packs until all new parts that are not uploaded yet fit into this machine. Only that last packing determines the
+    /// checkpoint's instant: the earlier ones merely send parts ahead.
     async fn run(
         &self,
-        action: impl FnOnce(Space) -> Action + Send + 'static,
+        action: &(dyn Fn(Target) -> Action + Sync),
         pause: Option<Socket>,
-        expected_bytes: u64,
+        (bytes, copied_bytes): (u64, u64),
+        purpose: Purpose,
     ) -> Result<PackedCheckpoint, SaveError> {
-        let uploader = self.clone();
-        let stop = CancellationToken::new();
-        let _stop_on_drop = stop.clone().drop_guard();
-        blocking(move || {
-            let (file, space) = uploader.create_bundle_file(expected_bytes)?;
-            let content = uploader.helper.run_with(action(space), &file, pause, &stop)?;
-            PackedCheckpoint::new(content, file)
-        })
-        .await
+        let mut transfer = self.current_parts(bytes, purpose).await?.map(PartTransfer::new);
+        let mut staged_bytes = 0;
+
+        while staged_bytes <= MAX_RESENT_FACTOR * bytes {
+            let files = Arc::clone(&self.files);
+            let create = move |_: &_| create_bundle_file(&files.work, &files.cache, bytes + copied_bytes);
+            let (file, space) = cancellable(create).await?;
+
+            let action = action(Target { space, sent: transfer.as_ref().map(|transfer| transfer.sent.clone()) });
+            let helper = self.helper.clone();
+            let pause = pause.as_ref().map(Socket::try_clone).transpose()?;
+            let packing = cancellable(move |stop| {
+                let content = helper.run_with(action, &file, pause, stop)?;
+                PackedCheckpoint::new(content, file, transfer)
+            });
+
+            let packed = packing.await?;
+            match packed.payload {
+                Payload::Parts(mut ahead, portion) if portion.staged.bundle.is_none() => {
+                    self.files.send_portion(&self.attempt, purpose, &mut ahead, &portion).await?;
+                    staged_bytes += portion.staged.new_parts.iter().map(|staged| staged.part.size).sum::<u64>();
+                    transfer = Some(ahead);
+                }
+                _ => return Ok(packed),
+            }
+        }
+
+        let message =
+            "the files change faster than they can be uploaded, and the worker's disk has no space for a copy";
+        Err(TransferError::NoSpace(message.to_owned()).into())
     }
 
-    /// Creates the file to pack into, and returns how large it may grow. It is in memory if the disk is nearly full and
-    /// memory has more space. Blocking.
-    fn create_bundle_file(&self, expected_bytes: u64) -> io::Result<(File, Space)> {
-        let Files { work, cache, .. } = &*self.files;
-        if spare_disk_space(work) < expected_bytes {
-            cache.clear();
+    /// What the nodes have of a checkpoint with files of this size. `None` if it is to be packed whole.
+    async fn current_parts(&self, bytes: u64, purpose: Purpose) -> Result<Option<SentParts>, TransferError> {
+        let sent = self.sent.lock().clone();
+        if bytes <= MAX_WHOLE_BYTES {
+            return Ok(sent);
         }
 
-        let disk_bytes = spare_disk_space(work);
-        let memory_bytes = free_memory().map_or(0, |(free, _)| free / FREE_MEMORY_DIVISOR).max(MAX_MEMORY_BYTES);
-        // A bundle also has a header for each file, so it can be larger than its files.
-        let ample_bytes = expected_bytes.saturating_mul(2).saturating_add(MAX_MEMORY_BYTES);
-        let prefers_disk = disk_bytes >= ample_bytes.min(memory_bytes);
+        let mut tries = self.files.nodes.retry_state(&self.attempt).with_purpose(purpose);
+        loop {
+            let status = match timeout(REFRESH_TIMEOUT, parts::refresh(&mut tries, sent.clone())).await {
+                Ok(Ok(current)) => return Ok(current),
+                Ok(Err(status)) => status,
+                Err(_) => nodes::stalled(),
+            };
 
-        if prefers_disk && let Ok(file) = scratch_file(work) {
-            return Ok((file, Space { bytes: disk_bytes, is_on_disk: true }));
+            // The instant must not wait for the nodes, if it can do without their answer.
+            if purpose == Purpose::PeriodicCheckpoint && (sent.is_some() || bytes <= MAX_WHOLE_UNPACKED) {
+                return Ok(sent);
+            }
+            tries.back_off(&status).await?;
         }
-        Ok((memory_file(c"hodei-checkpoint", &[])?, Space { bytes: memory_bytes, is_on_disk: false }))
     }
 
     /// Uploads and records a checkpoint. A retry repeats both steps, because the nodes may have lost the bundle.
@@ -123,12 +171,24 @@ impl Uploader {
         kind: CheckpointKind,
         purpose: Purpose,
     ) -> Result<(), TransferError> {
-        let digest = packed.bundle.digest.clone();
-        let request = SaveCheckpointRequest { digest, kind: kind.into(), ..self.new_request() };
+        let mut request = SaveCheckpointRequest { kind: kind.into(), ..self.new_request() };
         let mut tries = self.files.nodes.retry_state(&self.attempt).with_purpose(purpose);
         loop {
-            let stored = match outputs::upload(&mut tries, &packed.bundle, &packed.content).await {
-                Ok(()) => tries.call_unary(SAVE_CHECKPOINT, &request).await,
+            let uploaded = match &packed.payload {
+                Payload::Whole(bundle, content) => {
+                    outputs::upload(&mut tries, bundle, None, content).await.map(|()| bundle.digest.clone())
+                }
+                Payload::Parts(transfer, portion) => {
+                    let digest = self.send_last_portion(transfer.clone(), portion, purpose).await?;
+                    tries.record_progress(1);
+                    Ok(digest)
+                }
+            };
+            let stored = match uploaded {
+                Ok(digest) => {
+                    request.digest = digest;
+                    tries.call_unary(SAVE_CHECKPOINT, &request).await
+                }
                 Err(status) => Err(status),
             };
             match stored {
@@ -141,6 +201,17 @@ impl Uploader {
             self.attempt.record_history(|recorder, _| recorder.record_checkpoint());
         }
         Ok(())
+    }
+
+    async fn send_last_portion(
+        &self,
+        mut transfer: PartTransfer,
+        portion: &Portion,
+        purpose: Purpose,
+    ) -> Result<String, TransferError> {
+        let digest = self.files.send_portion(&self.attempt, purpose, &mut transfer, portion).await?;
+        *self.sent.lock() = Some(transfer.sent);
+        Ok(digest.expect("the last portion completes its bundle"))
     }
 
     /// Tries once to set the error that `job get` shows. No save may be in progress, or the cluster would ignore it as

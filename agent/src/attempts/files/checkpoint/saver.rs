@@ -103,7 +103,7 @@ impl JobHealth {
 impl Saver {
     pub fn new(files: &Arc<Files>, attempt: &Arc<Attempt>, private: &Path, dir: &CheckpointDir) -> Self {
         let helper = Helper::new(private, dir, &files.program);
-        let uploader = Uploader { files: Arc::clone(files), attempt: Arc::clone(attempt), helper };
+        let uploader = Uploader::new(files, attempt, helper);
         Self {
             failures: Failures::new(uploader.clone(), dir.interval),
             uploader,
@@ -396,8 +396,16 @@ impl Saver {
             return Ok(());
         }
 
-        let packed = self.uploader.pack(content.bytes).await?;
-        self.uploader.store(&packed, kind, Purpose::FinalCheckpoint).await?;
+        let mut packed = self.uploader.pack(content.bytes).await?;
+        let mut stored = self.uploader.store(&packed, kind, Purpose::FinalCheckpoint).await;
+        if stored == Err(TransferError::PartsLost) {
+            // No later save follows, so pack the lost parts at once.
+            drop(packed);
+            packed = self.uploader.pack(content.bytes).await?;
+            stored = self.uploader.store(&packed, kind, Purpose::FinalCheckpoint).await;
+        }
+        stored?;
+
         if kind == CheckpointKind::Unconfirmed {
             self.uploader
                 .attempt

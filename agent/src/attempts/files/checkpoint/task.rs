@@ -1,22 +1,24 @@
 //! Works on a job's checkpoint directories, as the job's user. This always takes a [helper] process, because the files
-//! could use up the agent's file descriptors, and because leases raise SIGIO.
+//! could use up the agent's file descriptors.
 
 use std::{
     fs::File,
-    io::{self, BufWriter, Write},
+    io::{self, BufWriter, Seek as _, Write},
     path::{Path, PathBuf},
     process::ExitCode,
 };
 
-use nix::sys::signal::{SigSet, Signal};
+use hodei_bundle::{Error, OpenedDir, OpenedEntry, Snapshot, parts::MAX_WHOLE_BYTES};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::{activity::Activity, capture::Capture, directories::Directories, schedule::Demand};
 use crate::{
-    attempts::files::TransferError,
+    attempts::files::{
+        TransferError, cancellable,
+        stage::{SentParts, Space},
+    },
     host::{
-        blocking_queue::blocking,
         clock::BootTime,
         disk::{self, memory_file},
         job_dir::User,
@@ -54,17 +56,28 @@ pub(super) enum Action {
     /// Adds an observation to the activity, and writes that to the task's file.
     Inspect(Processes, Activity),
     /// Writes a bundle of what a job has left to the task's file.
-    Pack(Space),
+    Pack(Target),
     /// The same for a running job. The task comes with a [pause](crate::watchdog::checkpoint::pause).
-    Capture(Space, Activity, Demand),
+    Capture(Target, Activity, Demand),
 }
 
-/// The space for a bundle, and for the copies of changing files.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Space {
-    pub bytes: u64,
-    /// Otherwise it is in memory.
-    pub is_on_disk: bool,
+/// How a checkpoint is packed.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Target {
+    pub space: Space,
+    /// `None` if the cluster takes no parts.
+    pub sent: Option<SentParts>,
+}
+
+/// What the task's file has after packing.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Packed {
+    Whole {
+        digest: String,
+        size: u64,
+    },
+    /// [Staged](crate::attempts::files::stage) parts, with the offset of their description.
+    Parts(u64),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -83,8 +96,8 @@ pub(super) struct Content {
     pub bytes: u64,
     /// A link whose target is not in the directories.
     pub dangling_link: Option<String>,
-    /// After packing: the bundle's digest and size.
-    pub bundle: Option<(String, u64)>,
+    /// After packing.
+    pub bundle: Option<Packed>,
     /// After a capture.
     pub instant: Option<Instant>,
 }
@@ -139,11 +152,9 @@ impl Helper {
         read: impl FnOnce(Content, &File) -> io::Result<T> + Send + 'static,
     ) -> Result<T, SaveError> {
         let helper = self.clone();
-        let stop = CancellationToken::new();
-        let _stop_on_drop = stop.clone().drop_guard();
-        blocking(move || {
+        cancellable(move |stop| {
             let file = memory_file(c"hodei-checkpoint", &[])?;
-            let content = helper.run_with(action, &file, None, &stop)?;
+            let content = helper.run_with(action, &file, None, stop)?;
             Ok(read(content, &file)?)
         })
         .await
@@ -165,7 +176,6 @@ impl Helper {
 
 #[must_use]
 pub fn main() -> ExitCode {
-    let _ = SigSet::from(Signal::SIGIO).thread_block();
     helper::main(|task: Task, file, pause| task.run(&file, pause), |message| TransferError::Permanent(message).into())
 }
 
@@ -176,19 +186,39 @@ impl Task {
             Action::Create => directories.create().map(|()| Content::default()),
             Action::Clear => directories.clear().map(|()| Content::default()),
             Action::Inspect(processes, activity) => inspect(&directories, processes, activity, file),
-            Action::Pack(space) => {
+            Action::Pack(target) => {
                 let opened = directories.open()?;
-                let packed = opened.pack(&mut LimitedWriter { file, remaining: space.bytes }, &|_| None);
-                let summary = packed.map_err(|error| directories.classify(&error))?;
-                Ok(Content {
-                    bundle: Some((summary.digest.to_string(), summary.size)),
-                    ..directories.describe(&opened)
-                })
+                let packed = target.pack(&opened, file, &|_| None).map_err(|error| directories.classify(&error))?;
+                Ok(Content { bundle: Some(packed), ..directories.describe(&opened) })
             }
-            Action::Capture(space, activity, demand) => {
-                Capture::new(&directories, &self.private, activity, demand, space, pause).pack(file)
+            Action::Capture(target, activity, demand) => {
+                Capture::new(&directories, &self.private, activity, demand, target, pause).pack(file)
             }
         }
+    }
+}
+
+impl Target {
+    /// Replaces the content of `file`.
+    pub fn pack<'a>(
+        &self,
+        opened: &OpenedDir,
+        mut file: &File,
+        snapshot_of: &'a dyn Fn(OpenedEntry<'_>) -> Option<Snapshot<'a>>,
+    ) -> Result<Packed, Error> {
+        file.set_len(0)?;
+        file.rewind()?;
+
+        if let Some(sent) = self.sent.as_ref().filter(|_| opened.selection().bytes() > MAX_WHOLE_BYTES) {
+            // The agent stops a helper by killing it.
+            let stop = CancellationToken::new();
+            let staged_at =
+                sent.stage(file, self.space.bytes, &stop, |cache, sink| opened.pack_parts(cache, sink, snapshot_of));
+            return staged_at.map(Packed::Parts);
+        }
+
+        let summary = opened.pack(&mut LimitedWriter { file, remaining: self.space.bytes }, snapshot_of)?;
+        Ok(Packed::Whole { digest: summary.digest.to_string(), size: summary.size })
     }
 }
 
@@ -212,9 +242,9 @@ fn inspect(
 }
 
 /// Fails like a full disk before the disk is really full, so that the job can still write.
-pub(super) struct LimitedWriter<'a> {
-    pub file: &'a File,
-    pub remaining: u64,
+struct LimitedWriter<'a> {
+    file: &'a File,
+    remaining: u64,
 }
 
 impl Write for LimitedWriter<'_> {
@@ -243,7 +273,7 @@ mod tests {
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("model"), "weights").unwrap();
 
-        let action = Action::Pack(Space { bytes: 10, is_on_disk: true });
+        let action = Action::Pack(Target { space: Space { bytes: 10, is_on_disk: true }, sent: None });
         let task = Task { private: private.path().to_owned(), paths: vec!["ckpt".into()], action };
         let error = task.run(&tempfile::tempfile().unwrap(), None).err().unwrap();
         assert_eq!(error.to_string(), "ckpt cannot be packed, because the worker's disk is too full");

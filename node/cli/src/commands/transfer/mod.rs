@@ -3,6 +3,8 @@
 
 mod bar;
 pub mod fetch;
+mod part_cache;
+mod parts;
 pub mod send;
 
 use std::fmt;

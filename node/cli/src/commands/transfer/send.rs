@@ -3,17 +3,18 @@
 use std::{
     env,
     fs::File,
-    io::{self, BufWriter, Write as _},
+    io::{self, BufWriter, Write},
     path::{Path, PathBuf},
-    sync::Once,
+    sync::{Arc, Once},
 };
 
 use hodei_api_types::{convert::files, pipelinefile::Plan};
-use hodei_bundle::{Error, Selection, pack};
+use hodei_bundle::{Error, Selection, pack, parts::MAX_WHOLE_BYTES};
 use hodei_client::stdio::text_to_reader;
 use hodei_proto::v1::{Bundle, JobSpec};
+use indicatif::HumanBytes;
 
-use super::{bar::Bar, blocking, describe, files_text};
+use super::{bar::Bar, blocking, describe, files_text, parts::PartUploader};
 use crate::{
     client::Client,
     exit::Failure,
@@ -128,27 +129,51 @@ impl Uploads {
         format: Format,
     ) -> Result<Vec<String>, Failure> {
         let mut digests = Vec::new();
-        for (number, selection) in self.select(fetch_dir, format).await?.into_iter().enumerate() {
-            let uploads = self.clone();
-            let fetch_dir = fetch_dir.map(Path::to_owned);
-            // The first try uses the existing selection. A retry walks the directories again, because they changed.
-            let mut initial_selection = Some(selection);
-            let pack = move || match initial_selection.take() {
-                Some(selection) => pack_to_file(&selection),
-                None => {
-                    let selections = uploads.walk(uploads.excluded(fetch_dir.as_deref()))?;
-                    pack_to_file(&selections[number])
+        let mut parts = PartUploader::new(client);
+        for (number, mut selection) in self.select(fetch_dir, format).await?.into_iter().enumerate() {
+            let mut tries = 1;
+            let digest = loop {
+                match self.upload_selection(client, &mut parts, number, selection).await {
+                    Err(failure) if failure.code == FILE_CHANGED_CODE && tries < PACKING_TRIES => tries += 1,
+                    uploaded => break uploaded?,
                 }
-            };
-            let (bundle, file) = blocking(move || retry_if_changed(pack)).await?;
-            digests.push(bundle.digest.clone());
 
-            let bar = Bar::new("uploading", bundle.size);
-            let uploaded = client.upload(bundle, file, &|done| bar.set(done)).await;
-            uploaded
-                .map_err(|failure| Failure { message: format!("cannot upload the files: {failure}"), ..failure })?;
+                // Walk the directories again, because they have changed.
+                let uploads = self.clone();
+                let fetch_dir = fetch_dir.map(Path::to_owned);
+                let walk = move || retry_if_changed(|| uploads.walk(uploads.excluded(fetch_dir.as_deref())));
+                selection = blocking(walk).await?.swap_remove(number);
+            };
+            digests.push(digest);
+        }
+
+        if let Some(bytes) = parts.new_bytes().filter(|_| format != Format::Quiet) {
+            output::note(format_args!("hodei: {} were new", HumanBytes(bytes)));
         }
         Ok(digests)
+    }
+
+    /// Uploads the selection with this `number` of [`Self::walk`], and returns its digest.
+    async fn upload_selection(
+        &self,
+        client: &Client,
+        parts: &mut PartUploader<'_>,
+        number: usize,
+        selection: Selection,
+    ) -> Result<String, Failure> {
+        let selection = Arc::new(selection);
+        let roots = if number == 0 && !self.send.is_empty() { &self.send } else { &self.input_file };
+        if selection.bytes() > MAX_WHOLE_BYTES
+            && let Some(digest) = parts.upload(&selection, roots).await?
+        {
+            return Ok(digest);
+        }
+
+        let (bundle, file) = blocking(move || pack_to_file(&selection)).await?;
+        let digest = bundle.digest.clone();
+        let bar = Bar::new("uploading", bundle.size);
+        client.upload(bundle, file, &|done| bar.set(done)).await.map_err(upload_failure)?;
+        Ok(digest)
     }
 
     /// Returns the `--fetch` directory if it lies below a `--send` directory, and so must be excluded.
@@ -257,41 +282,61 @@ fn warn_of_left_out(selections: &[Selection]) {
     }
 }
 
-/// Creates an unnamed temporary file. Also returns the directory that was tried last, for error messages.
-fn create_temporary_file() -> (io::Result<File>, PathBuf) {
-    let create_in = |folder: PathBuf| (tempfile::tempfile_in(&folder), folder);
-    if let Some(folder) = env::var_os("TMPDIR").filter(|folder| !folder.is_empty()) {
-        return create_in(folder.into());
+/// Creates an unnamed temporary file, which disappears even if this process is killed. Errors name the directory.
+pub(super) fn create_temporary_file() -> io::Result<TemporaryFile> {
+    let create_in = |folder: PathBuf| match tempfile::tempfile_in(&folder) {
+        Ok(file) => Ok(TemporaryFile { file, folder }),
+        Err(error) => Err(write_error(&folder, &error)),
+    };
+    match env::var_os("TMPDIR").filter(|folder| !folder.is_empty()) {
+        Some(folder) => create_in(folder.into()),
+        None => create_in(DEFAULT_TEMPORARY_DIRECTORY.into()).or_else(|_| create_in("/tmp".into())),
     }
-
-    let (file, folder) = create_in(DEFAULT_TEMPORARY_DIRECTORY.into());
-    if file.is_ok() { (file, folder) } else { create_in("/tmp".into()) }
 }
 
-/// Packs a bundle into an unnamed temporary file, which disappears even if this process is killed.
-fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
-    let (file, folder) = create_temporary_file();
-    let write_error = |error: io::Error| {
-        Failure::other(format!(
-            "cannot pack the files in {}: {error}; TMPDIR selects another directory",
-            printable_path(&folder)
-        ))
-    };
-    let file = file.map_err(write_error)?;
+pub(super) struct TemporaryFile {
+    pub file: File,
+    folder: PathBuf,
+}
 
-    let bar = Bar::new("packing", selection.bytes());
-    let mut out = BufWriter::new(&file);
-    let summary = pack(selection, &mut out, &mut |done| bar.set(done)).map_err(|error| match error {
-        Error::Stream(error) => write_error(error),
+impl Write for TemporaryFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes).map_err(|error| write_error(&self.folder, &error))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn write_error(folder: &Path, error: &io::Error) -> io::Error {
+    let folder = printable_path(folder);
+    io::Error::new(
+        error.kind(),
+        format!("cannot pack the files in {folder}: {error}; TMPDIR selects another directory"),
+    )
+}
+
+pub(super) fn pack_failure(error: Error) -> Failure {
+    match error {
         Error::Changed(_) => changed(&error),
+        Error::TooLarge(_) => Failure::bad_input(describe(&error)),
         error => Failure::other(describe(&error)),
-    })?;
-    out.flush().map_err(write_error)?;
-    drop(out);
+    }
+}
+
+pub(super) fn upload_failure(failure: Failure) -> Failure {
+    Failure { message: format!("cannot upload the files: {failure}"), ..failure }
+}
+
+fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
+    let mut out = create_temporary_file().map_err(|error| pack_failure(error.into()))?;
+    let bar = Bar::new("packing", selection.bytes());
+    let summary = pack(selection, BufWriter::new(&mut out), &mut |done| bar.set(done)).map_err(pack_failure)?;
 
     let digest = summary.digest.to_string();
     let files = u32::try_from(summary.files).unwrap_or(u32::MAX);
-    Ok((Bundle { digest, size: summary.size, unpacked: summary.unpacked, files }, file))
+    Ok((Bundle { digest, size: summary.size, unpacked: summary.unpacked, files }, out.file))
 }
 
 #[cfg(test)]

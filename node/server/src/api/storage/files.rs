@@ -2,14 +2,16 @@
 //! can read only the inputs of their own attempts.
 
 mod checkpoints;
+mod flat;
 mod list;
+mod parts;
 mod repeated;
 mod small;
 
-use std::{collections::BTreeSet, fs::File};
+use std::{collections::BTreeSet, fs::File, ops::Range, sync::Arc};
 
 use async_recursion::async_recursion as boxed;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use hodei_api_types::convert::{files, from_proto};
 use hodei_logs::bundles::{self, Bundles, CLIENT_IDLE_TIMEOUT, Span, Uploader};
 use hodei_proto::v1::{
@@ -24,6 +26,7 @@ use hodei_state::{
 use tokio::{task, time::timeout};
 use tonic::Status;
 
+use self::flat::{FlatBundles, RequestedRange};
 pub use self::{
     list::*,
     small::{RequestedOutput, TaskFile},
@@ -45,14 +48,15 @@ pub struct Files {
     pub bundles: Bundles,
     pub archive: Option<Archive>,
     pub flusher: Flusher,
+    flat: Arc<FlatBundles>,
 }
 
 impl Files {
     pub fn new(handle: Handle, bundles: Bundles, archive: Option<Archive>, flusher: Flusher) -> Self {
-        Self { handle, bundles, archive, flusher }
+        Self { handle, bundles, archive, flusher, flat: Arc::default() }
     }
 
-    /// Stores a bundle.
+    /// Stores a bundle or a part.
     ///
     /// # Errors
     /// Bad input, a feature level below 4, or the caller is an agent whose attempt is not live or returns no files.
@@ -72,11 +76,12 @@ impl Files {
         audit::record_upload(hodei_bundle::Digest(info.digest));
         self.check_level(call).await?;
 
+        if let Some(part) = first.part {
+            let part = self.part_sender(call, first.attempt.as_ref(), info, part).await?;
+            let uploader = Uploader { caller: Some(call.caller), part: Some(part), ..Uploader::default() };
+            return Ok(self.bundles.upload(info, uploader, first.data, requests));
+        }
         if matches!(call.caller, Caller::Agent(_)) {
-            let returns_files = |state: &State, job| {
-                state.checkpoint_options(job).is_some()
-                    || state.job_files(job).is_some_and(|files| !files.outputs.is_empty())
-            };
             self.live_attempt(call, first.attempt.as_ref(), returns_files).await?;
         }
 
@@ -84,7 +89,7 @@ impl Files {
         // content even if the cluster already stores it.
         let must_prove =
             call.caller.user().is_some() && !call.private_bundles(&self.handle, vec![info.digest]).await?.is_empty();
-        let uploader = Uploader { user: call.caller.user(), caller: Some(call.caller), must_prove };
+        let uploader = Uploader { user: call.caller.user(), caller: Some(call.caller), must_prove, part: None };
         Ok(self.bundles.upload(info, uploader, first.data, requests))
     }
 
@@ -110,10 +115,13 @@ impl Files {
     pub async fn read_bundles(
         &self,
         call: Call,
-        request: ReadBundlesRequest,
+        mut request: ReadBundlesRequest,
     ) -> Result<ResponseStream<ReadBundlesResponse>, Status> {
         if request.ranges.len() > MAX_RANGES_PER_REQUEST {
             return Err(error::invalid("ranges", "at most 1,000"));
+        }
+        if matches!(call.caller, Caller::Agent(_)) {
+            request.ranges.iter_mut().for_each(flat::restore_name);
         }
         let digest = |range: &BundleRange| files::digest(&range.digest, "ranges.digest");
         let digests = request.ranges.iter().map(digest).collect::<Result<Vec<_>, _>>()?;
@@ -132,12 +140,18 @@ impl Files {
             state = call.view(&self.handle, false).await?.state;
         }
 
-        let mut spans = Vec::new();
+        let mut ranges = Vec::new();
         for (range, digest) in request.ranges.into_iter().zip(digests) {
-            spans.push(self.resolve_range(&state, range, digest).await?);
+            let job = Some(&range.job_id).filter(|id| !id.is_empty());
+            let job = job.map(|id| from_proto::id::<JobId>(id, "ranges.job_id")).transpose()?;
+            let flat = if request.reads_parts { None } else { self.parted_bundle(&state, job, digest).await? };
+            ranges.push(match flat {
+                Some(bundle) => RequestedRange::Flat { bundle, job, offset: range.offset, length: range.length },
+                None => RequestedRange::Stored(self.resolve_range(&state, range, job, digest).await?),
+            });
         }
 
-        Ok(self.send(self.bundles.read(spans).enumerate().map(|(sent, chunk)| {
+        Ok(self.send(stream::iter(self.read_ranges(ranges)).flatten().enumerate().map(|(sent, chunk)| {
             if sent > 0 {
                 hodei_state::failpoint!("bundle::chunk-sent");
             }
@@ -145,21 +159,21 @@ impl Files {
         })))
     }
 
-    /// Checks a range against its bundle's size. A length of 0 means the rest of the bundle.
-    async fn resolve_range(&self, state: &State, range: BundleRange, digest: Digest) -> Result<Span, Status> {
-        let BundleRange { job_id, offset, length, .. } = range;
-        let job = (!job_id.is_empty()).then(|| from_proto::id::<JobId>(&job_id, "ranges.job_id")).transpose()?;
+    /// Checks a range against its bundle's size.
+    async fn resolve_range(
+        &self,
+        state: &State,
+        BundleRange { offset, length, .. }: BundleRange,
+        job: Option<JobId>,
+        digest: Digest,
+    ) -> Result<Span, Status> {
         let size = match state.bundle(&digest) {
             Some(bundle) => bundle.info.size,
-            None if length > 0 => hodei_bundle::MAX_SIZE,
+            // Nodes would find a part by its digest, but it may be read only as a range of its bundle.
+            None if length > 0 && state.bundle_or_part(&digest).is_none() => hodei_bundle::MAX_SIZE,
             None => self.bundles.archived_size(job, digest).await?,
         };
-
-        let end = if length == 0 { size } else { offset.saturating_add(length) };
-        if offset > end || end > size {
-            return Err(error::invalid("ranges", format!("a range within {size} bytes")));
-        }
-        Ok(Span { job, digest, range: offset..end })
+        Ok(Span { job, digest, range: range_within(size, offset, length)? })
     }
 
     /// Checks that a user may read the bundles of these ranges. A bundle that is only in the archive is readable if it
@@ -271,4 +285,18 @@ impl Files {
             allowed => allowed,
         }
     }
+}
+
+/// Whether a job has outputs or checkpoints.
+fn returns_files(state: &State, job: JobId) -> bool {
+    state.checkpoint_options(job).is_some() || state.job_files(job).is_some_and(|files| !files.outputs.is_empty())
+}
+
+/// Checks a requested range. A length of 0 means the rest.
+fn range_within(size: u64, offset: u64, length: u64) -> Result<Range<u64>, Status> {
+    let end = if length == 0 { size } else { offset.saturating_add(length) };
+    if offset > end || end > size {
+        return Err(error::invalid("ranges", format!("a range within {size} bytes")));
+    }
+    Ok(offset..end)
 }

@@ -19,6 +19,7 @@ const REPORT_BASED_CODES: &[&str] = &[
     "backup_settings",
     "cluster_full",
     "files_lost",
+    "files_few_copies",
     "files_one_copy",
     "logs_one_copy",
     "logs_space",
@@ -92,7 +93,8 @@ fn hides(present: &Finding, gone: &Finding) -> bool {
         NO_QUORUM | NO_LEADER => true,
         NODE_DOWN => is_about_same || REPORT_BASED_CODES.contains(&gone.code.as_str()),
         "disk_hangs" | "secret_source_down" => is_about_same,
-        "files_lost" => gone.code == "files_one_copy",
+        "files_lost" => matches!(gone.code.as_str(), "files_one_copy" | "files_few_copies"),
+        "files_one_copy" => gone.code == "files_few_copies",
         // A schedule has one health status at a time, so a new problem hides the previous one.
         _ => is_about_same && gone.about.starts_with("schedule/") && Severity::of(present) > Severity::Notice,
     }

@@ -66,7 +66,7 @@ impl Session {
 
         let uploads = job_files.bundles.iter().filter_map(|text| state.bundle(&files::digest(text, "").ok()?));
         let mut new_bundles = Vec::new();
-        for upload in uploads.filter(|upload| upload.info.size <= SMALL_BYTES) {
+        for upload in uploads.filter(|upload| upload.info.size <= SMALL_BYTES && !upload.has_parts()) {
             let is_new_to_agent = sent.insert(upload.info.digest);
             if is_new_to_agent {
                 new_bundles.push(upload.info);

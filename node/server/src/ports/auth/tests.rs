@@ -247,6 +247,9 @@ const EXPECTED: &str = "\
 /hodei.v1.LogStreamService/GetLogs: user admin
 /hodei.v1.LogStreamService/MergeLogs: user admin
 /hodei.v1.FileService/Upload: agent user admin
+/hodei.v1.FileService/FindParts: agent user admin
+/hodei.v1.FileService/AddParts: agent user admin
+/hodei.v1.FileService/ListParts: agent
 /hodei.v1.FileService/ListBundles: agent user admin
 /hodei.v1.FileService/ListFiles: user admin
 /hodei.v1.FileService/ReadBundles: agent user admin

@@ -10,7 +10,7 @@ use crate::{
         checkpoint::{
             Checkpoint, CheckpointOptions, Checkpoints, Doubt, MAX_LOSS_RESETS, PROBATION_LEVEL, Resume, TRIAL_MS,
         },
-        files::unknown_bundle,
+        files::{Bundle, unknown_bundle},
         ids::JobId,
         job::{Attempt, Job, JobState, Reason, RetriesUsed},
         outcome::{Outcome, Refusal},
@@ -76,6 +76,7 @@ impl State {
         }
 
         self.put_checkpoints(key, row);
+        self.release_parts_of((id.job, id.attempt));
         if is_failing {
             self.notify_once_of_failing_saves(self.array_or_job(id.job));
         }
@@ -201,7 +202,12 @@ impl State {
         if let Some(options) = self.checkpoint_options(job) {
             let needed_mb = (self.input_bytes(job) >> 20).min(MAX_MEMORY_MB);
             spec.resources.storage_mb = spec.resources.storage_mb.max(needed_mb);
-            agent::require(&mut spec.extras.get_or_insert_default().constraints, options.agent_version());
+
+            let constraints = &mut spec.extras.get_or_insert_default().constraints;
+            agent::require(constraints, options.agent_version());
+            if self.checkpoint_bundles(job).any(Bundle::has_parts) {
+                agent::require(constraints, agent::PARTS);
+            }
         }
         spec
     }

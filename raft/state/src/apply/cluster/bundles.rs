@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Maximum number of nodes that are recorded as storing a copy of one bundle.
-const MAX_HOLDERS: usize = 16;
+pub(super) const MAX_HOLDERS: usize = 16;
 /// Maximum number of uploaders recorded per bundle. An uploader who drops off the list keeps access to the bundle
 /// through the jobs that use it.
 const MAX_UPLOADERS: usize = 64;
@@ -27,21 +27,29 @@ impl State {
         uploader: Option<UserId>,
     ) -> Result {
         check(holders.len() <= MAX_HOLDERS, "holders", "at most 16")?;
-        let known = self.bundle(&info.digest);
-        check(known.is_none_or(|known| known.info == *info), "bundle", "the sizes that are recorded for this digest")?;
+        let known = self.bundle_or_part(&info.digest);
+        let is_same = |known: &Bundle| known.info == *info && !known.is_part() && !known.has_parts();
+        check(known.is_none_or(is_same), "bundle", "the sizes that are recorded for this digest")?;
 
         let holders = self.merge_holders(known.map_or(&[], |known| &known.holders), holders);
         if holders.is_empty() {
             return Err(unknown_bundle(&info.digest));
         }
 
+        self.put_bundle(self.uploaded_bundle(info, holders, uploader));
+        Ok(Outcome::Done)
+    }
+
+    /// A bundle's row after another upload.
+    pub(super) fn uploaded_bundle(&self, info: &BundleInfo, holders: Vec<NodeId>, uploader: Option<UserId>) -> Bundle {
+        let known = self.bundle(&info.digest);
         let unclaimed = known.map_or(0, |known| known.unclaimed).saturating_add(1);
         let earlier = known.and_then(Bundle::uploaders).into_iter().flatten().filter(|user| Some(*user) != uploader);
         let uploaders: Vec<_> = uploader.into_iter().chain(earlier).take(MAX_UPLOADERS).collect();
+
         let bundle =
             Bundle { info: *info, holders, uploaded_at: self.stamp(), unclaimed, extensions: Extensions::default() };
-        self.put_bundle(bundle.with(Bundle::UPLOADERS, (!uploaders.is_empty()).then_some(&uploaders)));
-        Ok(Outcome::Done)
+        bundle.with(Bundle::UPLOADERS, (!uploaders.is_empty()).then_some(&uploaders))
     }
 
     /// Records the bundle that is attached to a command, then runs the command's handler `apply`. If the handler gives
@@ -69,7 +77,7 @@ impl State {
     }
 
     /// Merges two lists of holders, and drops nodes that are no longer members.
-    fn merge_holders(&self, old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
+    pub(super) fn merge_holders(&self, old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
         let mut holders = self.current_holders(&[old, new].concat());
         holders.truncate(MAX_HOLDERS);
         holders
@@ -85,7 +93,7 @@ impl State {
         let mut outcome = Outcome::Unchanged;
         let changes = lost.iter().map(|digest| (digest, false)).chain(added.iter().map(|digest| (digest, true)));
         for (digest, is_holder) in changes {
-            let Some(bundle) = self.bundle(digest) else { continue };
+            let Some(bundle) = self.bundle_or_part(digest).filter(|bundle| !bundle.has_parts()) else { continue };
             let mut holders = self.merge_holders(&bundle.holders, &[node]);
             holders.retain(|holder| is_holder || *holder != node);
             if holders != bundle.holders {

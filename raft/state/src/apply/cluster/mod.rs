@@ -5,6 +5,7 @@ mod gpus;
 mod images;
 mod maintenance;
 pub(super) mod members;
+mod parts;
 pub(super) mod providers;
 pub(super) mod recovery;
 pub(super) mod restoring;

@@ -60,9 +60,12 @@ impl State {
         sent: &[Digest],
         inputs: impl Iterator<Item = &'a Input>,
     ) -> JobSpec {
-        let bytes = self.disk_bytes_for(sent, inputs);
+        let inputs: Vec<_> = inputs.collect();
+        let bytes = self.disk_bytes_for(sent, inputs.iter().copied());
         spec.resources.storage_mb = spec.resources.storage_mb.max((bytes >> 20).min(MAX_MEMORY_MB));
-        agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::FILES);
+
+        let version = if self.exceeds_whole_bundles(sent, &inputs) { agent::PARTS } else { agent::FILES };
+        agent::require(&mut spec.extras.get_or_insert_default().constraints, version);
         spec
     }
 
@@ -156,7 +159,7 @@ impl State {
         outputs: Option<Digest>,
     ) -> (Reason, Option<Digest>) {
         let message = match outputs {
-            Some(digest) if self.bundle(&digest).is_none_or(|bundle| self.holders(bundle).is_empty()) => {
+            Some(digest) if self.bundle(&digest).is_none_or(|bundle| !self.is_stored(bundle)) => {
                 format!("its outputs were lost after the upload: no node has bundle {}", files::hex(&digest))
             }
             None if self.requires_outputs(job) => "its agent has reported none, and may be too old".to_owned(),

@@ -27,6 +27,7 @@ use crate::{
     model::{
         ids::{JobId, Millis, NodeId, PipelineId, UserId},
         outcome::Refusal,
+        parts::AttemptNumber,
     },
 };
 
@@ -59,7 +60,7 @@ const MAX_OUTPUTS: usize = 256;
 /// Maximum size of the patterns and folders of all inputs of a job, in bytes.
 const MAX_INPUT_BYTES: usize = 256 << 10;
 
-/// The SHA-256 of a bundle's bytes.
+/// The name of a bundle or a [part](crate::parts).
 pub type Digest = [u8; 32];
 
 /// The metadata of a bundle.
@@ -80,7 +81,7 @@ pub struct StoredBundle {
     pub holders: Vec<NodeId>,
 }
 
-/// The row of a bundle.
+/// The row of a bundle or a [part](crate::parts).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
     pub info: BundleInfo,
@@ -98,9 +99,23 @@ pub struct Bundle {
 row_fields!(Bundle {
     /// The users who uploaded the bundle most recently, newest first.
     1, level 5, pub(crate) UPLOADERS: Vec<UserId> => uploaders;
+    /// Marks a part.
+    2, level 8, pub(crate) PART_OWNER: UserId => part_owner;
+    /// The attempt that has uploaded a stray part.
+    3, level 8, pub(crate) PART_ATTEMPT: AttemptNumber => part_attempt;
+    /// Marks a bundle that consists of parts. It has no holders of its own.
+    4, level 8, pub(crate) HAS_PARTS: ();
 });
 
 impl Bundle {
+    pub fn is_part(&self) -> bool {
+        self.extensions.has(Self::PART_OWNER)
+    }
+
+    pub fn has_parts(&self) -> bool {
+        self.extensions.has(Self::HAS_PARTS)
+    }
+
     /// When the bundle may be removed if nothing refers to it.
     pub(crate) fn expires_at(&self) -> Millis {
         self.uploaded_at.plus(if self.unclaimed > 0 { UPLOAD_TTL_MS } else { 0 })

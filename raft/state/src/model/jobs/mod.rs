@@ -10,6 +10,7 @@ pub mod interactive;
 pub mod job;
 pub mod mark;
 pub mod options;
+pub mod parts;
 pub mod progress;
 pub mod service;
 pub mod spec;

@@ -60,6 +60,8 @@ pub const CHECKPOINT_DIRECTORIES: u32 = 7;
 pub const USAGE_HISTORY: u32 = 7;
 /// The first agent version that reports each GPU, and withholds some on request.
 pub const GPU_REPORTS: u32 = 7;
+/// The first agent version that reads and writes bundles in parts.
+pub const PARTS: u32 = 7;
 /// The agent version of this release.
 pub const NEWEST: u32 = 7;
 

@@ -7,6 +7,7 @@ use imbl::{OrdMap, OrdSet};
 use crate::model::{
     files::{Bundle, Digest},
     ids::{JobId, Millis, NodeId, PipelineId},
+    parts::AttemptNumber,
 };
 
 /// A job or a pipeline run that has outputs.
@@ -36,6 +37,8 @@ pub enum BundleUse {
     /// The bundle is a checkpoint of this job, or has the outputs, the usage history or the services' output of one of its
     /// attempts.
     Intermediate(JobId),
+    /// The row is a part of a bundle.
+    Part,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,7 +49,9 @@ pub struct FileIndexes {
     pub(crate) uploads: OrdSet<Digest>,
     /// Unreferenced bundles, by expiry time.
     pub(crate) unused: OrdSet<(Millis, Digest)>,
-    /// Bundles, grouped by the list of nodes that store them. There are few distinct lists. They are copied from the
+    /// The stray parts, with the attempt that has uploaded each. A user's own uploads have no attempt.
+    pub(crate) stray_parts: OrdSet<(Option<AttemptNumber>, Digest)>,
+    /// Whole bundles and parts, grouped by the list of nodes that store them. There are few distinct lists. They are copied from the
     /// rows, so they may name nodes that have since been removed or replaced.
     pub(crate) by_holders: OrdMap<Vec<NodeId>, OrdSet<Digest>>,
     pub(crate) consumers: OrdSet<(OutputOwner, OutputConsumer)>,
@@ -59,7 +64,12 @@ pub struct FileIndexes {
 impl FileIndexes {
     pub(crate) fn add_bundle(&mut self, bundle: &Bundle) {
         let digest = bundle.info.digest;
-        self.by_holders.entry(bundle.holders.clone()).or_default().insert(digest);
+        if !bundle.has_parts() {
+            self.by_holders.entry(bundle.holders.clone()).or_default().insert(digest);
+        }
+        if bundle.is_part() && bundle.unclaimed > 0 {
+            self.stray_parts.insert((bundle.part_attempt(), digest));
+        }
         if self.uses_of(digest).next().is_none() {
             self.unused.insert((bundle.expires_at(), digest));
         }
@@ -68,6 +78,9 @@ impl FileIndexes {
     pub(crate) fn remove_bundle(&mut self, bundle: &Bundle) {
         let digest = bundle.info.digest;
         self.unused.remove(&(bundle.expires_at(), digest));
+        if bundle.is_part() {
+            self.stray_parts.remove(&(bundle.part_attempt(), digest));
+        }
         if let Some(digests) = self.by_holders.get_mut(&bundle.holders) {
             digests.remove(&digest);
             if digests.is_empty() {

@@ -35,7 +35,7 @@ impl State {
         jobs.filter(|job| !job.state.is_terminal()).map(|job| job.id)
     }
 
-    /// The bundles that would remain if all ended jobs were removed now. Ignores outputs that pipelines keep for their
+    /// The bundles and parts that would remain if all ended jobs were removed now. Ignores outputs that pipelines keep for their
     /// ended jobs. Reads all bundles and all jobs with files.
     pub fn pinned_bundles(&self) -> BTreeSet<Digest> {
         let unexpired = self.bundles().filter(|bundle| bundle.expires_at() > self.stamp());
@@ -56,6 +56,9 @@ impl State {
                 pinned.insert(digest);
             }
         }
+
+        let parts: Vec<_> = pinned.iter().flat_map(|bundle| self.parts(bundle)).map(|part| part.digest).collect();
+        pinned.extend(parts);
         pinned
     }
 
@@ -67,9 +70,13 @@ impl State {
         let intermediate = self.intermediate_bundles();
 
         let mut bytes = BTreeMap::new();
+        let mut counted_parts = BTreeSet::new();
         for (job, digest) in outputs.chain(uploads).chain(intermediate.iter().map(|(job, digest)| (*job, digest))) {
-            if let Some(bundle) = self.bundle(digest).filter(|bundle| self.holders(bundle).contains(&node)) {
-                *bytes.entry(job).or_default() += bundle.info.size;
+            for piece in self.bundle(digest).into_iter().flat_map(|bundle| self.pieces(bundle)) {
+                let is_new = !piece.is_part() || counted_parts.insert((job, piece.info.digest));
+                if is_new && self.holders(piece).contains(&node) {
+                    *bytes.entry(job).or_default() += piece.info.size;
+                }
             }
         }
         bytes
@@ -122,6 +129,7 @@ impl State {
             check_references(rows.jobs.contains(&job) && exist(&[row.digest]), RowKey::ServiceOutput(job, n))?;
             self.add_uses(&[row.digest], BundleUse::Intermediate(job));
         }
+        self.rebuild_part_uses(rows)?;
 
         for bundle in rows.bundles() {
             self.indexes.files.add_bundle(bundle);

@@ -6,20 +6,42 @@ use crate::model::{
     files::{self, Bundle, BundleInfo, Digest},
     ids::NodeId,
     outcome::Refusal,
+    parts::PARTS_LEVEL,
 };
 use crate::state::{State, index::BundleUse};
 
+/// The limits of [`State::wanted_copies`] in a cluster of several members.
+const MIN_COPIES: usize = 2;
+const MAX_COPIES: usize = 4;
+
 impl State {
+    /// A part is no bundle: no job can name it, and no caller can read it.
     pub fn bundle(&self, digest: &Digest) -> Option<&Bundle> {
+        self.bundle_or_part(digest).filter(|bundle| !bundle.is_part())
+    }
+
+    pub fn bundle_or_part(&self, digest: &Digest) -> Option<&Bundle> {
         self.bundles.get(digest)
     }
 
-    /// All bundles, ordered by digest.
+    /// All bundles and parts, ordered by digest.
     pub fn bundles(&self) -> impl Iterator<Item = &Bundle> {
         self.bundles.iter().map(|(_, bundle)| bundle)
     }
 
-    /// The members that hold a bundle, sorted. A replaced node is mapped to the node that took over its data.
+    /// How many members should hold each bundle: one more than the failures that the cluster survives, and at least two.
+    pub fn wanted_copies(&self) -> usize {
+        let members = self.members().filter(|member| member.removed_at.is_none()).count();
+        let max_copies = if self.feature_level() >= PARTS_LEVEL { MAX_COPIES } else { MIN_COPIES };
+        members.div_ceil(2).clamp(MIN_COPIES, max_copies).min(members.max(1))
+    }
+
+    /// Whether members hold all bytes of a bundle.
+    pub fn is_stored(&self, bundle: &Bundle) -> bool {
+        self.pieces(bundle).all(|piece| !self.holders(piece).is_empty())
+    }
+
+    /// The members that hold a whole bundle or a part, sorted. A replaced node is mapped to the node that took over its data.
     pub fn holders(&self, bundle: &Bundle) -> Vec<NodeId> {
         self.current_holders(&bundle.holders)
     }
@@ -29,11 +51,11 @@ impl State {
         current.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The bundles whose [`State::holders`] satisfy `predicate`. Other bundles are not read.
+    /// The whole bundles and parts whose [`State::holders`] satisfy `predicate`. Other bundles are not read.
     pub fn bundles_held(&self, predicate: impl Fn(&[NodeId]) -> bool) -> impl Iterator<Item = &Bundle> {
         let groups =
             self.indexes.files.by_holders.iter().filter(move |(holders, _)| predicate(&self.current_holders(holders)));
-        groups.flat_map(|(_, digests)| digests.iter()).filter_map(|digest| self.bundle(digest))
+        groups.flat_map(|(_, digests)| digests.iter()).filter_map(|digest| self.bundle_or_part(digest))
     }
 
     /// Counts [`State::bundles_held`] without iterating over the bundles.
@@ -65,9 +87,9 @@ impl State {
         self.archive_mark().is_none() && self.count_bundles_held(<[NodeId]>::is_empty) > 0
     }
 
-    /// Whether no member holds a bundle, and there is no archive that might have it.
+    /// Whether no member holds a bundle or one of its parts, and there is no archive that might have it.
     pub fn is_bundle_lost(&self, digest: &Digest) -> bool {
-        self.archive_mark().is_none() && self.bundle(digest).is_some_and(|bundle| self.holders(bundle).is_empty())
+        self.archive_mark().is_none() && self.bundle(digest).is_some_and(|bundle| !self.is_stored(bundle))
     }
 
     pub(crate) fn put_bundle(&mut self, bundle: Bundle) {
@@ -83,6 +105,7 @@ impl State {
             self.indexes.files.remove_bundle(old);
         }
         self.bundles.remove(digest, &mut self.dirty);
+        self.delete_part_list(digest);
     }
 
     pub(in crate::state) fn add_uses(&mut self, digests: &[Digest], bundle_use: BundleUse) {

@@ -3,6 +3,7 @@
 use crate::model::{
     array::task_id,
     checkpoint::{Checkpoint, CheckpointOptions, Checkpoints, Resume},
+    files::Bundle,
     ids::{AttemptRef, JobId},
 };
 use crate::state::{State, index::BundleUse};
@@ -88,9 +89,9 @@ impl State {
         Checkpoints::default().offers(resume) || self.checkpoint_rows(owner).any(|(_, row)| row.offers(resume))
     }
 
-    /// Whether no member holds a checkpoint's bundle.
+    /// Whether no member holds a checkpoint's bundle, or one of its parts.
     pub fn is_checkpoint_lost(&self, checkpoint: &Checkpoint) -> bool {
-        self.bundle(&checkpoint.digest).is_none_or(|bundle| self.holders(bundle).is_empty())
+        self.bundle(&checkpoint.digest).is_none_or(|bundle| !self.is_stored(bundle))
     }
 
     /// Why a save of the job's newest attempt has failed or is overdue.
@@ -112,10 +113,15 @@ impl State {
 
     /// The disk space for restoring the largest checkpoint of a job, or of any task of an array, in bytes.
     pub(crate) fn checkpoint_bytes(&self, job: JobId) -> u64 {
+        let disk_bytes = |bundle: &Bundle| hodei_common::disk_for_files(bundle.info.size, bundle.info.unpacked);
+        self.checkpoint_bundles(job).map(disk_bytes).max().unwrap_or(0)
+    }
+
+    /// The bundles from which a job, or any task of an array, may resume.
+    pub(crate) fn checkpoint_bundles(&self, job: JobId) -> impl Iterator<Item = &Bundle> {
         let keys = self.checkpoint_key(job).map_or((job, 0)..=(job, u32::MAX), |key| key..=key);
         let checkpoints = self.checkpoints.range(keys).flat_map(|(_, row)| &row.kept);
-        let bundles = checkpoints.filter_map(|checkpoint| self.bundle(&checkpoint.digest));
-        bundles.map(|bundle| hodei_common::disk_for_files(bundle.info.size, bundle.info.unpacked)).max().unwrap_or(0)
+        checkpoints.filter_map(|checkpoint| self.bundle(&checkpoint.digest))
     }
 
     pub(crate) fn put_checkpoint_options(&mut self, job: JobId, options: CheckpointOptions) {

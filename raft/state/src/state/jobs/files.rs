@@ -6,6 +6,7 @@ use crate::model::{
     files::{self, Digest, Input, JobFiles, Uploading},
     ids::JobId,
     job::Attempt,
+    parts::MAX_WHOLE_UNPACKED,
     pipeline::JobOptions,
     provider::name_key,
     schedule::ScheduledWork,
@@ -77,7 +78,7 @@ impl State {
             BundleUse::Output { owner, .. } => {
                 index.consumers.contains(&(OutputOwner::Job(owner), OutputConsumer::Input(job)))
             }
-            BundleUse::Upload | BundleUse::Intermediate(_) => false,
+            BundleUse::Upload | BundleUse::Intermediate(_) | BundleUse::Part => false,
         };
         if index.uses_of(*digest).take(2).any(is_direct_input) {
             return true;
@@ -113,6 +114,17 @@ impl State {
         let largest = largest.filter(|_| self.feature_level() >= files::LOST_OUTPUTS_LEVEL);
 
         hodei_common::disk_for_files(largest.unwrap_or(0), unpacked)
+    }
+
+    /// Whether one of these uploads or inputs is too large for an agent that cannot read parts.
+    pub(crate) fn exceeds_whole_bundles(&self, uploads: &[Digest], inputs: &[&Input]) -> bool {
+        let may_exceed =
+            |input: &&&Input| self.output_totals(input.job).is_some_and(|(_, bytes)| bytes > MAX_WHOLE_UNPACKED);
+        let outputs = inputs.iter().filter(may_exceed).flat_map(|input| self.outputs(input.job, None));
+
+        let uploads = uploads.iter().filter_map(|digest| self.bundle(digest)).map(|bundle| bundle.info);
+        let mut bundles = uploads.chain(outputs.take(MAX_SIZES_READ).map(|output| output.bundle));
+        bundles.any(|info| info.unpacked > MAX_WHOLE_UNPACKED)
     }
 
     /// Whether the processes of a live attempt have exited, and its outputs are being uploaded.

@@ -12,6 +12,7 @@ mod history;
 pub(crate) mod location;
 mod options;
 mod outputs;
+mod parts;
 mod prepared_tasks;
 mod progress;
 mod results;

@@ -25,7 +25,7 @@ use crate::{
         },
         job,
         key::ApiKey,
-        limit, notification, pipeline, progress,
+        limit, notification, parts, pipeline, progress,
         provider::{self, name_key},
         registry, request, retention, schedule, secret, secret_link, secrets_key, service, shares, team, template,
         usage,
@@ -284,4 +284,6 @@ rows! {
     71, level 8, GpuClaim(worker: WorkerId) => gpu_claims: Table<gpus::GpuClaim>;
     /// A part of the leader's recent usage, numbered from 0 without gaps.
     72, level 8, SavedShares(n: u32) => saved_shares: Table<shares::SavedShares>;
+    /// The parts of a bundle, in rows that are numbered from 0 without gaps.
+    73, level 8, PartList(bundle: Digest, n: u32) => part_lists: Table<parts::PartList>;
 }

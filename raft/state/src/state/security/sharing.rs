@@ -240,7 +240,7 @@ impl State {
         let is_readable_output = index.uses_of(*digest).any(|bundle_use| match bundle_use {
             BundleUse::Output { owner, .. } => self.may_read_outputs(viewer, owner),
             BundleUse::Intermediate(job) => self.may_read_job(viewer, job),
-            BundleUse::Upload => false,
+            BundleUse::Upload | BundleUse::Part => false,
         });
         if is_readable_output {
             return true;

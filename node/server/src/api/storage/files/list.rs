@@ -12,7 +12,7 @@ mod listing;
 use std::collections::BTreeMap;
 
 use async_recursion::async_recursion as boxed;
-use futures::stream;
+use futures::{StreamExt as _, stream};
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{
     FileSelector, JobSelector, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse,
@@ -54,17 +54,31 @@ impl Files {
         request: ListBundlesRequest,
     ) -> Result<ResponseStream<ListBundlesResponse>, Status> {
         let listing = self.listing(call, request.files).await?;
-        Ok(self.send(stream::unfold(Some(listing), async |listing| {
+        let pages = stream::unfold(Some(listing), async |listing| {
             let mut listing = listing?;
             let bundles = listing.take(BUNDLES_PER_ANSWER).into_iter().map(Into::into).collect();
             if !listing.is_done() {
-                return Some((Ok(ListBundlesResponse { bundles, ..ListBundlesResponse::default() }), Some(listing)));
+                return Some((ListBundlesResponse { bundles, ..ListBundlesResponse::default() }, Some(listing)));
             }
 
             let Listing { unfinished, unsuccessful, incomplete, stopping, attempt, is_fallback, .. } = listing;
             let last =
                 ListBundlesResponse { bundles, unfinished, unsuccessful, incomplete, stopping, attempt, is_fallback };
-            Some((Ok(last), None))
+            Some((last, None))
+        });
+
+        if request.reads_parts {
+            return Ok(self.send(pages.map(Ok)));
+        }
+        let files = self.clone();
+        Ok(self.send(pages.then(move |mut page| {
+            let files = files.clone();
+            async move {
+                for placed in &mut page.bundles {
+                    files.flatten(call.caller, placed).await?;
+                }
+                Ok(page)
+            }
         })))
     }
 

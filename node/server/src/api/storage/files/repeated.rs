@@ -2,7 +2,7 @@
 //! which change the digest of their bundle.
 
 use hodei_api_types::convert::files::{digests, hex};
-use hodei_bundle::Reader;
+use hodei_bundle::{MAX_WHOLE_UNPACKED, Reader};
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::QueueJobRequest;
 use hodei_state::files::{BundleInfo, Digest};
@@ -41,12 +41,31 @@ impl Files {
             let info = |digest| self.handle.inspect(|state| Some(state.bundle(digest)?.info));
             if let Some((new, known)) = info(&new).zip(info(known))
                 && (new.files, new.unpacked) == (known.files, known.unpacked)
-                && self.content_digest(call, new).await? == self.content_digest(call, known).await?
+                && self.have_same_content(call, new, known).await?
             {
                 *text = hex(&known.digest);
             }
         }
         Ok(())
+    }
+
+    async fn have_same_content(&self, call: Call, new: BundleInfo, known: BundleInfo) -> Result<bool, Status> {
+        // Only the last part has modification times, so large bundles usually need not be read.
+        let state = self.handle.view().state;
+        let [new_parts, known_parts] = [new, known].map(|info| {
+            let mut parts: Vec<_> = state.parts(&info.digest).map(|part| part.digest).collect();
+            parts.pop();
+            parts
+        });
+        if !new_parts.is_empty() && new_parts == known_parts {
+            return Ok(true);
+        }
+        // Parts of the same owner and size differ only if their files do, unless the compressor has changed.
+        if new.unpacked > MAX_WHOLE_UNPACKED {
+            return Ok(false);
+        }
+
+        Ok(self.content_digest(call, new).await? == self.content_digest(call, known).await?)
     }
 
     async fn content_digest(&self, call: Call, info: BundleInfo) -> Result<hodei_bundle::Digest, Status> {

@@ -175,7 +175,7 @@ impl Files {
         digest: &Digest,
         name: &str,
     ) -> Result<Option<Vec<u8>>, Status> {
-        let Some(bundle) = state.bundle(digest).filter(|bundle| !state.holders(bundle).is_empty()) else {
+        let Some(bundle) = state.bundle(digest).filter(|bundle| state.is_stored(bundle)) else {
             return Ok(None);
         };
 

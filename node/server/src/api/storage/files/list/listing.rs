@@ -8,7 +8,7 @@ use std::{
 };
 
 use hodei_api_types::{convert::files as convert, files::folder_of};
-use hodei_proto::v1::PlacedBundle;
+use hodei_proto::v1::{self, PlacedBundle};
 use hodei_state::{
     State,
     array::TaskState,
@@ -266,7 +266,8 @@ impl Listing {
 /// Converts archived bundles into parts inside the folder `below`.
 fn archived_parts(bundles: Vec<PlacedBundle>, below: &str) -> Result<Vec<Part>, Status> {
     let parts = bundles.into_iter().map(|PlacedBundle { bundle, job_id, folder, pattern, input }| {
-        let bundle = Some(convert::bundle_info(&bundle?, "bundle").ok()?);
+        let v1::Bundle { digest, size, unpacked, files } = bundle?;
+        let bundle = Some(BundleInfo { digest: convert::digest(&digest, "digest").ok()?, size, unpacked, files });
         let folder = format!("{below}/{folder}").trim_matches('/').to_owned();
         Some(Part { job: job_id.parse().ok()?, bundle, placement: Placement { folder, pattern, input } })
     });
