@@ -157,6 +157,12 @@ fn train(mut witness: Witness) -> anyhow::Result<()> {
         file.write_all(second_half)?;
         drop(file);
 
+        // Two of three attempts save in parts. The padding comes second, so that no checkpoint has nothing else.
+        if step == 1 {
+            let padding_bytes = if attempt.is_multiple_of(3) { 0 } else { training::PADDING_BYTES };
+            File::create(path.with_file_name(training::PADDING_FILE))?.set_len(padding_bytes)?;
+        }
+
         if stopped.recv_timeout(STEP_DURATION).is_ok() {
             break;
         }

@@ -26,6 +26,9 @@ pub const NAME: &str = "training";
 /// The checkpoint's directory, and the file in it.
 pub const DIRECTORY: &str = "ckpt";
 pub const FILE: &str = "state";
+/// A file of zeros that makes a bundle large enough for parts, most of which all bundles then share.
+pub const PADDING_FILE: &str = "padding";
+pub const PADDING_BYTES: u64 = hodei_bundle::parts::MAX_WHOLE_BYTES;
 /// The sizes of successive checkpoints. Nodes store small and large bundles differently.
 const SIZES: [usize; 4] = [200, 3_000, 70_000, 1_000];
 /// The timeout ends each attempt after one periodic save, so that attempts resume even if no fault hits their worker.
@@ -132,7 +135,7 @@ pub async fn download(
     }
 
     let range = BundleRange { digest: bundle.unwrap_or_default().digest, job_id: job_id.clone(), offset: 0, length: 0 };
-    let request = ReadBundlesRequest { ranges: vec![range], attempt };
+    let request = ReadBundlesRequest { ranges: vec![range], attempt, reads_parts: true };
     let mut chunks = within(FileServiceClient::new(channel).read_bundles(request)).await?.into_inner();
     let mut bytes = Vec::new();
     while let Some(chunk) = within(chunks.message()).await? {
@@ -145,12 +148,13 @@ pub async fn download(
     })
 }
 
-/// The content of all files in a bundle.
+/// The content of all files in a bundle, except for its padding.
 fn unpack(bundle: &[u8]) -> hodei_bundle::Result<Vec<u8>> {
     let mut reader = Reader::new(Cursor::new(bundle))?;
     let index = reader.index().clone();
     let mut content = Vec::new();
-    for entry in index.entries().iter().filter(|entry| entry.kind == hodei_bundle::Kind::File) {
+    let files = index.entries().iter().filter(|entry| entry.kind == hodei_bundle::Kind::File);
+    for entry in files.filter(|entry| !entry.path.ends_with(PADDING_FILE)) {
         reader.copy(entry, 0..entry.size, &mut content)?;
     }
     Ok(content)

@@ -22,11 +22,13 @@ pub const NODE_SITES: [&str; 3] = ["bundle::chunk-received", "bundle::before-com
 /// Where an agent does.
 pub const AGENT_SITES: [&str; 3] = ["inputs::chunk-received", "outputs::before-upload", "outputs::before-result"];
 const MIB: usize = 1 << 20;
+/// A whole bundle, and one in parts.
+const BUNDLE_SIZES_MIB: [usize; 2] = [2, 9];
 const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes bytes that do not compress, and returns them.
-fn write_random(path: &Path, len: usize, seed: u64) -> Vec<u8> {
+pub(super) fn write_random(path: &Path, len: usize, seed: u64) -> Vec<u8> {
     let mut bytes = vec![0; len];
     SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     fs::write(path, &bytes).unwrap();
@@ -34,7 +36,7 @@ fn write_random(path: &Path, len: usize, seed: u64) -> Vec<u8> {
 }
 
 #[track_caller]
-fn assert_content(path: &Path, wanted: &[u8]) {
+pub(super) fn assert_content(path: &Path, wanted: &[u8]) {
     let found = fs::read(path).unwrap();
     assert!(found == wanted, "{} differs: {} bytes instead of {}", path.display(), found.len(), wanted.len());
 }
@@ -223,9 +225,9 @@ async fn a_task_gets_only_its_own_part_of_an_upload() {
 
 /// Runs a job that copies its input to its output, while the first of these processes to reach `site` dies there. Checks that
 /// the job runs once, and that the bytes come back.
-async fn round_trip(cluster: &mut Cluster, mortals: &[Failpoints], site: &str) {
-    let (dir, name) = (cluster.dir().to_owned(), site.replace("::", "-"));
-    let data = write_random(&dir.join("data"), 2 * MIB, site.bytes().map(u64::from).sum());
+async fn round_trip(cluster: &mut Cluster, mortals: &[Failpoints], site: &str, mib: usize) {
+    let (dir, name) = (cluster.dir().to_owned(), format!("{}-{mib}", site.replace("::", "-")));
+    let data = write_random(&dir.join("data"), mib * MIB, name.bytes().map(u64::from).sum());
     for mortal in mortals {
         mortal.arm(site, u32::from(site.contains("chunk")));
     }
@@ -267,8 +269,10 @@ async fn transfers_go_on_when_a_node_dies_in_them() {
     let mut cluster = mortal_cluster(3).await;
     let mortals: Vec<_> = cluster.nodes.iter().filter_map(|node| node.failpoints.clone()).collect();
     for site in NODE_SITES {
-        round_trip(&mut cluster, &mortals, site).await;
-        cluster.wait_healthy(3).await;
+        for mib in BUNDLE_SIZES_MIB {
+            round_trip(&mut cluster, &mortals, site, mib).await;
+            cluster.wait_healthy(3).await;
+        }
     }
 }
 
@@ -277,7 +281,9 @@ async fn a_job_runs_once_when_its_agent_dies_in_a_transfer() {
     let mut cluster = mortal_cluster(1).await;
     let mortals = [cluster.agents[0].failpoints.clone().unwrap()];
     for site in AGENT_SITES {
-        round_trip(&mut cluster, &mortals, site).await;
+        for mib in BUNDLE_SIZES_MIB {
+            round_trip(&mut cluster, &mortals, site, mib).await;
+        }
     }
 }
 

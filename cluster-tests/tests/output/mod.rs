@@ -4,4 +4,5 @@ pub mod archive;
 mod attempts;
 pub mod files;
 mod logs;
+mod parts;
 mod retention;

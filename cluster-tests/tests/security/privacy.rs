@@ -26,8 +26,10 @@ fn selector(job: &str) -> JobSelector {
 
 async fn first_bundle(client: &Client, job: &str, inputs: bool) -> hodei_proto::v1::Bundle {
     let files = Some(FileSelector { of: Some(Of::Job(selector(job))), inputs, ..FileSelector::default() });
-    let mut bundles =
-        FileServiceClient::new(client.channel()).list_bundles(ListBundlesRequest { files }).await.unwrap();
+    let mut bundles = FileServiceClient::new(client.channel())
+        .list_bundles(ListBundlesRequest { files, reads_parts: true })
+        .await
+        .unwrap();
     bundles.get_mut().message().await.unwrap().unwrap().bundles.remove(0).bundle.unwrap()
 }
 

@@ -29,7 +29,7 @@ use tokio::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-use crate::files::{self, Files, Packed, SMALL_BYTES};
+use crate::files::{self, Files, Packed};
 
 /// The name of the program of witnessed jobs.
 pub const WITNESS: &str = "witness";
@@ -110,13 +110,14 @@ impl Attempt {
         drop(guard);
 
         let Some(packed) = outputs else { return self.process.exit(Outputs::None) };
-        if packed.bundle.size <= SMALL_BYTES && self.process.run.takes_small_outputs {
+        if packed.is_small() && self.process.run.takes_small_outputs {
             let small = SmallBundle { bundle: Some(packed.bundle.clone()), data: packed.bytes.clone() };
             self.process.exit(Outputs::WithResult(small));
             self.process.upload_wanted().await;
         }
-        self.retry_transfer(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
-        self.process.exit(Outputs::Uploaded(packed.bundle.digest));
+        let digest =
+            self.retry_transfer(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
+        self.process.exit(Outputs::Uploaded(digest));
     }
 
     /// Counts the attempt as running, and checks S3 and S14. Returns `None` if another attempt of the job still runs.

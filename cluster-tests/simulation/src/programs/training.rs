@@ -53,7 +53,8 @@ impl Attempt {
             }
 
             let packed = files::pack(training::FILE, training::encode(&job, version));
-            self.retry_transfer(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
+            let digest =
+                self.retry_transfer(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
 
             // Record the checkpoint in a separate task, which continues if this attempt is killed.
             let (done, finished) = oneshot::channel();
@@ -63,7 +64,7 @@ impl Attempt {
                 attempt: self.id.clone(),
                 version,
                 kind,
-                digest: packed.bundle.digest,
+                digest,
             };
             self.programs.saves.borrow_mut().spawn_local(save.run(done));
             let _ = finished.await;

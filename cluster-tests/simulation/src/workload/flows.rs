@@ -174,7 +174,7 @@ impl Flows {
     /// Uploads the input of a flow and submits its pipeline. Returns the pipeline's id.
     async fn start(&self, input_seed: usize) -> String {
         let packed = &files::pack("sent", input_bytes(input_seed));
-        retry_until_ok(&self.context, |client| files::upload(client.channel(), packed, None)).await;
+        let digest = retry_until_ok(&self.context, |client| files::upload(client.channel(), packed, None)).await;
 
         // Build the pipeline file. Keep its jobs away from the manual agents of the workload `late`.
         let avoided = jobs::avoid_manual_agents();
@@ -184,7 +184,7 @@ impl Flows {
             id: Uuid::now_v7().to_string(),
             file: format!("defaults.constraints = [{constraint}]{JOBS}{last_jobs}"),
             params: [("word".to_owned(), input_seed.to_string())].into(),
-            bundles: vec![packed.bundle.digest.clone()],
+            bundles: vec![digest],
             ..RunPipelineRequest::default()
         };
 

@@ -128,6 +128,10 @@ impl Objects {
                 };
                 self.digests.iter().map(|digest| one!(ReadBundlesRequest { ranges: [range(digest)] })).collect()
             }
+            "FindParts" | "AddParts" => {
+                let digests = self.digests.iter().map(|digest| digest.parse::<hodei_bundle::Digest>().unwrap().0);
+                digests.map(|digest| one!(FindPartsRequest { digests: [digest.to_vec()] })).collect()
+            }
             "GetPipeline" => vec![one!(GetPipelineRequest { pipeline: pipeline })],
             "GetSchedule" | "GetTemplate" | "GetProviderHealth" | "RunSchedule" | "PauseSchedule"
             | "RemoveSchedule" | "RemoveTemplate" => {

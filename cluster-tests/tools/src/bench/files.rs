@@ -14,7 +14,7 @@ use std::{
 use cluster_tests::{Cluster, cluster::SETTLE_TIMEOUT, net, proc::Proc, wait};
 use nix::sys::resource::{UsageWho, getrusage};
 
-use super::{median, noop::SLOTS, table};
+use super::{changes, median, noop::SLOTS, table};
 
 const SMALL_FILES: u32 = 10_000;
 const SMALL_FILE_LEN: u64 = 10_000;
@@ -38,6 +38,8 @@ pub async fn run(plan: Plan, checkout: &Path) -> String {
         vec![unchanged(&cluster, checkout, plan.rounds), tasks(&cluster, plan), small_files(&cluster, plan.rounds)];
     // That cluster stays: once its nodes have ended, they count among the children whose memory is the command line's.
     rows.extend(large_file(&mut start().await, plan).await);
+    rows.extend(changes::edit(&start().await, plan.mib).await);
+    rows.push(changes::append(&start().await, plan.mib).await);
     table::render(&["", "median", "beside", "ratio"], &rows)
 }
 

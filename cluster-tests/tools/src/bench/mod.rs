@@ -26,6 +26,7 @@
 //! - [`machine`]: the hardware, and how busy the machine was.
 
 pub mod backup;
+mod changes;
 pub mod checkpoint;
 pub mod cpu;
 pub mod etcd;

@@ -5,6 +5,7 @@
 //! have the same state, and the [`Load`] continues. The test prints a line per step and ends with a count. The first
 //! failure ends the test, because each step needs the one before.
 
+mod files;
 mod load;
 mod rotation;
 
@@ -144,9 +145,15 @@ async fn upgrade(released: &Path, report: &mut Report) {
     }
     check(&cluster, released).await;
 
+    report.step("before the upgrade is finalized, large files pass between both versions");
+    let old_agent = add_agent(&mut cluster).await;
+    files::round_trips(&cluster, released, [on(0), on(old_agent)]).await;
+
     report.step("the upgrade is finalized");
     cluster.cli().ok(&["cluster", "upgrade", "finalize"]).await;
     check(&cluster, released).await;
+    report.step("files in parts pass between both versions of the command line and the agent");
+    files::round_trips(&cluster, released, [on(0), on(old_agent)]).await;
     report.step("then the released binary does not start on node 1, and the new one does");
     cluster.nodes[0].stop().await;
     cluster.nodes[0].binaries = Some(released.to_owned());
