@@ -171,6 +171,7 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::SecretUse(..)
         | RowKey::PipelineFile(_)
         | RowKey::Bundle(_)
+        | RowKey::PartList(..)
         | RowKey::Outputs(_)
         | RowKey::OutputBundle(..)
         | RowKey::RunOutputs(_)
