@@ -42,7 +42,7 @@ pub(super) fn assert_content(path: &Path, wanted: &[u8]) {
 }
 
 /// Nodes and an agent, all with failpoints.
-async fn mortal_cluster(nodes: usize) -> Cluster {
+pub(super) async fn mortal_cluster(nodes: usize) -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.failpoints = Some(cluster.dir().to_owned());
     let first = cluster.prepare();

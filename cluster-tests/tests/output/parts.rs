@@ -19,7 +19,7 @@ use hodei_proto::v1::{
     file_service_client::FileServiceClient,
 };
 
-use super::files::{assert_content, write_random};
+use super::files::{assert_content, mortal_cluster, write_random};
 
 const MIB: usize = 1 << 20;
 
@@ -35,6 +35,13 @@ async fn configured(dir: &Path, settings: &str) -> Cluster {
     let config = dir.join("node.toml").display().to_string();
     fs::write(&config, settings).unwrap();
     Cluster::start_with(0..1, |node: &mut Node, _| node.env.push(("HODEI_CONFIG".to_owned(), config.clone()))).await
+}
+
+async fn wait_for_checkpoint(cluster: &Cluster, job: &str) {
+    wait::until_true("a checkpoint is saved", 2 * SETTLE_TIMEOUT, || async {
+        cluster.job(job).await["checkpoints"].as_array().is_some_and(|saved| !saved.is_empty())
+    })
+    .await;
 }
 
 /// Creates the directory `project` with a script and 13 MiB of data, and returns the data.
@@ -125,16 +132,35 @@ async fn a_checkpoint_adds_its_changes_and_resumes_on_another_worker() {
         source.display()
     );
     let job = cluster.submit(&["--checkpoint", "ckpt", "--checkpoint-every", "10s"], &["bash", "-c", &script]).await;
-    wait::until_true("the first checkpoint is saved", 2 * SETTLE_TIMEOUT, || async {
-        cluster.job(&job).await["checkpoints"].as_array().is_some_and(|saved| !saved.is_empty())
-    })
-    .await;
+    wait_for_checkpoint(&cluster, &job).await;
 
     cluster.agent(&[0], &[]).await;
     cluster.cli().ok(&["worker", "drain", &cluster.agents[first].worker, "--requeue"]).await;
     assert_eq!(cluster.wait_state(&job, "Succeeded").await["attempt"], 2);
     let stored = stored_bytes(&cluster);
     assert!((14 * MIB..15 * MIB).contains(&stored), "only the log's last part is stored twice: {stored}");
+}
+
+#[tokio::test]
+async fn outputs_and_checkpoints_travel_in_portions_if_their_worker_has_space_for_only_one_part() {
+    let cluster = mortal_cluster(1).await;
+    cluster.agents[0].failpoints.as_ref().unwrap().arm("tune::small-stage", 0);
+    let names = ["running", "final", "output"];
+    let data = [0, 1, 2].map(|n| write_random(&cluster.dir().join(names[n]), 13 * MIB, n as u64));
+
+    let script = "cp $0/running ckpt; until [ -e $0/gate ]; do sleep 0.1; done; cp $0/final ckpt; cp $0/output .";
+    let options = ["--checkpoint", "ckpt", "--checkpoint-every", "10s", "--output-file", "output"];
+    let job = cluster.submit(&options, &["sh", "-c", script, cluster.dir().to_str().unwrap()]).await;
+    wait_for_checkpoint(&cluster, &job).await;
+    fs::write(cluster.dir().join("gate"), "").unwrap();
+    cluster.wait_state(&job, "Succeeded").await;
+
+    cluster.cli().ok(&["job", "download", &job, "--to", "out"]).await;
+    cluster.cli().ok(&["job", "download", &job, "--checkpoint", "--to", "out"]).await;
+    for (path, data) in ["ckpt/running", "ckpt/final", "output"].iter().zip(data) {
+        assert_content(&cluster.dir().join("out").join(path), &data);
+    }
+    assert!(stored_bytes(&cluster) < 40 * MIB);
 }
 
 #[tokio::test]

@@ -92,7 +92,7 @@ impl Contents<u64> for Scratch<'_> {
         let dir = self.dir;
         let unreadable = move |error| Error::file("read a file in", dir, error);
         self.file.seek(SeekFrom::Start(start + offset)).map_err(unreadable)?;
-        Ok(FileReader { content: Box::new(&self.file), unreadable: Box::new(unreadable), has_writer: false })
+        Ok(FileReader { content: Box::new(&self.file), unreadable: Box::new(unreadable), is_cacheable: false })
     }
 }
 

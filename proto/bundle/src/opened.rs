@@ -14,10 +14,10 @@ use rustix::fs::FileType;
 use crate::entry::Meta;
 use crate::outputs::kind_on_disk;
 use crate::pack::OpenDirs;
-use crate::parts::{Contents, FileReader, Identity, PartCache, PartSink, PartWriter, PartedBundle};
+use crate::parts::{Contents, FileReader, Identity, PartCache, PartSink, PartWriter, PartedBundle, is_cacheable};
 use crate::selection::{Filter, meta};
 use crate::writer::Writer;
-use crate::{Digest, Error, Hasher, Kind, MAX_WHOLE_UNPACKED, Result, Selection, Summary, is_open_for_writing};
+use crate::{Digest, Error, Hasher, Kind, MAX_WHOLE_UNPACKED, Result, Selection, Summary};
 
 /// The content that a file had when it was opened.
 #[derive(Clone, Copy)]
@@ -198,10 +198,10 @@ struct OpenedFiles<'a, 'b> {
 
 impl<'a> Contents<OpenedEntry<'a>> for OpenedFiles<'a, '_> {
     fn open(&mut self, &entry: &OpenedEntry<'a>, offset: u64) -> Result<FileReader<'_>> {
-        let has_writer = entry.file().is_some_and(|file| is_open_for_writing(file).unwrap_or(false));
+        let is_cacheable = entry.file().is_some_and(is_cacheable);
         let content = read_from(entry, (self.snapshot_of)(entry), offset)?;
         let dir = self.dir;
-        Ok(FileReader { content, unreadable: Box::new(move |error| dir.unreadable(entry, error)), has_writer })
+        Ok(FileReader { content, unreadable: Box::new(move |error| dir.unreadable(entry, error)), is_cacheable })
     }
 }
 

@@ -9,10 +9,10 @@ use std::path::Path;
 use rustix::fs::{FileType, Mode, OFlags, Stat};
 
 use crate::entry::{Meta, parent};
-use crate::parts::{Contents, FileReader, Identity, PartCache, PartSink, PartWriter, PartedBundle};
+use crate::parts::{Contents, FileReader, Identity, PartCache, PartSink, PartWriter, PartedBundle, is_cacheable};
 use crate::selection::{Root, meta, open_dir, open_root};
 use crate::writer::Writer;
-use crate::{Error, Kind, MAX_WHOLE_UNPACKED, Result, Selection, Summary, is_open_for_writing};
+use crate::{Error, Kind, MAX_WHOLE_UNPACKED, Result, Selection, Summary};
 
 /// Writes the selected files as a bundle of format 1. `progress` gets the running total of content bytes, which ends at
 /// [`Selection::bytes`].
@@ -138,10 +138,9 @@ impl<'a> Contents<SelectedFile<'a>> for SelectedFiles<'a> {
         let (_, file) = self.current.insert((source.path, file));
 
         file.seek(SeekFrom::Start(offset)).map_err(|error| source.unreadable(error))?;
-        // Nobody can tell for another user's file. A shared data set must still be cached.
-        let has_writer = is_open_for_writing(file).unwrap_or(false);
+        let is_cacheable = is_cacheable(file);
         let unreadable = Box::new(move |error| source.unreadable(error));
-        Ok(FileReader { content: Box::new(file), unreadable, has_writer })
+        Ok(FileReader { content: Box::new(file), unreadable, is_cacheable })
     }
 
     fn check_unchanged(&mut self, selected: &SelectedFile<'a>) -> Result<()> {

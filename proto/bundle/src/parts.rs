@@ -24,7 +24,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::cache::Identity;
+pub(crate) use self::cache::{Identity, is_cacheable};
 pub(crate) use self::writer::{Contents, FileReader, PartWriter};
 pub use self::{
     cache::PartCache,

@@ -115,6 +115,10 @@ pub(super) fn create_bundle_file(work: &Path, cache: &Cache, expected_bytes: u64
         cache.clear();
     }
 
+    if crate::armed!("tune::small-stage") {
+        return Ok((scratch_file(work)?, Space { bytes: 6 << 20, is_on_disk: true }));
+    }
+
     let disk_bytes = spare_disk_space(work);
     let memory_bytes = free_memory().map_or(0, |(free, _)| free / FREE_MEMORY_DIVISOR).max(MAX_MEMORY_BYTES);
     // A bundle also has a header for each file, so it can be larger than its files.

@@ -1,18 +1,32 @@
 //! Remembers which part a set of unchanged files yields, so that they need not be read again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::time::{Duration, SystemTime};
 
 use rustix::fs::Stat;
 use serde::{Deserialize, Serialize};
 
 use super::{Owner, Part};
-use crate::Digest;
 use crate::entry::since_epoch;
 use crate::frames::FrameLens;
+use crate::{Digest, is_open_for_writing};
 
 /// Timestamps are coarse, so a file that has just changed could change again and keep them.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
+/// The magic numbers of the file systems that keep inodes, and move the change time with every write. tmpfs does not for
+/// a write to mapped memory, and FUSE and FAT may have no real change time.
+const RELIABLE_FILE_SYSTEMS: [u32; 9] = [
+    0x0000_EF53, // ext4
+    0x5846_5342, // XFS
+    0x9123_683E, // Btrfs
+    0xF2F5_2010, // F2FS
+    0x794C_7630, // OverlayFS
+    0x0000_6969, // NFS
+    0x0BD0_0BD0, // Lustre
+    0x4750_4653, // GPFS
+    0x00C3_6400, // CephFS
+];
 
 /// The parts of the last packing. Before the next, the sender must [forget](Self::forget) those that the nodes lack.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -88,4 +102,13 @@ impl Identity {
             hasher.update(&number.to_le_bytes());
         }
     }
+}
+
+/// Whether every later change of a file will change its [`Identity`]. Call this before reading the file.
+pub(crate) fn is_cacheable(file: &File) -> bool {
+    let is_reliable =
+        rustix::fs::fstatfs(file).is_ok_and(|found| RELIABLE_FILE_SYSTEMS.contains(&(found.f_type as u32)));
+    // A writer can change memory that it has mapped without a new timestamp. Nobody can tell for another user's file,
+    // but a shared data set must still be cached.
+    is_reliable && !is_open_for_writing(file).unwrap_or(false)
 }

@@ -34,8 +34,8 @@ pub(crate) struct FileReader<'a> {
     pub content: Box<dyn Read + 'a>,
     /// Converts a read error, including `UnexpectedEof` if the file has become shorter.
     pub unreadable: Box<dyn Fn(io::Error) -> Error + 'a>,
-    /// A writer can change mapped memory without a new timestamp, so such a file is not cached.
-    pub has_writer: bool,
+    /// See [`super::is_cacheable`].
+    pub is_cacheable: bool,
 }
 
 /// A section of the tar.
@@ -173,7 +173,7 @@ impl<'a, F: Clone> PartWriter<'a, F> {
                     self.frames.append_some(&mut reader.content, remaining, &reader.unreadable, &mut out)?;
                 (self.progress)(self.written_bytes);
             }
-            key = key.filter(|_| !reader.has_writer);
+            key = key.filter(|_| reader.is_cacheable);
             drop(reader);
             self.contents.check_unchanged(file)?;
 

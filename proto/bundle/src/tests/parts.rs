@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use rand::Rng;
 
 use super::*;
-use crate::parts::{Identity, Owner, Part, PartCache, PartSink, Stage, Verifier, bundle_digest};
+use crate::parts::{Identity, Owner, Part, PartCache, PartSink, Stage, Verifier, bundle_digest, is_cacheable};
 
 const MIB: usize = 1 << 20;
 const ANA: Owner = Owner([1; 16]);
@@ -75,8 +76,23 @@ impl PartSink for Sender {
 
 /// A large file, and 6 MB of small ones of which some share frames with headers.
 fn project() -> TempDir {
-    let long_name = format!("src/{}.py=pass", "n".repeat(150));
-    let root = folder(&["a.sh=echo one", "empty/", "latest->model", "nothing=", "data/", &long_name]);
+    project_in(&std::env::temp_dir())
+}
+
+/// A project whose files the cache accepts, if the test's program lies on such a file system.
+fn cacheable_project() -> Option<TempDir> {
+    let root = project_in(std::env::current_exe().unwrap().parent().unwrap());
+    let is_accepted = is_cacheable(&File::open(root.path().join("model")).unwrap());
+    if !is_accepted {
+        println!("skipped: the cache does not trust the file system of {}", root.path().display());
+    }
+    is_accepted.then_some(root)
+}
+
+fn project_in(dir: &Path) -> TempDir {
+    let root = tempfile::tempdir_in(dir).unwrap();
+    shell(root.path(), "mkdir data empty src; echo echo one > a.sh; ln -s model latest; touch nothing");
+    fs::write(root.path().join("src").join("n".repeat(150)), "a long name").unwrap();
     fs::write(root.path().join("model"), noise(9 * MIB + 7)).unwrap();
     for number in 0..60 {
         let len = if number % 2 == 0 { 200_000 } else { 900 };
@@ -144,7 +160,7 @@ fn an_edit_resends_only_the_parts_that_it_touches() {
 
 #[test]
 fn random_edits_unpack_exactly_even_with_restored_times() {
-    let root = project();
+    let root = cacheable_project().unwrap_or_else(project);
     let mut random = SmallRng::seed_from_u64(1);
     let mut sender = Sender::new(ANA);
 
@@ -172,7 +188,7 @@ fn random_edits_unpack_exactly_even_with_restored_times() {
 
 #[test]
 fn only_files_that_are_settled_and_closed_are_not_read_again() {
-    let root = project();
+    let Some(root) = cacheable_project() else { return };
     let mut sender = Sender::new(ANA);
     let writer = File::options().write(true).open(root.path().join("model")).unwrap();
     settle(root.path());
@@ -188,12 +204,20 @@ fn only_files_that_are_settled_and_closed_are_not_read_again() {
     sender.cache.forget(&sender.stored.keys().copied().collect());
     sender.stored.clear();
     assert!(sender.send(root.path()) == bundle);
+}
 
-    let fresh = folder(&["file"]);
-    let stat = rustix::fs::stat(fresh.path().join("file")).unwrap();
-    let identity = Identity::of(&stat);
-    let age = SystemTime::now().duration_since(fs::metadata(fresh.path()).unwrap().modified().unwrap());
-    assert!(identity.is_none() || age.unwrap() >= Duration::from_secs(1));
+#[test]
+fn neither_a_fresh_file_nor_one_in_memory_is_trusted() {
+    let in_memory = rustix::fs::memfd_create(c"mapped", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+    let reader = File::open(format!("/proc/self/fd/{}", in_memory.as_raw_fd())).unwrap();
+    drop(in_memory);
+    assert!(!is_cacheable(&reader));
+
+    let mut stat = rustix::fs::fstat(&reader).unwrap();
+    stat.st_ctime += 60;
+    assert_eq!(Identity::of(&stat), None);
+    stat.st_ctime -= 63;
+    assert!(Identity::of(&stat).is_some());
 }
 
 #[test]
