@@ -10,7 +10,7 @@ use hodei_state::{
     State,
     command::{Command, PartsCommand},
     extensions::Extensions,
-    files::{BundleInfo, Digest, MAX_PLACED},
+    files::{Bundle, BundleInfo, Digest, MAX_PLACED},
     ids::{NodeId, UserId},
     parts::AttemptNumber,
 };
@@ -173,7 +173,7 @@ impl Bundles {
     pub(super) fn is_foreign_part(&self, digest: &Digest, sender: Option<PartSender>) -> bool {
         let state = self.hub.ledger().state();
         let is_own = sender.is_some_and(|sender| state.part_of(sender.owner, digest).is_some());
-        !is_own && state.bundle_or_part(digest).is_some_and(|row| row.is_part())
+        !is_own && state.bundle_or_part(digest).is_some_and(Bundle::is_part)
     }
 
     /// Checks the beginning of a large part on this disk.

@@ -20,7 +20,7 @@ use hodei_proto::v1::{Job, JobState, LogEvent};
 use hodei_raft::Handle;
 use hodei_state::{
     State,
-    files::BundleInfo,
+    files::{Bundle, BundleInfo},
     ids::{JobId, Millis},
 };
 use tokio::sync::{Mutex, Semaphore};
@@ -245,7 +245,7 @@ impl Batch<'_> {
     }
 
     fn has_parts(&self, info: BundleInfo) -> bool {
-        self.state.bundle(&info.digest).is_some_and(|bundle| bundle.has_parts())
+        self.state.bundle(&info.digest).is_some_and(Bundle::has_parts)
     }
 
     /// Returns whether the archive already has a bundle, and if so renews its marker.
