@@ -15,13 +15,13 @@ use crate::{Digest, is_open_for_writing};
 /// Timestamps are coarse, so a file that has just changed could change again and keep them.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// The magic numbers of the file systems that keep inodes, and move the change time with every write. tmpfs does not for
-/// a write to mapped memory, and FUSE and FAT may have no real change time.
-const RELIABLE_FILE_SYSTEMS: [u32; 9] = [
+/// a write to mapped memory. OverlayFS hides both its upper file system and who has mapped a file. FUSE and FAT may have
+/// no real change time.
+const RELIABLE_FILE_SYSTEMS: [u32; 8] = [
     0x0000_EF53, // ext4
     0x5846_5342, // XFS
     0x9123_683E, // Btrfs
     0xF2F5_2010, // F2FS
-    0x794C_7630, // OverlayFS
     0x0000_6969, // NFS
     0x0BD0_0BD0, // Lustre
     0x4750_4653, // GPFS
