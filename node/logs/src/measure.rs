@@ -142,8 +142,12 @@ fn measure(hub: &Hub, rejected_bytes: u64, limit: Option<u64>) -> io::Result<u64
     }
     let incoming_bytes = hub.space().record_usage(usage);
 
+    // Stray parts may never become a bundle, so they displace no job. They count only while the limit holds up an upload
+    // that has begun, because uploads could otherwise block each other forever.
+    let stray_bytes = if hub.space().has_interrupted_upload() { 0 } else { state.stray_bytes_on(hub.node()) };
+
     // Finished logs, bundles and transfers in progress count towards the limit. Running logs do not.
-    let stored_bytes = total_bytes - running_bytes;
+    let stored_bytes = (total_bytes - running_bytes).saturating_sub(stray_bytes);
     let counted_bytes = stored_bytes + incoming_bytes;
 
     // A running job's log may be waiting for disk space. Remove finished jobs for its sake only if they use more space
@@ -155,7 +159,8 @@ fn measure(hub: &Hub, rejected_bytes: u64, limit: Option<u64>) -> io::Result<u64
         return Ok(0);
     }
 
-    let unremovable_bytes = unremovable_bundle_bytes(hub, &state).min(stored_bytes) + incoming_bytes;
+    let needed_bytes = unremovable_bundle_bytes(hub, &state).saturating_sub(stray_bytes);
+    let unremovable_bytes = needed_bytes.min(stored_bytes) + incoming_bytes;
     Ok(disk.excess(counted_bytes, unremovable_bytes, wanted_bytes, limit))
 }
 

@@ -157,6 +157,8 @@ struct Budget {
     is_used_up: bool,
     /// The size and time of the last rejected upload that would fit after removals.
     refused: Option<(u64, Instant)>,
+    /// When the limit last stopped an upload that had already begun.
+    interrupted_at: Option<Instant>,
     /// Whether the space has run out, or an upload was refused, since the last measurement.
     has_run_out: bool,
     /// Whether only Raft's reserve was free at the last disk check.
@@ -188,6 +190,9 @@ impl Budget {
             self.is_used_up = true;
             self.has_run_out = true;
             self.refused = Some((size - present, Instant::now()));
+            if present > 0 {
+                self.interrupted_at = Some(Instant::now());
+            }
             return full(format!("logs and files have used up its log_space of {} MiB", limit >> 20));
         }
         let needed = self.claimed + size - present;
@@ -309,6 +314,11 @@ impl Space {
 
     pub fn has_run_out(&self) -> bool {
         self.budget.lock().has_run_out
+    }
+
+    /// Whether the limit has stopped an upload halfway a moment ago.
+    pub fn has_interrupted_upload(&self) -> bool {
+        self.budget.lock().interrupted_at.is_some_and(|at| at.elapsed() < REFUSAL_TTL)
     }
 
     /// The size of an upload that was refused a moment ago.

@@ -146,7 +146,7 @@ fn differing_settings(settings: &[(NodeId, u64)], table: &str, other: &str) -> O
     Some(finding(&format!("{table}_settings"), Warning, String::new(), message, "systemctl restart hodei-node"))
 }
 
-/// Reports bundles and parts with too few copies. A copy on a silent node counts until [`MEMBER_SILENCE_TIMEOUT`], when the
+/// Reports bundles with too few copies. A copy on a silent node counts until [`MEMBER_SILENCE_TIMEOUT`], when the
 /// other nodes start to replace it.
 fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
     let is_alive = |node: &&NodeId| (facts.silent)(**node) <= MEMBER_SILENCE_TIMEOUT;
@@ -155,7 +155,8 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
     let have =
         |count| if count == 1 { "1 bundle of files has".to_owned() } else { format!("{count} bundles of files have") };
     let lost = count_with_copies(0);
-    let single = count_with_copies(1);
+    let wanted = facts.state.wanted_copies();
+    let single = if wanted > 1 { count_with_copies(1) } else { 0 };
 
     let mut findings = Vec::new();
     // With an archive, lost bundles are only a notice, because the archive may still have them.
@@ -171,7 +172,7 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
         findings.push(finding("files_lost", Warning, String::new(), message, "hodei-node cluster status"));
     }
 
-    if single > 0 && facts.state.members().filter(|member| member.removed_at.is_none()).count() > 1 {
+    if single > 0 {
         let message = format!(
             "{} only one copy; the second one needs another node that answers and has disk space",
             have(single)
@@ -179,7 +180,6 @@ fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
         findings.push(finding("files_one_copy", Warning, String::new(), message, "hodei-node cluster status"));
     }
 
-    let wanted = facts.state.wanted_copies();
     let few: usize = (2..wanted).map(count_with_copies).sum();
     if few > 0 {
         let message = format!(

@@ -210,3 +210,28 @@ async fn a_begun_upload_is_finished_and_an_abandoned_one_frees_a_full_node() {
     cluster.0.replica.done(Caller::Node(1), Command::RemoveFiles { extensions: Extensions::default() });
     assert!(cluster.0.replica.state().bundles().map(|row| row.info).eq([other.info]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn stray_parts_displace_finished_jobs_only_while_an_upload_is_held_up() {
+    let cluster = Cluster::with_parts(3);
+    let parts = parts_of(ANA);
+    cluster.send(1, sender(ANA), &parts[1]).await.unwrap();
+    fs::write(cluster.0.dir.path().join("1/finished-logs"), vec![7; 2 * LARGE]).unwrap();
+
+    let excess = async || {
+        let pressure = Arc::default();
+        let limit = 2 * LARGE as u64 + parts[1].info.size / 2;
+        let measuring = tokio::spawn(measure::run(cluster.node(1), Some(limit), Arc::clone(&pressure)));
+        sleep(Duration::from_millis(1)).await;
+        measuring.abort();
+        pressure.lock().excess
+    };
+    assert_eq!(excess().await, 0);
+
+    assert_eq!(code(cluster.upload(1, &Packed::new(100_000)).await), error::code::NO_SPACE);
+    assert_eq!(excess().await, 0, "a new upload waits until the stray parts are released");
+
+    let begun = sender(BOB).map(|sender| PartSender { earlier_bytes: 1, ..sender });
+    assert_eq!(code(cluster.send(1, begun, &parts_of(BOB)[1]).await), error::code::NO_SPACE);
+    assert!(excess().await > 0);
+}

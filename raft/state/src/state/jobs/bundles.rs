@@ -58,11 +58,10 @@ impl State {
         groups.flat_map(|(_, digests)| digests.iter()).filter_map(|digest| self.bundle_or_part(digest))
     }
 
-    /// Counts [`State::bundles_held`] without iterating over the bundles.
+    /// Counts the bundles that are among [`State::bundles_held`], or have a part among them.
     pub fn count_bundles_held(&self, predicate: impl Fn(&[NodeId]) -> bool) -> usize {
-        let groups =
-            self.indexes.files.by_holders.iter().filter(|(holders, _)| predicate(&self.current_holders(holders)));
-        groups.map(|(_, digests)| digests.len()).sum()
+        let (parts, whole): (Vec<_>, Vec<_>) = self.bundles_held(predicate).partition(|row| row.is_part());
+        whole.len() + self.count_bundles_with_any(&parts.iter().map(|part| part.info.digest).collect())
     }
 
     /// The uploads that a job or a schedule refers to. Output bundles are not read.
@@ -84,7 +83,7 @@ impl State {
 
     /// Whether any bundle is permanently lost. This cheap check usually spares a scan of an array's outputs.
     pub fn has_lost_bundles(&self) -> bool {
-        self.archive_mark().is_none() && self.count_bundles_held(<[NodeId]>::is_empty) > 0
+        self.archive_mark().is_none() && self.bundles_held(<[NodeId]>::is_empty).next().is_some()
     }
 
     /// Whether no member holds a bundle or one of its parts, and there is no archive that might have it.

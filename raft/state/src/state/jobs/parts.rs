@@ -1,6 +1,9 @@
 //! The lists of the parts of bundles, and stray parts ([`crate::parts`]).
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use super::files::check_references;
 use crate::{
@@ -51,19 +54,33 @@ impl State {
         ranges
     }
 
+    /// The size of the stray parts on a node.
+    pub fn stray_bytes_on(&self, node: NodeId) -> u64 {
+        self.stray_parts().filter(|part| self.holders(part).contains(&node)).map(|part| part.info.size).sum()
+    }
+
     /// The stray parts on a node whose senders have stored nothing after `idle_since`.
     pub fn abandoned_parts(&self, node: NodeId, idle_since: Millis) -> Vec<Digest> {
-        let strays = || self.indexes.files.stray_parts.iter().filter_map(|(_, digest)| self.bundles.get(digest));
         let sender = |part: &Bundle| (part.part_owner(), part.part_attempt());
 
         let mut active_at = BTreeMap::new();
-        for part in strays() {
+        for part in self.stray_parts() {
             let newest = active_at.entry(sender(part)).or_insert(part.uploaded_at);
             *newest = part.uploaded_at.max(*newest);
         }
 
-        let abandoned = strays().filter(|part| active_at[&sender(part)] <= idle_since);
+        let abandoned = self.stray_parts().filter(|part| active_at[&sender(part)] <= idle_since);
         abandoned.filter(|part| self.holders(part).contains(&node)).map(|part| part.info.digest).collect()
+    }
+
+    /// Counts the bundles that have one of these parts.
+    pub(super) fn count_bundles_with_any(&self, parts: &BTreeSet<Digest>) -> usize {
+        if parts.is_empty() {
+            return 0;
+        }
+
+        let rows = self.part_lists.iter().filter(|(_, row)| row.parts.iter().any(|part| parts.contains(&part.digest)));
+        rows.map(|((bundle, _), _)| bundle).collect::<BTreeSet<_>>().len()
     }
 
     /// Ends the day for which a stray part is kept. From now on, only bundles keep it.
@@ -111,6 +128,10 @@ impl State {
             check_references(size == Some(bundle.info.size), RowKey::Bundle(bundle.info.digest))?;
         }
         Ok(())
+    }
+
+    fn stray_parts(&self) -> impl Iterator<Item = &Bundle> {
+        self.indexes.files.stray_parts.iter().filter_map(|(_, digest)| self.bundles.get(digest))
     }
 
     fn part_rows(&self, bundle: Digest) -> impl Iterator<Item = &PartList> {
