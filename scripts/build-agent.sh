@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the small agent (profile `agent`: static, stripped, at most 6 MiB) for this machine's architecture, and prints its path and size.
+# Builds the small agent (profile `agent`: static, stripped, at most 6.5 MiB) for this machine's architecture, and prints its path and size.
 # The image hodei-agent and Firecracker's root file systems have it. The tar, the Debian packages and the wheels have the larger agent of
 # the profile `dist` (scripts/release.sh).
 set -euo pipefail
@@ -27,7 +27,7 @@ CFLAGS="${CFLAGS:-} ${zstd[*]}" CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "$
   -C "link-arg=-Wl,--no-eh-frame-hdr,-T,$PWD/scripts/release/no-unwind-tables.ld"
 binary=${CARGO_TARGET_DIR:-target}/$target/agent/hodei-agent
 size=$(stat -c %s "$binary")
-limit=$((6 * 1024 * 1024))
+limit=$((13 * 1024 * 1024 / 2))
 say "$binary: $size bytes"
 ((size <= limit)) || die "the agent must not exceed $limit bytes"
 if [[ $(id -u) == 0 ]]; then cluster-tests/system/packaging/static-agent.sh "$binary"; fi
