@@ -79,14 +79,9 @@ fn project() -> TempDir {
     project_in(&std::env::temp_dir())
 }
 
-/// A project whose files the cache accepts, if the test's program lies on such a file system.
-fn cacheable_project() -> Option<TempDir> {
-    let root = project_in(std::env::current_exe().unwrap().parent().unwrap());
-    let is_accepted = is_cacheable(&File::open(root.path().join("model")).unwrap());
-    if !is_accepted {
-        println!("skipped: the cache does not trust the file system of {}", root.path().display());
-    }
-    is_accepted.then_some(root)
+/// A project beside the test's program, because the temporary directory may be in memory, which the cache distrusts.
+fn project_on_disk() -> TempDir {
+    project_in(std::env::current_exe().unwrap().parent().unwrap())
 }
 
 fn project_in(dir: &Path) -> TempDir {
@@ -160,7 +155,7 @@ fn an_edit_resends_only_the_parts_that_it_touches() {
 
 #[test]
 fn random_edits_unpack_exactly_even_with_restored_times() {
-    let root = cacheable_project().unwrap_or_else(project);
+    let root = project_on_disk();
     let mut random = SmallRng::seed_from_u64(1);
     let mut sender = Sender::new(ANA);
 
@@ -187,8 +182,9 @@ fn random_edits_unpack_exactly_even_with_restored_times() {
 }
 
 #[test]
+#[ignore = "needs a build directory on a file system that the cache trusts, such as ext4"]
 fn only_files_that_are_settled_and_closed_are_not_read_again() {
-    let Some(root) = cacheable_project() else { return };
+    let root = project_on_disk();
     let mut sender = Sender::new(ANA);
     let writer = File::options().write(true).open(root.path().join("model")).unwrap();
     settle(root.path());
