@@ -19,6 +19,9 @@ use tokio::time::Instant;
 
 const BLOCK_BYTES: u64 = 64 << 10;
 const CRC_BYTES: u64 = 4;
+/// The capacity of the buffer for a long read. For smaller buffers, mimalloc keeps 4 MiB per thread and size class, and
+/// reads run on many threads.
+const UNPOOLED_BYTES: usize = 640 << 10;
 
 /// The length of the file of a bundle.
 pub fn file_len(size: u64) -> u64 {
@@ -90,7 +93,9 @@ impl BundleFile {
     }
 
     fn read_unchecked(&self, range: Range<u64>) -> io::Result<Bytes> {
-        let mut bytes = vec![0; (range.end - range.start) as usize];
+        let len = (range.end - range.start) as usize;
+        let mut bytes = Vec::with_capacity(if len > BLOCK_BYTES as usize { len.max(UNPOOLED_BYTES) } else { len });
+        bytes.resize(len, 0);
         self.file.read_exact_at(&mut bytes, range.start)?;
         Ok(bytes.into())
     }
