@@ -13,8 +13,16 @@
 //!
 //! None of this applies to an agent on a machine, or to an agent that another process of the container has started.
 
-use std::{collections::BTreeMap, env, ffi::OsString, fs, os::unix::fs::MetadataExt as _, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    env,
+    ffi::OsString,
+    fs, io,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
+};
 
+use hodei_common::container::DATA_PARENT_VARIABLE;
 use nix::unistd::getppid;
 
 use super::procfs::start_time;
@@ -47,6 +55,16 @@ impl Container {
     pub fn of_function() -> Self {
         Self { environment: image_variables(env::vars_os()), directory: None }
     }
+}
+
+/// Creates the parent of the data directory, if the provider has left that to the agent ([`DATA_PARENT_VARIABLE`]).
+pub fn create_data_parent(data_dir: &Path) -> io::Result<()> {
+    let missing_parent = data_dir.parent().filter(|parent| !parent.exists());
+    let Some((parent, target)) = missing_parent.zip(env::var_os(DATA_PARENT_VARIABLE)) else { return Ok(()) };
+
+    fs::create_dir_all(&target)?;
+    fs::set_permissions(&target, fs::Permissions::from_mode(0o1777))?;
+    if parent == target { Ok(()) } else { symlink(target, parent) }
 }
 
 /// The variables of an agent's environment that come from the image. Images have variables in UTF-8 only.

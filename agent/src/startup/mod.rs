@@ -19,7 +19,11 @@ use self::{
 use crate::{
     attempts::shutdown::Shutdown,
     host::{
-        clock::BootTime, container::Container, error::FatalError, function, gpu, gpu_isolation::GpuIsolation,
+        clock::BootTime,
+        container::{self, Container},
+        error::FatalError,
+        function, gpu,
+        gpu_isolation::GpuIsolation,
         lifetime::Lifetime,
     },
     link::{
@@ -65,6 +69,9 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
     if isolates && !geteuid().is_root() {
         return Err(FatalError::bad_input("--isolate: the agent must run as root"));
     }
+
+    container::create_data_parent(&config.data_dir)
+        .map_err(|error| FatalError::other(format!("data directory {}: {error}", config.data_dir.display())))?;
 
     let visible = std::env::var(gpu::environment::VISIBLE_DEVICES).ok();
     let selection = config.gpus.clone().within(visible.as_deref());

@@ -191,9 +191,12 @@ async fn the_job_directory_has_a_visible_path_that_other_users_of_the_container_
     docker.engine.import("builder:1", &["USER 1000"]);
     let run = |script: &str| docker.ok(&["job", "run", "--image", "builder:1", "--", "sh", "-ec", script]);
 
-    let modes =
-        run("cd -P /.hodei-data/agent/work/first/files; pwd; busybox stat -c %a . .. ../.. ../../.. ../../../pki");
-    assert_eq!(modes, "/hodei-data/agent/work/first/files\n755\n711\n711\n711\n700");
+    // The node uploads the directory for a user, and root's agent creates it.
+    let modes = "cd -P /.hodei-data/agent/work/first/files; pwd; busybox stat -c %a . .. ../.. ../../.. ../../../pki /hodei-data";
+    for image in ["builder:1", BUSYBOX] {
+        let modes = docker.ok(&["job", "run", "--image", image, "--", "sh", "-ec", modes]);
+        assert_eq!(modes, "/hodei-data/agent/work/first/files\n755\n711\n711\n711\n700\n1777", "{image}");
+    }
 
     // A user's mount keeps its path, and gets none of the agent's files.
     docker.offer(&["--set", "mounts=cache:/hodei-data"]);

@@ -6,7 +6,7 @@
 //!   ([`refusal`]), and when and where to [`retry`].
 //! - Timeouts for network outages: [`gap`]. The owners of local TCP [`sockets`].
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
-//! - The default data directory in a shared home directory: [`machine_dir`]. The [`file_lock`] that guards it.
+//! - The default data directory in a shared home directory: [`machine_dir`]; in a [`container`]. The [`file_lock`] that guards it.
 //! - SIGHUP handling: [`hangup`]. Tracking of terminal modes: [`screen`].
 //! - Hooks for the simulation: the [`net`], and the threads for [`blocking`] work.
 //! - A job's output: the [`checksum`] of its log, the [`mask`] for its secrets, and the messages about a [`service`].
@@ -32,6 +32,8 @@ pub mod certificate;
 pub mod checksum;
 #[cfg(feature = "full")]
 pub mod connection;
+#[cfg(feature = "full")]
+pub mod container;
 #[cfg(feature = "full")]
 pub mod durable;
 pub mod failpoint;

@@ -25,6 +25,7 @@ use bollard::{
     },
 };
 use bytes::Bytes;
+use hodei_common::container::DATA_PARENT_VARIABLE;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
@@ -57,6 +58,7 @@ const STALE_LOADER_AGE: Duration = UPLOAD_TIMEOUT.saturating_add(CALL_TIMEOUT);
 pub struct Agent {
     binary: Bytes,
     volume: String,
+    creates_data_parent: bool,
     /// Why the binary cannot run in images, if it cannot.
     defect: Option<Failure>,
 }
@@ -65,7 +67,9 @@ impl Agent {
     pub fn new(binary: impl Into<Bytes>) -> Self {
         let binary = binary.into();
         let hash: String = Sha256::digest(&binary).iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        Self { binary, volume: format!("{VOLUME_PREFIX}{hash}"), defect: None }
+        // The binary may be for another architecture, so it cannot be asked.
+        let creates_data_parent = memchr::memmem::find(&binary, DATA_PARENT_VARIABLE.as_bytes()).is_some();
+        Self { binary, volume: format!("{VOLUME_PREFIX}{hash}"), creates_data_parent, defect: None }
     }
 
     /// Reads an agent from a file. Blocking.
@@ -95,6 +99,11 @@ impl Agent {
 
     pub(super) fn volume(&self) -> &str {
         &self.volume
+    }
+
+    /// Whether the agent knows [`DATA_PARENT_VARIABLE`]. Those before 0.8.0 do not.
+    pub(super) fn creates_data_parent(&self) -> bool {
+        self.creates_data_parent
     }
 
     fn archive(&self) -> io::Result<Bytes> {

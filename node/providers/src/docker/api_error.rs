@@ -4,6 +4,7 @@ use std::{error::Error as _, io, time::Duration};
 
 use bollard::errors::Error;
 
+use super::endpoint::Endpoint;
 use crate::{Failure, FailureKind, classify::classify_common};
 
 /// A call that the engine has rejected or not answered.
@@ -39,6 +40,12 @@ impl ApiError {
     /// Treats "not found" as success, for calls that stop or remove an object.
     pub(super) fn ignore_not_found(self) -> Result<(), Self> {
         if self.is_not_found() { Ok(()) } else { Err(self) }
+    }
+
+    /// Adds the endpoint to the message of a call that has not reached the engine, or has got no answer.
+    pub(super) fn naming(self, engine: &Endpoint) -> Self {
+        let Self { status, cause, .. } = self;
+        if cause.is_none() { self } else { Self { status, cause, failure: engine.explain(self) } }
     }
 
     /// Converts to a failure, which gets `kind` unless the engine's message implies a specific kind.

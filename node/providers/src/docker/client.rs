@@ -1,11 +1,18 @@
 //! The connection to an engine. Each call has a deadline.
 
-use std::{future::Future, time::Duration};
+use std::{
+    future::Future,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bollard::{
     API_DEFAULT_VERSION, BollardRequest,
     errors::Error,
-    models::{ContainerInspectResponse, ImageInspect},
+    models::{ContainerInspectResponse, ImageInspect, SystemVersion},
     query_parameters::{LogsOptionsBuilder, UploadToContainerOptionsBuilder},
 };
 use bytes::Bytes;
@@ -27,13 +34,19 @@ const HEADER_TIMEOUT_SECS: u64 = 600;
 const MIN_API_VERSION: (usize, usize) = (1, 41);
 
 /// A client that has negotiated an API version with its engine.
+#[derive(Clone, Debug)]
 pub(super) struct Client {
     pub(super) docker: bollard::Docker,
+    engine: Endpoint,
+    /// The engine's release, such as `28.2.2`.
+    pub(super) version: String,
+    /// The OCI name of the engine's architecture, such as `amd64`.
+    pub(super) architecture: Option<String>,
+    is_stale: Arc<AtomicBool>,
 }
 
 impl Client {
-    /// Connects and negotiates the API version. Each provider call reconnects, because the engine may have been
-    /// replaced.
+    /// Connects and negotiates the API version.
     pub(super) async fn connect(engine: &Endpoint) -> Result<Self, Failure> {
         let docker = match engine {
             Endpoint::Socket(path) => {
@@ -50,7 +63,16 @@ impl Client {
         if (version.major_version, version.minor_version) < MIN_API_VERSION {
             return Err(Failure::new(FailureKind::Refused, "the engine is older than Docker 20.10"));
         }
-        Ok(Self { docker })
+
+        let SystemVersion { version, arch, .. } =
+            with_timeout(CALL_TIMEOUT, docker.version()).await.map_err(|error| engine.explain(error))?;
+        let version = version.unwrap_or_default();
+        Ok(Self { docker, engine: engine.clone(), version, architecture: arch, is_stale: Arc::default() })
+    }
+
+    /// Whether a call has failed in a way that suggests another engine, whose version may differ.
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale.load(Ordering::Relaxed)
     }
 
     pub(super) async fn call<T>(
@@ -58,7 +80,12 @@ impl Client {
         time_limit: Duration,
         response: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, ApiError> {
-        with_timeout(time_limit, response).await
+        with_timeout(time_limit, response).await.map_err(|error| {
+            if !error.is_not_found() && !error.is_conflict() {
+                self.is_stale.store(true, Ordering::Relaxed);
+            }
+            error.naming(&self.engine)
+        })
     }
 
     /// A container by name or id.
@@ -69,11 +96,6 @@ impl Client {
     /// An image that the engine has.
     pub(super) async fn image(&self, name: &str) -> Result<Option<ImageInspect>, Failure> {
         optional(self.call(CALL_TIMEOUT, self.docker.inspect_image(name)).await)
-    }
-
-    /// The OCI name of the engine's architecture, such as `amd64`.
-    pub(super) async fn architecture(&self) -> Result<Option<String>, Failure> {
-        Ok(self.call(CALL_TIMEOUT, self.docker.version()).await?.arch)
     }
 
     /// Unpacks an archive in a container's directory. The container need not run.

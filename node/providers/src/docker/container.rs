@@ -6,10 +6,12 @@ use bollard::models::{
     ContainerCreateBody, DeviceRequest, HealthConfig, HostConfig, HostConfigLogConfig, Mount, MountType,
     MountVolumeOptions,
 };
+use hodei_common::container::DATA_PARENT_VARIABLE;
 
 use super::{
     Settings,
     agent::{Agent, BINARY, DIRECTORY},
+    directories,
     machine::Limits,
 };
 use crate::{AGENT_MEMORY, Owner, ServiceSpec, WorkerSpec, spec::HIDDEN_DATA_DIRECTORY};
@@ -48,6 +50,9 @@ pub(super) fn body(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus
     let mut variables = spec.variables();
     // This path exists whichever node starts the container. If it is a symlink, the agent resolves it.
     variables.insert("HODEI_DATA_DIR".to_owned(), format!("{HIDDEN_DATA_DIRECTORY}/agent"));
+    if settings.agent.creates_data_parent() {
+        variables.insert(DATA_PARENT_VARIABLE.to_owned(), directories::data_directory(settings, spec).to_owned());
+    }
 
     ContainerCreateBody {
         image: Some(spec.image.clone()),

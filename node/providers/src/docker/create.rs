@@ -4,25 +4,26 @@
 //! provider's fault. Any other error, such as a removed container or a network without free addresses, counts as
 //! transient and does not affect other images.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
-use bollard::query_parameters::{CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder};
-use bytes::Bytes;
+use bollard::{
+    models::ContainerInspectResponse,
+    query_parameters::{CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder},
+};
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     Docker, agent,
     api_error::ApiError,
     client::{CALL_TIMEOUT, Client, POLL_INTERVAL},
-    container,
+    container, directories,
     image::{self, ImageSource},
+    inspect,
     machine::choose_gpus,
-    mounts::{self, Mount},
-    services,
+    mounts, services,
 };
 use crate::{
-    CreateStep, Failure, FailureKind, ObservedWorker, OnCreateStep, Phase, PullPolicy, WorkerSpec,
-    spec::HIDDEN_DATA_DIRECTORY, worker_name,
+    CreateStep, Failure, FailureKind, ObservedWorker, OnCreateStep, Phase, PullPolicy, WorkerSpec, worker_name,
 };
 
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,22 +52,27 @@ impl Docker {
         steps: OnCreateStep<'_>,
     ) -> Result<ObservedWorker, Failure> {
         let name = worker_name(&spec.worker);
-        let mut container = if let Some(container) = self.observe_owned(client, &name).await? {
-            image::report(client, &container.id, spec, None, steps).await?;
-            container
+        let (inspected, mut container) = if let Some(existing) = client.inspect(&name).await? {
+            let container = inspect::observe(&self.settings.owner, &existing)?;
+            image::report(client, &existing, spec, None, steps).await?;
+            (existing, container)
         } else {
             let source = ImageSource { name: &spec.image, pull: spec.pull, credential: spec.credential.as_ref() };
             let pull_error = image::ensure(client, source, steps).await?;
             services::ensure_images(client, spec, steps).await?;
             self.create_container(client, &name, spec).await?;
-            let created = self.wait_until_visible(client, &name).await?;
-            image::report(client, &created.id, spec, pull_error, steps).await?;
+
+            let created = inspect_when_visible(client, &name).await?;
+            let container = inspect::observe(&self.settings.owner, &created)?;
+            image::report(client, &created, spec, pull_error, steps).await?;
             steps(CreateStep::Created);
-            created
+            (created, container)
         };
 
         if container.phase == Phase::Created {
-            self.start(client, &container.id, spec).await?;
+            agent::install(client, &self.settings.agent, &self.loader_owner, &container.id, &spec.image).await?;
+            directories::prepare(client, &self.settings, spec, &inspected).await?;
+            start(client, &container.id).await?;
             steps(CreateStep::Started);
             container = self.wait_until_visible(client, &container.id).await?;
         }
@@ -76,18 +82,8 @@ impl Docker {
         Ok(container)
     }
 
-    /// Waits until a new container is visible. Engines reserve a container's name before it can be inspected.
     pub(super) async fn wait_until_visible(&self, client: &Client, id: &str) -> Result<ObservedWorker, Failure> {
-        let deadline = Instant::now() + CALL_TIMEOUT;
-        loop {
-            if let Some(found) = self.observe_owned(client, id).await? {
-                return Ok(found);
-            }
-            if Instant::now() >= deadline {
-                return Err(Failure::new(FailureKind::Refused, "the container was removed while it was being created"));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        inspect::observe(&self.settings.owner, &inspect_when_visible(client, id).await?)
     }
 
     async fn create_container(&self, client: &Client, name: &str, spec: &WorkerSpec) -> Result<(), Failure> {
@@ -111,31 +107,37 @@ impl Docker {
             Err(error) => Err(classify(error)),
         }
     }
+}
 
-    async fn start(&self, client: &Client, id: &str, spec: &WorkerSpec) -> Result<(), Failure> {
-        agent::install(client, &self.settings.agent, &self.loader_owner, id, &spec.image).await?;
-
-        let volumes = mounts::own_volumes(client, &self.settings.mounts).await?;
-        let data_directory = spec.data_directory(self.settings.mounts.iter().map(Mount::target));
-        let archive = writable_directories(data_directory, &volumes)
-            .map_err(|error| Failure::new(FailureKind::Refused, error.to_string()))?;
-        client.upload(id, "/", archive).await?;
-
-        let Err(error) = client.call(START_TIMEOUT, client.docker.start_container(id, None)).await else {
-            return Ok(());
-        };
-        if error.is_timeout() {
-            return Err(timed_out("started"));
+/// Waits until a new container is visible. Engines reserve a container's name before it can be inspected.
+async fn inspect_when_visible(client: &Client, id: &str) -> Result<ContainerInspectResponse, Failure> {
+    let deadline = Instant::now() + CALL_TIMEOUT;
+    loop {
+        if let Some(found) = client.inspect(id).await? {
+            return Ok(found);
         }
-
-        // Remove the container that failed to start. If a concurrent call has started it after all, the engine rejects
-        // the removal, because `force` is not set.
-        let options = RemoveContainerOptionsBuilder::default().v(true).build();
-        if let Err(error) = client.call(CALL_TIMEOUT, client.docker.remove_container(id, Some(options))).await {
-            tracing::debug!(container = id, error = %Failure::from(error), "cannot remove a container that failed to start");
+        if Instant::now() >= deadline {
+            return Err(Failure::new(FailureKind::Refused, "the container was removed while it was being created"));
         }
-        Err(classify(error))
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+async fn start(client: &Client, id: &str) -> Result<(), Failure> {
+    let Err(error) = client.call(START_TIMEOUT, client.docker.start_container(id, None)).await else {
+        return Ok(());
+    };
+    if error.is_timeout() {
+        return Err(timed_out("started"));
+    }
+
+    // Remove the container that failed to start. If a concurrent call has started it after all, the engine rejects
+    // the removal, because `force` is not set.
+    let options = RemoveContainerOptionsBuilder::default().v(true).build();
+    if let Err(error) = client.call(CALL_TIMEOUT, client.docker.remove_container(id, Some(options))).await {
+        tracing::debug!(container = id, error = %Failure::from(error), "cannot remove a container that failed to start");
+    }
+    Err(classify(error))
 }
 
 pub(super) fn timed_out(what: &str) -> Failure {
@@ -153,26 +155,4 @@ fn classify(error: ApiError) -> Failure {
         return Failure { kind: FailureKind::AgentFailed, ..failure };
     }
     failure
-}
-
-/// A tar archive that makes `data_directory` and the mount points of `volumes` writable for all users, because the
-/// agent runs as the image's user. It also links the [`HIDDEN_DATA_DIRECTORY`] to `data_directory`, if they differ.
-fn writable_directories(data_directory: &str, volumes: &[&str]) -> io::Result<Bytes> {
-    let header = |entry_type, mode| {
-        let mut header = tar::Header::new_gnu();
-        header.set_entry_type(entry_type);
-        header.set_size(0);
-        header.set_mode(mode);
-        header
-    };
-    let [data, hidden] = [data_directory, HIDDEN_DATA_DIRECTORY].map(|path| path.trim_start_matches('/'));
-
-    let mut archive = tar::Builder::new(Vec::new());
-    for (path, mode) in volumes.iter().map(|path| (*path, 0o777)).chain([(data, 0o1777)]) {
-        archive.append_data(&mut header(tar::EntryType::Directory, mode), path, io::empty())?;
-    }
-    if data != hidden {
-        archive.append_link(&mut header(tar::EntryType::Symlink, 0o777), hidden, data)?;
-    }
-    archive.into_inner().map(Bytes::from)
 }

@@ -4,7 +4,7 @@ use std::{collections::HashMap, time::Duration};
 
 use bollard::{
     auth::DockerCredentials,
-    models::{CreateImageInfo, ImageInspect},
+    models::{ContainerInspectResponse, CreateImageInfo, ImageInspect},
     query_parameters::CreateImageOptionsBuilder,
 };
 use futures::StreamExt as _;
@@ -56,9 +56,9 @@ pub(super) async fn ensure(
         None => fetch(client, source, steps).await?,
     };
 
-    let engine_arch = client.architecture().await?.unwrap_or_default();
+    let engine_arch = client.architecture.as_deref().unwrap_or_default();
     let image_arch = image.architecture.unwrap_or_default();
-    if runs_on(&image_arch, &engine_arch) {
+    if runs_on(&image_arch, engine_arch) {
         return Ok(pull_error);
     }
     let message = format!("{} is for {image_arch}, but the engine's architecture is {engine_arch}", source.name);
@@ -68,16 +68,16 @@ pub(super) async fn ensure(
 /// Reports the digest of a container's image. Asks the container, because another pull may have moved the tag.
 pub(super) async fn report(
     client: &Client,
-    container: &str,
+    container: &ContainerInspectResponse,
     spec: &WorkerSpec,
     pull_error: Option<String>,
     steps: OnCreateStep<'_>,
 ) -> Result<(), Failure> {
-    let Some(id) = client.inspect(container).await?.and_then(|container| container.image) else { return Ok(()) };
-    let image = client.image(&id).await?.unwrap_or_default();
+    let Some(id) = &container.image else { return Ok(()) };
+    let image = client.image(id).await?.unwrap_or_default();
 
     let pinned = spec.image.split_once('@').map(|(_, digest)| digest);
-    let digest = pinned.or_else(|| origin::repository_digest(&image, split(&spec.image).0)).unwrap_or(&id);
+    let digest = pinned.or_else(|| origin::repository_digest(&image, split(&spec.image).0)).unwrap_or(id);
     steps(CreateStep::Image { digest: digest.to_owned(), pull_error });
     Ok(())
 }

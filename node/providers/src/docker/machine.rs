@@ -56,7 +56,6 @@ impl Limits {
 impl Machine {
     pub(super) async fn fetch(client: &Client) -> Result<Self, Failure> {
         let info = client.call(CALL_TIMEOUT, client.docker.info()).await?;
-        let architecture = client.architecture().await?;
 
         let limits = Limits::of(&info);
         let capabilities = Capabilities {
@@ -64,7 +63,7 @@ impl Machine {
             memory: info.mem_total.and_then(|bytes| u64::try_from(bytes).ok()),
             gpus: None,
             runtimes: info.runtimes.into_iter().flat_map(HashMap::into_keys).collect(),
-            architectures: architecture.into_iter().collect(),
+            architectures: client.architecture.iter().cloned().collect(),
             workers: None,
         };
         Ok(Self { capabilities, limits, hostname: info.name })

@@ -6,8 +6,8 @@
 //! 2. It creates the container `hodei-worker-<id>` with the owner's labels and all limits (`container`).
 //! 3. It ensures that the volume `hodei-agent-<hash>` holds the agent, which must be a static binary (`agent`). The
 //!    container mounts the volume read-only, so the image need not contain the agent.
-//! 4. It uploads an empty data directory that every user may write to, opens new volumes likewise (`mounts`), and
-//!    starts the container.
+//! 4. It uploads an empty data directory that every user may write to, unless the agent can create that itself
+//!    (`directories`). It opens new volumes likewise (`mounts`), and starts the container.
 //! 5. It starts the worker's services, if it has any (`services`).
 //!
 //! Everything goes through the engine's API, so nothing has to be installed on a remote engine's machine.
@@ -20,6 +20,7 @@ mod api_error;
 mod client;
 mod container;
 mod create;
+mod directories;
 mod discovery;
 mod endpoint;
 mod image;
@@ -34,7 +35,7 @@ mod services;
 use std::{
     collections::HashMap,
     net::{IpAddr, Ipv4Addr},
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -77,6 +78,7 @@ const BRIDGE: &str = "bridge";
 pub struct Docker {
     settings: Settings,
     loader_owner: agent::LoaderOwner,
+    client: Arc<Mutex<Option<Client>>>,
     /// The resources of the engine's machine, cached on first use.
     machine: Arc<OnceCell<Machine>>,
 }
@@ -96,7 +98,8 @@ pub struct Settings {
 
 impl Docker {
     pub fn new(settings: Settings) -> Self {
-        Self { loader_owner: agent::LoaderOwner::new(&settings.owner), settings, machine: Arc::default() }
+        let loader_owner = agent::LoaderOwner::new(&settings.owner);
+        Self { settings, loader_owner, client: Arc::default(), machine: Arc::default() }
     }
 
     /// The address of the engine's machine on the workers' network. Workers of a local engine reach a node there, if
@@ -123,8 +126,23 @@ impl Docker {
         Ok(())
     }
 
+    /// The client of the earlier calls, unless it is stale.
     async fn connect(&self) -> Result<Client, Failure> {
-        Client::connect(&self.settings.engine).await
+        let current = self.client().clone().filter(|client| !client.is_stale());
+        match current {
+            Some(client) => Ok(client),
+            None => self.reconnect().await,
+        }
+    }
+
+    async fn reconnect(&self) -> Result<Client, Failure> {
+        let connected = Client::connect(&self.settings.engine).await;
+        *self.client() = connected.as_ref().ok().cloned();
+        connected
+    }
+
+    fn client(&self) -> MutexGuard<'_, Option<Client>> {
+        self.client.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The container's status, if it exists. Fails if the container belongs to another owner.
@@ -201,9 +219,8 @@ impl Docker {
     async fn probe(&self) -> Result<Health, Failure> {
         self.settings.agent.check()?;
         let started_at = Instant::now();
-        let client = self.connect().await?;
-        let version = client.call(CALL_TIMEOUT, client.docker.version()).await?;
-        Ok(Health { version: version.version.unwrap_or_default(), latency: started_at.elapsed() })
+        let client = self.reconnect().await?;
+        Ok(Health { version: client.version, latency: started_at.elapsed() })
     }
 }
 
