@@ -88,6 +88,8 @@ pub(crate) struct Machine {
     snapshots: Arc<Snapshots>,
     stage: WriteBehindHandle,
     log: LogDurable,
+    /// The state of the snapshot that the start installs. It was loaded for its check, and loading takes seconds.
+    preloaded: Option<ReplicatedState>,
 }
 
 impl Machine {
@@ -96,8 +98,9 @@ impl Machine {
         snapshots: Arc<Snapshots>,
         stage: WriteBehindHandle,
         log: LogDurable,
+        preloaded: Option<ReplicatedState>,
     ) -> Self {
-        Self { replica, snapshots, stage, log }
+        Self { replica, snapshots, stage, log, preloaded }
     }
 
     fn apply_entry(&self, entry: Entry) -> io::Result<Vec<Outcome>> {
@@ -153,11 +156,12 @@ impl Machine {
     }
 
     /// Loads a received snapshot, checks that its payloads are present, and makes it the current snapshot.
-    async fn load(&self, snapshot: SnapshotFile) -> io::Result<(ReplicatedState, SnapshotFile)> {
+    async fn load(&mut self, snapshot: SnapshotFile) -> io::Result<(ReplicatedState, SnapshotFile)> {
         let snapshots = self.snapshots.clone();
         let replica = self.replica.clone();
+        let preloaded = self.preloaded.take().filter(|loaded| snapshots.path_of(loaded.applied) == snapshot.path);
         blocking(move || {
-            let replicated = snapshot.load()?;
+            let replicated = preloaded.map_or_else(|| snapshot.load(), Ok)?;
             if let Some(missing) = snapshot.digests.iter().find(|digest| !replica.payloads.has_intact(digest)) {
                 return Err(io::Error::new(io::ErrorKind::NotFound, format!("payload {} is missing", hex(missing))));
             }

@@ -77,18 +77,18 @@ where
     };
 
     let had_state = stored.is_some();
-    let chosen = choose_state(log, stored, &snapshots, requirements).await?;
+    let ChosenState { stored, newer_snapshot } = choose_state(log, stored, &snapshots, requirements).await?;
 
     // Wipe sled if its state was rejected. This comes after `choose_state`, because if that fails, an operator may
     // still need sled's data for a recovery.
     if had_state
-        && chosen.is_none()
+        && stored.is_none()
         && let Some(cache) = options.sled_cache
     {
         drop(store);
         store = Some(SledStore::recreate(&db, cache).map_err(StartError::io("recreating the state's store"))?);
     }
-    let (replicated, log_bytes) = chosen.unwrap_or_default();
+    let (replicated, log_bytes) = stored.unwrap_or_default();
 
     let replica = Arc::new(Replica::new(replicated, payloads, options.min_snapshot_log_bytes));
     replica.set_log_bytes(log_bytes);
@@ -103,7 +103,7 @@ where
         is_simulated,
     )
     .map_err(StartError::io("starting the write-behind thread"))?;
-    let machine = Machine::new(replica.clone(), snapshots.clone(), write_behind.stage(), durable);
+    let machine = Machine::new(replica.clone(), snapshots.clone(), write_behind.stage(), durable, newer_snapshot);
     Ok(OpenedMachine { machine, replica, snapshots, write_behind })
 }
 
@@ -129,23 +129,38 @@ impl Requirements {
         Some(format!("{} is missing or empty", self.payload_dir.join(hex(&missing)).display()))
     }
 
-    /// Verifies a whole snapshot and returns the result of [`Requirements::missing_payload`]. Blocks.
+    /// Verifies a whole snapshot, and loads its state if it `is_needed`. Blocks.
     ///
     /// Reads every byte even if this start does not need the snapshot, because followers could not install a damaged
     /// one.
-    fn check(&self, file: &SnapshotFile, is_needed: bool) -> io::Result<Option<String>> {
-        let (cluster, missing_payload) = if is_needed {
-            let state = file.load()?.state;
-            (state.cluster().map(|cluster| cluster.id), self.missing_payload(hodei_state::payload_digests(&state)))
-        } else {
-            (file.verify()?, self.missing_payload(file.digests.iter().copied()))
+    fn check(&self, file: &SnapshotFile, is_needed: bool) -> io::Result<CheckedSnapshot> {
+        let loaded = is_needed.then(|| file.load()).transpose()?;
+        let (cluster, missing_payload) = match &loaded {
+            Some(ReplicatedState { state, .. }) => {
+                (state.cluster().map(|cluster| cluster.id), self.missing_payload(hodei_state::payload_digests(state)))
+            }
+            None => (file.verify()?, self.missing_payload(file.digests.iter().copied())),
         };
 
         match self.wrong_cluster(cluster) {
             Some(reason) => Err(io::Error::other(reason)),
-            None => Ok(missing_payload),
+            None => Ok(CheckedSnapshot { loaded, missing_payload }),
         }
     }
+}
+
+struct CheckedSnapshot {
+    loaded: Option<ReplicatedState>,
+    /// The result of [`Requirements::missing_payload`].
+    missing_payload: Option<String>,
+}
+
+/// What a replica starts from.
+struct ChosenState {
+    /// The state in sled, and the bytes of log since the last snapshot. `None` if the state must be rebuilt.
+    stored: Option<(ReplicatedState, u64)>,
+    /// The state of the snapshot, if that is newer. openraft installs such a snapshot first.
+    newer_snapshot: Option<ReplicatedState>,
 }
 
 /// Descriptions of the data that was rejected, for the error message if nothing usable remains.
@@ -159,8 +174,8 @@ impl Rejections {
     }
 }
 
-/// Decides whether the replica starts from `stored`, the state in sled. Returns `stored` if so, and `None` if the state
-/// must be rebuilt from snapshot and log. Also discards an unusable snapshot, so that a new one is built.
+/// Decides whether the replica starts from `stored`, the state in sled, or rebuilds its state from snapshot and log.
+/// Also discards an unusable snapshot, so that a new one is built.
 ///
 /// A stored state that lacks payloads is rebuilt if snapshot and log have them. Otherwise it is used as it is, and only
 /// the jobs that need those payloads cannot run: after a disaster recovery, payloads may be lost permanently.
@@ -172,7 +187,7 @@ async fn choose_state<L>(
     mut stored: Option<(ReplicatedState, u64)>,
     snapshots: &Snapshots,
     requirements: Requirements,
-) -> Result<Option<(ReplicatedState, u64)>, StartError>
+) -> Result<ChosenState, StartError>
 where
     L: RaftLogStorage<TypeConfig>,
 {
@@ -204,7 +219,9 @@ where
         .as_ref()
         .and_then(|(replicated, _)| requirements.missing_payload(hodei_state::payload_digests(&replicated.state)));
     let is_needed = snapshots.current_id() > applied || missing_payload.is_some();
-    let complete_snapshot_end = check_snapshot(snapshots, requirements, purged, is_needed, &mut rejections).await;
+    let snapshot = check_snapshot(snapshots, requirements, purged, is_needed, &mut rejections).await;
+    let is_complete = snapshot.as_ref().is_some_and(|snapshot| snapshot.missing_payload.is_none());
+    let complete_snapshot_end = snapshots.current_id().filter(|_| is_complete);
 
     // Rebuild a state that lacks payloads. That requires every purged entry to be in a snapshot with all its payloads.
     let can_rebuild = purged <= complete_snapshot_end;
@@ -229,28 +246,31 @@ where
             reasons.join("; ")
         )));
     }
-    Ok(stored)
+
+    let newer_snapshot = snapshot.and_then(|snapshot| snapshot.loaded).filter(|loaded| loaded.applied > applied);
+    Ok(ChosenState { stored, newer_snapshot })
 }
 
 /// Verifies the current snapshot, and discards it if it is unusable. A snapshot that lacks payloads is kept only if it
-/// `is_needed`. Returns the snapshot's last entry if it is usable and has all its payloads.
+/// `is_needed`.
 async fn check_snapshot(
     snapshots: &Snapshots,
     requirements: Requirements,
     purged: Option<LogId>,
     is_needed: bool,
     rejections: &mut Rejections,
-) -> Option<LogId> {
+) -> Option<CheckedSnapshot> {
     let (meta, file) = snapshots.current()?;
     let reason = match blocking(move || requirements.check(&file, is_needed)).await.flatten() {
         Err(error) => error.to_string(),
         Ok(_) if meta.last_log_id < purged => "it is older than the log's first entry".to_owned(),
-        Ok(Some(missing_payload)) if is_needed => {
-            tracing::warn!(why = missing_payload, "the snapshot lacks the payloads of some jobs");
-            return None;
+        Ok(CheckedSnapshot { missing_payload: Some(reason), .. }) if !is_needed => reason,
+        Ok(checked) => {
+            if let Some(why) = &checked.missing_payload {
+                tracing::warn!(why, "the snapshot lacks the payloads of some jobs");
+            }
+            return Some(checked);
         }
-        Ok(Some(missing_payload)) => missing_payload,
-        Ok(None) => return meta.last_log_id,
     };
 
     rejections.add("the snapshot", &reason);

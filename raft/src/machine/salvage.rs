@@ -5,7 +5,7 @@
 //! committed. The new replica starts with an empty log and a snapshot. The snapshot's index is far beyond any index
 //! that the lost nodes can have used, so that no fence is given out twice.
 
-use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc};
+use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, thread};
 
 use bytes::Bytes;
 use hodei_state::{
@@ -193,6 +193,9 @@ impl SalvagedReplica {
         let vote = Vote { term, node: survivor, committed: false };
         write_log(&into.join("wal"), vec![Record::Vote(vote), Record::Purge { upto: id }])?;
         sync_dir(into).map_err(StartError::io("syncing the directory"))?;
+
+        // Freeing a large state takes seconds, and the command is about to exit.
+        let _ = thread::Builder::new().spawn(move || drop(self));
         Ok(last.into())
     }
 
