@@ -30,10 +30,12 @@ const STOPPED: &str = "stopped";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProposalKind {
-    Started,
+    /// With `places_log`, the command also records this node as the log's holder.
+    Started {
+        places_log: bool,
+    },
     Declined,
     ProcessEnded,
-    /// With `places_log`, the command also records this node as the log's holder.
     Result {
         places_log: bool,
     },
@@ -60,7 +62,12 @@ impl Session {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
 
         if attempt.started.begin(now) {
-            commands.push((ProposalKind::Started, Command::JobStarted { attempt: id, by, part: None }));
+            let places_log = matches!(attempt.place, Proposal::Due(_));
+            if places_log {
+                attempt.place = Proposal::Running;
+            }
+            let part = places_log.then_some(log_location);
+            commands.push((ProposalKind::Started { places_log }, Command::JobStarted { attempt: id, by, part }));
         }
         if attempt.declined.begin(now) {
             let level = self.gateway.handle.inspect(State::feature_level);
@@ -151,21 +158,21 @@ impl Session {
             None => proposal.failed(now),
         };
         match kind {
-            ProposalKind::Started => settle(&mut attempt.started),
+            ProposalKind::Started { .. } => settle(&mut attempt.started),
             ProposalKind::Declined => settle(&mut attempt.declined),
             ProposalKind::ProcessEnded => settle(&mut attempt.process_ended),
             ProposalKind::Place => settle(&mut attempt.place),
-            ProposalKind::Result { places_log } => {
+            ProposalKind::Result { .. } => {
                 settle(&mut attempt.result);
                 if outcome.is_some() {
                     attempt.process_ended = Proposal::Settled;
                 }
-                if places_log {
-                    match outcome {
-                        None | Some(Outcome::Refused(_)) => attempt.place.failed(now),
-                        Some(_) => attempt.place = Proposal::Settled,
-                    }
-                }
+            }
+        }
+        if let ProposalKind::Started { places_log: true } | ProposalKind::Result { places_log: true } = kind {
+            match outcome {
+                None | Some(Outcome::Refused(_)) => attempt.place.failed(now),
+                Some(_) => attempt.place = Proposal::Settled,
             }
         }
 
