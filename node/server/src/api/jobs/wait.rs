@@ -1,6 +1,6 @@
 //! Long polling, as an alternative to `WatchJobs`: waits until a job, or another task of an array, has ended.
 
-use std::ops::RangeInclusive;
+use std::{ops::RangeInclusive, time::Duration};
 
 use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, stream::FuturesUnordered};
@@ -26,6 +26,8 @@ use crate::{
 
 /// The tasks of an array with more tasks than this are listed on a blocking thread.
 const MAX_TASKS_LISTED_INLINE: u32 = 1_000;
+/// How long a wait trusts this node's state, before it checks that the node still follows a leader.
+const CATCH_UP_DELAY: Duration = Duration::from_millis(50);
 
 /// A job to wait for. With `ended_tasks`, the wait also ends once more than that many tasks have ended.
 #[derive(Clone, Debug)]
@@ -63,14 +65,9 @@ impl Jobs {
             return Err(error::invalid("jobs", "1 to 1,000 jobs"));
         }
 
-        // Catch up first, so that a job that was just submitted does not count as removed.
-        call.view(&self.handle, false).await?;
-        let mut waits: FuturesUnordered<_> = awaited.iter().map(|awaited| awaited.advance(&self.handle)).collect();
         let stop = self.background.stop_token();
-        let wait_outcome = stop.run_until_cancelled(timeout_at(until, waits.next())).await;
-        if wait_outcome.is_none() {
-            return Err(error::unavailable("the node is stopping"));
-        }
+        let waited = stop.run_until_cancelled(self.await_progress(call, &awaited, until)).await;
+        waited.ok_or_else(|| error::unavailable("the node is stopping"))??;
 
         // Describe each job that has progressed, and collect its requested output files in `requested_files`.
         let View { state, .. } = self.handle.view();
@@ -108,6 +105,25 @@ impl Jobs {
             }
         }
         Ok(advances)
+    }
+
+    /// An end is final, so it needs no quorum. Only the absence of a job or of progress does.
+    async fn await_progress(&self, call: Call, awaited: &[AwaitedJob], until: Instant) -> Result<(), Status> {
+        let any_progress = || async {
+            let mut waits: FuturesUnordered<_> = awaited.iter().map(|awaited| awaited.advance(&self.handle)).collect();
+            waits.next().await;
+        };
+        let knows_all = || self.handle.inspect(|state| awaited.iter().all(|awaited| state.job(awaited.job).is_some()));
+
+        // A request that does not wait asks for the state of all its jobs now.
+        let trusted_until = Instant::now() + CATCH_UP_DELAY;
+        if until > trusted_until && knows_all() && timeout_at(trusted_until, any_progress()).await.is_ok() {
+            return Ok(());
+        }
+
+        call.view(&self.handle, false).await?;
+        let _ = timeout_at(until, any_progress()).await;
+        Ok(())
     }
 
     async fn describe_or_archived(
