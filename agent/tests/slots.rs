@@ -29,6 +29,7 @@ use hodei_agent::{
         key::AttemptKey,
     },
     watchdog::{
+        final_report::FinalReport,
         handle::WatchdogHandle,
         launch::Launch,
         reports::Reports,
@@ -160,6 +161,37 @@ async fn queued_jobs_run_in_order_unless_they_are_withdrawn_or_their_lease_has_e
     ];
     assert_eq!(ends, expected);
     watchdog.shut_down();
+}
+
+#[tokio::test]
+async fn short_output_comes_with_the_end_and_outlasts_an_agent_that_has_not_stored_it() {
+    let dir = Dir::new();
+    let [slot, attempts] = ["slots/1", "attempts"].map(|name| dir.path().join(name));
+    fs::create_dir_all(&slot).unwrap();
+    fs::create_dir_all(&attempts).unwrap();
+    let watchdog = WatchdogHandle::start(env!("CARGO_BIN_EXE_hodei-agent").as_ref(), &slot, "1").unwrap();
+
+    // On a busy machine, a job may run long enough to have its start reported.
+    let mut unreported = None;
+    for job in 1..=500 {
+        let name = format!("job-{job}-1");
+        let mut reports = watchdog.reports(Some(&name));
+        watchdog.launch(&name, &launch("echo out; printf err >&2", LONG_LEASE), None).unwrap();
+        if let Some((Report::Ended(end), _)) = reports.next().await {
+            unreported = Some((attempts.join(format!("job-{job}")), end.output.0));
+            break;
+        }
+        end(&mut reports).await.unwrap();
+        watchdog.orders(Some(&name)).send(&Order::Forget);
+    }
+    let (record, output) = unreported.expect("one job is quick");
+    assert_eq!(output, [&b"out\n"[..], b"err"]);
+
+    // The agent leaves without `Order::Forget`.
+    watchdog.shut_down();
+    until_true("the final report is written", || FinalReport::read(&record).unwrap().is_some()).await;
+    assert_eq!(FinalReport::read(&record).unwrap().unwrap().unspooled_output(&record).unwrap(), output);
+    until_unused(dir.path()).await;
 }
 
 /// The names of the watchdogs' directories. There is one for each slot.

@@ -546,7 +546,7 @@ fn finish_log(record: &Path, final_report: &FinalReport) -> io::Result<LogEnd> {
     if let Some(progress) = &final_report.progress {
         match final_report
             .unspooled_output(record)
-            .and_then(|unspooled| remainder::complete(record, progress, unspooled))
+            .and_then(|unspooled| remainder::complete(record, progress, &unspooled))
         {
             Ok((_, end)) => return Ok(end),
             Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),

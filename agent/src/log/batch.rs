@@ -4,7 +4,7 @@
 use bytes::BytesMut;
 use hodei_proto::v1::{LogBatch, LogEnd};
 
-use super::{LogTotals, progress::Progress};
+use super::{LogTotals, progress::Progress, split::Splitter};
 
 /// `LogBatch.kinds`: the job's stdout.
 pub const STDOUT: u32 = 1;
@@ -60,6 +60,15 @@ impl Batcher {
         self.append_entry(kind, entry, now_ms);
         self.count(kind, entry);
         self.close_if_full();
+    }
+
+    /// Adds the last bytes of stdout, and then those of stderr.
+    pub fn push_rest(&mut self, streams: &[Vec<u8>; 2], now_ms: i64) {
+        for (kind, bytes) in [STDOUT, STDERR].into_iter().zip(streams) {
+            let mut splitter = Splitter::default();
+            splitter.feed(bytes, |entry| self.push(kind, entry, now_ms));
+            splitter.finish(|entry| self.push(kind, entry, now_ms));
+        }
     }
 
     /// Adds a line of the agent to stderr. It does not count as consumed, because the job has not written it.

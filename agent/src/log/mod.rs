@@ -10,6 +10,7 @@
 //!    are in memory; older ones are read back from the spool.
 //!
 //! The short log of a job that has ended skips steps 4 and 5: the journal has it, and [`Log::publish_short`] offers it.
+//! If the job has ended at once, the watchdog reads that output itself ([`short`]).
 //!
 //! There are two bounds:
 //!
@@ -28,6 +29,7 @@ pub mod pending_bytes;
 pub mod progress;
 pub mod remainder;
 pub mod remarks;
+pub mod short;
 pub mod split;
 pub mod spool;
 pub mod stream_buffer;

@@ -101,15 +101,25 @@ impl Output {
             let mut rest = vec![0; usize::try_from(buffer.metadata()?.len().saturating_sub(taken)).unwrap_or_default()];
             buffer.read_exact_at(&mut rest, taken)?;
             mask.apply(&mut rest);
-
-            if !rest.is_empty() {
-                let file = disk::create(&dir.join(name))?;
-                file.write_all_at(&seal::seal(&rest), 0)?;
-                file.sync_all()?;
-            }
+            write_remainder(&dir.join(name), &rest)?;
         }
         Ok(progress)
     }
+}
+
+/// Like [`Output::save_remainder`], for output that no spool has begun to store.
+pub fn save_whole(dir: &Path, streams: &[Vec<u8>; 2]) -> io::Result<()> {
+    REST_FILES.into_iter().zip(streams).try_for_each(|(name, bytes)| write_remainder(&dir.join(name), bytes))
+}
+
+fn write_remainder(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    if bytes.is_empty() {
+        return Ok(());
+    }
+
+    let file = disk::create(path)?;
+    file.write_all_at(&seal::seal(bytes), 0)?;
+    file.sync_all()
 }
 
 /// Moves what is left in a pipe to its file.

@@ -7,10 +7,9 @@ use hodei_proto::v1::{LogBatch, LogEnd};
 
 use super::{
     Log, LogTotals,
-    batch::{Batcher, GAP, STDERR, STDOUT, UNKNOWN_GAP_SIZE},
+    batch::{Batcher, GAP, UNKNOWN_GAP_SIZE},
     entries,
     progress::Progress,
-    split::Splitter,
     spool::{self, FramePosition, Index, Writer},
 };
 use crate::host::{clock::wall_ms, disk::damaged};
@@ -19,18 +18,14 @@ use crate::host::{clock::wall_ms, disk::damaged};
 ///
 /// # Errors
 /// Of kind `InvalidData` if the spool lacks entries.
-pub fn complete(dir: &Path, from: &Progress, rest: [Vec<u8>; 2]) -> io::Result<(Index, LogEnd)> {
+pub fn complete(dir: &Path, from: &Progress, rest: &[Vec<u8>; 2]) -> io::Result<(Index, LogEnd)> {
     let (mut index, last) = spool::recover(dir, from.last_sequence)?;
     if last != from.last_sequence {
         return Err(damaged(dir, &format!("the spool ends at {last} instead of {}", from.last_sequence)));
     }
 
     let mut batcher = Batcher::resume(from);
-    for (kind, bytes) in [STDOUT, STDERR].into_iter().zip(rest) {
-        let mut splitter = Splitter::default();
-        splitter.feed(&bytes, |entry| batcher.push(kind, entry, wall_ms()));
-        splitter.finish(|entry| batcher.push(kind, entry, wall_ms()));
-    }
+    batcher.push_rest(rest, wall_ms());
 
     let end = append(dir, &mut index, batcher)?;
     Ok((index, end))
@@ -122,6 +117,7 @@ fn append(dir: &Path, index: &mut Index, mut batcher: Batcher) -> io::Result<Log
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::batch::{STDERR, STDOUT};
 
     #[test]
     fn a_log_can_be_completed_repeatedly_with_the_same_result() {
@@ -138,7 +134,7 @@ mod tests {
         whole.push(STDOUT, b"three", 1);
         whole.push(STDERR, b"err\n", 1);
         for _ in 0..2 {
-            let (index, end) = complete(dir.path(), &progress, [b"two\nthree".to_vec(), b"err\n".to_vec()]).unwrap();
+            let (index, end) = complete(dir.path(), &progress, &[b"two\nthree".to_vec(), b"err\n".to_vec()]).unwrap();
             assert_eq!(end, whole.totals());
             let all: Vec<_> = (1..=4).map(|at| index.locate(at).is_some()).collect();
             assert_eq!(all, [true; 4]);
@@ -169,6 +165,6 @@ mod tests {
     fn a_spool_that_lacks_published_entries_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let progress = Progress { last_sequence: 3, ..Progress::default() };
-        assert!(complete(dir.path(), &progress, Default::default()).is_err());
+        assert!(complete(dir.path(), &progress, &Default::default()).is_err());
     }
 }

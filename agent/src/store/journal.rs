@@ -5,8 +5,8 @@
 //!
 //! 1. *Waiting*: the attempt waits for free capacity. If this is its only record, it never had a process.
 //! 2. Its [`Intent`], which is durable before the process starts.
-//! 3. Its result, which is durable before it is sent to a node. The result of a short job may include its whole log. A
-//!    job with output files has a preliminary result until they are uploaded.
+//! 3. Its result, which is written before it is sent to a node. The result of a short job may include its whole log,
+//!    and is then durable first. A job with output files has a preliminary result until they are uploaded.
 //! 4. *Forgotten*: the other records are no longer needed.
 //!
 //! A background thread syncs the records. Under load it syncs at most every two milliseconds, so that many short jobs

@@ -66,6 +66,9 @@ impl FinalReport {
         output: Option<&Output>,
         values_checked: bool,
     ) -> io::Result<()> {
+        if let AttemptOutcome::Ended(end) = outcome {
+            output::save_whole(dir, &end.output.0)?;
+        }
         let progress = output.map(|output| output.save_remainder(dir)).transpose()?.unwrap_or_default();
         let rest = Some(checksums(&output::read_remainder(dir)?));
 

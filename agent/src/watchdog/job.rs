@@ -19,6 +19,7 @@ use crate::{
     log::{
         mask,
         output::{Output, OutputBuffers},
+        short::ShortOutput,
     },
     process::{
         notes::Values,
@@ -205,6 +206,12 @@ impl Job {
 
     pub fn has_output(&self) -> bool {
         self.output.pipes.iter().any(|pipe| spawn::readable_bytes(pipe) > 0)
+    }
+
+    /// See [`ShortOutput::take`]. Only a capture masks secrets, and adds the agent's remarks about checkpoints.
+    pub fn take_short_output(&self, is_frozen: bool) -> Option<ShortOutput> {
+        let needs_capture = !self.is_unreported() || self.private.is_some() || self.checkpointing.is_some();
+        if needs_capture { None } else { ShortOutput::take(&self.output, is_frozen) }
     }
 
     /// Returns the output buffers if the next job can reuse them: no agent has received them, and they hold no secrets.

@@ -16,7 +16,8 @@
 //! 4. The watchdog starts one job after the other ([`launch`]). So the next short job does not wait for the agent.
 //! 5. The watchdog tells the guardian which cgroup the job has. Then it starts the process inside that group
 //!    ([`crate::process::spawn`]), in such a way that the kernel kills the process if the watchdog dies. It passes the
-//!    output to the agent ([`crate::log::output`]), unless the job ends at once and without output.
+//!    output to the agent ([`crate::log::output`]), unless the job ends at once and has printed little
+//!    ([`crate::log::short`]).
 //!
 //! **Deadline.** The watchdog has a timer on CLOCK_BOOTTIME ([`termination`]). At the deadline it kills the whole
 //! process tree ([`tree`]), whether the agent runs, is stuck or is dead. Only [`wire::Order::Extend`] moves the

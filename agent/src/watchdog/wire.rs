@@ -20,6 +20,7 @@ use crate::{
         clock::BootTime,
         socket::{ReceivedMessage, Socket},
     },
+    log::short::ShortOutput,
     process::{exit::Usage, start_error::StartError},
 };
 
@@ -93,7 +94,7 @@ pub enum Report {
     /// The watchdog is listening on its socket and accepts orders.
     Ready { pid: u32 },
     /// The process runs. The message comes with its [`Output`](crate::log::output::Output). It is not sent if the
-    /// process ends at once and without output.
+    /// process ends at once and its output is [short](JobEnd::output).
     Launched { pid: u32 },
     /// The answer to [`Order::Adopt`]. The message comes with the [`Output`](crate::log::output::Output).
     #[serde(rename = "Standing")]
@@ -154,6 +155,10 @@ pub struct JobEnd {
     /// a crash may have interrupted a save as well.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub terminated_files: Vec<u64>,
+    /// The job's output, if its start was not reported. In a message, it follows the JSON after a zero byte. Only the
+    /// agent process that has started the watchdog gets such a message.
+    #[serde(skip)]
+    pub output: ShortOutput,
 }
 
 /// What the watchdog has seen of the last save of a job with checkpoints, besides the job's exit status.
@@ -219,14 +224,37 @@ pub fn send_message(socket: &Socket, message: &impl Serialize, descriptors: &[Bo
     socket.send(&serde_json::to_vec(message).map_err(io::Error::other)?, descriptors)
 }
 
+/// Sends a report about an attempt, and file descriptors with it.
+pub fn send_report(socket: &Socket, attempt: &str, report: &Report, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut bytes = serde_json::to_vec(&Addressed { attempt, message: report })?;
+    if let Report::Ended(end) = report
+        && !end.output.is_empty()
+    {
+        bytes.push(0);
+        end.output.encode(&mut bytes);
+    }
+    socket.send(&bytes, descriptors)
+}
+
+/// Splits a message into its JSON and the bytes after a zero byte.
+pub fn split_message(bytes: &[u8]) -> (&[u8], &[u8]) {
+    memchr::memchr(0, bytes).map_or((bytes, &[]), |at| (&bytes[..at], &bytes[at + 1..]))
+}
+
 /// Parses a report. Returns the full name of its attempt, the report, and the file descriptors that came with it;
 /// `None` if this version does not know the report. Watchdogs of version 0.1.0 do not name the attempt.
 pub fn parse_report(received: ReceivedMessage) -> Option<(Option<String>, Report, Vec<OwnedFd>)> {
     let ReceivedMessage { bytes, descriptors } = received;
-    match serde_json::from_slice::<Addressed<String, Report>>(&bytes) {
-        Ok(Addressed { attempt, message }) => Some((Some(attempt), message, descriptors)),
-        Err(_) => Some((None, serde_json::from_slice(&bytes).ok()?, descriptors)),
+    let (json, rest) = split_message(&bytes);
+    let (attempt, mut report) = match serde_json::from_slice::<Addressed<String, Report>>(json) {
+        Ok(Addressed { attempt, message }) => (Some(attempt), message),
+        Err(_) => (None, serde_json::from_slice(json).ok()?),
+    };
+
+    if let Report::Ended(end) = &mut report {
+        end.output = ShortOutput::decode(rest).unwrap_or_default();
     }
+    Some((attempt, report, descriptors))
 }
 
 #[cfg(test)]

@@ -140,6 +140,7 @@ pub fn end() -> AttemptOutcome {
         ran_ms: None,
         last_save: Default::default(),
         terminated_files: Vec::new(),
+        output: Default::default(),
     })
 }
 

@@ -1,6 +1,11 @@
 //! Finishes an attempt: builds its result, writes the result to disk and reports it, or declines the attempt.
 
-use std::{io, os::unix::process::ExitStatusExt as _, sync::Arc, time::Duration};
+use std::{
+    io,
+    os::unix::process::ExitStatusExt as _,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use hodei_proto::v1::{JobResult, LogBatch, LogEnd, Reason};
 use nix::libc::SIGTERM;
@@ -8,9 +13,14 @@ use tokio::time::{Instant, sleep};
 
 use super::{Executor, SupervisedJob, Supervisor, outcome, reader::Reader, script, transfers::PreliminaryResult};
 use crate::{
-    attempts::{attempt::Attempt, files::outputs::PackedOutputs, roster::Decline},
+    attempts::{
+        attempt::Attempt,
+        files::outputs::PackedOutputs,
+        history::saver::needs_final_save,
+        roster::{Decline, Roster},
+    },
     host::blocking_queue::blocking,
-    log::{capture::CapturedLog, mask::Mask},
+    log::{capture::CapturedLog, mask::Mask, short::ShortOutput},
     process::{notes::Values, start_error::StartError},
     store::{
         data_dir::{DataDir, discard},
@@ -32,19 +42,42 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A job that ends at once reports its resource usage only if it has used at least this much CPU time.
 const MIN_REPORTED_CPU_MS: u64 = 20;
 
+/// Hands an attempt's result to the session, once.
+struct Reporter {
+    attempt: Arc<Attempt>,
+    roster: Arc<Roster>,
+    once: Once,
+}
+
+impl Reporter {
+    fn report(&self, result: &JobResult) {
+        self.once.call_once(|| {
+            let held_lane = self.attempt.mark_ended(result.clone());
+            if held_lane {
+                self.roster.assign_lanes();
+            }
+            self.roster.mark_changed(&self.attempt);
+        });
+    }
+}
+
 impl Executor {
     /// Builds and reports the result of an attempt that has no running processes left. `outcome` is `None` if the
-    /// watchdog has died. `reader` is `None` if the watchdog never reported the start, as for a very short job without
-    /// output. `packed` holds the output files if they were packed earlier.
+    /// watchdog has died. `reader` is `None` if the watchdog never reported the start, as for a very short job with
+    /// little output. `packed` holds the output files if they were packed earlier.
     pub(super) async fn complete(
         &self,
         attempt: &Arc<Attempt>,
         mut job: SupervisedJob,
-        outcome: Option<AttemptOutcome>,
+        mut outcome: Option<AttemptOutcome>,
         reader: Option<Reader>,
         packed: Option<PackedOutputs>,
     ) {
         let was_start_reported = reader.is_some();
+        let short_output = match &mut outcome {
+            Some(AttemptOutcome::Ended(end)) => std::mem::take(&mut end.output),
+            _ => ShortOutput::default(),
+        };
 
         // Clear the private directory before the rest of the log is written, because the job's files may fill the disk.
         let mut values = Values::default();
@@ -60,18 +93,18 @@ impl Executor {
         attempt.mark_processes_gone();
         self.roster.assign_lanes();
 
-        // Omit the usage of very short jobs: it is meaningless, and storing it would slow them down by 5%.
+        // Omit the usage of very short, silent jobs: it is meaningless, and storing it would slow them down by 5%.
         let usage = outcome
             .as_ref()
             .and_then(|outcome| outcome::usage(outcome, attempt.peak_memory_kib()))
-            .filter(|usage| was_start_reported || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
+            .filter(|usage| was_start_reported || !short_output.is_empty() || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
         let fatal_peak_kib =
             usage.filter(|_| outcome::died_of_memory(outcome.as_ref())).map(|used| used.peak_memory_kib);
         attempt.record_history(|recorder, elapsed_ms| recorder.finish(elapsed_ms, fatal_peak_kib));
 
         let CapturedLog { end: log, short } = match reader {
             Some(reader) => reader.drain().await,
-            None => CapturedLog::default(),
+            None => short_output.into_log(),
         };
 
         let (reason, end) = match outcome {
@@ -169,6 +202,9 @@ impl Executor {
     /// 2. Release the slot and the cgroups.
     /// 3. Report the result. The acknowledgement deletes the attempt's intent, which is the record of its cgroups.
     ///
+    /// A frozen process keeps its cgroups anyway, so its result is reported while the journal syncs. That excludes a
+    /// result with a short log, because a power cut could then leave the cluster with a result whose log is lost.
+    ///
     /// If the result cannot be written to disk, the agent reports it anyway, because the job would never end otherwise.
     /// If the agent then dies before the cluster has the result, the lease expires.
     pub(super) async fn conclude(
@@ -179,9 +215,11 @@ impl Executor {
         mut job: Option<SupervisedJob>,
     ) {
         crate::failpoint!("agent::before-result");
+        let reporter = Reporter { attempt: Arc::clone(attempt), roster: Arc::clone(&self.roster), once: Once::new() };
+        let reporter = Arc::new(reporter);
         let deadline = Instant::now() + DISK_RETRY_TIMEOUT;
         loop {
-            let persisted = self.persist_result(attempt, &mut result, short.clone(), &mut job).await;
+            let persisted = self.persist_result(&reporter, &mut result, short.clone(), &mut job).await;
             let Err(error) = persisted else { break };
             if Instant::now() >= deadline {
                 tracing::error!(%error, "cannot write the result to disk; reporting it anyway");
@@ -197,11 +235,7 @@ impl Executor {
         if let Some(short) = short {
             attempt.log.publish_short(short);
         }
-        let held_lane = attempt.mark_ended(result);
-        if held_lane {
-            self.roster.assign_lanes();
-        }
-        self.roster.mark_changed(attempt);
+        reporter.report(&result);
 
         // `job` is still set if the result could not be written. Leave its cleanup to the next agent process.
         if let Some(job) = job {
@@ -213,16 +247,19 @@ impl Executor {
     /// and `job` are left in place for a retry.
     async fn persist_result(
         &self,
-        attempt: &Attempt,
+        reporter: &Arc<Reporter>,
         result: &mut JobResult,
         short: Option<LogBatch>,
         job: &mut Option<SupervisedJob>,
     ) -> io::Result<()> {
+        let attempt = &reporter.attempt;
+
         // Keep slow work off the disk queue that short jobs share. A job may have left many files to remove if it has
         // inputs, or if it ran long enough to get a record directory.
         let needs_clearing = job.as_ref().is_some_and(|job| !job.is_cleared);
         let may_take_long = (attempt.has_record() || attempt.request.has_inputs) && needs_clearing;
         let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
+        let early_reporter = (is_warm && short.is_none() && !needs_final_save(attempt)).then(|| Arc::clone(reporter));
 
         // Move the result and the job to another thread for the write, and take them back afterwards.
         let key = attempt.key;
@@ -231,9 +268,11 @@ impl Executor {
         let mut moved_result = std::mem::take(result);
         let mut moved_job = job.take();
         let write = move || {
-            let unsynced =
-                write_result_and_clear(&dir, key, &mut moved_result, short.as_ref(), moved_job.as_mut(), mask.as_ref());
-            (unsynced, moved_result, moved_job)
+            let written = write_result(&dir, key, &mut moved_result, short.as_ref(), moved_job.as_mut(), mask.as_ref());
+            if let Some(reporter) = early_reporter.filter(|_| written.is_ok()) {
+                reporter.report(&moved_result);
+            }
+            (clear_after_result(&dir, written, moved_job.as_mut()), moved_result, moved_job)
         };
         let unsynced;
         (unsynced, *result, *job) =
@@ -308,25 +347,30 @@ impl Executor {
     }
 }
 
-/// Writes a result to the journal, and clears the job's private directory. Returns the record if the caller must still
-/// wait for its sync. Blocking.
-fn write_result_and_clear(
+/// Adds the job's values to its result, and writes the result to the journal. Blocking.
+fn write_result(
     dir: &DataDir,
     key: AttemptKey,
     result: &mut JobResult,
     short: Option<&LogBatch>,
-    mut job: Option<&mut SupervisedJob>,
+    job: Option<&mut SupervisedJob>,
     mask: Option<&Mask>,
-) -> io::Result<Option<UnsyncedRecord>> {
+) -> io::Result<UnsyncedRecord> {
     // Clear the directory first, because its files may fill the disk. Output files must stay until after the write:
     // without a result, the next agent process would pack them again.
-    if let Some(job) = &mut job
-        && !job.intent.has_uploads()
-    {
+    if let Some(job) = job.filter(|job| !job.intent.has_uploads()) {
         outcome::add_values(job.take_values_and_clear(mask), result);
     }
-    let written = dir.reserve().retry_when_full(|| dir.journal().write_result(key, result, short.cloned()));
+    dir.reserve().retry_when_full(|| dir.journal().write_result(key, result, short.cloned()))
+}
 
+/// Clears the job's private directory. Returns the result's record if the caller must still wait for its sync.
+/// Blocking.
+fn clear_after_result(
+    dir: &DataDir,
+    written: io::Result<UnsyncedRecord>,
+    job: Option<&mut SupervisedJob>,
+) -> io::Result<Option<UnsyncedRecord>> {
     // A warm process can take its next attempt only once this result is synced. Start the sync now, so that it runs
     // while the directory is being cleared.
     let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);

@@ -34,15 +34,16 @@ pub struct Saver {
 /// The save may succeed later.
 struct Unavailable;
 
-impl Saver {
-    /// Saves the history of an attempt whose processes have ended, unless the attempt was short or is saved already.
-    pub async fn save_final(&self, nodes: &Nodes, attempt: &Arc<Attempt>) {
-        let (saved_ms, duration_ms) = attempt.history_progress();
-        if duration_ms < MIN_DURATION_MS || duration_ms == saved_ms {
-            return;
-        }
+/// False if the attempt was short, or is saved already.
+pub fn needs_final_save(attempt: &Attempt) -> bool {
+    let (saved_ms, duration_ms) = attempt.history_progress();
+    duration_ms >= MIN_DURATION_MS && duration_ms != saved_ms
+}
 
-        if Box::pin(save(nodes, attempt, FINAL_SAVE_TIMEOUT)).await.is_err() {
+impl Saver {
+    /// Saves the history of an attempt whose processes have ended.
+    pub async fn save_final(&self, nodes: &Nodes, attempt: &Arc<Attempt>) {
+        if needs_final_save(attempt) && Box::pin(save(nodes, attempt, FINAL_SAVE_TIMEOUT)).await.is_err() {
             self.queue(attempt.clone());
         }
     }

@@ -225,8 +225,11 @@ impl Watchdog {
     /// Passes the job's output to the agent if there is any, and returns the attempt to report.
     fn ended_attempt(&mut self, job: &mut Job, mut end: JobEnd, lease_deadline: BootTime) -> EndedAttempt {
         end.ran_ms = BootTime::now().duration_since(job.started_at).as_millis().try_into().ok();
-        if job.has_output() {
-            self.report_start(job);
+        let short = if self.has_lost_agent { None } else { job.take_short_output(end.warm.stays) };
+        match short {
+            Some(output) => end.output = output,
+            None if job.has_output() => self.report_start(job),
+            None => {}
         }
 
         let attempt = self.attempt.clone();

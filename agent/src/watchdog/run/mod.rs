@@ -40,7 +40,7 @@ use super::{
     termination::Termination,
     timer::Timer,
     tree,
-    wire::{Addressed, Cause, JobEnd, Report, send_message},
+    wire::{self, Cause, JobEnd, Report},
 };
 use crate::{
     host::{cgroup::CgroupCache, clock::BootTime, function, job_processes::WATCHDOG_NAME, socket::Socket},
@@ -373,9 +373,8 @@ impl Watchdog {
 
 /// Sends a report if an agent is connected. Drops the connection if sending fails.
 fn send_report(agent: &mut Option<Socket>, attempt: &str, report: &Report, descriptors: &[BorrowedFd<'_>]) {
-    let message = Addressed { attempt, message: report };
     if let Some(socket) = agent
-        && send_message(socket, &message, descriptors).is_err()
+        && wire::send_report(socket, attempt, report, descriptors).is_err()
     {
         *agent = None;
     }

@@ -16,7 +16,7 @@ use crate::{
         ends::EndedAttempt,
         final_report::AttemptOutcome,
         launch::OrderEffect,
-        wire::{Addressed, Cause, Order, PROBE_RUNNING, PROBE_STOPPING, Report},
+        wire::{Addressed, Cause, Order, PROBE_RUNNING, PROBE_STOPPING, Report, split_message},
     },
 };
 
@@ -63,15 +63,13 @@ impl Watchdog {
     /// Parses and carries out one message from the agent. Unknown messages are ignored.
     fn handle_order(&mut self, received: ReceivedMessage) {
         let ReceivedMessage { bytes, descriptors } = received;
-        // The order is JSON. A zero byte and an encoded launch may follow.
-        let end = memchr::memchr(0, &bytes).unwrap_or(bytes.len());
-        let Ok(Addressed { attempt, message }) = serde_json::from_slice::<Addressed<String, Order>>(&bytes[..end])
-        else {
+        let (json, launch) = split_message(&bytes);
+        let Ok(Addressed { attempt, message }) = serde_json::from_slice::<Addressed<String, Order>>(json) else {
             return;
         };
 
         match message {
-            Order::Launch => self.enqueue(attempt, bytes.get(end + 1..).unwrap_or_default(), descriptors),
+            Order::Launch => self.enqueue(attempt, launch, descriptors),
             Order::Adopt => self.adoption_deadline = Some(BootTime::now().plus(FINAL_REPORTS_TIMEOUT)),
             Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
             Order::Probe => self.answer_probe(&attempt, descriptors),
