@@ -16,6 +16,7 @@ pub mod job_dir;
 pub mod job_processes;
 pub mod lifetime;
 pub mod metrics;
+pub mod pipe;
 pub mod procfs;
 pub mod reserve;
 pub mod shortage;

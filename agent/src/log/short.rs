@@ -15,7 +15,7 @@ use super::{
     capture::CapturedLog,
     output::Output,
 };
-use crate::{host::clock::wall_ms, process::spawn::readable_bytes};
+use crate::host::{clock::wall_ms, pipe::readable_bytes};
 
 /// Even if each byte is a line, they all fit into one batch.
 const MAX_BYTES: u64 = MAX_ENTRIES as u64;

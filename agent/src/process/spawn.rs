@@ -235,14 +235,6 @@ impl Default for Program {
 /// fails with "text file busy".
 pub static FORK_LOCK: Mutex<()> = Mutex::new(());
 
-/// How many bytes can be read from a pipe.
-pub fn readable_bytes(pipe: &OwnedFd) -> u64 {
-    let mut bytes = 0;
-    // SAFETY: FIONREAD writes one int, which outlives the call.
-    let result = unsafe { libc::ioctl(pipe.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
-    if result == 0 { u64::try_from(bytes).unwrap_or(0) } else { 0 }
-}
-
 /// Everything that the child needs before exec. It is prepared in advance, because the child must not allocate.
 struct ChildSetup<'a> {
     image: &'a Image,

@@ -14,7 +14,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::process::spawn::{self, Image};
+use crate::{host::pipe::readable_bytes, process::spawn::Image};
 
 const MAX_LINE_BYTES: usize = 4 << 10;
 const MAX_KEPT_PROCESSES: usize = 64;
@@ -116,7 +116,7 @@ impl Channel {
     }
 
     pub fn has_unread_attempt(&self) -> bool {
-        spawn::readable_bytes(&self.theirs) > 0
+        readable_bytes(&self.theirs) > 0
     }
 
     /// Sends the next attempt, with the variables that have changed. Fails if the line does not fit into the socket.

@@ -15,7 +15,7 @@ use super::{
     wire::{Cause, JobEnd, Report},
 };
 use crate::{
-    host::{cgroup::Cgroup, clock::BootTime},
+    host::{cgroup::Cgroup, clock::BootTime, pipe::readable_bytes},
     log::{
         mask,
         output::{Output, OutputBuffers},
@@ -23,7 +23,7 @@ use crate::{
     },
     process::{
         notes::Values,
-        spawn::{self, Image, SandboxHandle, SpawnOptions},
+        spawn::{Image, SandboxHandle, SpawnOptions},
         start_error::StartError,
         terminal::command,
     },
@@ -205,7 +205,7 @@ impl Job {
     }
 
     pub fn has_output(&self) -> bool {
-        self.output.pipes.iter().any(|pipe| spawn::readable_bytes(pipe) > 0)
+        self.output.pipes.iter().any(|pipe| readable_bytes(pipe) > 0)
     }
 
     /// See [`ShortOutput::take`]. Only a capture masks secrets, and adds the agent's remarks about checkpoints.

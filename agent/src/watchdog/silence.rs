@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
 
-use crate::{host::clock::BootTime, log::output::Output, process::spawn};
+use crate::{
+    host::{clock::BootTime, pipe::readable_bytes},
+    log::output::Output,
+};
 
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How many consecutive polls must find no new output before the remaining processes are killed. This takes 200 ms, or
@@ -60,7 +63,7 @@ impl SilenceDetector {
 fn written(output: &Output) -> Option<u64> {
     let mut written = 0;
     for (pipe, buffer) in output.pipes.iter().zip(&output.buffers) {
-        let unread = spawn::readable_bytes(pipe);
+        let unread = readable_bytes(pipe);
         let capacity = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).map_or(u64::MAX, |size| u64::try_from(size).unwrap_or(0));
         if unread + PIPE_BUF > capacity {
             return None;
