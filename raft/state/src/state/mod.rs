@@ -278,7 +278,7 @@ pub fn payload_digests(state: &State) -> impl Iterator<Item = [u8; 32]> + '_ {
         Body::Inline(_) => None,
     };
 
-    let of_specs = state.specs.values().filter_map(move |spec| digest(&spec.body));
+    let of_specs = state.specs.payload_digests();
     let of_entries = state.entries.iter().filter_map(move |(_, entries)| digest(&entries.body));
     let of_schedules = state.scheduled_work.iter().filter_map(move |(_, work)| digest(&work.body));
     let of_templates = state.template_versions.iter().filter_map(move |(_, version)| digest(&version.file));

@@ -69,8 +69,10 @@ impl State {
         }
 
         let stamp = self.stamp();
-        for (id, job) in self.jobs.iter() {
-            let spec = self.specs.get(id).ok_or_else(|| corrupt(RowKey::Job(*id), "it has no spec"))?;
+        for ((id, job), (spec_id, spec)) in self.jobs.iter().zip(self.specs.iter()) {
+            if spec_id != *id {
+                return Err(corrupt(RowKey::Job(*id), "the next spec belongs to another job"));
+            }
 
             let is_assigned = matches!(job.state, JobState::Scheduled | JobState::Running);
             let newest = self.attempts.get(&(*id, job.attempt));

@@ -8,15 +8,20 @@ use imbl::OrdMap;
 
 use super::{
     RowKey,
-    table::{DUPLICATE_ROW, Dirty, hash_row, scan_start},
+    table::{Dirty, Written, hash_row, scan_start},
 };
 use crate::format::codec;
-use crate::model::{ids::JobId, spec::JobSpec};
+use crate::model::{
+    ids::JobId,
+    spec::{Body, JobSpec},
+};
 
 /// The table of specs. It does for specs what [`crate::state::rows::table::Table`] does for other rows.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Specs {
     rows: OrdMap<JobId, Arc<[u8]>>,
+    /// The digests of the bodies that are in payload files, so that listing them decodes no spec.
+    payloads: OrdMap<JobId, [u8; 32]>,
     hash_sum: u128,
 }
 
@@ -30,9 +35,7 @@ impl Specs {
     }
 
     pub(crate) fn insert(&mut self, job: JobId, spec: &JobSpec, dirty: &mut Dirty) {
-        let bytes = codec::encode_row(spec);
-        debug_assert!(bytes.len() <= codec::MAX_ROW_BYTES, "spec of {job} has {} bytes", bytes.len());
-        self.set(job, bytes.into());
+        self.set(job, spec);
         dirty.insert(RowKey::Spec(job));
     }
 
@@ -41,24 +44,25 @@ impl Specs {
         let RowKey::Spec(job) = row else { return None };
         Some(match codec::decode_row::<JobSpec>(bytes) {
             Err(error) => Err(error.to_string()),
-            Ok(_) if self.rows.contains_key(&job) => Err(DUPLICATE_ROW.to_owned()),
-            // Encode the spec again, so that the bytes do not depend on the build that wrote the row.
-            Ok(spec) => {
-                self.set(job, codec::encode_row(&spec).into());
-                Ok(())
-            }
+            // `set` encodes the spec again, so that the bytes do not depend on the build that wrote the row.
+            Ok(spec) => self.set(job, &spec).require_new(),
         })
     }
 
     pub(crate) fn remove(&mut self, job: &JobId, dirty: &mut Dirty) {
         if let Some(bytes) = self.rows.remove(job) {
             self.hash_sum = self.hash_sum.wrapping_sub(hash_row(RowKey::Spec(*job), &bytes));
+            self.payloads.remove(job);
             dirty.insert(RowKey::Spec(*job));
         }
     }
 
-    pub(crate) fn values(&self) -> impl Iterator<Item = JobSpec> + '_ {
-        self.rows.values().map(|bytes| decode(bytes))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (JobId, JobSpec)> + '_ {
+        self.rows.iter().map(|(job, bytes)| (*job, decode(bytes)))
+    }
+
+    pub(crate) fn payload_digests(&self) -> impl Iterator<Item = [u8; 32]> + '_ {
+        self.payloads.values().copied()
     }
 
     pub(crate) fn encoded_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
@@ -72,10 +76,19 @@ impl Specs {
         self.hash_sum
     }
 
-    fn set(&mut self, job: JobId, bytes: Arc<[u8]>) {
+    fn set(&mut self, job: JobId, spec: &JobSpec) -> Written {
+        let bytes = codec::encode_row(spec);
+        debug_assert!(bytes.len() <= codec::MAX_ROW_BYTES, "spec of {job} has {} bytes", bytes.len());
+
         let added = hash_row(RowKey::Spec(job), &bytes);
-        let removed = self.rows.insert(job, bytes).map_or(0, |old| hash_row(RowKey::Spec(job), &old));
-        self.hash_sum = self.hash_sum.wrapping_sub(removed).wrapping_add(added);
+        let removed = self.rows.insert(job, bytes.into()).map(|old| hash_row(RowKey::Spec(job), &old));
+        self.hash_sum = self.hash_sum.wrapping_sub(removed.unwrap_or(0)).wrapping_add(added);
+
+        match spec.body {
+            Body::Payload { digest, .. } => self.payloads.insert(job, digest),
+            Body::Inline(_) => self.payloads.remove(&job),
+        };
+        Written::over(removed.as_ref())
     }
 }
 

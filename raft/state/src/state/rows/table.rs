@@ -37,6 +37,25 @@ pub(crate) trait RowValue: Clone + Serialize + DeserializeOwned {
 /// The error for a row whose key was already loaded.
 pub(crate) const DUPLICATE_ROW: &str = "duplicate row";
 
+/// Whether a write has added a row or replaced one.
+pub(crate) enum Written {
+    New,
+    Replaced,
+}
+
+impl Written {
+    pub(crate) fn over<T>(old: Option<&T>) -> Self {
+        old.map_or(Self::New, |_| Self::Replaced)
+    }
+
+    pub(crate) fn require_new(self) -> Result<(), String> {
+        match self {
+            Self::New => Ok(()),
+            Self::Replaced => Err(DUPLICATE_ROW.to_owned()),
+        }
+    }
+}
+
 /// Keys of rows that were written or removed since the last [`crate::State::take_changes`].
 pub(crate) type Dirty = BTreeSet<RowKey>;
 
@@ -83,14 +102,15 @@ impl<V: RowValue> Table<V> {
     }
 
     /// Inserts or replaces a row without marking it as changed, because it is already stored.
-    pub(crate) fn set(&mut self, key: V::Key, value: V) {
+    pub(crate) fn set(&mut self, key: V::Key, value: V) -> Written {
         let bytes = codec::encode_row(&value);
         // Validation and splitting keep every row below this limit, and storage relies on it.
         debug_assert!(bytes.len() <= codec::MAX_ROW_BYTES, "row {:?} has {} bytes", V::row_key(key), bytes.len());
 
         let hash = hash_row(V::row_key(key), &bytes);
         let old = self.rows.insert(key, Arc::new(HashedRow { hash, value }));
-        self.hash_sum = self.hash_sum.wrapping_sub(old.map_or(0, |row| row.hash)).wrapping_add(hash);
+        self.hash_sum = self.hash_sum.wrapping_sub(old.as_ref().map_or(0, |row| row.hash)).wrapping_add(hash);
+        Written::over(old.as_ref())
     }
 
     /// Loads a stored row. Returns `None` if the row belongs to another table, and an error if it is corrupt.
@@ -99,12 +119,8 @@ impl<V: RowValue> Table<V> {
         Some(match codec::decode_row::<V>(bytes) {
             Err(error) => Err(error.to_string()),
             Ok(value) if !value.has_key(key) => Err("its value belongs to another key".to_owned()),
-            Ok(_) if self.contains(&key) => Err(DUPLICATE_ROW.to_owned()),
             // `set` encodes the value again, because the hash is over the bytes that this build writes.
-            Ok(value) => {
-                self.set(key, value);
-                Ok(())
-            }
+            Ok(value) => self.set(key, value).require_new(),
         })
     }
 
