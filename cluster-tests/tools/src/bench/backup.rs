@@ -28,6 +28,8 @@ pub struct Figures {
     pub after: Vec<Histogram<u64>>,
     /// From the start of `restore` until the new node has accepted a job.
     pub restore: Duration,
+    /// The part of this from the node's start on. It loads the state once, as any restore must.
+    pub start: Duration,
 }
 
 /// Fills one node, backs it up several times, and restores it.
@@ -49,7 +51,10 @@ pub async fn run(jobs: u64, rounds: usize) -> Figures {
         after.push(submit_during(sleep(took), &client).await.1);
         backups.push(took.as_secs_f64());
     }
-    Figures { backups, during, after, restore: restore(&mut cluster, &key).await }
+
+    let restore_command = restore(&mut cluster, &key);
+    let start = start_restored(&mut cluster).await;
+    Figures { backups, during, after, restore: restore_command + start, start }
 }
 
 async fn start(dir: &Path, key: &str) -> Cluster {
@@ -78,14 +83,19 @@ async fn submit_during<T>(work: impl Future<Output = T>, client: &Client) -> (T,
     }
 }
 
-async fn restore(cluster: &mut Cluster, key: &str) -> Duration {
+fn restore(cluster: &mut Cluster, key: &str) -> Duration {
     let node = &mut cluster.nodes[0];
     node.kill();
     fs::remove_dir_all(&node.data).expect("the node's directory can be removed");
     let begun = Instant::now();
     let restored = node.command(&["restore", "--key", key, "--force", "--accept-data-loss"]).output();
     assert!(restored.as_ref().is_ok_and(|output| output.status.success()), "{restored:?}");
-    node.launch(&["run"]);
+    begun.elapsed()
+}
+
+async fn start_restored(cluster: &mut Cluster) -> Duration {
+    let begun = Instant::now();
+    cluster.nodes[0].launch(&["run"]);
     let is_taken = async || cluster.client(0).submit(shell("true", &[]), STEP_TIMEOUT).await.is_ok();
     wait::until_true("the new node takes a job", STEP_TIMEOUT, is_taken).await;
     begun.elapsed()

@@ -152,6 +152,7 @@ pub fn backup(figures: &backup::Figures) -> String {
         ["a submission meanwhile", &submission(&figures.during)],
         ["a submission afterwards", &submission(&figures.after)],
         ["restore, to the first accepted job", &format!("{:.1} s", figures.restore.as_secs_f64())],
+        ["of that, the node's start", &format!("{:.1} s", figures.start.as_secs_f64())],
     ];
     render(&["", ""], &rows.map(|row| row.map(str::to_owned).to_vec()))
 }

@@ -1,7 +1,12 @@
 //! All writes of `apply` to the tables. Each function also updates the indexes. The functions are private to the crate;
 //! other crates change the state through [`State::apply`].
 
-use super::{State, index::Change, rows::Meta, workers::providers::counts_against_image};
+use super::{
+    State,
+    index::{Change, is_listed_alike},
+    rows::Meta,
+    workers::providers::counts_against_image,
+};
 use crate::format::extensions::Extensions;
 use crate::model::{
     dependencies::PipelineProgress,
@@ -380,8 +385,14 @@ impl State {
         let job = self.with_recovery_delay(old.clone(), spec);
         let options = self.with_deadline(&job, options);
 
-        self.indexes.remove_job(old, &old_spec, self.job_options.get(&id), stamp);
-        self.indexes.add_job(&job, spec, Some(&options), stamp);
+        let old_options = self.job_options.get(&id);
+        if new_spec.is_none() && is_listed_alike(old_options, &options) {
+            self.indexes.remove_by_state(old, spec, old_options, stamp);
+            self.indexes.add_by_state(&job, spec, Some(&options), stamp);
+        } else {
+            self.indexes.remove_job(old, &old_spec, old_options, stamp);
+            self.indexes.add_job(&job, spec, Some(&options), stamp);
+        }
 
         if let Some(spec) = new_spec {
             self.specs.insert(id, spec, &mut self.dirty);

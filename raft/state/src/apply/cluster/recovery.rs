@@ -22,6 +22,12 @@ impl State {
     /// their leases expire. So no job is assigned until a full lease has passed ([`State::with_recovery_delay`]), and
     /// two attempts of a job never overlap.
     pub(in crate::apply) fn recover(&mut self, context: Context, survivor: NodeId) -> Result {
+        self.remove_lost_members(context, survivor)?;
+        self.delay_pending_jobs();
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn remove_lost_members(&mut self, context: Context, survivor: NodeId) -> Result<()> {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.clone();
         if self.member(survivor).is_none_or(|member| member.removed_at.is_some()) {
             return Err(Refusal::UnknownNode { node: survivor });
@@ -40,12 +46,15 @@ impl State {
         }
 
         self.skip_missed_runs();
+        Ok(())
+    }
+
+    pub(super) fn delay_pending_jobs(&mut self) {
         // Write each pending job back unchanged, because `update_job` applies the recovery delay to it.
         let pending: Vec<Job> = self.pending().cloned().collect();
         for job in pending {
             self.update_job(job);
         }
-        Ok(Outcome::Done)
     }
 
     /// Whether the attempt was assigned before the newest recovery. The lost members may have acknowledged its result,

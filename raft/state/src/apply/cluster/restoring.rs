@@ -3,6 +3,7 @@
 //! This is not a command: the state changes before any node runs. No node knows what happened after the backup. So ids
 //! that the lost nodes may have issued are skipped, and no job runs a second time until a user releases it.
 
+use crate::apply::Context;
 use crate::command::{Command, Envelope, ReplaceNode};
 use crate::model::{
     ids::{Caller, ClusterId, JobId, Millis, NodeId, UserId},
@@ -45,10 +46,10 @@ impl State {
 
         // Remove all other members as in a recovery, then replace the remaining member by this machine.
         let caller = Caller::Node(replace.node);
-        let recover = Command::Recover { survivor: replace.node };
-        let recovered = self.apply(index, 0, at, &Envelope { caller, command: recover });
-        if matches!(recovered, Outcome::Refused(_)) {
-            return recovered;
+        self.events.begin(index);
+        self.advance(at);
+        if let Err(refusal) = self.remove_lost_members(Context { index, offset: 0, caller }, replace.node) {
+            return Outcome::Refused(refusal);
         }
 
         let command = Command::ReplaceNode(replace.clone());
@@ -56,7 +57,10 @@ impl State {
         if let Outcome::Enrolled { issued, .. } = replaced {
             self.unlink_replacement(replace.node);
             self.put_identity(Identity::new(Caller::Admin(admin), key, self.stamp()));
+
+            // A hold also delays its job. In this order, each job is written once.
             self.hold_all(issued, |_| true);
+            self.delay_pending_jobs();
         }
         replaced
     }

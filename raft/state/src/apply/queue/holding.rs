@@ -55,7 +55,8 @@ impl State {
     /// Holds the selected jobs that have not ended. A running attempt continues, but no new attempt starts.
     pub(in crate::apply) fn hold_all(&mut self, by: Caller, selects: impl Fn(&Job) -> bool) {
         let since = self.stamp();
-        let open = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal() && selects(job));
+        // Newest first, because removing the first job of a queue costs more than removing another.
+        let open = self.jobs.iter().rev().filter(|(_, job)| !job.state.is_terminal() && selects(job));
         for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
             let mut options = self.options_or_default(id);
             // Gang members and prepared tasks start only through their array, which is held itself.

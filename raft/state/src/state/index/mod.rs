@@ -298,7 +298,7 @@ impl Indexes {
     }
 
     /// Adds a job to the counts and to all indexes that depend on its state.
-    fn add_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
+    pub(crate) fn add_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
         let is_task = options.is_some_and(JobOptions::is_task);
         // Tasks share the body of their array, so it is counted only for the array.
         self.counts.add(job, if is_task { 0 } else { body_len(spec) });
@@ -339,7 +339,7 @@ impl Indexes {
     }
 
     /// The reverse of [`Self::add_by_state`]. `job`, `spec` and `options` must be the values that were added.
-    fn remove_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
+    pub(crate) fn remove_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
         let is_task = options.is_some_and(JobOptions::is_task);
         self.counts.sub(job, if is_task { 0 } else { body_len(spec) });
 
@@ -474,6 +474,14 @@ impl Indexes {
             self.available.remove(&worker.id);
         }
     }
+}
+
+/// Whether [`Indexes::add_job`] gives a job the same keys with both options, apart from those that depend on its state.
+pub(crate) fn is_listed_alike(old: Option<&JobOptions>, new: &JobOptions) -> bool {
+    let keys = |options: &JobOptions| {
+        (options.released, options.is_task(), options.prepared_key(), options.team(), options.pipeline)
+    };
+    old.map(keys).unwrap_or_default() == keys(new)
 }
 
 /// When a drained worker's live attempts must be evicted; `None` if there is no deadline or the eviction has begun.
