@@ -202,8 +202,9 @@ impl Executor {
     /// 2. Release the slot and the cgroups.
     /// 3. Report the result. The acknowledgement deletes the attempt's intent, which is the record of its cgroups.
     ///
-    /// A frozen process keeps its cgroups anyway, so its result is reported while the journal syncs. That excludes a
-    /// result with a short log, because a power cut could then leave the cluster with a result whose log is lost.
+    /// A frozen process keeps its cgroups anyway, so nothing waits for the sync of its result. The result is durable
+    /// before the process runs again, because the next intent is synced in the same file. That excludes a result with a
+    /// short log, because a power cut could then leave the cluster with a result whose log is lost.
     ///
     /// If the result cannot be written to disk, the agent reports it anyway, because the job would never end otherwise.
     /// If the agent then dies before the cluster has the result, the lease expires.
@@ -269,9 +270,13 @@ impl Executor {
         let mut moved_job = job.take();
         let write = move || {
             let written = write_result(&dir, key, &mut moved_result, short.as_ref(), moved_job.as_mut(), mask.as_ref());
-            if let Some(reporter) = early_reporter.filter(|_| written.is_ok()) {
-                reporter.report(&moved_result);
-            }
+            let written = written.map(|record| match early_reporter {
+                Some(reporter) => {
+                    reporter.report(&moved_result);
+                    None
+                }
+                None => Some(record),
+            });
             (clear_after_result(&dir, written, moved_job.as_mut()), moved_result, moved_job)
         };
         let unsynced;
@@ -364,15 +369,14 @@ fn write_result(
     dir.reserve().retry_when_full(|| dir.journal().write_result(key, result, short.cloned()))
 }
 
-/// Clears the job's private directory. Returns the result's record if the caller must still wait for its sync.
-/// Blocking.
+/// Clears the job's private directory. `written` has the result's record if the slot must wait for its sync. Returns
+/// the record if that wait is left to the caller. Blocking.
 fn clear_after_result(
     dir: &DataDir,
-    written: io::Result<UnsyncedRecord>,
+    written: io::Result<Option<UnsyncedRecord>>,
     job: Option<&mut SupervisedJob>,
 ) -> io::Result<Option<UnsyncedRecord>> {
-    // A warm process can take its next attempt only once this result is synced. Start the sync now, so that it runs
-    // while the directory is being cleared.
+    // For a warm process, start the sync now, so that it runs while the directory is being cleared.
     let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
     if is_warm {
         dir.journal().sync_soon();
@@ -388,10 +392,8 @@ fn clear_after_result(
         job.clear();
     }
 
-    let written = written?;
-    if is_warm {
-        dir.journal().sync(written)?;
-        return Ok(None);
+    match written? {
+        Some(record) if is_warm => dir.journal().sync(record).map(|()| None),
+        record => Ok(record),
     }
-    Ok(Some(written))
 }

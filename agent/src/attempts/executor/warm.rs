@@ -1,9 +1,9 @@
 //! Warm processes, from the agent's side: which attempt gets which process, and when an idle one is evicted.
 //!
 //! Each warm process has a [`Slot`] of its own with one [`Workspace`]: its cgroups, its sandbox and its directory. They
-//! end with the process. An attempt holds that workspace until its result is on disk, as any attempt does. So the
-//! attempts of a process never overlap, and each is recovered like any other. The [watchdog](crate::watchdog) freezes
-//! the process in between.
+//! end with the process. An attempt holds that workspace until its result is in the journal. So the attempts of a
+//! process never overlap, and each is recovered like any other. The [watchdog](crate::watchdog) freezes the process in
+//! between.
 //!
 //! The roster does not count idle processes. Instead, every attempt that needs a new process first evicts idle ones,
 //! the least recently used first, until the rest fit beside the attempts that run.

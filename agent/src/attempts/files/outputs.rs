@@ -88,7 +88,11 @@ pub(super) enum Content {
 impl Content {
     /// The content of a file that holds a whole bundle. Blocking.
     pub fn of(file: File, size: u64) -> io::Result<Self> {
-        Self::within(Arc::new(file.into()), 0, size)
+        // A small file is closed here: a `ScratchFile` would wake another thread for that.
+        match size {
+            ..=MAX_INLINE_BYTES => read(&file, 0, size).map(Self::Inline),
+            _ => Self::within(Arc::new(file.into()), 0, size),
+        }
     }
 
     /// The `size` bytes from the offset `start` on. Blocking.

@@ -4,12 +4,17 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{File, Metadata},
+    fs::File,
     io,
-    os::unix::fs::MetadataExt as _,
+    os::fd::{AsFd as _, BorrowedFd},
     path::{Path, PathBuf},
 };
 
+use nix::{
+    fcntl::AtFlags,
+    libc::{S_IFDIR, S_IFMT},
+    sys::stat::{FileStat, fstat, fstatat},
+};
 use rustix::fs::{CWD, OFlags};
 
 use super::{open, removal};
@@ -31,16 +36,17 @@ struct Inode {
     access: [u32; 3],
     /// The size and the timestamps; `None` for a directory. An unpacked file has an old mtime, so a write is detected
     /// even within the same clock tick.
-    content: Option<(u64, [i64; 4])>,
+    content: Option<[i64; 5]>,
 }
 
-impl From<Metadata> for Inode {
-    fn from(meta: Metadata) -> Self {
-        let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()];
+impl From<FileStat> for Inode {
+    fn from(stat: FileStat) -> Self {
+        let is_dir = stat.st_mode & S_IFMT == S_IFDIR;
+        let content = [stat.st_size, stat.st_mtime, stat.st_mtime_nsec, stat.st_ctime, stat.st_ctime_nsec];
         Self {
-            file_id: (meta.dev(), meta.ino()),
-            access: [meta.mode(), meta.uid(), meta.gid()],
-            content: (!meta.is_dir()).then_some((meta.len(), times)),
+            file_id: (stat.st_dev, stat.st_ino),
+            access: [stat.st_mode, stat.st_uid, stat.st_gid],
+            content: (!is_dir).then_some(content),
         }
     }
 }
@@ -57,7 +63,7 @@ impl Snapshot {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
-        let mut this = Self { inode: handle.metadata()?.into(), entries: BTreeMap::new() };
+        let mut this = Self { inode: fstat(handle)?.into(), entries: BTreeMap::new() };
         if this.inode.content.is_none() {
             for name in removal::names(open(handle, ".", OFlags::DIRECTORY)?)? {
                 let name = name?;
@@ -78,28 +84,28 @@ impl Snapshot {
     /// Removes entries that were added since the snapshot. Returns false if an entry of the snapshot has changed or is
     /// listed in `kept`.
     pub fn restore(&self, path: &Path, kept: &[PathBuf]) -> bool {
-        open(CWD, path, OFlags::PATH).and_then(|handle| self.restore_entry(&handle, kept)).unwrap_or(false)
+        self.restore_entry(CWD, path, kept).unwrap_or(false)
     }
 
-    fn restore_entry(&self, handle: &File, kept: &[PathBuf]) -> io::Result<bool> {
-        if self.inode != handle.metadata()?.into() {
-            return Ok(false);
-        }
+    fn restore_entry(&self, parent: BorrowedFd<'_>, name: &Path, kept: &[PathBuf]) -> io::Result<bool> {
         if self.inode.content.is_some() {
-            return Ok(true);
+            return Ok(self.inode == fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW)?.into());
         }
 
-        for name in removal::names(open(handle, ".", OFlags::DIRECTORY)?)? {
+        let dir = open(parent, name, OFlags::PATH)?;
+        if self.inode != fstat(&dir)?.into() {
+            return Ok(false);
+        }
+
+        for name in removal::names(open(&dir, ".", OFlags::DIRECTORY)?)? {
             let name = name?;
             if !self.entries.contains_key(&name) && !kept.contains(&name) {
-                removal::remove_in(handle, &name)?;
+                removal::remove_in(&dir, &name)?;
             }
         }
 
         for (name, entry) in &self.entries {
-            if kept.contains(name)
-                || !entry.restore_entry(&open(handle, name, OFlags::PATH)?, &relative_to(kept, name))?
-            {
+            if kept.contains(name) || !entry.restore_entry(dir.as_fd(), name, &relative_to(kept, name))? {
                 return Ok(false);
             }
         }
@@ -136,6 +142,11 @@ mod tests {
         assert!(restores(&|dir| symlink(outside.path(), dir.join("link"))));
         assert!(!restores(&|dir| fs::write(dir.join("kept"), "2")));
         assert!(!restores(&|dir| fs::remove_file(dir.join("kept"))));
+        let move_and_link = |dir: &Path| {
+            fs::rename(dir.join("kept"), outside.path().join("moved"))?;
+            symlink(outside.path().join("moved"), dir.join("kept"))
+        };
+        assert!(!restores(&move_and_link));
         assert!(!restores(&|dir| fs::remove_dir_all(dir).and_then(|()| symlink(outside.path(), dir))));
         assert!(outside.path().join("other").exists());
     }
