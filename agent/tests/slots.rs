@@ -178,7 +178,7 @@ async fn short_output_comes_with_the_end_and_outlasts_an_agent_that_has_not_stor
         let mut reports = watchdog.reports(Some(&name));
         watchdog.launch(&name, &launch("echo out; printf err >&2", LONG_LEASE), None).unwrap();
         if let Some((Report::Ended(end), _)) = reports.next().await {
-            unreported = Some((attempts.join(format!("job-{job}")), end.output.0));
+            unreported = Some((attempts.join(format!("job-{job}")), end.output.streams().clone()));
             break;
         }
         end(&mut reports).await.unwrap();

@@ -559,7 +559,7 @@ impl Bare {
                 }
                 (Report::Ended(end), _) => {
                     // A quick attempt has no report of its start, but the server prints its pid.
-                    if let Some(printed) = String::from_utf8_lossy(&end.output.0[0]).lines().next() {
+                    if let Some(printed) = String::from_utf8_lossy(&end.output.streams()[0]).lines().next() {
                         pid = printed.parse().unwrap();
                     }
                     pipes.iter().take(2).for_each(|pipe| _ = nix::unistd::read(pipe, &mut [0; 1_000]));

@@ -22,7 +22,7 @@ const MAX_BYTES: u64 = MAX_ENTRIES as u64;
 
 /// All of a job's stdout and stderr.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ShortOutput(pub [Vec<u8>; 2]);
+pub struct ShortOutput([Vec<u8>; 2]);
 
 impl ShortOutput {
     /// Empties the pipes, if they have all of the output and it is short. Otherwise reads nothing. The pipes of a
@@ -49,6 +49,10 @@ impl ShortOutput {
             bytes.truncate(len);
         }
         Some(Self(streams))
+    }
+
+    pub fn streams(&self) -> &[Vec<u8>; 2] {
+        &self.0
     }
 
     pub fn is_empty(&self) -> bool {

@@ -67,7 +67,7 @@ impl FinalReport {
         values_checked: bool,
     ) -> io::Result<()> {
         if let AttemptOutcome::Ended(end) = outcome {
-            output::save_whole(dir, &end.output.0)?;
+            output::save_whole(dir, end.output.streams())?;
         }
         let progress = output.map(|output| output.save_remainder(dir)).transpose()?.unwrap_or_default();
         let rest = Some(checksums(&output::read_remainder(dir)?));
