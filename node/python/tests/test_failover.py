@@ -11,6 +11,7 @@ import pytest
 from harness import Fleet, Proxy, eventually
 
 import hodei
+from hodei.api._deadline import Deadline
 from hodei.calls import _packing
 
 
@@ -56,6 +57,22 @@ def test_a_map_does_not_notice_the_death_of_its_node(fleet, cluster, gate):
         kill_node_of(cluster, fleet)
         gate.open()
         assert rest.result() == [1, 2, 3, 4, 5]
+
+
+def test_only_the_end_of_a_job_needs_no_quorum(fleet, cluster):
+    def wait_for(job):
+        request = {"jobs": [{"job": job.id}], "timeout_ms": 500}
+        return Deadline(3, job).request(cluster._connection, "POST", "/jobs/wait", request, 0.5)["items"]
+
+    ended = cluster.run("true").check()
+    waiting = cluster.run("true", pool="absent")
+    for node in set(fleet.nodes) - {fleet.node_at(cluster._connection.servers[0])}:
+        node.kill()
+
+    assert [item["job"]["status"] for item in wait_for(ended)] == ["COMPLETED"]
+    with pytest.raises(TimeoutError):
+        wait_for(waiting)
+    fleet.heal()
 
 
 def test_a_followed_log_does_not_notice_the_death_of_its_node(fleet, cluster, tmp_path):
