@@ -14,7 +14,7 @@ from statistics import median
 
 import embedding
 import large_data
-from measure import CALL_SECONDS, IMPORTING_CALL_SECONDS, IMPORTING_CALLS, SLOTS, Samples
+from measure import BARE_TASK, CALL_SECONDS, IMPORTING_CALL_SECONDS, IMPORTING_CALLS, SLOTS, Samples
 
 HERE = Path(__file__).resolve().parent
 # A turn has no network but loopback. Its processes and its shared memory end with the namespaces. The shell stays, to reap orphans.
@@ -24,9 +24,9 @@ ISOLATED = [
 ]
 # The peers of each part. The first is the base of the ratio.
 PEERS = {
-    "call": ["Ray", "Dask"],
+    "call": ["Ray", "Dask", BARE_TASK],
     "imports": ["Ray"],
-    "empty": ["Dask"],
+    "empty": ["Dask", BARE_TASK],
     "batch": ["Ray"],
     "grid": ["loky"],
     "embed": ["Ray"],

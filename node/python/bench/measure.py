@@ -28,6 +28,8 @@ IDLE_INTERVAL = 0.05
 GRID_SHAPE = (25_000, 50)
 # Systems continue to start helper processes after their first result.
 SETTLE_DELAY = 2.0
+# The lower bound for a call: a warm task without files and without the runner.
+BARE_TASK = "bare task"
 
 Function = Callable[[int], int]
 Samples = dict[str, list[float]]
@@ -58,6 +60,20 @@ def start_hodei() -> Iterator[System]:
             lambda function, items: list(cluster.map(function, items, warm=True)),
             functools.partial(submit, batching),
         )
+
+
+@contextmanager
+def start_bare_tasks() -> Iterator[System]:
+    import hodei
+
+    def submit(_: Function, items: range) -> list[int]:
+        """Calls no function, so it returns the items that the measured functions would."""
+        spec = {"warm": "bare", "array": {"ids": f"1-{len(items)}"}}
+        cluster.run([sys.executable, Path(__file__).with_name("bare_task.py")], spec=spec).check()
+        return list(items)
+
+    with hodei.local(workers=SLOTS, nodes=3) as cluster:
+        yield System(submit, submit)
 
 
 @contextmanager
@@ -109,6 +125,7 @@ def start_ray() -> Iterator[System]:
 
 SYSTEMS: dict[str, Callable[[], AbstractContextManager[System]]] = {
     "Hodei": start_hodei,
+    BARE_TASK: start_bare_tasks,
     "multiprocessing": start_multiprocessing,
     "Dask": start_dask,
     "Ray": start_ray,
