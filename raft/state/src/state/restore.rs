@@ -82,9 +82,10 @@ impl State {
                 return Err(corrupt(RowKey::Job(*id), "its newest attempt does not fit its state"));
             }
 
-            self.indexes.add_job(job, &spec, self.job_options.get(id), stamp);
+            self.indexes.add_job_without_suffix(job, &spec, self.job_options.get(id), stamp);
             self.indexes.set_declined(job, || newest);
         }
+        self.indexes.rebuild_suffixes(self.jobs.iter().map(|(id, _)| *id));
 
         for (id, options) in self.job_options.iter() {
             if !self.jobs.contains(id) {

@@ -200,8 +200,25 @@ pub struct Indexes {
 
 impl Indexes {
     pub(crate) fn add_job(&mut self, job: &Job, spec: &JobSpec, options: Option<&JobOptions>, stamp: Millis) {
-        let position = position(job);
         self.suffixes.insert(reverse_digits(job.id.0));
+        self.add_job_without_suffix(job, spec, options, stamp);
+    }
+
+    /// Indexes the suffixes of all jobs. They are random, and inserting them unsorted would miss the cache each time.
+    pub(crate) fn rebuild_suffixes(&mut self, jobs: impl Iterator<Item = JobId>) {
+        let mut suffixes: Vec<_> = jobs.map(|job| reverse_digits(job.0)).collect();
+        suffixes.sort_unstable();
+        self.suffixes = suffixes.into_iter().collect();
+    }
+
+    pub(crate) fn add_job_without_suffix(
+        &mut self,
+        job: &Job,
+        spec: &JobSpec,
+        options: Option<&JobOptions>,
+        stamp: Millis,
+    ) {
+        let position = position(job);
         if let Some(released) = options.and_then(|options| options.released) {
             self.released.insert((released.index, released.offset), job.id);
         }
