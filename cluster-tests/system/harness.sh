@@ -154,6 +154,8 @@ isolate() {
     # The first run has deferred the same actions.
     deferred=()
     ip link set lo up
+    # The nodes' ports lie in the ephemeral range, so a client could take one before its node listens.
+    say 50051-50099 > /proc/sys/net/ipv4/ip_local_reserved_ports || true
     return
   fi
   need_all ip:iproute2 unshare:util-linux
