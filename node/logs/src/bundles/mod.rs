@@ -232,8 +232,13 @@ impl Bundles {
         self.shared.failed.lock().insert(node, Instant::now());
     }
 
-    /// Converts a local disk error into a status that makes clients try another node.
+    /// Converts the error of a read or a write into a status that makes clients try another node.
     fn disk_error(&self, error: &io::Error) -> Status {
+        // A `BundleReader` also reads from other nodes, so its errors say nothing about this disk.
+        if let Some(status) = error.get_ref().and_then(|inner| inner.downcast_ref::<Status>()) {
+            return error::unavailable(status.message());
+        }
+
         let node = self.hub.node();
         let full = || format!("node {node} has no disk space for the files: {error}");
         match error.kind() {
