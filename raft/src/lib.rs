@@ -72,11 +72,7 @@ pub use handle::{
     ClusterFull, Deduplication, Election, Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Unhealthy,
     UpcomingEntry, View, start, start_simulated,
 };
-pub use machine::{
-    INLINE_LIMIT, JobWatch, Topic,
-    copy::StateCopy,
-    salvage::{RestoreOptions, SalvagedReplica},
-};
+pub use machine::{INLINE_LIMIT, JobWatch, Topic, copy::StateCopy, salvage::SalvagedReplica};
 pub use service::Service;
 pub use timing::{LatencySamples, Timing};
 pub use types::Position;

@@ -9,9 +9,9 @@ use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, thread};
 
 use bytes::Bytes;
 use hodei_state::{
-    State,
-    command::{Command, Envelope, ReplaceNode},
-    ids::{Caller, ClusterId, Millis, NodeId, UserId},
+    RestoreOptions, RowKey, State,
+    command::{Command, Envelope},
+    ids::{Caller, Millis, NodeId},
     outcome::Outcome,
 };
 use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
@@ -21,7 +21,7 @@ use super::{
     files::{self, sync_dir},
     hex,
     sled_store::SledStore,
-    snapshot::{self, SnapshotFile},
+    snapshot::{self, Content, SnapshotFile},
 };
 use crate::{
     config::StorageConfig,
@@ -46,19 +46,6 @@ pub struct SalvagedReplica {
     damage: Vec<String>,
     /// The newest term that the replica knows.
     term: u64,
-}
-
-/// The parameters for restoring a backup.
-#[derive(Clone, Debug)]
-pub struct RestoreOptions {
-    /// When the backup was taken.
-    pub taken_at: Millis,
-    /// The new node, and the member that it replaces.
-    pub replace: ReplaceNode,
-    /// The administrator who restores the backup, and the hash of their key.
-    pub admin: (UserId, [u8; 32]),
-    /// A new cluster id, if the restored cluster is a copy of the original and does not replace it.
-    pub copy: Option<ClusterId>,
 }
 
 impl std::fmt::Debug for SalvagedReplica {
@@ -148,10 +135,16 @@ impl SalvagedReplica {
     pub fn write(mut self, into: &Path, survivor: NodeId, wall: Millis) -> Result<Position, StartError> {
         let id = EntryId { term: self.term + 1, index: self.position().index + INDEX_GAP };
         let recover = Envelope { caller: Caller::Node(survivor), command: Command::Recover { survivor } };
-        match self.replicated.state.apply(id.index, 0, wall, &recover) {
-            Outcome::Refused(refusal) => Err(StartError::Unrebuildable(refusal.to_string())),
-            _ => self.write_single_voter(into, survivor, id),
+        let state = &mut self.replicated.state;
+        if let Outcome::Refused(refusal) = state.apply(id.index, 0, wall, &recover) {
+            return Err(StartError::Unrebuildable(refusal.to_string()));
         }
+
+        let digests = hodei_state::payload_digests(state).collect();
+        let content = Content { hash: state.hash(), digests, rows: state.rows() };
+        write_single_voter(into, survivor, id, content, &self.payloads)?;
+        drop_in_background(self);
+        Ok(entry::log_id(id).into())
     }
 
     /// Durably writes a log and a snapshot under `into`, for the first node of a restored cluster. Returns the node's
@@ -159,55 +152,54 @@ impl SalvagedReplica {
     ///
     /// # Errors
     /// If the state rejects the restore, or if the disk fails.
-    pub fn write_restored(mut self, into: &Path, backup: &RestoreOptions, wall: Millis) -> Result<NodeId, StartError> {
+    pub fn write_restored(self, into: &Path, backup: &RestoreOptions, wall: Millis) -> Result<NodeId, StartError> {
         let seconds = wall.0.saturating_sub(backup.taken_at.0) / 1_000;
         let index = self.position().index + INDEX_GAP + seconds.saturating_mul(INDEX_GAP_PER_SECOND);
         let id = EntryId { term: self.term + 1, index };
 
-        match self.replicated.state.restore(id.index, wall, backup.taken_at, &backup.replace, backup.admin) {
-            Outcome::Enrolled { issued: Caller::Node(node), .. } => {
-                if let Some(copy) = backup.copy {
-                    self.replicated.state.become_copy(copy, backup.admin.0);
-                }
-                self.write_single_voter(into, node, id)?;
-                Ok(node)
-            }
-            Outcome::Refused(refusal) => Err(StartError::Unrebuildable(refusal.to_string())),
-            other => {
-                Err(StartError::Unrebuildable(format!("unexpected outcome when enrolling the new node: {other:?}")))
-            }
-        }
+        let restored = self.replicated.state.restore(id.index, wall, backup);
+        let restored = restored.map_err(|refusal| StartError::Unrebuildable(refusal.to_string()))?;
+
+        let node = restored.node;
+        let digests = restored.payload_digests().collect();
+        let content = Content { hash: restored.hash(), digests, rows: restored.rows() };
+        write_single_voter(into, node, id, content, &self.payloads)?;
+        drop_in_background(restored);
+        Ok(node)
     }
+}
 
-    /// Writes a replica whose only voter is `survivor`: a snapshot at the entry `id`, and a log purged up to that
-    /// entry.
-    fn write_single_voter(mut self, into: &Path, survivor: NodeId, id: EntryId) -> Result<Position, StartError> {
-        let term = id.term;
-        let last = entry::log_id(id);
-        drop(self.replicated.state.take_changes());
-        self.replicated.applied = Some(last);
-        let membership = Membership::new_with_defaults(vec![[survivor].into()], []);
-        self.replicated.membership = Arc::new(StoredMembershipOf::<TypeConfig>::new(Some(last), membership));
+/// Writes a replica whose only voter is `voter`: a snapshot at the entry `id`, and a log purged up to that entry.
+fn write_single_voter(
+    into: &Path,
+    voter: NodeId,
+    id: EntryId,
+    mut content: Content<impl Iterator<Item = (RowKey, Vec<u8>)>>,
+    payloads: &Payloads,
+) -> Result<(), StartError> {
+    let last = Some(entry::log_id(id));
+    let membership = Membership::new_with_defaults(vec![[voter].into()], []);
+    let membership = StoredMembershipOf::<TypeConfig>::new(last, membership);
 
-        self.write_snapshot(&into.join("snapshots")).map_err(StartError::io("writing the snapshot"))?;
-        let vote = Vote { term, node: survivor, committed: false };
-        write_log(&into.join("wal"), vec![Record::Vote(vote), Record::Purge { upto: id }])?;
-        sync_dir(into).map_err(StartError::io("syncing the directory"))?;
+    let write_snapshot = || {
+        files::create_dir(payloads.dir())?;
+        payloads.flush()?;
+        content.digests.retain(|digest| payloads.has_intact(digest));
 
-        // Freeing a large state takes seconds, and the command is about to exit.
-        let _ = thread::Builder::new().spawn(move || drop(self));
-        Ok(last.into())
-    }
+        let snapshots = Snapshots::open(&into.join("snapshots"))?;
+        snapshot::write_content(&snapshots.path_of(last), last, &membership, content)?;
+        sync_dir(snapshots.dir())
+    };
+    write_snapshot().map_err(StartError::io("writing the snapshot"))?;
 
-    fn write_snapshot(&self, dir: &Path) -> io::Result<()> {
-        files::create_dir(self.payloads.dir())?;
-        self.payloads.flush()?;
-        let snapshots = Snapshots::open(dir)?;
-        let digests =
-            hodei_state::payload_digests(&self.replicated.state).filter(|digest| self.payloads.has_intact(digest));
-        snapshot::write(&snapshots.path_of(self.replicated.applied), &self.replicated, digests.collect())?;
-        sync_dir(dir)
-    }
+    let vote = Vote { term: id.term, node: voter, committed: false };
+    write_log(&into.join("wal"), vec![Record::Vote(vote), Record::Purge { upto: id }])?;
+    sync_dir(into).map_err(StartError::io("syncing the directory"))
+}
+
+/// Freeing a large state takes seconds, and the command is about to exit.
+fn drop_in_background(state: impl Send + 'static) {
+    let _ = thread::Builder::new().spawn(move || drop(state));
 }
 
 /// Returns the newest intact state among the stored ones.

@@ -289,7 +289,7 @@ mod tests {
         let write = |state: &State| {
             let header =
                 HeaderV1 { last: None, membership: StoredMembershipV1::default(), hash: state.hash(), payloads: 0 };
-            format::write(File::create(&path).unwrap(), &header, &[], state).unwrap();
+            format::write(File::create(&path).unwrap(), &header, &[], state.rows()).unwrap();
             Bytes::from(std::fs::read(&path).unwrap())
         };
         let state = state(ClusterId(1));

@@ -89,7 +89,9 @@ mod format;
 mod model;
 mod state;
 
-pub use apply::{IDEMPOTENCY_KEY_TTL_MS, MAX_AHEAD, MAX_ALL_ENTRIES, MAX_REMOVALS, invariants};
+pub use apply::{
+    IDEMPOTENCY_KEY_TTL_MS, MAX_AHEAD, MAX_ALL_ENTRIES, MAX_REMOVALS, RestoreOptions, RestoredRows, invariants,
+};
 pub use command::{
     level::{self, FEATURE_LEVEL},
     validate,

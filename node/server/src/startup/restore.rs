@@ -13,9 +13,9 @@ use hodei_client::{
 };
 use hodei_common::{blocking::spawn_blocking, durable, pem::generate_key, request};
 use hodei_object_store::{Setting, Store, StoreConfig, sealed};
-use hodei_raft::{RestoreOptions, SalvagedReplica};
+use hodei_raft::SalvagedReplica;
 use hodei_state::{
-    FEATURE_LEVEL, State,
+    FEATURE_LEVEL, RestoreOptions, State,
     command::ReplaceNode,
     ids::{ClusterId, Millis, NodeId},
 };

@@ -53,7 +53,12 @@ struct EndV1 {
 }
 
 /// Writes a whole snapshot. It is not synced. Blocks.
-pub(crate) fn write<W: Write>(file: W, header: &HeaderV1, digests: &[PayloadDigest], state: &State) -> io::Result<W> {
+pub(crate) fn write<W: Write>(
+    file: W,
+    header: &HeaderV1,
+    digests: &[PayloadDigest],
+    all_rows: impl Iterator<Item = (RowKey, Vec<u8>)>,
+) -> io::Result<W> {
     let mut out = BufWriter::with_capacity(TARGET_BLOCK_BYTES, file);
     out.write_all(MAGIC)?;
     write_block(&mut out, HEADER, &codec::encode(header))?;
@@ -63,7 +68,7 @@ pub(crate) fn write<W: Write>(file: W, header: &HeaderV1, digests: &[PayloadDige
 
     let mut rows = 0u64;
     let mut block = Vec::with_capacity(TARGET_BLOCK_BYTES + 8192);
-    for (key, value) in state.rows() {
+    for (key, value) in all_rows {
         if rows == 3 && hodei_state::armed!("bug::snapshot-lacks-a-row") {
             continue;
         }
@@ -319,7 +324,7 @@ mod tests {
             hash: state.hash(),
             payloads: digests.len() as u64,
         };
-        let mut file = write(tempfile::tempfile().unwrap(), &header, digests, state).unwrap();
+        let mut file = write(tempfile::tempfile().unwrap(), &header, digests, state.rows()).unwrap();
         file.rewind().unwrap();
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
@@ -354,7 +359,7 @@ mod tests {
         assert!(state.rows().count() > 300, "more than are kept at a time");
         check(&bytes(&state, &[])).unwrap();
         let other = HeaderV1 { last: None, membership: StoredMembershipV1::default(), hash: 7, payloads: 0 };
-        let refused = check(&write(Vec::new(), &other, &[], &state).unwrap()).unwrap_err();
+        let refused = check(&write(Vec::new(), &other, &[], state.rows()).unwrap()).unwrap_err();
         assert!(refused.to_string().contains("do not match their hash"), "{refused}");
     }
 

@@ -15,8 +15,8 @@ use std::{
     },
 };
 
-use hodei_state::ids::ClusterId;
-use openraft::alias::SnapshotMetaOf;
+use hodei_state::{RowKey, ids::ClusterId};
+use openraft::alias::{SnapshotMetaOf, StoredMembershipOf};
 use parking_lot::Mutex;
 
 pub(crate) use self::builder::Builder;
@@ -195,6 +195,14 @@ impl Snapshots {
     }
 }
 
+/// The state that a snapshot holds.
+pub(super) struct Content<Rows> {
+    pub hash: u128,
+    /// The payloads that the rows refer to, in any order.
+    pub digests: Vec<PayloadDigest>,
+    pub rows: Rows,
+}
+
 /// Writes a state and the digests of its payloads to a new file, and syncs the file. The caller must sync the
 /// directory. Blocks.
 pub(super) fn write(path: &Path, replicated: &ReplicatedState, digests: Vec<PayloadDigest>) -> io::Result<()> {
@@ -202,19 +210,35 @@ pub(super) fn write(path: &Path, replicated: &ReplicatedState, digests: Vec<Payl
 }
 
 /// Like [`write()`], but syncs nothing.
-pub(super) fn write_to<W: Write>(
+pub(super) fn write_to<W: Write>(file: W, replicated: &ReplicatedState, digests: Vec<PayloadDigest>) -> io::Result<W> {
+    let ReplicatedState { state, applied, membership } = replicated;
+    encode(file, *applied, membership, Content { hash: state.hash(), digests, rows: state.rows() })
+}
+
+/// Like [`write()`], for rows that form no [`ReplicatedState`].
+pub(super) fn write_content(
+    path: &Path,
+    last: Option<LogId>,
+    membership: &StoredMembershipOf<TypeConfig>,
+    content: Content<impl Iterator<Item = (RowKey, Vec<u8>)>>,
+) -> io::Result<()> {
+    encode(SyncingWriter::new(File::create(path)?), last, membership, content)?.sync_all()
+}
+
+fn encode<W: Write>(
     file: W,
-    replicated: &ReplicatedState,
-    mut digests: Vec<PayloadDigest>,
+    last: Option<LogId>,
+    membership: &StoredMembershipOf<TypeConfig>,
+    Content { hash, mut digests, rows }: Content<impl Iterator<Item = (RowKey, Vec<u8>)>>,
 ) -> io::Result<W> {
     digests.sort_unstable();
     digests.dedup();
 
     let header = HeaderV1 {
-        last: replicated.applied.map(Into::into),
-        membership: StoredMembershipV1::from(&*replicated.membership),
-        hash: replicated.state.hash(),
+        last: last.map(Into::into),
+        membership: StoredMembershipV1::from(membership),
+        hash,
         payloads: digests.len() as u64,
     };
-    format::write(file, &header, &digests, &replicated.state)
+    format::write(file, &header, &digests, rows)
 }

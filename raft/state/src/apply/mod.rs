@@ -28,6 +28,7 @@ use crate::model::{
 use crate::state::State;
 
 pub use attempts::scheduling::MAX_AHEAD;
+pub use cluster::restoring::{RestoreOptions, RestoredRows};
 pub use queue::arrays::MAX_ALL_ENTRIES;
 pub use queue::jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};
 

@@ -28,7 +28,7 @@ use hodei_scheduler::{
     silence::SilenceDetector,
 };
 use hodei_state::{
-    Now, State,
+    Now, RestoreOptions, State,
     command::{Command, Envelope},
     extensions::Extensions,
     ids::{Caller, Millis, Mono, UserId, WallTime},
@@ -345,11 +345,18 @@ impl Runner {
         let taken_at = Millis(self.now - arguments.number("age", 0)?);
         (self.index, self.offset) = (self.index + 1, 0);
         let admin = (UserId(self.index.into()), replace.key.map(|byte| !byte));
-        let outcome = self.state.restore(self.index, Millis(self.now), taken_at, &replace, admin);
+        let options = RestoreOptions { taken_at, replace, admin, copy: None };
+        let restored = match self.state.clone().restore(self.index, Millis(self.now), &options) {
+            Ok(restored) => restored,
+            Err(refusal) => return Ok(show::outcome(&Outcome::Refused(refusal))),
+        };
+        self.state = State::from_rows(restored.rows())?;
+        assert_eq!(self.state.hash(), restored.hash());
         let violations = invariants::check(&self.state);
         assert!(violations.is_empty(), "{violations:?}");
         self.liveness = Some(Liveness::elected(1, &self.state, self.mono()));
-        Ok(show::outcome(&outcome))
+        let cluster = self.state.cluster().ok_or("no cluster")?.id;
+        Ok(show::outcome(&Outcome::Enrolled { issued: Caller::Node(restored.node), cluster }))
     }
 
     /// heartbeat W/S seq=N [age=MS] [attempt=J/N]… [cpu=MILLIS] [memory=MB total=MB] [lacks=TEXT] [waiting=N]:

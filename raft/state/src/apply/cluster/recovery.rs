@@ -49,7 +49,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn delay_pending_jobs(&mut self) {
+    fn delay_pending_jobs(&mut self) {
         // Write each pending job back unchanged, because `update_job` applies the recovery delay to it.
         let pending: Vec<Job> = self.pending().cloned().collect();
         for job in pending {

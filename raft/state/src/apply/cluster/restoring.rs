@@ -3,38 +3,69 @@
 //! This is not a command: the state changes before any node runs. No node knows what happened after the backup. So ids
 //! that the lost nodes may have issued are skipped, and no job runs a second time until a user releases it.
 
-use crate::apply::Context;
+use crate::apply::{Context, queue::holding::needs_own_hold};
 use crate::command::{Command, Envelope, ReplaceNode};
 use crate::model::{
     ids::{Caller, ClusterId, JobId, Millis, NodeId, UserId},
     job::Job,
     outcome::{Outcome, Refusal},
+    pipeline::{Hold, JobOptions},
     registry::{Cluster, Identity, Member},
     schedule::Schedule,
 };
-use crate::state::State;
+use crate::state::{State, index::position, payload_digests, rows::RowKey};
 
 /// From this feature level on, jobs can be held.
 const HOLD_LEVEL: u32 = 2;
 
+/// The parameters for restoring a backup.
+#[derive(Clone, Debug)]
+pub struct RestoreOptions {
+    /// When the backup was taken.
+    pub taken_at: Millis,
+    /// The new node, and the member that it replaces.
+    pub replace: ReplaceNode,
+    /// The administrator who restores the backup, and the hash of their key. The keys of the others may be lost too.
+    pub admin: (UserId, [u8; 32]),
+    /// A new cluster id, if the restored cluster is a copy of the original and does not replace it.
+    pub copy: Option<ClusterId>,
+}
+
+/// The rows of a restored cluster, to be stored for its first node.
+#[derive(Debug)]
+pub struct RestoredRows {
+    /// The id of the only member.
+    pub node: NodeId,
+    /// Its indexes are out of date, so nothing but its rows may be read.
+    state: State,
+}
+
+impl RestoredRows {
+    pub fn rows(&self) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+        self.state.rows()
+    }
+
+    pub fn hash(&self) -> u128 {
+        self.state.hash()
+    }
+
+    pub fn payload_digests(&self) -> impl Iterator<Item = [u8; 32]> + '_ {
+        payload_digests(&self.state)
+    }
+}
+
 impl State {
-    /// Makes `replace.node` the only member, under a new id and with the key of the restoring machine.
-    ///
-    /// - `index` is a log index that no lost node can have written.
-    /// - `at` is the current time, and `taken_at` the time of the backup.
-    /// - `admin` and the hash of its `key` are a new administrator, because the keys of the others may be lost too.
+    /// Makes `replace.node` the only member, under a new id and with the key of the restoring machine. `index` is a log
+    /// index that no lost node can have written, and `at` is the current time.
     ///
     /// All unfinished jobs are held, because they may have run since the backup. Running attempts continue, and the
     /// hold takes effect if their job needs another attempt.
-    pub fn restore(
-        &mut self,
-        index: u64,
-        at: Millis,
-        taken_at: Millis,
-        replace: &ReplaceNode,
-        (admin, key): (UserId, [u8; 32]),
-    ) -> Outcome {
-        let Some(cluster) = self.cluster().cloned() else { return Outcome::Refused(Refusal::WrongClusterState) };
+    ///
+    /// # Errors
+    /// If the state has no cluster, or rejects the new node.
+    pub fn restore(mut self, index: u64, at: Millis, options: &RestoreOptions) -> Result<RestoredRows, Refusal> {
+        let RestoreOptions { taken_at, ref replace, admin: (admin, key), copy } = *options;
+        let cluster = self.cluster().cloned().ok_or(Refusal::WrongClusterState)?;
 
         // Skip one node id per second of the backup's age, so that two restores of it never issue the same id.
         let skipped = at.0.saturating_sub(taken_at.0) / 1_000;
@@ -48,21 +79,44 @@ impl State {
         let caller = Caller::Node(replace.node);
         self.events.begin(index);
         self.advance(at);
-        if let Err(refusal) = self.remove_lost_members(Context { index, offset: 0, caller }, replace.node) {
-            return Outcome::Refused(refusal);
-        }
+        self.remove_lost_members(Context { index, offset: 0, caller }, replace.node)?;
 
         let command = Command::ReplaceNode(replace.clone());
-        let replaced = self.apply(index, 1, at, &Envelope { caller, command });
-        if let Outcome::Enrolled { issued, .. } = replaced {
-            self.unlink_replacement(replace.node);
-            self.put_identity(Identity::new(Caller::Admin(admin), key, self.stamp()));
+        let node = match self.apply(index, 1, at, &Envelope { caller, command }) {
+            Outcome::Enrolled { issued: Caller::Node(node), .. } => node,
+            Outcome::Refused(refusal) => return Err(refusal),
+            _ => return Err(Refusal::WrongClusterState),
+        };
+        self.unlink_replacement(replace.node);
+        self.put_identity(Identity::new(Caller::Admin(admin), key, self.stamp()));
 
-            // A hold also delays its job. In this order, each job is written once.
-            self.hold_all(issued, |_| true);
-            self.delay_pending_jobs();
+        if let Some(id) = copy {
+            self.become_copy(id, admin);
         }
-        replaced
+        Ok(self.hold_and_delay_jobs(node))
+    }
+
+    /// Writes the rows that [`State::hold_all`] and a recovery would write. The node builds its own
+    /// indexes from them, so updating the indexes here would only double the time.
+    fn hold_and_delay_jobs(mut self, node: NodeId) -> RestoredRows {
+        let hold = Hold { by: Caller::Node(node), since: self.stamp(), never_queued: false };
+        let open = self.jobs.iter().zip(self.specs.iter()).filter(|((_, job), _)| !job.state.is_terminal());
+        let delays: Vec<_> =
+            open.map(|((id, job), (_, spec))| (*id, self.with_recovery_delay(job.clone(), &spec).not_before)).collect();
+
+        for (id, not_before) in delays {
+            let Some(job) = self.job(id) else { continue };
+            let job = Job { not_before, ..job.clone() };
+            let options = self.options_or_default(id);
+            if needs_own_hold(&options) {
+                let options = self.with_deadline(&job, JobOptions { hold: Some(hold), ..options });
+                self.job_options.set(id, options);
+                self.jobs.set(id, job);
+            } else if self.indexes.pending.contains(&position(&job)) {
+                self.jobs.set(id, job);
+            }
+        }
+        RestoredRows { node, state: self }
     }
 
     /// Turns the state into a separate cluster that cannot act for the original: it has no providers, pools or secrets,

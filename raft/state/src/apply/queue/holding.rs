@@ -59,8 +59,7 @@ impl State {
         let open = self.jobs.iter().rev().filter(|(_, job)| !job.state.is_terminal() && selects(job));
         for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
             let mut options = self.options_or_default(id);
-            // Gang members and prepared tasks start only through their array, which is held itself.
-            if options.hold.is_none() && self.gang_of(id).is_none() && !self.is_prepared(id) {
+            if needs_own_hold(&options) {
                 options.hold = Some(Hold { by, since, never_queued: false });
                 self.update_job_options(options, None);
             }
@@ -191,4 +190,10 @@ impl State {
     pub(in crate::apply) fn options_or_default(&self, job: JobId) -> JobOptions {
         self.job_options(job).cloned().unwrap_or(JobOptions { job, ..JobOptions::default() })
     }
+}
+
+/// Whether holding all jobs must put a hold into these options. Gang members and prepared tasks need none: they start
+/// only through their array, which is held itself.
+pub(in crate::apply) fn needs_own_hold(options: &JobOptions) -> bool {
+    options.hold.is_none() && options.gang().is_none() && !options.extensions.has(JobOptions::PREPARED)
 }

@@ -95,7 +95,7 @@ impl State {
 
     /// Delays a pending job after a disaster recovery. The lost members may have assigned the job without this node's
     /// knowledge, so the job waits until the lease of such an attempt would have expired.
-    pub(in crate::state) fn with_recovery_delay(&self, job: Job, spec: &JobSpec) -> Job {
+    pub(crate) fn with_recovery_delay(&self, job: Job, spec: &JobSpec) -> Job {
         match self.end_of_lost_leases(spec).filter(|until| *until > self.stamp()) {
             Some(until) if job.state == JobState::Pending => Job { not_before: job.not_before.max(Some(until)), ..job },
             _ => job,
