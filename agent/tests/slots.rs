@@ -68,6 +68,7 @@ pub fn launch(script: &str, lease: Duration) -> Launch {
         is_isolated: false,
         no_new_privs: false,
         memory_permille: None,
+        task_file_base64: None,
         checkpoint: None,
     }
 }

@@ -21,8 +21,8 @@ use hodei_agent::{
     },
 };
 use hodei_proto::v1::{
-    Bundle, CancelAttempt, Drain, JobFiles, JobOwner, JobResult, JobSpec, PlacedBundle, Release, Resources, RunJob,
-    SecretValue, node_message::Kind,
+    Bundle, CancelAttempt, Drain, JobFiles, JobOwner, JobResult, JobSpec, Output, PlacedBundle, Release, Resources,
+    RunJob, SecretValue, SmallBundle, node_message::Kind,
 };
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
@@ -35,18 +35,21 @@ use crate::{
     slots,
 };
 
-/// For each attempt, prints its pid and runs `HODEI_ENTRY`, which may set `code`, `keep` and `files`, and has no double quote.
+/// For each attempt, prints its pid and runs `HODEI_ENTRY`, which has no double quote. It may read `task_file`, and set
+/// `code`, `keep`, `files`, `inline` and `output`.
 const SERVER: &str = r#"
 field() { [[ $line == *\"$1\":* ]] && REPLY=${line#*\"$1\":\"} && REPLY=${REPLY%%\"*}; }
 keep= files=
 while :; do
-    code=0; echo $$; eval "$HODEI_ENTRY"
+    code=0 output=; echo $$; eval "$HODEI_ENTRY"
     [ -n "$HODEI_WARM_FD" ] || exit $code
     names=; for name in $files; do names+="${names:+,}\"$name\""; done
-    echo "{\"attempt\": \"$HODEI_WARM_ATTEMPT\", \"exit_code\": $code, \"keep\": [$keep], \"keep_files\": [$names]}" >&3
+    more="${inline:+, \"takes_task_file\": true}${output:+, \"output_base64\": \"$output\"}"
+    echo "{\"attempt\": \"$HODEI_WARM_ATTEMPT\", \"exit_code\": $code, \"keep\": [$keep], \"keep_files\": [$names]$more}" >&3
     eval "$after"
     read -r line <&3 || exit 99
     for name in HODEI_ENTRY HODEI_JOB_ID HODEI_WARM_ATTEMPT; do field $name && export $name="$REPLY"; done
+    task_file=; field task_file_base64 && task_file=$REPLY
     field directory; cd "$REPLY"
 done"#;
 /// Long enough for a process that is not frozen to show it.
@@ -273,6 +276,119 @@ async fn kept_files_stay_with_their_process_until_an_input_has_their_name() {
     assert_eq!((&*newer.out, exists(new.pid)), ("2", false));
 }
 
+/// Says how its task file has come, and copies it to its output in the same way.
+const COPY_TASK_FILE: &str = "inline=1; if [[ $task_file ]]; then echo inline $(ls -A); output=$task_file; \
+                              else echo file; cp .hodei-tasks/1 out; fi";
+
+/// Starts task 1 of an array, whose second upload has these files.
+async fn start_task(worker: &Worker, entry: &str, files: &[(&str, &str)], change: fn(&mut RunJob)) -> AttemptKey {
+    let small = |files: &[(&str, &str)]| {
+        let files: Vec<_> = files.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec())).collect();
+        let mut data = Vec::new();
+        let packed = hodei_bundle::from_contents(&files, &mut data).unwrap();
+        let (digest, files) = (packed.digest.to_string(), packed.files.try_into().unwrap());
+        let bundle = Bundle { digest, size: packed.size, unpacked: packed.unpacked, files };
+        SmallBundle { bundle: Some(bundle), data: data.into() }
+    };
+    let bundles = vec![small(&[("code", "")]), small(files)];
+
+    let digests = bundles.iter().map(|small| small.bundle.clone().unwrap().digest).collect();
+    let outputs = vec![Output { path: "out".to_owned(), optional: false }];
+    let mut spec =
+        JobSpec { files: Some(JobFiles { bundles: digests, outputs, ..JobFiles::default() }), ..call(entry) };
+    spec.env.insert("HODEI_TASK_ID".to_owned(), "1".to_owned());
+
+    let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 42 };
+    let request = worker.cluster.request(key, spec, LONG_LEASE).await;
+    let mut run = RunJob { bundles, takes_small_outputs: true, ..request };
+    change(&mut run);
+    worker.cluster.send(Kind::RunJob(run)).await;
+    key
+}
+
+/// The content of the output file `out`, if it came with the result.
+fn output_of(result: &JobResult) -> Option<String> {
+    let small = result.bundle.as_ref()?;
+    assert_eq!(hodei_bundle::Digest::of(&small.data).to_string(), result.outputs);
+
+    let mut reader = hodei_bundle::Reader::new(std::io::Cursor::new(&small.data)).unwrap();
+    let entry = reader.index().find("out").unwrap().clone();
+    let mut content = Vec::new();
+    reader.copy(&entry, 0..entry.size, &mut content).unwrap();
+    Some(text(&content))
+}
+
+#[tokio::test]
+async fn a_process_that_asks_gets_a_small_task_file_and_returns_its_output_through_the_socket() {
+    let worker = Worker::new(1);
+    let run = async |entry: &str, files: &[(&str, &str)], change: fn(&mut RunJob)| {
+        let ended = worker.ended(start_task(&worker, entry, files, change).await).await;
+        assert_eq!(ended.reason(), SUCCESS, "{:?}", ended.result);
+        ended
+    };
+    let copy = async |files: &[(&str, &str)]| {
+        let ended = run(COPY_TASK_FILE, files, |_| {}).await;
+        assert_eq!(output_of(&ended.result).unwrap(), files[0].1);
+        ended.out
+    };
+
+    // The first attempt has had no chance to ask.
+    let files = [(".hodei-tasks/1", "mine"), (".hodei-tasks/2", "another task's")];
+    assert_eq!(copy(&files).await, "file\n");
+    assert_eq!(copy(&files).await, "inline code\n");
+    assert_eq!(copy(&[(".hodei-tasks/1", &"x".repeat(2048))]).await, "inline code\n");
+    assert_eq!(copy(&[(".hodei-tasks/1", &"x".repeat(2049))]).await, "file\n");
+    assert_eq!(copy(&[(".hodei-tasks/1", "mine"), ("for all tasks", "")]).await, "file\n");
+
+    // These jobs may have other outputs, or the nodes take none with a result.
+    fn files_of(run: &mut RunJob) -> &mut JobFiles {
+        run.spec.as_mut().unwrap().files.as_mut().unwrap()
+    }
+    let changes: [fn(&mut RunJob); 3] = [
+        |run| files_of(run).outputs[0].path = "ou*".to_owned(),
+        |run| files_of(run).outputs.push(Output { path: "code".to_owned(), optional: false }),
+        |run| run.takes_small_outputs = false,
+    ];
+    for change in changes {
+        assert_eq!(run(COPY_TASK_FILE, &files, change).await.out, "file\n");
+    }
+
+    // The process may still write the file. Its values count either way.
+    let written = run("printf written >out", &files, |_| {}).await;
+    assert_eq!(output_of(&written.result).unwrap(), "written");
+    let with_value = run("echo a=1 >$HODEI_VALUES; output=$task_file inline=", &files, |_| {}).await;
+    assert_eq!((output_of(&with_value.result).unwrap().as_str(), with_value.result.values.len()), ("mine", 1));
+
+    // It has not asked again, so the answer's output does not count.
+    let unasked = run("output=AAAA; cp .hodei-tasks/1 out", &files, |_| {}).await;
+    assert_eq!((unasked.pid, output_of(&unasked.result).unwrap().as_str()), (written.pid, "mine"));
+}
+
+#[tokio::test]
+async fn an_output_in_an_answer_survives_the_agent() {
+    for ends_before_restart in [false, true] {
+        let mut worker = Worker::new(1);
+        let gate = worker.path("gate");
+        let files = [(".hodei-tasks/1", "mine")];
+        worker.ended(start_task(&worker, COPY_TASK_FILE, &files, |_| {}).await).await;
+
+        let entry = format!("until [ -e {} ]; do sleep 0.01; done; {COPY_TASK_FILE}", gate.display());
+        let key = start_task(&worker, &entry, &files, |_| {}).await;
+        let pid = printed_pid(&worker.cluster, key).await;
+        worker.agent = None;
+        if ends_before_restart {
+            fs::write(&gate, "").unwrap();
+            until_gone(pid).await;
+        }
+        worker.restart().await;
+        fs::write(&gate, "").unwrap();
+
+        let ended = worker.ended(key).await;
+        assert_eq!((ended.reason(), &*ended.out), (SUCCESS, "inline code\n"));
+        assert_eq!(output_of(&ended.result).unwrap(), "mine");
+    }
+}
+
 #[tokio::test]
 async fn an_attempt_has_its_own_peak_memory() {
     let worker = Worker::new(1);
@@ -335,6 +451,7 @@ async fn anything_else_on_the_socket_ends_the_process() {
         (r#"echo '{"attempt": "other", "exit_code": 0}'"#, "does not name its attempt"),
         (r#"echo '{"attempt": "'$HODEI_WARM_ATTEMPT'", "exit_code": 256}'"#, "0 to 255"),
         (r#"echo '{"keep_files": ["../other"]}'"#, "a path instead of a file name"),
+        (r#"echo '{"output_base64": "?"}'"#, "not Base64"),
         ("cat /dev/zero", "more than 4 KiB"),
     ] {
         let ended = worker.run(call(&format!("{line} >&3; sleep 600"))).await;

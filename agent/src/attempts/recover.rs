@@ -517,11 +517,13 @@ fn result_from_report(
 
     let mut result =
         JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };
+    let mut has_outputs = false;
     if let AttemptOutcome::Ended(end) = &final_report.outcome {
         outcome::add_end(end, &unfinished.intent.options, &mut result);
+        has_outputs = outcome::add_inline_output(end, &unfinished.intent, &mut result);
     }
 
-    let needs_uploads = outcome::needs_uploads(&unfinished.intent, &result);
+    let needs_uploads = !has_outputs && outcome::needs_uploads(&unfinished.intent, &result);
     outcome::add_values(values, &mut result);
 
     let journal = dir.journal();

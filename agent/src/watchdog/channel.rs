@@ -12,8 +12,10 @@ use std::{
     sync::Arc,
 };
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 
+use super::launch::Launch;
 use crate::{host::pipe::readable_bytes, process::spawn::Image};
 
 const MAX_LINE_BYTES: usize = 4 << 10;
@@ -44,6 +46,10 @@ pub struct Answer {
     pub keep: Vec<i32>,
     /// The entries of the working directory that belong to the process.
     pub keep_files: Vec<String>,
+    /// Whether the process can take its next task file through the socket.
+    pub takes_task_file: bool,
+    /// The content of the job's output file.
+    pub output_base64: Option<Box<str>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -55,6 +61,8 @@ struct RawLine {
     stay: bool,
     keep: Vec<i32>,
     keep_files: Vec<String>,
+    takes_task_file: bool,
+    output_base64: Option<Box<str>>,
 }
 
 #[derive(Serialize)]
@@ -62,6 +70,8 @@ struct NextAttempt<'a> {
     attempt: &'a str,
     variables: BTreeMap<&'a str, &'a str>,
     directory: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    task_file_base64: Option<&'a str>,
 }
 
 impl Channel {
@@ -99,10 +109,12 @@ impl Channel {
             RawLine { keep_files, .. } if !keep_files.iter().all(|name| is_file_name(name)) => {
                 Err("a path instead of a file name in `keep_files`")
             }
-            RawLine { attempt: Some(name), exit_code: Some(exit_code), stay, keep, keep_files, .. }
-                if Some(&*name) == attempt =>
-            {
-                Ok(Some(Line::Answer(Answer { exit_code, stay, keep, keep_files })))
+            RawLine { output_base64: Some(output), .. } if STANDARD.decode(&*output).is_err() => {
+                Err("an `output_base64` that is not Base64")
+            }
+            RawLine { attempt: Some(ref name), exit_code: Some(exit_code), .. } if Some(&**name) == attempt => {
+                let RawLine { stay, keep, keep_files, takes_task_file, output_base64, .. } = line;
+                Ok(Some(Line::Answer(Answer { exit_code, stay, keep, keep_files, takes_task_file, output_base64 })))
             }
             RawLine { exit_code: Some(_), .. } => Err("an answer that does not name its attempt"),
             RawLine { .. } => Err("a line that is not JSON with `ready`, or with an `exit_code` from 0 to 255"),
@@ -120,12 +132,14 @@ impl Channel {
     }
 
     /// Sends the next attempt, with the variables that have changed. Fails if the line does not fit into the socket.
-    pub fn send(&mut self, attempt: &str, previous: &Image, image: &Image) -> io::Result<()> {
+    pub fn send(&mut self, attempt: &str, previous: &Image, launch: &Launch) -> io::Result<()> {
+        let image = &launch.image;
         let changed = image.environment.iter().filter(|variable| !previous.environment.contains(variable));
         let variables = changed.filter_map(|variable| variable.to_str().ok()?.split_once('=')).collect();
         let directory = image.directory.to_str().map_err(io::Error::other)?;
 
-        let mut line = serde_json::to_vec(&NextAttempt { attempt, variables, directory })?;
+        let task_file_base64 = launch.task_file_base64.as_deref();
+        let mut line = serde_json::to_vec(&NextAttempt { attempt, variables, directory, task_file_base64 })?;
         line.push(b'\n');
         self.ours.write_all(&line)
     }
@@ -165,7 +179,8 @@ mod tests {
 
     #[test]
     fn the_json_to_a_warm_process_is_stable() {
-        let next = NextAttempt { attempt: "a", variables: [("A", "b")].into(), directory: "/d" };
+        let next =
+            NextAttempt { attempt: "a", variables: [("A", "b")].into(), directory: "/d", task_file_base64: None };
         assert_eq!(serde_json::to_string(&next).unwrap(), r#"{"attempt":"a","variables":{"A":"b"},"directory":"/d"}"#);
     }
 }

@@ -35,6 +35,8 @@ pub struct Dialogue {
     attempt: String,
     warmth: Option<WarmOptions>,
     is_in_setup: bool,
+    /// Whether the attempt's task file came through the socket. Only then may its output leave that way.
+    has_inline_files: bool,
     /// The job's timeout, which counts from the end of the setup.
     timeout: Option<Duration>,
     answer: Option<Answer>,
@@ -58,6 +60,7 @@ impl Dialogue {
             attempt: attempt.to_owned(),
             warmth: launch.warm,
             is_in_setup: launch.setup_timeout.is_some(),
+            has_inline_files: false,
             timeout: launch.timeout,
             answer: None,
             violation: None,
@@ -167,7 +170,10 @@ impl Dialogue {
 
         self.earlier_usage = usage;
         end.warm.stays = true;
-        end.warm.keep_files = self.answer.as_ref().map(|answer| answer.keep_files.clone()).unwrap_or_default();
+        if let Some(answer) = &self.answer {
+            end.warm.keep_files.clone_from(&answer.keep_files);
+            end.warm.takes_task_file = answer.takes_task_file;
+        }
         end
     }
 
@@ -179,23 +185,25 @@ impl Dialogue {
             end.status = i32::from(answer.exit_code) << 8;
         }
 
+        let inline_answer = self.answer.as_ref().filter(|_| self.has_inline_files);
         end.warm = WarmEnd {
-            stays: false,
-            keep_files: Vec::new(),
             is_reused: self.warmth.is_some_and(|warmth| warmth.is_reused),
             is_unread: self.answer.is_none() && self.channel.has_unread_attempt(),
             violation: self.violation.map(str::to_owned),
+            output_base64: inline_answer.and_then(|answer| answer.output_base64.clone()),
+            ..WarmEnd::default()
         };
     }
 
     /// Sends the frozen process its next attempt, and thaws it. On error, the attempt has not started.
     pub fn resume(&mut self, attempt: &str, previous: &Image, launch: &Launch) -> std::io::Result<()> {
         let freezer = self.freezer.take().filter(Freezer::all_alive).ok_or(std::io::ErrorKind::NotFound)?;
-        self.channel.send(attempt, previous, &launch.image)?;
+        self.channel.send(attempt, previous, launch)?;
 
         attempt.clone_into(&mut self.attempt);
         self.warmth = launch.warm;
         self.is_in_setup = false;
+        self.has_inline_files = launch.task_file_base64.is_some();
         self.answer = None;
 
         freezer.reset_peak_memory();

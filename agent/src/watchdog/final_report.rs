@@ -26,9 +26,9 @@ use crate::{
 pub const NAME: &str = "ended";
 /// The file name prefix of preliminary reports.
 const PRELIMINARY_PREFIX: &str = "note";
-/// Preliminary reports are padded with spaces to this length, so that the next one can overwrite the file in place.
-/// Killing the watchdog cannot tear such a short write.
-const PRELIMINARY_LEN: usize = 480;
+/// Preliminary reports are padded with spaces to one of these lengths, so that the next one can overwrite the file in
+/// place. Killing the watchdog cannot tear a write within one page. The second length has room for an output file.
+const PRELIMINARY_LENS: [usize; 2] = [480, 4064];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttemptOutcome {
@@ -115,8 +115,8 @@ impl FinalReport {
 #[derive(Debug)]
 pub struct PreliminaryReport {
     name: String,
-    /// The file, if it can be overwritten.
-    file: Option<File>,
+    /// The file and the padded length of its report, if it can be overwritten.
+    file: Option<(File, usize)>,
 }
 
 impl PreliminaryReport {
@@ -133,15 +133,21 @@ impl PreliminaryReport {
             serde_json::to_vec(&FinalReport { outcome, progress: None, attempt, rest: None, values_checked: false })?;
 
         // Overwrite the previous report in place if possible, which is cheaper than replacing the file.
-        let fits = json.len() <= PRELIMINARY_LEN;
-        json.resize(json.len().max(PRELIMINARY_LEN), b' ');
-        if fits && let Some(file) = &self.file {
+        if let Some((file, len)) = &self.file
+            && json.len() <= *len
+        {
+            json.resize(*len, b' ');
             return file.write_all_at(&seal::seal(&json), 0);
         }
 
+        let padded_len = PRELIMINARY_LENS.into_iter().find(|len| json.len() <= *len);
+        json.resize(padded_len.unwrap_or(json.len()), b' ');
         let path = dir.join(&self.name);
+        self.file = None;
         disk::write_unsynced(&path, &json)?;
-        self.file = if fits { Some(File::options().write(true).open(path)?) } else { None };
+        if let Some(len) = padded_len {
+            self.file = Some((File::options().write(true).open(path)?, len));
+        }
         Ok(())
     }
 

@@ -39,6 +39,8 @@ pub struct Launch {
     pub setup_timeout: Option<Duration>,
     /// Set if the process may be kept warm for further attempts.
     pub warm: Option<WarmOptions>,
+    /// The attempt's task file, for a reused process that takes it through the socket.
+    pub task_file_base64: Option<String>,
     /// The time between SIGTERM and SIGKILL after the timeout, or when the agent stops.
     pub grace: Duration,
     /// The strings to mask in the output.
@@ -84,6 +86,8 @@ struct Header {
     memory_part: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checkpoint: Option<CheckpointSettings>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    task_file_base64: Option<String>,
 }
 
 impl Launch {
@@ -110,6 +114,7 @@ impl Launch {
             grace: self.grace,
             memory_part: self.memory_permille,
             checkpoint: self.checkpoint.clone(),
+            task_file_base64: self.task_file_base64.clone(),
         };
         let mut bytes = serde_json::to_vec(&header).map_err(io::Error::other)?;
         bytes.push(0);
@@ -159,6 +164,7 @@ impl Launch {
             timeout,
             setup_timeout,
             warm: warmth,
+            task_file_base64: header.task_file_base64,
             grace,
             masked,
             private,
@@ -272,6 +278,7 @@ mod tests {
             is_isolated: true,
             no_new_privs: true,
             memory_permille: Some(250),
+            task_file_base64: Some("YQ==".to_owned()),
             checkpoint: Some(CheckpointSettings { directories: vec!["ckpt".into()], is_gang: true }),
         };
         let bytes = whole.to_bytes().unwrap();

@@ -200,6 +200,12 @@ pub struct WarmEnd {
     pub is_unread: bool,
     /// A description of the process's protocol violation, if any.
     pub violation: Option<String>,
+    /// The frozen process can take its next task file through the socket.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_task_file: bool,
+    /// The content of the job's output file, if the process has sent it through the socket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub output_base64: Option<Box<str>>,
 }
 
 impl WarmEnd {

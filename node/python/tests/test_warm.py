@@ -392,7 +392,7 @@ def test_new_files_in_a_sent_directory_last_unless_a_call_made_them(cluster):
 
         found = set(os.listdir("kernels")) - {"__init__.py", "__pycache__"}
         Path("kernels/of-call").touch()
-        return os.getpid(), found, sorted(os.listdir())
+        return os.getpid(), found, set(os.listdir()) - {".hodei-tasks"}
 
     write({"kernels/__init__.py": "open('kernels/of-import', 'w').close()"})
     with cluster.executor(send=".", initializer=lambda: Path("kernels/of-initializer").touch()) as pool:

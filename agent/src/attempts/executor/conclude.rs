@@ -132,11 +132,14 @@ impl Executor {
         let wire = Some(attempt.wire.clone());
         let reason = Some(reason);
         let mut result = JobResult { attempt: wire, reason, log: Some(log), usage, ..JobResult::default() };
-        if let Some(end) = end {
-            outcome::add_end(&end, &job.intent.options, &mut result);
+        if let Some(end) = &end {
+            outcome::add_end(end, &job.intent.options, &mut result);
         }
         if let Some(health_check) = &self.health_check {
             health_check.review(&mut result, &job.intent).await;
+        }
+        if end.is_some_and(|end| outcome::add_inline_output(&end, &job.intent, &mut result)) {
+            job.intent.outputs = None;
         }
         outcome::add_values(values, &mut result);
 
@@ -203,8 +206,8 @@ impl Executor {
     /// 3. Report the result. The acknowledgement deletes the attempt's intent, which is the record of its cgroups.
     ///
     /// A frozen process keeps its cgroups anyway, so nothing waits for the sync of its result. The result is durable
-    /// before the process runs again, because the next intent is synced in the same file. That excludes a result with a
-    /// short log, because a power cut could then leave the cluster with a result whose log is lost.
+    /// before the process runs again, because the next intent is synced in the same file. Only a result with a short log
+    /// still waits: a power cut could otherwise leave the cluster with a result whose log is lost.
     ///
     /// If the result cannot be written to disk, the agent reports it anyway, because the job would never end otherwise.
     /// If the agent then dies before the cluster has the result, the lease expires.

@@ -8,6 +8,7 @@ use hodei_proto::{
 };
 
 use crate::{
+    attempts::files::inline,
     process::{
         notes::Values,
         start_error::{StartError, StartErrorKind},
@@ -126,6 +127,19 @@ pub fn add_end(end: &JobEnd, options: &AttemptOptions, result: &mut JobResult) {
         // If a reused process ran out of memory, its earlier attempts may be to blame, so ask for a retry in a new one.
         result.retry_cold = end.warm.is_reused && end.out_of_memory && !end.status().success();
     }
+}
+
+/// Adds the output file that a warm process has sent with its answer. Returns whether it did, so that nothing is left
+/// to pack. Like [`needs_uploads`], this must come before [`add_values`].
+pub fn add_inline_output(end: &JobEnd, intent: &Intent, result: &mut JobResult) -> bool {
+    if let (Some(outputs), Some(content)) = (&intent.outputs, &end.warm.output_base64)
+        && needs_uploads(intent, result)
+        && let Some(small) = inline::pack_output(outputs, content)
+    {
+        result.outputs = small.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default();
+        result.bundle = Some(Box::new(small));
+    }
+    result.bundle.is_some()
 }
 
 /// Adds the values that the job has written for later jobs to its result. Also changes the result's reason if the job

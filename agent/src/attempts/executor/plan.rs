@@ -168,6 +168,8 @@ pub struct ProcessSpec {
     image: Image,
     stdin: Option<OwnedFd>,
     pub masked: Vec<CString>,
+    /// See [`files::inline`].
+    pub task_file_base64: Option<String>,
 }
 
 impl Plan {
@@ -339,6 +341,7 @@ impl Plan {
             setup_timeout: self.setup_timeout(),
             warm: warm_state
                 .map(|warm_state| WarmOptions { is_reused: warm_state.is_reused, idle_timeout: warm::IDLE_TIMEOUT }),
+            task_file_base64: ready.task_file_base64,
             grace: duration_if_set(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
             masked: ready.masked,
             private: self.dirs.private.clone(),
@@ -513,6 +516,7 @@ impl Plan {
             image: self.image(user)?,
             stdin: self.job.secrets.stdin()?,
             masked: self.job.secrets.masked()?,
+            task_file_base64: None,
         })
     }
 

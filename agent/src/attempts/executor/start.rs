@@ -18,6 +18,7 @@ use super::{
 use crate::{
     attempts::{
         attempt::{Attempt, Phase},
+        files::inline::TaskFileSource,
         gpus::GpuAllocator,
         roster::Decline,
     },
@@ -255,13 +256,18 @@ impl Executor {
         let attempt = Arc::clone(attempt);
         let warm = Arc::clone(&self.warm);
         let roster = Arc::clone(&self.roster);
+        let task_file =
+            warm::may_stay_warm(&plan.job.spec).then(|| self.files.task_file_source(&plan.job.spec)).flatten();
 
         blocking(move || {
             let warm_slot = warm.admit(&attempt, plan.identity(), &roster, &slots)?;
-            let (prepared, written) = match warm_slot {
+            let (mut prepared, written) = match warm_slot {
                 Some(allocation) => plan.prepare_warm(allocation, dir.journal())?,
                 None => plan.prepare(lane, dir.journal(), &slots)?,
             };
+            if let Some(task_file) = task_file {
+                inline_task_file(&plan, &task_file, &mut prepared);
+            }
 
             if matches!(prepared.ready, Ok(Readiness::AwaitsInputs(_))) {
                 dir.journal().sync_soon();
@@ -323,5 +329,21 @@ impl Executor {
             }
             None => Err(StartAborted),
         }
+    }
+}
+
+/// Makes an attempt ready without unpacking anything, if its warm process takes the task file through its socket, and
+/// has all other inputs. Blocking.
+fn inline_task_file(plan: &Plan, task_file: &TaskFileSource, prepared: &mut PreparedAttempt) {
+    if let Some(warm_state) = &prepared.allocation.workspace.warm_state
+        && warm_state.takes_task_file
+        && warm_state.unpacked.is_some()
+        && let Ok(Readiness::AwaitsInputs(user)) = &prepared.ready
+        && let Some(content) = task_file.read()
+    {
+        prepared.ready = plan.process_spec(user.as_ref()).map(|mut spec| {
+            spec.task_file_base64 = Some(content);
+            Readiness::Ready(spec)
+        });
     }
 }

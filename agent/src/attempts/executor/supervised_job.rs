@@ -92,6 +92,7 @@ impl SupervisedJob {
             Some(AttemptOutcome::Ended(end)) if end.warm.stays => {
                 self.is_frozen = true;
                 warm_state.keep(&end.warm.keep_files);
+                warm_state.takes_task_file = end.warm.takes_task_file;
                 slot.set_idle_memory_mb(end.usage.peak_memory_kib >> 10);
             }
             _ => {

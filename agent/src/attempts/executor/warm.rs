@@ -123,6 +123,8 @@ pub struct WarmState {
     pub unpacked: Option<(Vec<String>, Snapshot)>,
     /// The files that belong to the process, relative to the private directory.
     pub kept: Vec<PathBuf>,
+    /// Whether the process has asked to get its next task file [inline](files::inline).
+    pub takes_task_file: bool,
     /// The private directory as it was created.
     created: Option<Snapshot>,
 }

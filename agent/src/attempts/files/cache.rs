@@ -10,7 +10,7 @@ use hodei_bundle::{Digest, parts::Part};
 use hodei_proto::v1::{Bundle, SmallBundle};
 use parking_lot::Mutex;
 
-use super::ScratchFile;
+use super::{ScratchFile, inline::TaskFiles};
 use crate::host::disk::memory_file;
 
 /// Bounds the number of open files, because each entry holds a file descriptor.
@@ -24,12 +24,14 @@ pub struct Cache {
     entries: Mutex<Vec<Arc<Entry>>>,
 }
 
+#[derive(Default)]
 pub(super) struct Entry {
     pub bundle: Bundle,
     /// The bundle's content, once it is downloaded. The first task that finds `None` downloads it under the lock.
     pub file: tokio::sync::Mutex<Option<Arc<ScratchFile>>>,
     /// Empty for a whole bundle.
     pub parts: OnceLock<Vec<Part>>,
+    pub task_files: OnceLock<TaskFiles>,
 }
 
 impl Cache {
@@ -45,7 +47,7 @@ impl Cache {
         let mut entries = self.entries.lock();
         let entry = match entries.iter().position(|entry| entry.bundle.digest == bundle.digest) {
             Some(index) => entries.remove(index),
-            None => Arc::new(Entry { bundle, file: tokio::sync::Mutex::default(), parts: OnceLock::new() }),
+            None => Arc::new(Entry { bundle, ..Entry::default() }),
         };
         entries.push(Arc::clone(&entry));
         entry

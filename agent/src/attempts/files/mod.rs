@@ -12,7 +12,8 @@
 //!
 //! A [`checkpoint`] travels both ways, and is also uploaded while its job runs.
 //!
-//! Small bundles need no call: inputs come with `RunJob` into the cache, and outputs leave with the result.
+//! Small bundles need no call: inputs come with `RunJob` into the cache, and outputs leave with the result. A warm
+//! process may exchange their files [`inline`].
 //!
 //! A job with files works in a folder of its private directory. The agent's own files, such as the script and the
 //! values, lie beside that folder, so no pattern matches them and no input replaces them.
@@ -23,6 +24,7 @@
 pub mod cache;
 pub mod checkpoint;
 mod download;
+pub mod inline;
 mod inputs;
 pub mod nodes;
 pub mod outputs;

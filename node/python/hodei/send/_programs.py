@@ -15,7 +15,7 @@ File = tuple[str, bytes]
 # Equal content must give equal bytes. The output of later marshal versions also depends on reference counts.
 MARSHAL_VERSION = 2
 HEADER = importlib.util.MAGIC_NUMBER + bytes(12)
-WORKER_MODULES = ("__init__", "_baseline", "_import_frames", "_imports", "_loading", "_process_files", "_table", "_warm")
+WORKER_MODULES = ("__init__", "_baseline", "_import_frames", "_imports", "_inline_result", "_loading", "_process_files", "_table", "_warm")
 
 
 @functools.cache

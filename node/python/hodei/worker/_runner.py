@@ -446,7 +446,11 @@ class Caller:
         # A map has one function for all items. An executor has none here, because each item brings its own.
         function, spread = self.load_function(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
         is_executor = function is None
-        items = self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[items_done:]
+        items = self.load(self.inline_chunk() or f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[items_done:]
+
+        # The outcomes of earlier items must survive if the whole task is killed.
+        if self.agent and self.inline_chunk() and not items_done and len(items) > 1:
+            self.agent.result.move_to_disk()
 
         started = time.monotonic()
         for number, item in enumerate(items):
@@ -481,6 +485,14 @@ class Caller:
         # Report the duration only if this process has run the task from its first item.
         if is_executor and not items_done:
             result.add(SPENT, SECONDS.pack(time.monotonic() - started))
+
+    def inline_chunk(self) -> "bytes | None":
+        return self.agent.chunk if self.agent else None
+
+    def open_result(self, items_done: int) -> "IO[bytes]":
+        if items_done:
+            return open(RESULT, "r+b")
+        return self.agent.result.open() if self.agent and self.agent.chunk else open(RESULT, "w+b")
 
     def begin_pickles(self) -> None:
         """Lets the pickles that are loaded from now on replace the variables and classes of earlier ones."""
@@ -522,7 +534,7 @@ class Caller:
 
         Returns None if a call has crashed or was refused. The process must not stay warm in that case.
         """
-        with open(RESULT, "r+b" if items_done else "w+b") as file:
+        with self.open_result(items_done) as file:
             result = ResultFile(file)
             self.imports.begin_task()
 
@@ -691,7 +703,7 @@ def main(wanted: str) -> bool:
     open(RESULT, "wb").close()
     try:
         prepare(wanted)
-        return supervise(sent_module("worker._warm").Agent() if "HODEI_WARM_FD" in os.environ else None)
+        return supervise(sent_module("worker._warm").Agent(os.path.abspath(RESULT)) if "HODEI_WARM_FD" in os.environ else None)
     except SetupError as error:
         fail_all(error)
         return False

@@ -12,8 +12,12 @@ task that is not warm.
 
 The cleanup keeps the initializer's subprocesses, files, seeds and settings. It also keeps the files that imports have created (see
 `_process_files`).
+
+A small chunk comes with the agent's message instead of as a file. The task's result then leaves with the answer, if it is small too (see
+`_inline_result`).
 """
 
+import binascii
 import json
 import marshal
 import mmap
@@ -26,6 +30,7 @@ import weakref
 from concurrent.futures import thread as thread_pools
 from contextlib import suppress
 
+from ._inline_result import InlineResult
 from ._process_files import CannotReset, ProcessFiles
 
 TYPE_CHECKING = False
@@ -33,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-# The states of the child. The first byte of the shared memory holds the state, and the task's variables and directory follow it.
+# The states of the child. The first byte of the shared memory holds the state, and the task's variables, directory and chunk follow it.
 WORKING, IDLE, DISMISSED = range(3)
 SHARED_BYTES = 1 << 20
 # Each of these modules starts a helper process that must live as long as this process. The agent is told not to kill it.
@@ -109,12 +114,15 @@ class Threads:
 class Agent:
     """The connection to the agent, which sends tasks to this warm process."""
 
-    def __init__(self) -> None:
+    def __init__(self, result_path: str) -> None:
         self._socket = int(os.environ.pop("HODEI_WARM_FD"))
         os.set_inheritable(self._socket, False)
         self._shared = mmap.mmap(-1, SHARED_BYTES)
         # All environment variables that the agent has sent so far. Each task brings only the changed ones.
         self._task_variables = {"HODEI_WARM_ATTEMPT": os.environ["HODEI_WARM_ATTEMPT"]}
+        # The task's chunk, if the agent has sent it inline.
+        self.chunk: bytes | None = None
+        self.result = InlineResult(result_path)
 
         self._settings: Settings | None = None
         self._threads = Threads()
@@ -129,7 +137,7 @@ class Agent:
         # The spare value that `random.gauss` had cached before the initializer ran (see `begin_initializer`).
         self._gauss_next: object = None
 
-        self._begin({}, os.getcwd())
+        self._begin({}, os.getcwd(), None)
 
     def serve(self, run_task: "Callable[[int], int | None]", items_done: int) -> None:
         """Runs tasks until the agent closes the socket, or until the process cannot be reset.
@@ -145,15 +153,17 @@ class Agent:
             os.write(self._socket, answer)
 
     def adopt_last_task(self) -> None:
-        """Takes on the environment variables and the directory of the exited child's last task. Only the parent calls this."""
+        """Takes on the exited child's last task, and saves its result if the child has not answered. Only the parent calls this."""
         # The next child must not stay warm. The files that imports and the initializer created already exist when it starts, so it cannot
         # tell which files to keep.
         self._must_exit = True
 
-        variables, directory = marshal.loads(self._shared[1:])
+        variables, directory, self.chunk = marshal.loads(self._shared[1:])
         self._task_variables.update(variables)
         os.environ.update(variables)
         os.chdir(directory)
+        if self._shared[0] == WORKING:
+            self.result.save()
 
     def is_between_tasks(self) -> bool:
         """Returns whether the child has answered its last task, and has not begun another."""
@@ -207,13 +217,17 @@ class Agent:
             line += part
 
         task = json.loads(line)
-        self._begin({**task["variables"], "HODEI_WARM_ATTEMPT": task["attempt"]}, task["directory"])
+        chunk = binascii.a2b_base64(task["task_file_base64"]) if "task_file_base64" in task else None
+        self._begin({**task["variables"], "HODEI_WARM_ATTEMPT": task["attempt"]}, task["directory"], chunk)
         self.files.begin_task()
         return True
 
-    def _begin(self, variables: "dict[str, str]", directory: str) -> None:
+    def _begin(self, variables: "dict[str, str]", directory: str, chunk: "bytes | None") -> None:
+        # Discard the last result before the state changes, or the parent could save it as the result of this task.
+        self.result.discard()
+        self.chunk = chunk
         self._task_variables.update(variables)
-        note = marshal.dumps((self._task_variables, directory))
+        note = marshal.dumps((self._task_variables, directory, chunk))
         self._shared[1 : 1 + len(note)] = note
         self._shared[0] = WORKING
         os.environ.update(variables)
@@ -245,7 +259,7 @@ class Agent:
                 settings.restore()
             kept_files = self.files.end_task()
             answer = {"attempt": attempt, "exit_code": exit_code, "stay": True, "keep": [*kept_pids], "keep_files": [*kept_files]}
-            line = json.dumps(answer, ensure_ascii=False).encode() + b"\n"
+            line = self._answer_line({**answer, "takes_task_file": True})
         except CannotReset as error:
             print(f"hodei: {error}", file=sys.stderr)
             return None
@@ -256,11 +270,25 @@ class Agent:
         fits_limits = len(kept_files) <= MAX_KEPT and len(line) <= MAX_ANSWER_BYTES
         return line if fits_limits else None
 
+    def _answer_line(self, answer: "dict[str, object]") -> bytes:
+        """Encodes an answer. A result that is in memory goes with it, or to disk if the line would be too long."""
+        content = self.result.content()
+        if content is not None:
+            line = _line({**answer, "output_base64": binascii.b2a_base64(content, newline=False).decode()})
+            if len(line) <= MAX_ANSWER_BYTES:
+                return line
+            self.result.save()
+        return _line(answer)
+
     def _reseed_generators(self) -> None:
         """Reseeds the global random generators, so that a call's seed does not carry over to the next task. An initializer's seed stays."""
         for module in {"random", "numpy.random"} - self._seeded_modules:
             if seed := getattr(sys.modules.get(module), "seed", None):
                 seed()
+
+
+def _line(message: "dict[str, object]") -> bytes:
+    return json.dumps(message, ensure_ascii=False).encode() + b"\n"
 
 
 def _has_multiprocessing_child(ignored_pids: "set[int]") -> bool:
