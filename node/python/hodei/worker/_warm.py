@@ -55,7 +55,7 @@ class Settings:
     """A snapshot of the process settings that a call may change: environment variables, standard streams and the umask."""
 
     def __init__(self) -> None:
-        self._variables = os.environ.copy()
+        self._variables = _raw_variables()
         self._streams = sys.stdin, sys.stdout, sys.stderr
         self._descriptors = [os.dup(number) for number in range(3)]
         self._umask = os.umask(0o077)
@@ -63,10 +63,11 @@ class Settings:
 
     def restore(self) -> None:
         """Restores the snapshot. Raises an exception if a standard stream is no longer usable."""
-        if self._variables != (now := os.environ.copy()):
-            for name in now.keys() - self._variables.keys():
+        if self._variables != _raw_variables():
+            variables = {os.fsdecode(name): os.fsdecode(value) for name, value in self._variables.items()}
+            for name in os.environ.keys() - variables.keys():
                 del os.environ[name]
-            os.environ.update(self._variables)
+            os.environ.update(variables)
         os.umask(self._umask)
 
         _flush(sys.stdout, sys.stderr, *self._streams)
@@ -285,6 +286,11 @@ class Agent:
         for module in {"random", "numpy.random"} - self._seeded_modules:
             if seed := getattr(sys.modules.get(module), "seed", None):
                 seed()
+
+
+def _raw_variables() -> "dict[Any, Any]":
+    """Copies the environment variables without decoding them, which would take longer than an empty call."""
+    return dict(getattr(os.environ, "_data", os.environ))
 
 
 def _line(message: "dict[str, object]") -> bytes:
