@@ -121,6 +121,8 @@ struct State {
     end: usize,
     /// The callers that wait until their records are durable.
     waiting: Vec<oneshot::Sender<io::Result<()>>>,
+    /// Whether a caller wants the next sync without a delay.
+    is_urgent: bool,
     closed: bool,
 }
 
@@ -281,6 +283,12 @@ impl Journal {
 
     /// Wakes the thread that makes records durable.
     pub fn sync_soon(&self) {
+        self.shared.state.lock().is_urgent = true;
+        self.shared.wake.notify_one();
+    }
+
+    /// Makes the records durable after [`MIN_SYNC_INTERVAL`], unless another caller's sync covers them first.
+    pub fn sync_later(&self) {
         self.shared.wake.notify_one();
     }
 
@@ -345,6 +353,10 @@ impl Shared {
                 }
                 self.wake.wait(&mut state);
             }
+            self.wake.wait_while_for(&mut state, |state| !state.is_urgent && !state.closed, MIN_SYNC_INTERVAL);
+            if state.waiting.is_empty() {
+                continue;
+            }
             drop(state);
 
             let started_at = Instant::now();
@@ -358,6 +370,7 @@ impl Shared {
         let _sync_guard = self.syncing.lock();
         let mut state = self.state.lock();
         let waiting = std::mem::take(&mut state.waiting);
+        state.is_urgent = false;
         if waiting.is_empty() {
             return;
         }

@@ -379,10 +379,13 @@ fn clear_after_result(
     written: io::Result<Option<UnsyncedRecord>>,
     job: Option<&mut SupervisedJob>,
 ) -> io::Result<Option<UnsyncedRecord>> {
-    // For a warm process, start the sync now, so that it runs while the directory is being cleared.
     let is_warm = job.as_ref().is_some_and(|job| job.is_frozen);
-    if is_warm {
-        dir.journal().sync_soon();
+    match written {
+        // A sync now would only delay that of the process's next intent.
+        Ok(None) => dir.journal().sync_later(),
+        // Let the sync run while the directory is being cleared.
+        Ok(Some(_)) if is_warm => dir.journal().sync_soon(),
+        _ => {}
     }
 
     if let Some(job) = job
