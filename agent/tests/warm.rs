@@ -313,6 +313,7 @@ fn output_of(result: &JobResult) -> Option<String> {
 
     let mut reader = hodei_bundle::Reader::new(std::io::Cursor::new(&small.data)).unwrap();
     let entry = reader.index().find("out").unwrap().clone();
+    assert!(entry.modified.elapsed().unwrap() < LONG_LEASE, "{entry:?}");
     let mut content = Vec::new();
     reader.copy(&entry, 0..entry.size, &mut content).unwrap();
     Some(text(&content))
@@ -352,6 +353,9 @@ async fn a_process_that_asks_gets_a_small_task_file_and_returns_its_output_throu
     for change in changes {
         assert_eq!(run(COPY_TASK_FILE, &files, change).await.out, "file\n");
     }
+
+    let directory = run("echo ${task_file:-file}; mkdir out", &files, |run| files_of(run).outputs[0].path.push('/'));
+    assert_eq!(directory.await.out, "file\n");
 
     // The process may still write the file. Its values count either way.
     let written = run("printf written >out", &files, |_| {}).await;

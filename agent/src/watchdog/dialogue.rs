@@ -170,6 +170,7 @@ impl Dialogue {
 
         self.earlier_usage = usage;
         end.warm.stays = true;
+        end.warm.is_unread = end.warm.output_base64.is_some();
         if let Some(answer) = &self.answer {
             end.warm.keep_files.clone_from(&answer.keep_files);
             end.warm.takes_task_file = answer.takes_task_file;

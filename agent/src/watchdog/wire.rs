@@ -197,6 +197,9 @@ pub struct WarmEnd {
     /// The process has had earlier attempts.
     pub is_reused: bool,
     /// The warm process exited before it read the message that announced this attempt.
+    ///
+    /// Also set if a frozen process has its output only in `output_base64`. An agent before 0.8.0 cannot read that, and
+    /// so repeats the attempt instead of reporting it without its output.
     pub is_unread: bool,
     /// A description of the process's protocol violation, if any.
     pub violation: Option<String>,

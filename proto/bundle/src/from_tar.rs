@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use tar::EntryType;
 
@@ -98,9 +99,18 @@ impl Contents<u64> for Scratch<'_> {
 
 /// Builds a bundle from paths and contents. Each file gets mode 644 and modification time 0.
 pub fn from_contents(files: &[(String, Vec<u8>)], out: &mut dyn Write) -> Result<Summary> {
+    from_dated_contents(files, UNIX_EPOCH, out)
+}
+
+/// Like [`from_contents`], with this modification time for each file.
+pub fn from_dated_contents(files: &[(String, Vec<u8>)], modified: SystemTime, out: &mut dyn Write) -> Result<Summary> {
+    let since_epoch = modified.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let seconds = i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX);
+
     let mut tree = Tree::default();
     for (index, (path, content)) in (0..).zip(files) {
-        tree.insert(&relative(Path::new(path))?, Meta::new(Kind::File, content.len() as u64, 0o644, 0, 0), index)?;
+        let meta = Meta::new(Kind::File, content.len() as u64, 0o644, seconds, since_epoch.subsec_nanos());
+        tree.insert(&relative(Path::new(path))?, meta, index)?;
     }
     add_missing_dirs(&mut tree)?;
     tree.check_within(MAX_WHOLE_UNPACKED)?;

@@ -51,7 +51,7 @@ pub use digest::{Digest, Hasher};
 pub use entry::{Entry, Kind};
 pub use error::{Error, Result};
 pub use flat::Flat;
-pub use from_tar::{SpooledTar, from_contents, from_tar};
+pub use from_tar::{SpooledTar, from_contents, from_dated_contents, from_tar};
 pub use index::{FOOTER_LEN, Index};
 pub use opened::{OpenedDir, OpenedEntry, Snapshot};
 pub use outputs::{Outputs, SelectedOutputs};

@@ -120,7 +120,7 @@ pub fn add_end(end: &JobEnd, options: &AttemptOptions, result: &mut JobResult) {
     }
     if let Some(violation) = &end.warm.violation {
         result.reason = Some(could_not_start(StartError::other(format!("it wrote to descriptor 3 {violation}"))));
-    } else if end.warm.is_unread {
+    } else if end.warm.is_unread && end.warm.output_base64.is_none() {
         result.reason = Some(lost("its warm process ended before it read the attempt"));
         result.retry_cold = true;
     } else {

@@ -10,6 +10,7 @@ use std::{
     os::unix::fs::FileExt as _,
     path::{Component, Path},
     sync::{Arc, atomic::Ordering},
+    time::SystemTime,
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -86,7 +87,8 @@ fn read_task_files(bundle: &Bundle, file: &ScratchFile) -> Option<TaskFiles> {
 pub fn pack_output(outputs: &Outputs, content_base64: &str) -> Option<SmallBundle> {
     let file = (only_path(outputs)?.to_owned(), STANDARD.decode(content_base64).ok()?);
     let mut data = Vec::new();
-    let Summary { digest, size, unpacked, .. } = hodei_bundle::from_contents(&[file], &mut data).ok()?;
+    let packed = hodei_bundle::from_dated_contents(&[file], SystemTime::now(), &mut data);
+    let Summary { digest, size, unpacked, .. } = packed.ok()?;
 
     let bundle = Bundle { digest: digest.to_string(), size, unpacked, files: 1 };
     Some(SmallBundle { bundle: Some(bundle), data: data.into() })
@@ -96,6 +98,6 @@ pub fn pack_output(outputs: &Outputs, content_base64: &str) -> Option<SmallBundl
 fn only_path(outputs: &Outputs) -> Option<&str> {
     let [(path, _)] = outputs.patterns.as_slice() else { return None };
     let is_plain = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-    let is_literal = is_plain && !path.contains(GLOB_CHARACTERS);
+    let is_literal = is_plain && !path.ends_with('/') && !path.contains(GLOB_CHARACTERS);
     (is_literal && outputs.excluded.is_empty() && outputs.directory.is_none()).then_some(path)
 }

@@ -214,6 +214,9 @@ class Agent:
                 part = b""
             if not part:
                 self._shared[0] = DISMISSED
+                # An older agent may have adopted the last task. It finds the result only as a file.
+                with suppress(OSError):
+                    self.result.save()
                 return False
             line += part
 
