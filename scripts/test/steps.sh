@@ -21,7 +21,7 @@ readonly without_clusters=("${without_tools[@]}" --exclude cluster-tests --exclu
 run_build() { cargo build "${without_clusters[@]}" --bins --tests; }
 
 # Most tests wait for other processes, so more of them run than there are cores.
-cargo_test() { RUST_TEST_THREADS=$(($(nproc) + 2)) cargo test "${without_clusters[@]}" --no-fail-fast "$@"; }
+cargo_test() { RUST_TEST_THREADS=$(($(nproc) + ${extra_threads:-2})) cargo test "${without_clusters[@]}" --no-fail-fast "$@"; }
 
 # These take 7 to 40 s each, and have no seeds to leave out. The step `seeds` runs them.
 readonly long_tests=(
@@ -46,7 +46,8 @@ sample() { HODEI_SAMPLE=1 cargo_test "$@" -- "${long_tests[@]/#/--skip=}"; }
 
 run_unit() { sample --lib --bins; }
 
-run_agent() { sample --test agent; }
+# These wait for leases and grace periods, and compute for a thirtieth of their time.
+run_agent() { extra_threads=6 sample --test agent; }
 
 run_integration() { sample --test '*' --exclude hodei-agent; }
 
