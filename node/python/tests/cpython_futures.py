@@ -12,6 +12,7 @@ from pathlib import Path
 import test.test_concurrent_futures as package
 
 import hodei
+from hodei.calls._executor import Executor
 
 # The classes that are written for any executor, or for process pools. The others test threads, or `Future` alone.
 CLASSES = ["ExecutorShutdownTest", "WaitTests", "AsCompletedTests", "InitializerMixin", "FailingInitializerMixin"]
@@ -61,6 +62,9 @@ modules = [package] + [
     importlib.import_module(f"{package.__name__}.{found.name}") for found in pkgutil.iter_modules(getattr(package, "__path__", []))
 ]
 names = {name: value for module in modules for name, value in vars(module).items()}
+
+# The test of a failing initializer polls this private attribute of CPython's executors.
+Executor._broken = property(lambda executor: executor._initializer_error)
 
 
 class FileEvent:

@@ -78,6 +78,11 @@ document = json.load(open(path))
 worker = get_workers.sync(client=client).items[0].id
 array = submit(command="true", spec=JobFile.from_dict({"array": {"count": 2}}).to_dict())
 ids = {"jobs": job.id, "executions": job.execution.id, "workers": worker}
+# These logs need a provider or a Docker engine, and this cluster has neither.
+refusals = {
+    "/api/v1/workers/{id}/logs": (409, "has no provider"),
+    "/api/v1/jobs/{id}/services/{name}/logs": (400, "expected a job with services"),
+}
 checked = 0
 for route, operations in document["paths"].items():
     schema = operations.get("get", {}).get("responses", {}).get("200", {}).get("content", {}).get("application/json")
@@ -89,9 +94,9 @@ for route, operations in document["paths"].items():
         continue
     named = array.id if route.endswith("/tasks") else ids.get(noun, "")
     answer = client.get_httpx_client().get(route.replace("{id}", named), params=query)
-    if route == "/api/v1/workers/{id}/logs":
-        # Only a provisioned worker has logs.
-        assert answer.status_code == 409 and "has no provider" in answer.text, f"{route}: {answer.text}"
+    if route in refusals:
+        status, message = refusals[route]
+        assert answer.status_code == status and message in answer.text, f"{route}: {answer.text}"
         schema = operations["get"]["responses"]["default"]["content"]["application/json"]
     else:
         assert answer.status_code == 200, f"{route}: {answer.text}"
