@@ -27,6 +27,7 @@ use hodei_raft::{
         segment,
     },
 };
+use hodei_test_support::sample;
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
@@ -250,7 +251,8 @@ fn opened_alike(opened: &OpenedLog<SimFs>) -> bool {
 fn damage_is_repaired_or_refused() {
     let mut matrix = Matrix::new("raft/tests/storage_damage.rs");
     let mut done: BTreeMap<(Target, Damage), usize> = BTreeMap::new();
-    let places = if hodei_damage::everything() { 20 * PLACES } else { PLACES };
+    let least_places = sample::of(PLACES as u64) as usize;
+    let places = if hodei_damage::everything() { 20 * PLACES } else { least_places };
     let other = victim(99, Overlap::None).past;
     for (seed, overlap) in [(11, Overlap::None), (12, Overlap::Late), (13, Overlap::TailAround), (14, Overlap::Across)]
     {
@@ -276,7 +278,7 @@ fn damage_is_repaired_or_refused() {
         }
     }
     for ((target, damage), count) in &done {
-        let floor = if *damage == Damage::Foreign { 1 } else { PLACES };
+        let floor = if *damage == Damage::Foreign { 1 } else { least_places };
         assert!(*count >= floor, "{target:?} × {damage:?} was not exercised");
     }
     matrix.finish(Of::Node);

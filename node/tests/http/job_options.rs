@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, fs, process::Command};
 
 use clap::CommandFactory as _;
 use hodei_api_types::jobfile;
+use hodei_test_support::sample;
 
 use super::*;
 
@@ -151,7 +152,7 @@ async fn every_option_survives_get_and_a_new_submission() {
     let earlier = submit("outputs = 'report'", "-- true");
 
     let mut seen = vec![spec(&submit("", "-- true"))];
-    for (flags, keys) in OPTIONS {
+    for (flags, keys) in OPTIONS.iter().step_by(sample::stride()) {
         let [flags, keys] = [flags, keys].map(|text| text.replace("EARLIER", &earlier));
         let command = if jobfile::parse(&keys).unwrap().command.is_some() { "" } else { "-- true" };
         let first = submit(if flags.is_empty() { &keys } else { "" }, &format!("{flags} {command}"));

@@ -91,7 +91,7 @@ fn disturb(world: &mut World, (attempt, worker): (AttemptRef, WorkerId), roll: u
 
 #[test]
 fn every_gang_ends_as_a_whole() {
-    for seed in 0..6_u64 {
+    for seed in 0..crate::sample::of(6) {
         let (mut roll, mut world) = (dice(seed), world(WORKERS, 2));
         let gangs = [1, 2, 3, 4].map(|id| JobId(id << 80));
         gangs.into_iter().for_each(|id| submit(&mut world, id, gang(2 + roll() % 2)));

@@ -75,7 +75,7 @@ fn has_parts(state: &State, bits: u32) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::sample::of(48) as u32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn no_part_leaks_or_is_missing(steps in steps()) {

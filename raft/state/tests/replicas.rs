@@ -144,7 +144,7 @@ fn with_respelled_limits(seed: u64) -> Replica {
 fn a_restart_changes_nothing_after_any_command() {
     let mut accepted = BTreeSet::new();
     let histories = crate::sample::of(HISTORIES);
-    for history in 0..histories + LONG_JOB_HISTORIES {
+    for history in 0..histories + crate::sample::of(LONG_JOB_HISTORIES) {
         let seed = history << 32;
         let mut replica = Replica { has_long_jobs: history >= histories, ..with_respelled_limits(seed) };
         replica.finalize();

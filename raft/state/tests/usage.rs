@@ -136,7 +136,7 @@ fn lose(world: &mut World, attempts: &[AttemptRef]) {
 /// die. The count adds up each second in which a process runs.
 #[test]
 fn the_sums_equal_a_count_of_each_second() {
-    for seed in 0..6_u64 {
+    for seed in 0..crate::sample::of(6) {
         let mut random = seed;
         let mut roll = |sides: u64| {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

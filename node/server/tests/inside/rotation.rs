@@ -14,7 +14,7 @@ use hodei_state::{
     ca::{CaNumber, CaState},
     ids::{Caller, Role},
 };
-use hodei_test_support::fixture::ADMIN;
+use hodei_test_support::{fixture::ADMIN, sample};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use rustls::{
     client::{WebPkiServerVerifier, danger::ServerCertVerifier as _},
@@ -204,7 +204,7 @@ fn ancestry(world: &World, ca: CaNumber) -> impl Iterator<Item = CaNumber> {
 
 #[test]
 fn the_rules_hold_in_random_histories() {
-    for seed in 0..8 {
+    for seed in 0..sample::of(8) {
         random_history(seed);
     }
 }

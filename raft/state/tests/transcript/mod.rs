@@ -232,8 +232,10 @@ impl Runner {
         let before = self.state.clone();
         let outcome = self.state.apply(self.index, self.offset, Millis(self.now), envelope);
         self.offset += 1;
-        let violations = invariants::check(&self.state);
-        assert!(violations.is_empty(), "after {envelope:?}: {violations:?}");
+        if self.index.is_multiple_of(crate::sample::stride() as u64) {
+            let violations = invariants::check(&self.state);
+            assert!(violations.is_empty(), "after {envelope:?}: {violations:?}");
+        }
         let level = before.stored_level().max(self.state.feature_level()).max(envelope.command.feature_level());
         assert!(self.state.stored_level() <= level, "{envelope:?} writes what level {level} cannot read");
         if matches!(outcome, Outcome::Refused(_) | Outcome::Unchanged) {

@@ -18,6 +18,7 @@ use hodei_state::{
     job::JobState,
     level::FEATURE_LEVEL,
 };
+use hodei_test_support::sample;
 
 use super::{
     cluster::{ADMIN, Cluster},
@@ -160,7 +161,7 @@ fn faults(level: u32, deploy: &str, rollback: &str) -> Vec<String> {
 
 #[test]
 fn no_cancel_and_no_replacement_leaves_half_a_deployment() {
-    for (deploy, rollback) in DEPLOYS.into_iter().zip(ROLLBACKS.into_iter().cycle()) {
+    for (deploy, rollback) in DEPLOYS.into_iter().zip(ROLLBACKS.into_iter().cycle()).step_by(sample::stride()) {
         assert_eq!(faults(FEATURE_LEVEL, deploy, rollback).first(), None);
     }
 }
