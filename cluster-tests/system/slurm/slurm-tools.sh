@@ -3,7 +3,6 @@
 # three nodes and two agents on loopback. Takes about ten minutes.
 #
 # HODEI_SLURM_TOOLS: a virtual environment with slurm-tools/requirements.txt; default: one that is installed into target/slurm-tools.
-# R_LIBS: a library with rslurm; default: it is installed from CRAN into target/slurm-tools-r.
 #
 # usage: cluster-tests/system/slurm/slurm-tools.sh [STEP…]      steps: see the last line
 # shellcheck disable=SC2016
@@ -21,13 +20,6 @@ install_tools() {
   python3 -m venv --clear "$tools"
   "$tools/bin/pip" install --quiet --requirement "$files/requirements.txt"
   cp "$files/requirements.txt" "$tools/installed.txt"
-}
-
-install_rslurm() {
-  need_all Rscript:r-base-core
-  export R_LIBS=${R_LIBS:-$target/slurm-tools-r}
-  mkdir -p "$R_LIBS"
-  Rscript -e 'if (!require(rslurm, quietly = TRUE)) install.packages("rslurm", repos = "https://cloud.r-project.org"); library(rslurm)'
 }
 
 has_workers() { [[ $(hodei worker list --output quiet | wc -l) == "$1" ]]; }
@@ -93,7 +85,7 @@ test_batchspawner() {
 }
 
 test_rslurm() {
-  install_rslurm
+  need_all Rscript:r-base-core :r-cran-rslurm
   enter rslurm
   timeout 5m Rscript "$files/with_rslurm.R" > facts
   expect "all results" "1, 4, 9, 16" "$(fact squares)"
