@@ -201,6 +201,13 @@ expect_in "the explanation" "Vault is sealed" "$(hodei job explain "$job")"
 wait_for "doctor to report the outage" has_finding secret_source_down
 ! hodei job wait --timeout 3m "$late" > /dev/null 2>&1 || die "a job has started after its deadline"
 expect "the job with a deadline" Timeout "$(field "$late" .state)"
+# If the last election came before a majority had the last clock, the cluster's time follows after 30 s.
+has_last_clock() {
+  local probe
+  probe=$(hodei job submit --output quiet -- true)
+  (($(date -d "$(field "$probe" .submitted_at)" +%s) > $(date +%s) + 5 * 3600))
+}
+wait_for "the cluster's time to follow the clocks" has_last_clock
 unseal
 expect_value "after the outage" "$job" "$password"
 waited=$(($(date -d "$(field "$job" .started_at)" +%s) - $(date -d "$(field "$job" .submitted_at)" +%s)))
