@@ -24,8 +24,9 @@ report_of() { as ci job logs --pipeline "$(runs_of "$@" --limit 1)" | grep -o 'p
 # request_build REF [FLAG…]: prints the request's id.
 request_build() { hodei pipeline submit --template "$schedule" --param "ref=$1" "${@:2}" -o quiet; }
 
-# open_pull SOURCE [TARGET]
-open_pull() { gitea_api "/repos/team/$repo/pulls" --json "{\"title\": \"$1\", \"head\": \"$1\", \"base\": \"${2:-main}\"}" > /dev/null; }
+# open_pull SOURCE [TARGET]: Gitea handles pushes and forks in a queue, and answers 404 until then.
+open_pull() { wait_for "the pull request of $1" try_open_pull "$@"; }
+try_open_pull() { gitea_api "/repos/team/$repo/pulls" --json "{\"title\": \"$1\", \"head\": \"$1\", \"base\": \"${2:-main}\"}" > /dev/null; }
 
 test_tags() {
   local repo=tags old
@@ -104,7 +105,7 @@ test_pulls() {
   in_repo push --quiet origin HEAD:refs/for/main/fix
   gitea_api /orgs --json '{"username": "others"}' > /dev/null
   gitea_api "/repos/team/$repo/forks" --json '{"organization": "others"}' > /dev/null
-  wait_for "the fork's pull request" open_pull others:fix
+  open_pull others:fix
   expect "open pull requests" 1 "$(gitea_api "/repos/team/$repo/pulls?page=2" | jq length)"
   poll
   for number in 2 3 4; do expect "runs of #$number" "" "$(hodei pipeline list --label "pull=$number" -o quiet)"; done
