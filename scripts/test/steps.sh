@@ -44,7 +44,7 @@ readonly long_tests=(
 
 sample() { HODEI_SAMPLE=1 cargo_test "$@" -- "${long_tests[@]/#/--skip=}"; }
 
-# Those of the logs wait up to 15 s each for a round of repairs.
+# The tests of node/logs wait up to 15 s each for a round of repairs.
 run_unit() { extra_threads=6 sample --lib --bins; }
 
 # These wait for leases and grace periods, and compute for a thirtieth of their time.

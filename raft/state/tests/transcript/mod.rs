@@ -224,7 +224,8 @@ impl Runner {
         Ok(shown.join("\n"))
     }
 
-    /// Applies a command. Checks the invariants of the state, and that a refused command has changed nothing.
+    /// Applies a command. Checks that a refused command has changed nothing, and the invariants of the state: in tier 1, only at a
+    /// sample of the log entries.
     fn apply(&mut self, envelope: &Envelope) -> String {
         if !self.batching {
             (self.index, self.offset) = (self.index + 1, 0);
