@@ -60,7 +60,6 @@ if measures all images; then
   need_idle dockerd docker.io
   need docker docker-cli
   need_library busybox-static
-  scripts/build-agent.sh
 fi
 
 if measures all noop array print && ! has --beside && ! command -v hq > /dev/null; then

@@ -233,7 +233,9 @@ impl DockerCluster {
     }
 }
 
-/// The provider's setting that names the agent's binary.
+/// The provider's setting that names the agent's binary. Only builds for tests have `static-agent`. In the others,
+/// `hodei-agent` is static.
 pub fn agent_setting() -> String {
-    format!("agent={}", binaries::locate("static-agent").display())
+    let agent = binaries::find("static-agent").unwrap_or_else(|_| binaries::locate("hodei-agent"));
+    format!("agent={}", agent.display())
 }
