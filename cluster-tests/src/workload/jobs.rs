@@ -40,7 +40,7 @@ pub fn nothing() -> JobSpec {
 }
 
 /// Gives a job the shortest lease, and so many retries that faults cannot make it fail. The job avoids the agents of
-/// [`late`], which run nothing.
+/// [`late`](super::late), which run nothing.
 pub fn patient(spec: JobSpec) -> JobSpec {
     let retry = wire::Retry {
         infrastructure: Some(MAX_LOST_ATTEMPTS),
