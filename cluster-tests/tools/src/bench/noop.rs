@@ -23,7 +23,7 @@ use std::{
 
 use cluster_tests::{Client, Cluster};
 use hodei_proto::v1::{
-    Attempt, GetQueueStatusRequest, Job, JobState, ListJobsRequest, scheduler_service_client::SchedulerServiceClient,
+    GetQueueStatusRequest, Job, JobState, ListJobsRequest, scheduler_service_client::SchedulerServiceClient,
 };
 
 use super::{
@@ -62,10 +62,6 @@ pub struct Round {
     pub submitted_per_second: f64,
     /// How long `job logs` takes for the whole array. 0 if not measured.
     pub read_seconds: f64,
-    /// How a slot's time is spent, as means in milliseconds by the leader's timestamps: from the assignment to the
-    /// recorded start of the process, and from there to its recorded end. The rest is the time until the next
-    /// assignment. 0 if not measured.
-    pub stages_ms: [f64; 2],
     /// Processor time per job in microseconds: of the servers, of the agent, and of all the agent's children, including
     /// jobs.
     pub cpu_us: [f64; 3],
@@ -173,20 +169,7 @@ pub(super) async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Pl
     let ended = succeeded(&cluster.client(0)).await;
     assert_eq!(ended.len(), jobs as usize, "every job succeeds");
     let submitted_per_second = f64::from(jobs) / submitted.as_secs_f64();
-    let stages_ms = stages(&ended, jobs);
-    Round { submitted_per_second, stages_ms, cpu_us: per_job(spent, jobs), ..Round::of(jobs, took) }
-}
-
-fn stages(ended: &[Job], jobs: u32) -> [f64; 2] {
-    // A job that ended at once may have no recorded start.
-    let started =
-        |attempt: &Attempt| if attempt.started_at_ms > 0 { attempt.started_at_ms } else { attempt.finished_at_ms };
-    let mean = |stage: &dyn Fn(&Attempt) -> i64| {
-        let sum: i64 = ended.iter().flat_map(|job| &job.attempts).map(stage).sum();
-        f64::from(i32::try_from(sum).unwrap_or(i32::MAX)) / f64::from(jobs)
-    };
-    let start = mean(&|attempt| started(attempt) - attempt.assigned_at_ms);
-    [start, mean(&|attempt| attempt.finished_at_ms - started(attempt))]
+    Round { submitted_per_second, cpu_us: per_job(spent, jobs), ..Round::of(jobs, took) }
 }
 
 /// Waits until no job waits and none runs.

@@ -71,14 +71,11 @@ pub fn noop(figures: &noop::Figures) -> String {
         let cpu = [0, 1, 2].map(|part| median(&rounds.iter().map(|round| round.cpu_us[part]).collect::<Vec<_>>()));
         let submitted = of(rounds, |round| round.submitted_per_second);
         let read = of(rounds, |round| round.read_seconds);
-        let [start, end] = [0, 1].map(|at| median(&rounds.iter().map(|round| round.stages_ms[at]).collect::<Vec<_>>()));
-        let rest = of(rounds, Round::slot_ms) - start - end;
         vec![
             name.to_owned(),
             format!("{:.0}", of(rounds, |round| round.per_second)),
             format!("{:.2}", of(rounds, Round::slot_ms)),
             format!("{:.2}", of(rounds, Round::slot_ms) - alone),
-            if end > 0.0 { format!("{start:.1} + {end:.1} + {rest:.1}") } else { "-".to_owned() },
             if submitted > 0.0 { format!("{submitted:.0}") } else { "-".to_owned() },
             if read > 0.0 { format!("{read:.2}") } else { "-".to_owned() },
             cpu.map(|cpu| format!("{cpu:.0}")).join(" + "),
@@ -87,10 +84,7 @@ pub fn noop(figures: &noop::Figures) -> String {
     let mut rows = vec![row("spawn and wait", &figures.spawn), row("hodei", &figures.hodei)];
     rows.extend((!figures.beside.is_empty()).then(|| row("other build", &figures.beside)));
     rows.extend(figures.hyperqueue.iter().map(|rounds| row("hyperqueue", rounds)));
-    render(
-        &["", "jobs/s", "ms of a slot", "overhead ms", "start + end + rest ms", "submitted/s", "logs s", "CPU us"],
-        &rows,
-    )
+    render(&["", "jobs/s", "ms of a slot", "overhead ms", "submitted/s", "logs s", "CPU us"], &rows)
 }
 
 pub fn images(figures: &Images) -> String {
