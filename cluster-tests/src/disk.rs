@@ -154,7 +154,7 @@ impl Disk {
     /// # Panics
     /// If the kernel refuses.
     pub fn find_error(&self) {
-        let mounts = fs::read_to_string("/proc/self/mounts").expect("there are mounts");
+        let mounts = fs::read_to_string("/proc/thread-self/mounts").expect("there are mounts");
         let at = self.at.display().to_string();
         let device = mounts.lines().find_map(|line| {
             let mut fields = line.split(' ');
@@ -224,21 +224,6 @@ impl Drop for Disk {
     }
 }
 
-/// Unmounts everything below directories `PREFIX-PID-…` whose process was killed.
-pub fn sweep(prefix: &str) {
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let owner = |at: &str| {
-        let name = at.split('/').find_map(|name| name.strip_prefix(prefix)?.strip_prefix('-'))?;
-        name.split('-').next()?.parse::<u32>().ok()
-    };
-    let is_left = |at: &&str| owner(at).is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists());
-    let all: Vec<&str> = mounts.lines().filter_map(|line| line.split(' ').nth(1)).filter(is_left).collect();
-    // Unmount in reverse order, because later mounts may lie on earlier ones.
-    for at in all.into_iter().rev() {
-        let _ = Command::new("umount").arg("-l").arg(at).status();
-    }
-}
-
 /// Fills the file system with one file, to the last byte.
 pub fn fill(path: &Path) -> io::Result<()> {
     let mut filler = File::create(path)?;
@@ -294,21 +279,18 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn disks_of_killed_tests_are_unmounted_and_no_others() {
-        let mut owner = Command::new("true").spawn().expect("true runs");
-        let dead = owner.id();
-        let _ = owner.wait();
-        let dir = tempfile::tempdir().expect("a directory can be made");
-        let disk = |pid: u32| {
-            let run_dir = dir.path().join(format!("hodei-sweep-{pid}-x"));
-            fs::create_dir(&run_dir).expect("a directory can be made");
-            Disk::in_memory(&run_dir, "disk", 8)
-        };
-        let [abandoned, in_use] = [dead, std::process::id()].map(disk);
-        sweep("hodei-sweep");
-        let mounts = fs::read_to_string("/proc/self/mounts").expect("there are mounts");
-        let is_mounted = |disk: &Disk| mounts.contains(&disk.path().display().to_string());
-        assert!(!is_mounted(&abandoned) && is_mounted(&in_use), "{mounts}");
+    fn a_disk_that_is_mounted_apart_gets_an_error_and_loses_it_again() {
+        mount_apart();
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::in_memory(dir.path(), "disk", 16);
+        let mounts_of_others = fs::read_to_string("/proc/self/mounts").unwrap();
+        assert!(!mounts_of_others.contains(disk.path().to_str().unwrap()), "{mounts_of_others}");
+
+        disk.find_error();
+        File::create(disk.path().join("refused")).unwrap_err();
+
+        disk.restore_power();
+        write(disk.path());
     }
 
     #[test]

@@ -30,8 +30,6 @@ use crate::{
 
 pub use self::setup::Setup;
 
-/// The prefix of the names of runs' directories. The id of the test's process follows.
-const DIRECTORY_PREFIX: &str = "hodei-run";
 /// The size of a node's disk: enough for a few segments of a log.
 const DISK_MIB: u64 = 256;
 /// The interval between status requests while waiting for nodes to respond.
@@ -107,10 +105,10 @@ impl World {
         let nodes = setup.nodes;
         let agents = setup.agents;
 
-        // Remove what killed runs have left, and create the directory of this run.
-        disk::sweep(DIRECTORY_PREFIX);
-        let prefix = format!("{DIRECTORY_PREFIX}-{}-", std::process::id());
-        let dir = tempfile::Builder::new().prefix(&prefix).tempdir().expect("a temporary directory");
+        if !setup.without_disks {
+            disk::mount_apart();
+        }
+        let dir = tempfile::Builder::new().prefix("hodei-run-").tempdir().expect("a temporary directory");
 
         // Create the hosts and the disks, and start the cluster on them.
         let mut net = Net::new();
