@@ -7,8 +7,8 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    context,
-    history::{Body, DRIVER, Note, Record, now_ns},
+    context::{self, RunContext},
+    history::{Body, DRIVER, Note, Record, Stall, now_ns},
     nemesis::{self, Active},
     schedule::Step,
     world::World,
@@ -22,6 +22,9 @@ const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_FAULT_EXTENSION: Duration = Duration::from_secs(20);
 /// How long a reinstallation waits for `doctor`.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A shorter stall cannot hide an answer, because nodes answer a tenth of the timeout before the deadline.
+const MIN_STALL: Duration = Duration::from_millis(context::REQUEST_TIMEOUT.as_millis() as u64 / 10);
 
 /// An active fault, and when to heal it.
 struct TimedFault {
@@ -92,6 +95,17 @@ pub(super) async fn drive(world: &mut World, steps: &[Step]) {
 
         world.supervise();
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Records when the clients could not run. Faults block their thread, for example to mount a disk. Never returns.
+pub(super) async fn record_stalls(context: RunContext) {
+    loop {
+        let from_ns = now_ns();
+        sleep(POLL_INTERVAL).await;
+        if Duration::from_nanos(now_ns() - from_ns) >= MIN_STALL {
+            context.history().note(DRIVER, "", Note::Stall(Stall { from_ns }));
+        }
     }
 }
 
