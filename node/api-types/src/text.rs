@@ -3,7 +3,7 @@
 use hodei_proto::v1::{Identity, Role};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// Formats Unix milliseconds, or returns `None` for 0. JSON uses [`time`], and a terminal the local time.
+/// Formats Unix milliseconds, or returns `None` for 0. JSON uses [`time()`], and a terminal the local time.
 pub type FormatTime = fn(i64) -> Option<String>;
 
 /// Formats Unix milliseconds as RFC 3339 in UTC; `None` for 0.

@@ -4,7 +4,7 @@
 //! file. If the disk is too full, the first pass only computes the digest, and the bundle is packed again during the
 //! upload. This works because packing is deterministic.
 //!
-//! Large outputs are packed only during their upload, in [parts](super::parts), if the cluster takes those.
+//! Large outputs are packed only during their upload, in [parts], if the cluster takes those.
 
 use std::{
     fs::File,

@@ -10,7 +10,7 @@
 //! agent. If that connection closes, the command gets SIGHUP. The command's input pipe stays open until its session is
 //! empty, so that truncated input does not look complete. If the job is stopped, the command shares its grace period.
 //!
-//! A [resumable](super::resumable) command outlives its connection instead.
+//! A [resumable] command outlives its connection instead.
 
 use std::{
     io,
