@@ -1,12 +1,8 @@
 //! Kills processes at failpoints, which are named places in their code. The fault is over as soon as a process has died
-//! there, and the process is restarted. If no process reaches the failpoint in time, the fault does not count.
+//! there, and the process is restarted. If no process reaches the failpoint in time, the fault does not count, and the
+//! driver tries it again.
 
-use std::{
-    ops::RangeInclusive,
-    sync::mpsc::{self, RecvTimeoutError},
-    thread,
-    time::Duration,
-};
+use std::{ops::RangeInclusive, sync::mpsc, thread, time::Duration};
 
 use hodei_proto::v1::{Command, JobSpec, Script, command};
 use nix::sys::signal::{Signal, kill};
@@ -23,16 +19,12 @@ use super::{
 use crate::{
     cluster::Agent,
     failpoints::Failpoints,
-    processes,
     workload::jobs::{self, patient},
     world::World,
 };
 
-/// How long a follower is stopped, so that the other nodes purge entries that it does not have yet. The second time is
-/// for a cluster that has written too little in the first.
-const FOLLOWER_STOP_DURATIONS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(14)];
-/// How long a trigger has to take effect before it is repeated.
-const TRIGGER_INTERVAL: Duration = Duration::from_secs(4);
+/// How long a follower is stopped, so that the other nodes purge entries that it does not have yet.
+const FOLLOWER_STOP_DURATION: Duration = Duration::from_secs(5);
 
 /// How long a process may take to reach the failpoint.
 const FAILPOINT_TIMEOUT_MS: RangeInclusive<u64> = 30_000..=30_000;
@@ -238,7 +230,7 @@ fn apply_trigger(world: &mut World, rng: &mut SmallRng, trigger: Trigger) -> Opt
         }
 
         Trigger::Depose => return Some(Some(depose(world))),
-        Trigger::Lag => return Some(Some(lag(world, follower(world, rng)?))),
+        Trigger::Lag => return Some(lag(world, follower(world, rng)?)),
 
         Trigger::AgentsBlink => {
             kill_agents(world);
@@ -249,50 +241,29 @@ fn apply_trigger(world: &mut World, rng: &mut SmallRng, trigger: Trigger) -> Opt
             kill_agents(world);
             world.agents_are_late = true;
         }
-        Trigger::WatchdogsDie => return Some(Some(kill_watchdogs(world))),
+        Trigger::WatchdogsDie => {
+            for agent in &world.cluster.agents {
+                for pid in crate::processes::named_within("hodei-watchdog", &agent.data) {
+                    let _ = kill(pid, Signal::SIGKILL);
+                }
+            }
+        }
 
         Trigger::Scripts => submit_large_scripts(world),
     }
     Some(None)
 }
 
-/// Pauses a node for each of [`FOLLOWER_STOP_DURATIONS`], until the fault ends.
-fn lag(world: &mut World, node: usize) -> Undo {
+/// Pauses a node for [`FOLLOWER_STOP_DURATION`], whether or not a process dies meanwhile.
+fn lag(world: &mut World, node: usize) -> Option<Undo> {
     let pid = world.cluster.nodes[node].process().pid();
-    in_background("lag", move |lasts| {
-        for duration in FOLLOWER_STOP_DURATIONS {
-            let _ = kill(pid, Signal::SIGSTOP);
-            lasts(duration);
-            let _ = kill(pid, Signal::SIGCONT);
-
-            if !lasts(TRIGGER_INTERVAL) {
-                break;
-            }
-        }
-    })
-}
-
-/// Kills the watchdogs until the fault ends, because there may be none at first.
-fn kill_watchdogs(world: &World) -> Undo {
-    let dirs: Vec<_> = world.cluster.agents.iter().map(|agent| agent.data.clone()).collect();
-    in_background("watchdogs", move |lasts| {
-        loop {
-            for pid in dirs.iter().flat_map(|dir| processes::named_within("hodei-watchdog", dir)) {
-                let _ = kill(pid, Signal::SIGKILL);
-            }
-
-            if !lasts(TRIGGER_INTERVAL) {
-                break;
-            }
-        }
-    })
-}
-
-/// Runs a trigger on a thread. It gets a function that waits for a duration, and returns `false` once the fault ends.
-fn in_background(name: &str, trigger: impl FnOnce(&dyn Fn(Duration) -> bool) + Send + 'static) -> Undo {
+    kill(pid, Signal::SIGSTOP).ok()?;
     let (stop, stopped) = mpsc::channel::<()>();
-    let run = move || trigger(&|duration| stopped.recv_timeout(duration) == Err(RecvTimeoutError::Timeout));
-    Undo::StopThread(stop, thread::Builder::new().name(name.to_owned()).spawn(run).ok())
+    let wait = move || {
+        let _ = stopped.recv_timeout(FOLLOWER_STOP_DURATION);
+        let _ = kill(pid, Signal::SIGCONT);
+    };
+    Some(Undo::StopThread(stop, thread::Builder::new().name("lag".to_owned()).spawn(wait).ok()))
 }
 
 fn kill_agents(world: &mut World) {

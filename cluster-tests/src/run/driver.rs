@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     context::{self, RunContext},
     history::{Body, DRIVER, Note, Record, Stall, now_ns},
-    nemesis::{self, Active},
+    nemesis::{self, Active, Class},
     schedule::Step,
     world::World,
 };
@@ -23,19 +23,31 @@ const MAX_FAULT_EXTENSION: Duration = Duration::from_secs(20);
 /// How long a reinstallation waits for `doctor`.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// How many times a failpoint is armed at most.
+const MAX_TRIES: u32 = 3;
+/// The time for jobs to start before the next try.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A shorter stall cannot hide an answer, because nodes answer a tenth of the timeout before the deadline.
 const MIN_STALL: Duration = Duration::from_millis(context::REQUEST_TIMEOUT.as_millis() as u64 / 10);
 
+/// A step of the plan, and when to begin its fault.
+#[derive(Clone, Copy)]
+struct Scheduled<'a> {
+    number: usize,
+    step: &'a Step,
+    start: Instant,
+    tries: u32,
+}
+
 /// An active fault, and when to heal it.
-struct TimedFault {
-    key: String,
+struct TimedFault<'a> {
+    scheduled: Scheduled<'a>,
     fault: Active,
     begun: Instant,
-    duration: Duration,
     extension: Duration,
 }
 
-impl TimedFault {
+impl<'a> TimedFault<'a> {
     /// Extends the fault while a node in its minority is still starting. L7 judges that node's responses, so the
     /// planned duration begins only when the node listens and earlier requests have timed out.
     fn extend_while_minority_starts(&mut self, world: &World, now: Instant) {
@@ -45,7 +57,18 @@ impl TimedFault {
     }
 
     fn is_over(&self, now: Instant) -> bool {
-        self.begun + self.extension + self.duration <= now || self.fault.has_struck() == Some(true)
+        let duration = Duration::from_millis(self.scheduled.step.for_ms);
+        self.begun + self.extension + duration <= now || self.fault.has_struck() == Some(true)
+    }
+
+    /// The next try, if no process has reached the fault's failpoint. A trigger can miss: for example, there may be no
+    /// watchdog to kill at that moment.
+    fn retry(&self, now: Instant) -> Option<Scheduled<'a>> {
+        let Scheduled { step, tries, .. } = self.scheduled;
+        let is_failpoint = nemesis::kinds().any(|kind| kind.name == step.kind && kind.class == Class::Points);
+        let has_missed = is_failpoint && self.fault.has_struck() == Some(false);
+        let retry = Scheduled { start: now + RETRY_DELAY, tries: tries + 1, ..self.scheduled };
+        (has_missed && tries < MAX_TRIES).then_some(retry)
     }
 }
 
@@ -53,9 +76,10 @@ impl TimedFault {
 pub(super) async fn drive(world: &mut World, steps: &[Step]) {
     let begun = Instant::now();
     let start_of = |step: &Step| begun + Duration::from_millis(step.at_ms);
-    let mut active: Vec<TimedFault> = Vec::new();
+    let schedule = |(number, step)| Scheduled { number, step, start: start_of(step), tries: 1 };
+    let mut active: Vec<TimedFault<'_>> = Vec::new();
     let mut last_fault_at = begun;
-    let mut waiting: Vec<(usize, &Step)> = steps.iter().enumerate().collect();
+    let mut waiting: Vec<Scheduled<'_>> = steps.iter().enumerate().map(schedule).collect();
 
     while !waiting.is_empty() || !active.is_empty() {
         let now = Instant::now();
@@ -64,32 +88,30 @@ pub(super) async fn drive(world: &mut World, steps: &[Step]) {
         }
 
         // If a node does not come back, the rest of the plan is abandoned.
-        if !heal_due_faults(world, &mut active, now).await {
+        if !heal_due_faults(world, &mut active, &mut waiting, now).await {
             waiting.clear();
         }
 
         // A reinstallation erases a disk, so `doctor` must first find the cluster healthy.
-        let is_reinstall_due = waiting.iter().any(|(_, step)| step.kind == nemesis::REINSTALL && start_of(step) <= now);
+        let is_reinstall_due = waiting.iter().any(|next| next.step.kind == nemesis::REINSTALL && next.start <= now);
         if active.is_empty() && is_reinstall_due && !wait_for_doctor(world).await {
             waiting.clear();
         }
 
         // Begin the faults that are due. A step stays in `waiting` until its fault begins or its timeout expires.
-        waiting.retain(|(number, step)| {
-            let start = start_of(step);
+        waiting.retain(|&scheduled| {
+            let Scheduled { number, step, start, .. } = scheduled;
             let is_blocked = active.iter().any(|timed| nemesis::is_alone(&timed.fault));
             if now < start || is_blocked {
                 return true;
             }
 
-            let key = number.to_string();
-            let Some(fault) = begin_fault(world, &key, step, active.is_empty()) else {
+            let Some(fault) = begin_fault(world, &number.to_string(), step, active.is_empty()) else {
                 // The timeout runs only while no other fault is active, because that fault may hold the target.
                 let give_up_at = start.max(last_fault_at) + FAULT_TARGET_TIMEOUT;
                 return now < give_up_at;
             };
-            let duration = Duration::from_millis(step.for_ms);
-            active.push(TimedFault { key, fault, begun: now, duration, extension: Duration::ZERO });
+            active.push(TimedFault { scheduled, fault, begun: now, extension: Duration::ZERO });
             false
         });
 
@@ -109,17 +131,25 @@ pub(super) async fn record_stalls(context: RunContext) {
     }
 }
 
-/// Heals the faults whose time is over. Returns `false` if a node does not come back afterwards.
-async fn heal_due_faults(world: &mut World, active: &mut Vec<TimedFault>, now: Instant) -> bool {
+/// Heals the faults whose time is over, and adds their retries to `waiting`. Returns `false` if a node does not come
+/// back afterwards.
+async fn heal_due_faults<'a>(
+    world: &mut World,
+    active: &mut Vec<TimedFault<'a>>,
+    waiting: &mut Vec<Scheduled<'a>>,
+    now: Instant,
+) -> bool {
     for timed in active.iter_mut() {
         timed.extend_while_minority_starts(world, now);
     }
 
     let due: Vec<_> = active.extract_if(.., |timed| timed.is_over(now)).collect();
     let mut are_nodes_back = true;
-    for TimedFault { key, fault, .. } in due {
-        let was_alone = nemesis::is_alone(&fault);
-        heal_fault(world, &key, fault);
+    for timed in due {
+        waiting.extend(timed.retry(now));
+
+        let was_alone = nemesis::is_alone(&timed.fault);
+        heal_fault(world, &timed.scheduled.number.to_string(), timed.fault);
         // A fault that runs alone may give a node a new id. Learn the ids before the next fault begins.
         if was_alone {
             are_nodes_back &= world.wait_for_nodes().await;
