@@ -10,7 +10,7 @@
 
 use std::{
     fs::{File, TryLockError},
-    io,
+    io, panic,
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -60,11 +60,8 @@ impl SledStore {
     /// that may be damaged is replaced by an empty one. The caller must sync the parent of `dir`.
     pub(crate) fn open(dir: &Path, cache: u64) -> io::Result<(Self, Option<(ReplicatedState, u64)>)> {
         wait_until_closed(dir)?;
-        let error = match Self::try_open(dir, cache) {
-            Ok(mut store) => match store.load() {
-                Ok(loaded) => return Ok((store, loaded)),
-                Err(error) => error,
-            },
+        let error = match Self::open_and_load(dir, cache) {
+            Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
 
@@ -78,7 +75,7 @@ impl SledStore {
             return Ok(None);
         }
         wait_until_closed(dir)?;
-        let loaded = Self::try_open(dir, cache)?.load()?;
+        let (_, loaded) = Self::open_and_load(dir, cache)?;
         Ok(loaded.map(|(replicated, _)| replicated))
     }
 
@@ -88,6 +85,16 @@ impl SledStore {
             files::clear_dir(dir)?;
         }
         Self::try_open(dir, cache)
+    }
+
+    /// sled panics at some damage, for example if its index names a segment beyond the end of a truncated file.
+    fn open_and_load(dir: &Path, cache: u64) -> io::Result<(Self, Option<(ReplicatedState, u64)>)> {
+        let loaded = panic::catch_unwind(|| {
+            let mut store = Self::try_open(dir, cache)?;
+            let loaded = store.load()?;
+            Ok((store, loaded))
+        });
+        loaded.unwrap_or_else(|_| Err(invalid_data("reading it has panicked")))
     }
 
     fn try_open(dir: &Path, cache: u64) -> io::Result<Self> {
@@ -331,6 +338,34 @@ mod tests {
         drop(store);
         let (_, loaded) = SledStore::open(&path, cache).unwrap();
         assert!(loaded.is_none());
+    }
+
+    #[test]
+    fn a_truncated_store_is_replaced_even_if_sled_panics() {
+        let cache = 1 << 20;
+        let state = State::new();
+        let meta = MetaV1 { hash: state.hash(), ..MetaV1::default() };
+
+        // sled panics if it has begun to reuse the first segment of its file, which takes about four rounds.
+        for rounds in 3..=5 {
+            let dir = tempfile::tempdir().unwrap();
+            for round in 0..rounds {
+                let (mut store, _) = SledStore::open(dir.path(), cache).unwrap();
+                for key in 0..300_u32 {
+                    store.db.insert(key.to_be_bytes(), vec![round; 1_000]).unwrap();
+                }
+                store.write(state.clone(), &[], &meta).unwrap();
+            }
+
+            // Opening writes the index.
+            assert!(SledStore::read(dir.path(), cache).unwrap().is_some());
+            wait_until_closed(dir.path()).unwrap();
+            let file = File::options().write(true).open(dir.path().join("db")).unwrap();
+            file.set_len(256 << 10).unwrap();
+
+            assert!(SledStore::read(dir.path(), cache).is_err());
+            assert!(SledStore::open(dir.path(), cache).unwrap().1.is_none());
+        }
     }
 
     #[test]
