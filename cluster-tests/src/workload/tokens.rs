@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use futures::future::join_all;
 use hodei_common::pem::generate_key;
-use hodei_proto::v1::{CreateTokenRequest, EnrollRequest, EnrollResponse, RevokeTokenRequest, Role};
+use hodei_proto::v1::{CreateTokenRequest, EnrollRequest, EnrollResponse, RevokeTokenRequest, Role, StatusRequest};
 use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use rcgen::{CertificateParams, PublicKeyData as _};
 use sha2::{Digest as _, Sha256};
@@ -240,9 +240,12 @@ pub(super) async fn enroll(
     token: &Token,
     party: &Party,
 ) -> Result<EnrollResponse, Status> {
+    // A node counts a deadline from the request's arrival, so connect first. It refuses this call, which has no identity.
+    let mut client = context.client_without_identity(endpoint).cluster();
+    let _ = within(client.status(RunContext::ask(StatusRequest::default()))).await;
+
     let asked = Enroll { nonce: hex(&party.nonce), public_key: party.public_key.clone() };
     let open = context.history().invoke(proc, endpoint.id, &token.id, Request::Enroll(asked));
-    let mut client = context.client_without_identity(endpoint).cluster();
     let answer = within(client.enroll(RunContext::ask(party.request(token)))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |done| (Reply::Enroll(EnrollReply { identity: identity(done) }), done.position));
     answer
