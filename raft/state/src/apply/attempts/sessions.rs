@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::ending::RunDetails;
+use super::{ending::RunDetails, never_started};
 use crate::{
     apply::Result,
     command::{JobFinished, LogPartLocation, OpenSession, validate},
@@ -39,6 +39,7 @@ impl State {
     /// - Attempts that the process has adopted now belong to its session and keep their fence. They include attempts
     ///   whose result the process found on disk.
     /// - Attempts that are reported dead may be retried at once: the agent has killed their remaining processes.
+    /// - Attempts that [never started](never_started) are declined.
     pub(in crate::apply) fn open_session(&mut self, open: &OpenSession) -> Result {
         let SessionRef { worker: id, session } = open.on;
         validate::agent(&open.info)?;
@@ -57,6 +58,8 @@ impl State {
                 return Ok(self.session_opened(open.on));
             }
         }
+
+        let declined = self.declined_by(open);
 
         // Replace the session. If the old one was lost, that counts towards setting the worker aside as unreliable.
         let lost_since = known.filter(|worker| self.is_session_lost(worker, open)).map(|worker| worker.opened_at);
@@ -82,6 +85,10 @@ impl State {
         }
         for dead in &open.dead {
             self.end_dead_attempt(*dead, open.on);
+        }
+        for (attempt, by) in declined {
+            // This is refused only if the end of another attempt has already ended this one.
+            let _ = self.job_declined(attempt, by, never_started::REASON);
         }
         Ok(self.session_opened(open.on))
     }
