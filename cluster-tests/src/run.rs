@@ -35,7 +35,7 @@ use tokio::{
 
 use self::{
     clients::Clients,
-    driver::{POLL_INTERVAL, drive, record_stalls},
+    driver::{POLL_INTERVAL, drive},
 };
 use crate::{
     check::{self, Checker, Reports},
@@ -134,7 +134,6 @@ pub async fn interrupted() -> &'static str {
 
 /// Runs the clients and the faults of the plan.
 async fn run_plan(world: &mut World, plan: &Plan) {
-    let _stalls = Task::spawn("the recorder of stalls", record_stalls(world.context.clone()));
     let flows =
         Flows::prepare(world.context.clone(), world.cluster.cli(), world.cluster.dir(), plan.flow_settings()).await;
     if !plan.lasting.is_empty() {

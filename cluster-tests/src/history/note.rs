@@ -51,8 +51,6 @@ pub enum Note {
     Training(Training),
     /// The processes, directories and other things of jobs that were found on the machine.
     Inventory(Inventory),
-    /// The thread of the clients was blocked until now, so they could read no answer.
-    Stall(Stall),
     /// A failure that the driver of the run noticed.
     Violation(Violation),
     /// The end of a run: how many records each file has. Nothing is recorded after it.
@@ -461,13 +459,6 @@ impl InventoryItem {
     /// The kinds of item that every running attempt has. If [`Run::inventories`] is empty, only the first two are
     /// expected.
     pub(crate) const KINDS: [&str; 4] = ["process", "directory", "watchdog", "guardian"];
-}
-
-/// See [`Note::Stall`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Stall {
-    pub from_ns: u64,
 }
 
 /// See [`Note::Violation`].

@@ -7,8 +7,8 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    context::{self, RunContext},
-    history::{Body, DRIVER, Note, Record, Stall, now_ns},
+    context,
+    history::{Body, DRIVER, Note, Record, now_ns},
     nemesis::{self, Active, Class},
     schedule::Step,
     world::World,
@@ -27,8 +27,6 @@ const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_TRIES: u32 = 3;
 /// The time for jobs to start before the next try.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// A shorter stall cannot hide an answer, because nodes answer a tenth of the timeout before the deadline.
-const MIN_STALL: Duration = Duration::from_millis(context::REQUEST_TIMEOUT.as_millis() as u64 / 10);
 
 /// A step of the plan, and when to begin its fault.
 #[derive(Clone, Copy)]
@@ -117,17 +115,6 @@ pub(super) async fn drive(world: &mut World, steps: &[Step]) {
 
         world.supervise();
         sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Records when the clients could not run. Faults block their thread, for example to mount a disk. Never returns.
-pub(super) async fn record_stalls(context: RunContext) {
-    loop {
-        let from_ns = now_ns();
-        sleep(POLL_INTERVAL).await;
-        if Duration::from_nanos(now_ns() - from_ns) >= MIN_STALL {
-            context.history().note(DRIVER, "", Note::Stall(Stall { from_ns }));
-        }
     }
 }
 

@@ -8,7 +8,7 @@
 use super::{Context, SECOND};
 use crate::{
     check::{Judge, observations, timeline::FaultPeriod},
-    history::{Body, Effect, Note, Op, Outcome, Request},
+    history::{Body, Effect, Op, Outcome, Request},
 };
 
 /// How long a client may take to notice that its deadline is over.
@@ -42,16 +42,13 @@ fn check_errors(context: &Context<'_>, cut_off: &FaultPeriod<'_>, judge: &mut Ju
     let requests: Vec<_> = context.evidence.ops().filter(is_judged).collect();
     judge.judged(requests.len());
 
-    // An unclear error is excused if the client's own connection was broken or delayed, or if the client could not read.
-    let is_excused = |op: &Op<'_>| {
-        was_unplugged(context, op) || was_delayed(context, op) || was_stalled_at(context, op.from_ns + deadline_ns)
-    };
+    // An unclear error is excused if a fault has broken or delayed the client's own connection.
     for op in &requests {
         let what = format!("L7: {}: {} on a node without a majority", judge.answer_line(op), op.request.name());
         let took_ns = op.to_ns.map(|to_ns| to_ns - op.from_ns);
         if took_ns.is_none_or(|took_ns| took_ns > allowed_ns) {
             judge.late(took_ns.map(|took_ns| took_ns - deadline_ns), format!("{what} was not answered in time"));
-        } else if !is_clear_answer(context, op) && !is_excused(op) {
+        } else if !is_clear_answer(context, op) && !was_unplugged(context, op) && !was_delayed(context, op) {
             judge.invalid(format!("{what} got no clear error"));
         }
     }
@@ -109,14 +106,6 @@ fn was_delayed(context: &Context<'_>, op: &Op<'_>) -> bool {
         op.to_ns.is_none_or(|to| period.from_ns < to) && period.to_ns.is_none_or(|to| op.from_ns < to)
     };
     context.faults.iter().any(|period| period.fault.effect == Effect::Delayed && overlaps(period))
-}
-
-/// Whether the clients were blocked at this time. One whose deadline passes then gives up without reading its answer.
-fn was_stalled_at(context: &Context<'_>, t_ns: u64) -> bool {
-    context.evidence.notes().any(|(at, note)| match note {
-        Note::Stall(stall) => (stall.from_ns..=context.evidence.record(at).t_ns).contains(&t_ns),
-        _ => false,
-    })
 }
 
 /// Whether the answer is an error of the product, whose codes are in lower case. Errors of the transport are not clear.
