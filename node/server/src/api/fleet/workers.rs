@@ -8,6 +8,7 @@ use hodei_proto::v1::{
     UnregisterWorkerResponse, UpdateWorkerStatusRequest, UpdateWorkerStatusResponse, WorkerMessage,
 };
 use hodei_state::{
+    State,
     command::Command,
     ids::{Caller, WorkerId},
     registry::SessionRef,
@@ -43,9 +44,10 @@ impl Workers {
     pub async fn register(&self, call: Call, request: RegisterRequest) -> Result<RegisterResponse, Status> {
         let worker = worker(call.caller)?;
         let open = self.gateway.handle.inspect(|state| from_proto::session(state, request, worker))?;
-        let never_started = match open.previous {
-            Some(_) => call.view(&self.gateway.handle, false).await?.state.decline_never_started(&open),
-            None => Vec::new(),
+        let never_started = if open.previous.is_none() || self.gateway.handle.inspect(State::open_session_declines) {
+            Vec::new()
+        } else {
+            call.view(&self.gateway.handle, false).await?.state.decline_never_started(&open)
         };
 
         hodei_state::failpoint!("session::before-open");

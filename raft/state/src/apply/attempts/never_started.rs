@@ -17,11 +17,17 @@ const ATOMIC_LEVEL: u32 = 8;
 pub(super) const REASON: &str = "its agent was killed before it got the job";
 
 impl State {
+    /// Whether `OpenSession` itself declines the attempts that its agent never got.
+    #[must_use]
+    pub fn open_session_declines(&self) -> bool {
+        self.feature_level() >= ATOMIC_LEVEL
+    }
+
     /// The declines that a node must propose because `open` does not include them at this feature level. Propose them
     /// after the new session is open, so that no job returns to the killed agent. If they are lost, the leases expire.
     #[must_use]
     pub fn decline_never_started(&self, open: &OpenSession) -> Vec<Command> {
-        if self.feature_level() >= ATOMIC_LEVEL {
+        if self.open_session_declines() {
             return Vec::new();
         }
 
@@ -31,7 +37,7 @@ impl State {
 
     /// The attempts that `open` itself declines. Call this before the worker's row gets the new session.
     pub(super) fn declined_by(&self, open: &OpenSession) -> Vec<(AttemptRef, SessionRef)> {
-        if self.feature_level() >= ATOMIC_LEVEL { self.never_started(open) } else { Vec::new() }
+        if self.open_session_declines() { self.never_started(open) } else { Vec::new() }
     }
 
     /// The previous session's attempts that never had a process, each with that session. By naming the previous
