@@ -2,13 +2,14 @@
 
 pub mod load;
 pub mod task;
+mod transport;
 
 use std::{
     collections::HashMap,
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
@@ -16,6 +17,7 @@ use std::{
 
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
+use self::transport::Transport;
 use crate::{
     Client,
     history::{Capacity, DRIVER, EventPosition, History, Note, Violation},
@@ -76,6 +78,8 @@ struct Inner {
     history: History,
     endpoints: Mutex<Vec<NodeEndpoint>>,
     clients: Mutex<HashMap<(SocketAddr, u32), Client>>,
+    /// If absent, connections run in the caller's runtime.
+    transport: OnceLock<Transport>,
     /// The directory of the identity that clients use.
     identity: PathBuf,
     witnesses: Witnesses,
@@ -108,6 +112,7 @@ impl RunContext {
             history: History::default(),
             endpoints: Mutex::default(),
             clients: Mutex::default(),
+            transport: OnceLock::new(),
             identity,
             witnesses,
             seed,
@@ -260,6 +265,19 @@ impl RunContext {
             && stream_positions.values().all(|position| stream_positions.values().next() == Some(position))
     }
 
+    /// Gives all later connections a thread of their own, in the caller's network namespace. They then receive answers
+    /// while a fault blocks the caller's thread.
+    pub fn start_transport(&self) {
+        self.inner.transport.get_or_init(Transport::start);
+    }
+
+    fn connect<T>(&self, connect: impl FnOnce() -> T) -> T {
+        match self.inner.transport.get() {
+            Some(transport) => transport.adopt(connect),
+            None => connect(),
+        }
+    }
+
     /// A client for a node. Clients share up to 16 connections to each node, and `lane` chooses one of them.
     ///
     /// # Panics
@@ -274,7 +292,15 @@ impl RunContext {
     /// # Panics
     /// If the identity cannot be used.
     pub fn new_client(&self, endpoint: NodeEndpoint) -> Client {
-        Client::new(endpoint.address, &self.inner.identity).expect("the identity is usable")
+        self.connect(|| Client::new(endpoint.address, &self.inner.identity)).expect("the identity is usable")
+    }
+
+    /// A client with a connection of its own and another identity. The last three arguments are PEM.
+    ///
+    /// # Panics
+    /// If the identity cannot be used.
+    pub fn client_with_identity(&self, endpoint: NodeEndpoint, ca: &str, certificate: &str, key: &str) -> Client {
+        self.connect(|| Client::with_identity(endpoint.address, ca, certificate, key)).expect("the identity is usable")
     }
 
     /// The directory of the identity that clients use.
@@ -287,7 +313,8 @@ impl RunContext {
     /// # Panics
     /// If the certificate of the cluster's CA is missing.
     pub fn client_without_identity(&self, endpoint: NodeEndpoint) -> Client {
-        Client::without_identity(endpoint.address, &self.inner.identity).expect("there is a CA to trust")
+        self.connect(|| Client::without_identity(endpoint.address, &self.inner.identity))
+            .expect("there is a CA to trust")
     }
 
     /// Allocates a process number for the history, and a random generator that is seeded for that process.

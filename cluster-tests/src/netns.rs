@@ -13,7 +13,7 @@ mod switch;
 
 use std::{
     fs::File,
-    io,
+    io::{self, Write as _},
     marker::PhantomData,
     net::Ipv4Addr,
     os::{
@@ -29,6 +29,7 @@ use std::{
 };
 
 use nix::sched::{CloneFlags, setns, unshare};
+use tempfile::NamedTempFile;
 
 pub use self::switch::{Direction, Link, Links};
 use self::switch::{Switch, tap};
@@ -111,9 +112,9 @@ impl Net {
         host.ip(&["link", "set", "lo", "up"]);
         host.ip(&["link", "set", DEVICE, "address", &hardware(host.number), "mtu", &MTU.to_string(), "up"]);
         host.change_address("add");
+        self.add_neighbours(host);
         for other in self.hosts.iter().chain([&self.here]).filter(|other| other.number != host.number) {
-            host.add_neighbour(other);
-            other.add_neighbour(host);
+            other.add_neighbours([host]);
         }
         self.switch.plug(host.number, device);
     }
@@ -185,9 +186,7 @@ impl Net {
     /// Adds permanent neighbour (ARP) entries for all other hosts. The kernel flushes them when a host loses its
     /// address.
     fn add_neighbours(&self, host: &Host) {
-        for other in self.hosts.iter().chain([&self.here]).filter(|other| other.number != host.number) {
-            host.add_neighbour(other);
-        }
+        host.add_neighbours(self.hosts.iter().chain([&self.here]).filter(|other| other.number != host.number));
     }
 
     pub fn here(&self) -> Host {
@@ -258,12 +257,17 @@ impl Host {
         run(&mut command);
     }
 
-    fn add_neighbour(&self, other: &Self) {
-        for subnet in SUBNETS {
-            let address = other.address_in(subnet).to_string();
+    /// Uses one process for all entries, because the run's clients wait meanwhile.
+    fn add_neighbours<'a>(&self, others: impl IntoIterator<Item = &'a Self>) {
+        let mut batch = NamedTempFile::new().expect("a temporary file");
+        for other in others {
             let hardware = hardware(other.number);
-            self.ip(&["neighbour", "replace", &address, "lladdr", &hardware, "nud", "permanent", "dev", DEVICE]);
+            for address in SUBNETS.map(|subnet| other.address_in(subnet)) {
+                writeln!(batch, "neighbour replace {address} lladdr {hardware} nud permanent dev {DEVICE}")
+                    .expect("a temporary file can be written");
+            }
         }
+        self.ip(&["-batch", &batch.path().to_string_lossy()]);
     }
 
     fn ip(&self, args: &[&str]) {

@@ -131,6 +131,7 @@ impl World {
         let program = binaries::locate("witness").display().to_string();
         let witnesses = Witnesses { program, dir: marks.display().to_string() };
         let context = RunContext::new(setup.seed, cluster.admin(), witnesses, offered);
+        context.start_transport();
 
         let mut world = Self {
             cluster,

@@ -128,7 +128,7 @@ pub async fn try_again(context: &RunContext, proc: u32, removed: &mut [Agent]) {
 /// Uses the identity of a removed node to read a log at every node. All nodes must know of the removal by then.
 pub async fn try_as_node(context: &RunContext, proc: u32, id: u64, [ca, certificate, key]: &[String; 3]) {
     for endpoint in context.endpoints() {
-        let client = Client::with_identity(endpoint.address, ca, certificate, key).expect("the identity is usable");
+        let client = context.client_with_identity(endpoint, ca, certificate, key);
         let call = Call { rpc: "PeerService/PullLog".to_owned() };
         let open = context.history().invoke(proc, endpoint.id, &format!("node/{id}"), Request::Call(call));
         let request =
@@ -198,8 +198,9 @@ impl Agent {
     ) -> Result<(), Status> {
         let call = Call { rpc: rpc_name(AgentRequest::Register).to_owned() };
         let open = context.history().invoke(proc, endpoint.id, &self.key, Request::Call(call));
-        let answer =
-            within(self.client_at(endpoint).register(RunContext::ask(wish))).await.map(tonic::Response::into_inner);
+        let answer = within(self.client_at(context, endpoint).register(RunContext::ask(wish)))
+            .await
+            .map(tonic::Response::into_inner);
         open.answer(&answer, |done| (Reply::Call, done.position));
         answer.map(drop)
     }
@@ -222,7 +223,7 @@ impl Agent {
             self.session = Uuid::now_v7().to_string();
         }
 
-        let mut client = self.client_at(endpoint);
+        let mut client = self.client_at(context, endpoint);
         match request_kind {
             AgentRequest::Register | AgentRequest::RegisterAnew => {
                 let call = client.register(RunContext::ask(registration(&self.session)));
@@ -260,12 +261,13 @@ impl Agent {
     }
 
     /// A client with the agent's identity. Its connection stays open after the agent's removal.
-    pub(super) fn client_at(&mut self, endpoint: NodeEndpoint) -> WorkerAgentServiceClient<Channel> {
+    pub(super) fn client_at(
+        &mut self,
+        context: &RunContext,
+        endpoint: NodeEndpoint,
+    ) -> WorkerAgentServiceClient<Channel> {
         let Self { ca, certificate, party, .. } = self;
-        let connect = || {
-            Client::with_identity(endpoint.address, &*ca, &*certificate, &party.key)
-                .expect("what was given is an identity")
-        };
+        let connect = || context.client_with_identity(endpoint, ca, certificate, &party.key);
         WorkerAgentServiceClient::new(self.connections.entry(endpoint.address).or_insert_with(connect).channel())
     }
 }

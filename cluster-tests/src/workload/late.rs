@@ -324,7 +324,7 @@ impl ManualAgent {
         let _ = outbound.try_send(WorkerMessage { kind: Some(WorkerKind::Attach(attach)) });
         let heartbeat_timer = interval(HEARTBEAT_INTERVAL);
         let last_message = Instant::now();
-        let mut client = self.agent.client_at(endpoint);
+        let mut client = self.agent.client_at(context, endpoint);
         let inbound = within(client.worker_stream(ReceiverStream::new(receiver))).await?.into_inner();
         let mut connection = Connection { endpoint, outbound, inbound, heartbeat_timer, last_message };
 

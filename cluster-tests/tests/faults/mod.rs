@@ -3,3 +3,4 @@
 mod checkers;
 mod lasting;
 mod runs;
+mod transport;
