@@ -3,7 +3,7 @@
 //! longer referenced.
 
 use hodei_state::{
-    IDEMPOTENCY_KEY_TTL_MS, MAX_ALL_ENTRIES, MAX_REMOVALS, State,
+    MAX_ALL_ENTRIES, MAX_REMOVALS, State,
     command::Command,
     extensions::Extensions,
     ids::{JobId, Millis, PipelineId},
@@ -170,7 +170,7 @@ fn oldest_pipeline(state: &State) -> Option<(Millis, PipelineId)> {
 fn oldest_empty_pipeline(state: &State, now: Millis) -> Option<(Millis, PipelineId)> {
     let &(_, at, id) = state.indexes().finished_pipelines.range((true, Millis(0), PipelineId(0))..).next()?;
     let is_tombstone = state.pipeline_row(id).is_some_and(Pipeline::is_tombstone);
-    (!is_tombstone || at.plus(IDEMPOTENCY_KEY_TTL_MS) <= now).then_some((at, id))
+    (!is_tombstone || state.pipeline_key_expiry(at) <= now).then_some((at, id))
 }
 
 pub(super) fn remove_pipeline(id: PipelineId) -> Command {

@@ -1,10 +1,7 @@
 //! Commands for pipelines: their creation, admission and removal.
 
 use crate::{
-    apply::{
-        Context, MAX_REMOVALS, Result,
-        queue::jobs::{IDEMPOTENCY_KEY_TTL_MS, KEYS_LEVEL},
-    },
+    apply::{Context, MAX_REMOVALS, Result, queue::jobs::KEYS_LEVEL},
     command::{CreatePipeline, validate},
     format::{extensions::Extensions, invalid::check},
     model::{
@@ -229,7 +226,7 @@ impl State {
 
     /// Whether the row of a removed pipeline stays, so that its idempotency key cannot create a second pipeline.
     fn keeps_key(&self, pipeline: &Pipeline) -> bool {
-        let until = pipeline.removed_at.unwrap_or(self.stamp()).plus(IDEMPOTENCY_KEY_TTL_MS);
+        let until = self.pipeline_key_expiry(pipeline.removed_at.unwrap_or(self.stamp()));
         pipeline.idempotency_key.is_some()
             && self.feature_level() >= KEYS_LEVEL
             && self.pipelines.len() <= MAX_PIPELINES / 2

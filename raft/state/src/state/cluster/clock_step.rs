@@ -2,17 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use crate::IDEMPOTENCY_KEY_TTL_MS;
 use crate::model::{
     ids::{JobId, Millis, TokenId},
     job::Job,
     pipeline::JobOptions,
     provider::ProvisionedWorker,
-    registry::{Token, Worker},
+    registry::{Token, Tombstone, Worker},
 };
 use crate::state::{State, rows::Meta};
 
 /// The latest time to which the cluster's clock may jump. It keeps the shifted timers from overflowing.
 const MAX_STEP_TARGET: Millis = Millis(1 << 53);
+/// From this feature level on, a step does not shorten the time for which a repeated submission is recognised.
+const TOMBSTONE_TIMER_LEVEL: u32 = 8;
 
 impl State {
     /// The sum of all forward jumps of the cluster's clock, in milliseconds ([`crate::clock_step`]).
@@ -32,6 +35,13 @@ impl State {
         Some(self.as_timer(self.cluster()?.recovered_at?))
     }
 
+    /// When the idempotency key of a pipeline that was removed at `removed_at` expires.
+    pub fn pipeline_key_expiry(&self, removed_at: Millis) -> Millis {
+        let is_timer = self.feature_level() >= TOMBSTONE_TIMER_LEVEL;
+        let since = if is_timer { self.as_timer(removed_at) } else { removed_at };
+        since.plus(IDEMPOTENCY_KEY_TTL_MS)
+    }
+
     /// Moves the stamp forward to `target`, and all timers with it. Returns `false` if the stamp was not behind. Costs
     /// O(timers).
     pub(crate) fn step_clock(&mut self, target: Millis) -> bool {
@@ -48,6 +58,9 @@ impl State {
         self.shift_workers(step_ms);
         self.shift_provisioning(step_ms);
         self.shift_usage(step_ms);
+        if self.feature_level() >= TOMBSTONE_TIMER_LEVEL {
+            self.shift_tombstones(step_ms);
+        }
 
         let mut steps = self.clock_steps.get(&()).cloned().unwrap_or_default();
         steps.record(from, step_ms);
@@ -127,6 +140,14 @@ impl State {
             // Bypass `put_worker`, which would restore the unshifted `SILENT_SINCE` from the old row.
             self.indexes.set_worker(Some(old), &worker);
             self.workers.put(worker.id, worker, &mut self.dirty);
+        }
+    }
+
+    fn shift_tombstones(&mut self, step_ms: u64) {
+        // Writing the rows fills this index again, with the shifted times.
+        self.indexes.tombstones.clear();
+        for (job, old) in self.tombstones.clone().iter() {
+            self.put_tombstone(*job, Tombstone { until: old.until.plus(step_ms), ..old.clone() });
         }
     }
 
