@@ -5,6 +5,7 @@ use crate::model::{
     checkpoint::{Checkpoint, CheckpointOptions, Checkpoints, Resume},
     files::Bundle,
     ids::{AttemptRef, JobId},
+    job::Attempt,
 };
 use crate::state::{State, index::BundleUse};
 
@@ -102,13 +103,17 @@ impl State {
         row.error.as_deref().filter(|_| reporting_attempt == newest_attempt)
     }
 
-    /// The running jobs whose saves have failed for a whole interval.
+    /// The running jobs whose saves have failed for a whole interval. Nodes ask every few seconds, so jobs without
+    /// checkpoints are not read.
     pub fn jobs_with_failing_saves(&self) -> impl Iterator<Item = JobId> {
-        let is_failing = |job: &JobId| {
-            let has_lasted = self.checkpoint_row(*job).is_some_and(|row| row.extensions.has(Checkpoints::FAILING));
-            has_lasted && self.checkpoint_writer(*job) == *job && self.checkpoint_error(*job).is_some()
-        };
-        self.all_live_attempts().map(|attempt| attempt.id.job).filter(is_failing)
+        let writer = |&(owner, number): &(JobId, u32)| self.array(owner).map_or(owner, |_| task_id(owner, number));
+        let newest_attempt = |job: JobId| self.attempt(job, self.job(job)?.attempt);
+
+        let failing = self.checkpoints.iter().filter(|(_, row)| row.extensions.has(Checkpoints::FAILING));
+        failing
+            .map(move |(key, _)| writer(key))
+            .filter(move |job| newest_attempt(*job).is_some_and(Attempt::is_live))
+            .filter(|job| self.checkpoint_error(*job).is_some())
     }
 
     /// The disk space for restoring the largest checkpoint of a job, or of any task of an array, in bytes.
