@@ -81,7 +81,7 @@ need_venv() {
 # Debian's Rust is too old.
 need_rust() {
   [[ -f $HOME/.cargo/env ]] && ! command -v cargo > /dev/null && . "$HOME/.cargo/env"
-  command -v cargo > /dev/null || die "cargo is missing: install Rust 1.95 or newer with rustup"
+  command -v cargo > /dev/null || die "cargo is missing: install Rust 1.100 or newer with rustup"
   command -v cc > /dev/null || install_packages gcc libc6-dev
 }
 

@@ -24,7 +24,7 @@ jobs:
     container:
       # The `rust-version` of Cargo.toml on Debian 12, whose programs run with glibc 2.34. Do not choose an older system: before
       # 2.34, a static program loads shared libraries to resolve host names, so the agent would not work in every image.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v5

@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 30
     env:
       # The `rust-version` of Cargo.toml. A newer clippy has more lints.
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@v5
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt

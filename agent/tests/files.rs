@@ -20,7 +20,7 @@ use hodei_proto::v1::{
     Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, RunJob, SmallBundle,
     Spread, UploadOutputs, node_message::Kind,
 };
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tonic::Status;
 
 use crate::{

@@ -3,12 +3,14 @@
 use std::{
     collections::BTreeSet,
     env, fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Mutex, PoisonError},
 };
 
-/// The path of the binary `name`: in `HODEI_BIN_DIR` if that is set, otherwise beside the running test binary, where
-/// cargo puts the workspace's binaries.
+use hodei_test_support::programs;
+
+/// The path of the binary `name`: in `HODEI_BIN_DIR` if that is set, otherwise where cargo puts
+/// the workspace's binaries.
 ///
 /// # Panics
 /// If the binary is missing. The message says how to build it.
@@ -21,7 +23,7 @@ pub fn locate(name: &str) -> PathBuf {
 /// # Errors
 /// If the binary is missing. The text says how to build it.
 pub fn find(name: &str) -> Result<PathBuf, String> {
-    let dir = env::var_os("HODEI_BIN_DIR").map_or_else(target_dir, PathBuf::from);
+    let dir = env::var_os("HODEI_BIN_DIR").map_or_else(programs::directory, PathBuf::from);
     let path = dir.join(name);
     if path.is_file() { Ok(path) } else { Err(format!("{} is missing: {BUILD_HINT}", path.display())) }
 }
@@ -53,16 +55,4 @@ pub fn find_with_failpoints(name: &str) -> Result<PathBuf, String> {
         checked.insert(path.clone());
     }
     Ok(path)
-}
-
-/// `target/<profile>` of the running binary. The binary is in that directory or in `deps/` below it.
-fn target_dir() -> PathBuf {
-    let exe = env::current_exe().expect("a running process has an executable");
-    let dir = exe.parent().expect("an executable lies in a directory");
-    match dir.file_name() {
-        Some(name) if name == "deps" => {
-            dir.parent().map(Path::to_path_buf).expect("deps/ lies in the target directory")
-        }
-        _ => dir.to_path_buf(),
-    }
 }

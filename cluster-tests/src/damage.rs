@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path};
 
 pub use hodei_damage::How;
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 
 /// How many random offsets are tried until one changes the file.
 const MAX_TRIES: u32 = 100;

@@ -116,7 +116,7 @@ impl DockerCluster {
         command.envs(node.failpoints.iter().flat_map(Failpoints::environment));
 
         node.starts += 1;
-        let name = node.data.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
+        let name = node.data.file_name().map_or_default(|name| name.to_string_lossy());
         let process = node.process.insert(Proc::spawn(&format!("{name}.{}", node.starts), &mut command, dir));
         process.ready(START_TIMEOUT).await;
     }

@@ -24,7 +24,7 @@ impl Failpoints {
     /// The environment variables for the process. They also keep the process's logs small, so that snapshots and new
     /// segments come every few seconds. Failpoints that are set for this test process apply as well.
     pub fn environment(&self) -> [(&'static str, String); 3] {
-        let inherited = env::var("FAILPOINTS").map(|inherited| format!("{inherited};")).unwrap_or_default();
+        let inherited = env::var("FAILPOINTS").map_or_default(|inherited| format!("{inherited};"));
         [
             ("FAILPOINTS", format!("{inherited}tune::small-logs=return")),
             ("FAILPOINTS_FILE", self.orders.display().to_string()),

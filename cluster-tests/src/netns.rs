@@ -299,7 +299,7 @@ fn run(command: &mut Command) {
 #[cfg(test)]
 mod tests {
     use std::{
-        io::{Read as _, Write as _},
+        io::Read as _,
         net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
         time::{Duration, Instant},
     };

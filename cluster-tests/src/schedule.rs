@@ -2,7 +2,7 @@
 //! run can be repeated.
 
 use rand::{
-    Rng as _, SeedableRng as _,
+    RngExt as _, SeedableRng as _,
     rngs::SmallRng,
     seq::{IteratorRandom as _, SliceRandom as _},
 };

@@ -127,7 +127,7 @@ impl World {
         fs::create_dir(&marks).expect("a directory can be made");
         // Copy the administrator's identity, because the first node's disk may lose its power or be wiped.
         cluster.keep_admin(&dir.path().join("admin"));
-        let offered = cluster.agents.first().map(|agent| agent.capacity).unwrap_or_default();
+        let offered = cluster.agents.first().map_or_default(|agent| agent.capacity);
         let program = binaries::locate("witness").display().to_string();
         let witnesses = Witnesses { program, dir: marks.display().to_string() };
         let context = RunContext::new(setup.seed, cluster.admin(), witnesses, offered);

@@ -120,7 +120,7 @@ need_npm() {
   if ! cmp -s "$1/package.json" "$1/node_modules/installed.json"; then
     say "installing $1/package.json"
     # Debian 12 has Node.js 18, which is too old.
-    (($(node -p 'process.versions.node.split(".")[0]') >= 20)) || install+=("$node@24")
+    (($(node -p 'process.versions.node.split(".")[0]') >= 26)) || install+=("$node@26")
     "${install[@]}"
     cp "$1/package.json" "$1/node_modules/installed.json"
   fi

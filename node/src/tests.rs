@@ -29,7 +29,7 @@ fn the_command_tree_is_consistent() {
 #[test]
 fn the_help_of_each_command_has_an_example_of_it() {
     fn check(command: &clap::Command, path: &str) {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let help = command.get_after_help().map_or_default(ToString::to_string);
         assert!(command.has_subcommands() || help.contains(path), "{path}: {help}");
         command.get_subcommands().for_each(|sub| check(sub, &format!("{path} {}", sub.get_name())));
     }

@@ -96,7 +96,8 @@ run_scripts() {
 lint_cargo() {
   if [[ -d $target/debug && ! -d $target/lints ]]; then
     mkdir -p "$target/lints/debug"
-    (cd "$target/debug" && cp --archive --parents .fingerprint build deps/*.{d,rlib,rmeta,so} ../lints/debug) || rm -rf "$target/lints"
+    tar -c -C "$target/debug" --format posix --exclude 'build/hodei-*' --exclude build/cluster-tests build |
+      tar -x -C "$target/lints/debug" || rm -rf "$target/lints"
   fi
   CARGO_TARGET_DIR=$target/lints cargo "$@"
 }

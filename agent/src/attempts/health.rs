@@ -6,7 +6,7 @@
 //! A job is excused in this way only once, because it may be what breaks its workers. Its later attempts start directly
 //! after a passed check, so their failures are its own.
 
-use std::{convert::Infallible, io, process::Stdio, time::Duration};
+use std::{io, process::Stdio, time::Duration};
 
 use hodei_proto::v1::{JobResult, Reason};
 use nix::{
@@ -54,7 +54,7 @@ impl HealthCheck {
     }
 
     /// Runs checks until the future is dropped, which kills the current one.
-    pub async fn run(&self) -> Infallible {
+    pub async fn run(&self) -> ! {
         let mut runner = Runner { command: &self.command, timeout: CHECK_TIMEOUT, timed_out: None };
         let mut was_healthy = true;
         loop {
@@ -141,7 +141,7 @@ impl Runner<'_> {
             Ok(Ok(status)) => Err(output.last_line().unwrap_or_else(|| status.to_string())),
             Ok(Err(error)) => Err(format!("cannot wait for sh: {error}")),
             Err(_) => {
-                let line = output.last_line().map(|line| format!(": {line}")).unwrap_or_default();
+                let line = output.last_line().map_or_default(|line| format!(": {line}"));
                 self.timed_out = Some(output);
                 Err(format!("timed out after {} s{line}", self.timeout.as_secs()))
             }

@@ -10,7 +10,7 @@
 //! A job reaches another machine of its gang only through its own agent, and a node relays only for the agent of a live
 //! attempt in that round. So `srun` needs no identity.
 
-use std::{convert::Infallible, io, time::Duration};
+use std::{io, time::Duration};
 
 use futures::StreamExt as _;
 use hodei_common::retry::Backoff;
@@ -32,7 +32,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Keeps the attempt's main process connected to rank 0 of its gang, until the caller drops the future.
-pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> Infallible {
+pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> ! {
     let mut tries = nodes.retry_state(attempt);
     let mut backoff = RETRY_BACKOFF;
     loop {
@@ -42,7 +42,7 @@ pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> Infallible {
             // This attempt or that of rank 0 has ended, so stop reconnecting.
             Err(status) if status.code() == Code::FailedPrecondition => {
                 send(&mut member, TerminalInput { kind: Some(Kind::EndOfInput(true)) }).await;
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             Err(status) => {
                 tracing::debug!(%status, "cannot reach rank 0");

@@ -4,7 +4,6 @@
 //! because reading another process's memory map may block.
 
 use std::{
-    convert::Infallible,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -30,7 +29,7 @@ const CPU_WINDOW: Duration = Duration::from_millis(300);
 const GPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Samples the GPUs of the attempts that have some.
-pub async fn sample_gpus(roster: &Roster) -> Infallible {
+pub async fn sample_gpus(roster: &Roster) -> ! {
     loop {
         sleep(GPU_SAMPLE_INTERVAL).await;
         let mut attempts = roster.running();
@@ -50,7 +49,7 @@ pub async fn sample_gpus(roster: &Roster) -> Infallible {
 }
 
 /// Samples the CPU time and the memory of all running attempts.
-pub async fn sample_processes(roster: &Roster) -> Infallible {
+pub async fn sample_processes(roster: &Roster) -> ! {
     let mut interval = SAMPLE_INTERVAL;
     loop {
         sleep(interval).await;
@@ -63,7 +62,7 @@ pub async fn sample_processes(roster: &Roster) -> Infallible {
 /// Samples all attempts, and returns the CPU time spent. Wall-clock time would overstate the cost when jobs keep all
 /// cores busy.
 fn sample_all(attempts: &[Arc<Attempt>]) -> Duration {
-    let cpu_time = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default();
+    let cpu_time = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or_default(Duration::from);
     let before = cpu_time();
     for attempt in attempts {
         sample(attempt);

@@ -175,7 +175,7 @@ impl ShortageMonitor {
 
         let failed = state.failed.as_ref().filter(|(_, at)| at.elapsed() < START_FAILURE_BACKOFF);
         if state.text.is_empty() {
-            return failed.map(|(reason, _)| reason.clone()).unwrap_or_default();
+            return failed.map_or_default(|(reason, _)| reason.clone());
         }
         state.text.clone() + state.largest.as_ref().map_or("", |(text, _)| text)
     }

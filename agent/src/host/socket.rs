@@ -79,9 +79,7 @@ impl Socket {
 
     /// The next connection, if one is waiting.
     pub fn accept(&self) -> io::Result<Self> {
-        let raw = accept4(self.0.as_raw_fd(), flags())?;
-        // SAFETY: the descriptor is new and has no other owner.
-        Ok(Self(unsafe { OwnedFd::from_raw_fd(raw) }))
+        Ok(Self(accept4(&self.0, flags())?))
     }
 
     /// The credentials that the peer had when it started listening.

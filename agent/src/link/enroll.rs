@@ -9,7 +9,7 @@ use std::{error::Error as _, fs, path::Path, time::Duration};
 use hodei_common::{pem::generate_key, request, retry::Backoff, role::Role, token::Token, verify::CaMismatch};
 use hodei_proto::v1::{EnrollRequest, EnrollResponse};
 use prost::Message as _;
-use rand::RngCore as _;
+use rand::Rng as _;
 use rcgen::KeyPair;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hodei_common::retry::{Backoff, Rotation};
 use hodei_proto::v1::Spread;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);

@@ -87,7 +87,7 @@ impl Progress {
         }
         file.read_exact_at(&mut bytes[..written], 0)?;
 
-        let mut words = bytes.chunks_exact(8).map(|word| word.try_into().map_or(0, u64::from_le_bytes));
+        let mut words = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let mut next = || words.next().unwrap_or_default();
         let mut progress = Self {
             last_sequence: next(),

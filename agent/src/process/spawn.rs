@@ -23,7 +23,6 @@
 pub mod helper;
 
 use std::{
-    convert::Infallible,
     ffi::{CString, OsStr, c_char, c_int, c_long},
     fs::File,
     io::{self, Read as _},
@@ -372,7 +371,7 @@ impl ChildSetup<'_> {
     }
 
     /// Sets up the child and executes the program. Returns only on failure, with `errno` set.
-    fn exec(&self, procs_file: Option<RawFd>, handlers: SignalHandlers) -> Result<Infallible, FailedStep> {
+    fn exec(&self, procs_file: Option<RawFd>, handlers: SignalHandlers) -> Result<!, FailedStep> {
         self.die_with_watchdog()?;
 
         // SAFETY: these are only system calls. Their arguments are integers, or pointers to NUL-terminated strings and

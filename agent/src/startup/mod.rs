@@ -226,7 +226,7 @@ async fn load_or_enroll(config: &Config, dir: &Arc<DataDir>, servers: &[String])
             .map_err(|error| FatalError::bad_input(format!("{}: {error}", pki.display())))?;
     }
 
-    let requested_id = config.worker_id.map(|id| id.to_string()).unwrap_or_default();
+    let requested_id = config.worker_id.map_or_default(|id| id.to_string());
     let identity = enroll::enroll(&dir.pki(), token, servers, &requested_id).await?;
     dir.set_worker(Some(&identity.worker_id))?;
     Ok(identity)

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     fs,
     sync::{
         Arc,
@@ -222,7 +221,7 @@ async fn run_session<D: Dial>(
     ended.map(|_| ())
 }
 
-async fn check_health(health_check: Option<&HealthCheck>) -> Infallible {
+async fn check_health(health_check: Option<&HealthCheck>) -> ! {
     match health_check {
         Some(health_check) => health_check.run().await,
         None => std::future::pending().await,
@@ -230,7 +229,7 @@ async fn check_health(health_check: Option<&HealthCheck>) -> Infallible {
 }
 
 /// Periodically updates the mirrors of `/etc` that the jobs of generated accounts see.
-async fn refresh_mirrors(settings: &Arc<JobSettings>) -> Infallible {
+async fn refresh_mirrors(settings: &Arc<JobSettings>) -> ! {
     loop {
         let settings = Arc::clone(settings);
         blocking(move || {
@@ -276,7 +275,7 @@ fn resume_attempts(shared: &Arc<Shared>, recovered: Recovered) {
 }
 
 /// Passes each scan of the GPUs to the roster.
-async fn follow_gpus(shared: &Shared) -> Infallible {
+async fn follow_gpus(shared: &Shared) -> ! {
     let mut scans = shared.gpus.clone();
     while scans.changed().await.is_ok() {
         let scan = scans.borrow_and_update().clone();
@@ -405,8 +404,8 @@ async fn worker_labels(options: &Options, cgroups: Option<&CgroupRoot>, limiter:
     let isolate = if options.isolates { "true" } else { "" };
 
     let accounts = (!options.isolates).then(|| options.accounts.clone());
-    let users = accounts.as_ref().map(|accounts| accounts.names().join(",")).unwrap_or_default();
-    let uids = blocking(move || accounts.as_ref().map(Accounts::uids).unwrap_or_default()).await;
+    let users = accounts.as_ref().map_or_default(|accounts| accounts.names().join(","));
+    let uids = blocking(move || accounts.as_ref().map_or_default(Accounts::uids)).await;
     let uids = uids.iter().take(MAX_UIDS).map(u32::to_string).collect::<Vec<_>>().join(",");
 
     // The scheduler trusts `ISOLATE`, so `--label` must not set it.
@@ -458,6 +457,6 @@ fn registration(
         boot_id: procfs::boot_id(),
         adopted: recovered.adopted.clone(),
         dead: recovered.dead.clone(),
-        previous_session_id: previous.map(|id| id.to_string()).unwrap_or_default(),
+        previous_session_id: previous.map_or_default(|id| id.to_string()),
     }
 }

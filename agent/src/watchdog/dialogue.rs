@@ -164,7 +164,7 @@ impl Dialogue {
 
     /// Builds the [`JobEnd`] of an attempt whose processes are frozen.
     pub fn end_frozen(&mut self, tree: &ProcessTree) -> JobEnd {
-        let usage = self.freezer.as_ref().map(Freezer::usage).unwrap_or_default().plus(tree.orphan_usage());
+        let usage = self.freezer.as_ref().map_or_default(Freezer::usage).plus(tree.orphan_usage());
         let mut end = JobEnd { usage, ..JobEnd::default() };
         self.adjust_end(&mut end);
 

@@ -126,7 +126,7 @@ impl Freezer {
     /// The resource usage of the frozen processes since their start, including the children that they have reaped.
     pub fn usage(&self) -> Usage {
         let usage_of = |pid: &Pid| {
-            let [user_ms, system_ms] = Stat::of(pid).map(|stat| stat.cpu_ms()).unwrap_or_default();
+            let [user_ms, system_ms] = Stat::of(pid).map_or_default(|stat| stat.cpu_ms());
             Usage { user_ms, system_ms, peak_memory_kib: procfs::peak_memory_kib(*pid).unwrap_or(0) }
         };
         self.members.iter().map(usage_of).fold(Usage::default(), Usage::plus)

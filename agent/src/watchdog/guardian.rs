@@ -72,7 +72,6 @@ const LAST_STARTED: &str = "last-started";
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The entry point of the process that the agent starts. It forks into the guardian and the watchdog.
-#[must_use]
 pub fn main() -> ExitCode {
     match fork_watchdog() {
         Ok(Role::Watchdog(inherited)) => run::main(inherited),

@@ -232,7 +232,7 @@ impl Engine {
     }
 
     fn name(&self) -> String {
-        self.dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+        self.dir.file_name().map_or_default(|name| name.to_string_lossy().into_owned())
     }
 
     fn log(&self) -> PathBuf {

@@ -216,7 +216,7 @@ impl Child {
             Outputs::None => {}
             Outputs::Uploaded(digest) => result.outputs = digest,
             Outputs::WithResult(small) => {
-                result.outputs = small.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default();
+                result.outputs = small.bundle.as_ref().map_or_default(|bundle| bundle.digest.clone());
                 result.bundle = Some(Box::new(small));
             }
         }

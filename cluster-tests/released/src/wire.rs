@@ -65,7 +65,7 @@ fn describe_field(field: &FieldDescriptorProto, message: &DescriptorProto) -> St
     // The compiler puts each `optional` field into a oneof of its own.
     let oneof = field.oneof_index.filter(|_| !field.proto3_optional());
     let oneof = oneof.and_then(|index| message.oneof_decl.get(usize::try_from(index).ok()?));
-    let within = oneof.map(|oneof| format!(" in oneof {}", oneof.name())).unwrap_or_default();
+    let within = oneof.map_or_default(|oneof| format!(" in oneof {}", oneof.name()));
     format!("{presence} {kind} {}{within}", field.name())
 }
 

@@ -35,7 +35,7 @@ pub fn start(context: &RunContext, filter: &str) {
 }
 
 fn machine() -> String {
-    Machine::current().map(|machine| machine.to_string()).unwrap_or_default()
+    Machine::current().map_or_default(|machine| machine.to_string())
 }
 
 fn is_error(about: &Metadata<'_>) -> bool {

@@ -67,7 +67,7 @@ pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
 }
 
 fn print_repeat_command(program: &Path, arguments: &[String]) {
-    let bugs = env::var("FAILPOINTS").map(|bugs| format!("FAILPOINTS='{bugs}' ")).unwrap_or_default();
+    let bugs = env::var("FAILPOINTS").map_or_default(|bugs| format!("FAILPOINTS='{bugs}' "));
     let arguments = arguments.join(" ");
     println!("  repeat it: {bugs}{} {arguments} --log hodei=info --history history.jsonl", program.display());
 }

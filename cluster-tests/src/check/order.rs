@@ -67,7 +67,7 @@ fn check_each_node(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
 
     for (node, reads) in reads {
-        check_reads_of_node(judge, &reads, polls.get(&node).map(Vec::as_slice).unwrap_or_default());
+        check_reads_of_node(judge, &reads, polls.get(&node).map_or_default(Vec::as_slice));
     }
 }
 

@@ -170,7 +170,7 @@ fn check_first_sightings(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[
     let mut seen: HashSet<&str> = HashSet::new();
     for (at, record) in evidence.records() {
         let Some(job) = observations::exists(record).filter(|job| seen.insert(job)) else { continue };
-        let ops = submits_by_job.get(job).map(Vec::as_slice).unwrap_or_default();
+        let ops = submits_by_job.get(job).map_or_default(Vec::as_slice);
         let mut earlier = ops.iter().filter(|op| op.from_ns < record.t_ns).peekable();
         // If no submission ever succeeded, `check_refused_submissions` reports the job.
         if earlier.peek().is_some() && earlier.all(|op| op.failed()) && !ops.iter().all(|op| op.failed()) {

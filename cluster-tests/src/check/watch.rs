@@ -57,7 +57,7 @@ fn check_streams(evidence: &Evidence, judge: &mut Judge<'_>, log: &EventLog<'_>,
 
     // Find the last event that was known early enough for every stream to deliver it before the history ended.
     let last_due = log.events.iter().rfind(|(_, received)| is_due(evidence.record(received.at).t_ns, end_ns));
-    let last_due = last_due.map(|(position, _)| *position).unwrap_or_default();
+    let last_due = last_due.map_or_default(|(position, _)| *position);
 
     let process = |subscription: &Subscription<'_>| evidence.record(subscription.at).proc;
     let last_subscriptions: HashMap<u32, RecordIndex> =

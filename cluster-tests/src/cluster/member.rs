@@ -122,7 +122,7 @@ impl Node {
     pub async fn stop(&mut self) {
         self.process().signal(Signal::SIGTERM);
         let status = self.process().exit(START_TIMEOUT).await;
-        let stderr = self.process.take().map(|process| process.stderr_text()).unwrap_or_default();
+        let stderr = self.process.take().map_or_default(|process| process.stderr_text());
         assert!(status.success(), "{} ended with {status}:\n{stderr}", self.name);
     }
 

@@ -1,6 +1,6 @@
 //! Faults of the wall clocks of nodes. The clocks jump by up to an hour and back. Monotonic clocks stay right.
 
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 
 use super::{
     active::{Active, fault_record},

@@ -2,7 +2,7 @@
 
 use std::{ops::RangeInclusive, sync::mpsc, thread, time::Duration};
 
-use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::SmallRng, seq::IndexedRandom as _};
 
 use super::{
     active::{Active, fault_record},

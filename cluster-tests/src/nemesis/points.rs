@@ -6,7 +6,7 @@ use std::{ops::RangeInclusive, sync::mpsc, thread, time::Duration};
 
 use hodei_proto::v1::{Command, JobSpec, Script, command};
 use nix::sys::signal::{Signal, kill};
-use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::SmallRng, seq::IndexedRandom as _};
 use uuid::Uuid;
 
 use super::{

@@ -16,7 +16,7 @@ use std::{
 
 use futures::{StreamExt as _, stream};
 use hodei_state::{array::task_id, dependencies::planned_job_id, ids::JobId};
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout};
@@ -445,6 +445,9 @@ fn files_in(dir: &Path, prefix: &str) -> BTreeMap<String, Vec<u8>> {
 
 /// The name, the size and the start of the digest of each file.
 fn summary(files: &BTreeMap<String, Vec<u8>>) -> String {
-    let one = |(name, bytes): (&String, &Vec<u8>)| format!("{name} {} {:.16x}", bytes.len(), Sha256::digest(bytes));
+    let one = |(name, bytes): (&String, &Vec<u8>)| {
+        let digest: String = Sha256::digest(bytes)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{name} {} {digest}", bytes.len())
+    };
     files.iter().map(one).collect::<Vec<_>>().join(", ")
 }

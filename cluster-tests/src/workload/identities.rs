@@ -12,7 +12,7 @@ use hodei_proto::v1::{
     UpdateWorkerStatusRequest, peer_service_client::PeerServiceClient, update_worker_status_request::Wish,
     worker_agent_service_client::WorkerAgentServiceClient,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tonic::{Status, transport::Channel};
 use uuid::Uuid;
 

@@ -6,7 +6,7 @@ use hodei_proto::v1::{
     self as wire, CancelJobRequest, Constraint, GetJobRequest, JobSelector, JobSpec, ListJobsRequest, ListJobsResponse,
     Position, QueueJobRequest,
 };
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -176,7 +176,7 @@ pub async fn get(
     let answer = match answer {
         // The error `NotFound` names no log position.
         Err(status) if status.code() == tonic::Code::NotFound => Ok((JobView::default(), None)),
-        answer => answer.map(|got| (got.job.as_ref().map(view).unwrap_or_default(), got.position)),
+        answer => answer.map(|got| (got.job.as_ref().map_or_default(view), got.position)),
     };
     open.answer(&answer, |(view, position)| (Reply::Get(view.clone()), *position));
     answer.map(|(view, _)| view)

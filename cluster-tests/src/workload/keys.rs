@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use rand::Rng as _;
+use rand::RngExt as _;
 use uuid::Uuid;
 
 use super::jobs::{self, patient};

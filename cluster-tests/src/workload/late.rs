@@ -13,7 +13,7 @@ use hodei_proto::v1::{
     Reason, RegisterRequest, WorkerHeartbeat, WorkerMessage, attempt_status::Phase, node_message::Kind,
     worker_message::Kind as WorkerKind,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     sync::mpsc,
     time::{Instant, Interval, interval, sleep, timeout, timeout_at},

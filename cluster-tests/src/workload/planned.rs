@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hodei_proto::v1::JobSpec;
-use rand::Rng as _;
+use rand::RngExt as _;
 use uuid::Uuid;
 
 use super::jobs;

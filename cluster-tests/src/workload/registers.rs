@@ -21,7 +21,7 @@ use std::{
 
 use futures::future::join_all;
 use hodei_client::{Client, pki::user_files::read_identity};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustls::ClientConfig;
 
 use self::register::{Kind, Register};

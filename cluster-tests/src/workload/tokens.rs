@@ -6,7 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use futures::future::join_all;
 use hodei_common::pem::generate_key;
 use hodei_proto::v1::{CreateTokenRequest, EnrollRequest, EnrollResponse, RevokeTokenRequest, Role, StatusRequest};
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use rcgen::{CertificateParams, PublicKeyData as _};
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until};
@@ -253,11 +253,7 @@ pub(super) async fn enroll(
 
 /// The identity that was given out: `role/id`.
 pub(super) fn identity(response: &EnrollResponse) -> String {
-    response
-        .identity
-        .as_ref()
-        .map(|identity| format!("{}/{}", role_name(identity.role()), identity.id))
-        .unwrap_or_default()
+    response.identity.as_ref().map_or_default(|identity| format!("{}/{}", role_name(identity.role()), identity.id))
 }
 
 /// The name of a role in tokens and identities. The protocol's name has a prefix and capital letters.

@@ -10,7 +10,7 @@ use hodei_proto::v1::{
     AttemptRef, BundleRange, Checkpoint, GetJobRequest, Job, JobFiles, JobSpec, ListJobsRequest, ReadBundlesRequest,
     file_service_client::FileServiceClient,
 };
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tonic::{Code, Status, transport::Channel};
 
 use super::jobs;

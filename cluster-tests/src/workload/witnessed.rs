@@ -9,7 +9,7 @@ use std::{
 use hodei_proto::v1::{
     AttemptLogEnd, JobSelector, JobSpec, LogBatch, LogEvent, Resources, SubscribeLogsRequest, log_event::Kind,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     task::{self, JoinSet},
     time::{Instant, sleep, timeout, timeout_at},

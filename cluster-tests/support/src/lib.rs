@@ -5,6 +5,7 @@
 pub mod batches;
 pub mod bundles;
 pub mod fixture;
+pub mod programs;
 pub mod random;
 pub mod sample;
 pub mod timing;

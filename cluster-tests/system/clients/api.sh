@@ -70,8 +70,8 @@ test_clients() {
   openapi-typescript "$document" --output "$to/openapi.d.ts" > "$work/made" 2>&1 \
     || die "$(cat "$work/made")"
   # It looks for the types of Node.js where it runs.
-  (cd "$to" && tsc --strict --skipLibCheck --target es2022 --module nodenext client.ts)
-  node "$to/client.js" http://127.0.0.1:8080 "$key"
+  (cd "$to" && tsc --strict --skipLibCheck --noEmit --target esnext --module nodenext client.ts)
+  node "$to/client.ts" http://127.0.0.1:8080 "$key"
   stop_api
 }
 

@@ -19,7 +19,8 @@ lint() {
   format --check || die "run $0 format"
   say "==> types"
   openapi-typescript docs/openapi.json --output "$tests/openapi.d.ts" > "$work/types.log"
-  tsc -p "$tests/tsconfig.json"
+  # The package `typescript` is version 5, which openapi-typescript needs.
+  "$tests/node_modules/typescript-7/bin/tsc" -p "$tests/tsconfig.json"
   say "==> lints"
   oxlint -c "$tests/.oxlintrc.json" node/dashboard/page
 }

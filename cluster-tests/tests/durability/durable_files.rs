@@ -16,7 +16,7 @@ use std::{
 use cluster_tests::{Cluster, wait};
 use hodei_damage::{FILES, How, Of, Shown, row};
 use nix::sys::signal::{Signal, kill};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two looks. Many files exist for a moment only.

@@ -14,7 +14,7 @@ use cluster_tests::{
     submitters::{Submitters, check_submissions},
     wait,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 

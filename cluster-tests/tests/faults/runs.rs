@@ -63,7 +63,7 @@ async fn sample(name: &str, classes: &[(Class, usize)]) {
     let fits = |kind: &Kind, class: Class| kind.class == class && kind.nodes <= 3 && is_sampled(kind);
     let chosen = classes.iter().flat_map(|&(class, count)| {
         let mut rng = SmallRng::seed_from_u64(seed() ^ class as u64);
-        nemesis::kinds().filter(|kind| fits(kind, class)).choose_multiple(&mut rng, count)
+        nemesis::kinds().filter(|kind| fits(kind, class)).sample(&mut rng, count)
     });
     let mut kinds: Vec<_> = chosen.collect();
     kinds.sort_by_key(|kind| kind.name);

@@ -14,7 +14,7 @@ use cluster_tests::{
     failpoints::Failpoints,
     wait,
 };
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::sleep;
 
 /// Where a node dies in a transfer.

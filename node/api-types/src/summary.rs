@@ -52,7 +52,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
         duration_ms: duration_ms(job, now_ms),
         checkpoint: checkpoint_text(job, now_ms).unwrap_or_default(),
         time_left_ms: (job.times_out_at_ms > 0).then(|| u64::try_from(job.times_out_at_ms - now_ms).unwrap_or(0)),
-        requested: job.spec.as_ref().map(|spec| requested_text(spec, job.task.is_some())).unwrap_or_default(),
+        requested: job.spec.as_ref().map_or_default(|spec| requested_text(spec, job.task.is_some())),
         used: live.as_ref().map(live_text).or_else(|| total.map(total_text)).unwrap_or_default(),
         live,
     }

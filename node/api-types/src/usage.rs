@@ -101,7 +101,7 @@ fn row(day: Option<Day>, name: String, used: &Charge) -> v1::UsageRow {
     // Convert milliseconds to hours with six decimal places: round to millionths of an hour, which are 3.6 ms each.
     let hours = |measure, unit: f64| (used.amounts.of(measure) as f64 / unit / 3.6).round() / 1e6;
     v1::UsageRow {
-        day: day.map(day_text).unwrap_or_default(),
+        day: day.map_or_default(day_text),
         name,
         core_hours: hours(Measure::Cpu, 1_000.0),
         gpu_hours: hours(Measure::Gpus, 1.0),

@@ -46,7 +46,7 @@ fn no_capacity_text(worker: &WorkerVerdict, time: FormatTime) -> String {
         return format!("reserved for job {jobs}");
     }
 
-    let free_by = time(worker.free_by_ms).map(|at| format!("; free by {at}")).unwrap_or_default();
+    let free_by = time(worker.free_by_ms).map_or_default(|at| format!("; free by {at}"));
     format!("busy with {jobs}: {}{free_by}", shortages_text(worker, "free"))
 }
 
@@ -87,7 +87,7 @@ pub fn losses_text(aside: &WorkerSetAside) -> String {
 
 pub fn pool_text(pool: &PoolVerdict, time: FormatTime) -> String {
     let failed = || {
-        let next = time(pool.next_try_at_ms).map(|at| format!("; next try {at}")).unwrap_or_default();
+        let next = time(pool.next_try_at_ms).map_or_default(|at| format!("; next try {at}"));
         format!("{}: {}{next}", pool.failure, pool.message)
     };
 

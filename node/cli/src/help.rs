@@ -206,7 +206,7 @@ fn group_commands(command: Command, groups: &[Group]) -> Command {
     for (heading, names) in groups {
         template += &format!("{header}{heading}:{header:#}\n");
         for sub in names.iter().filter_map(|name| command.find_subcommand(name)) {
-            let about = sub.get_about().map(StyledStr::to_string).unwrap_or_default();
+            let about = sub.get_about().map_or_default(StyledStr::to_string);
             let about = wrap(&about, about_width).join(&format!("\n{:indent$}", ""));
             template += &format!("  {literal}{:width$}{literal:#}  {about}\n", sub.get_name());
         }

@@ -277,7 +277,7 @@ pub fn printable(text: &str) -> String {
 
 /// The placeholder for the content of a `redacted` job, pipeline or schedule.
 pub fn private_text(team: Option<&str>) -> String {
-    format!("private to its owner{}", team.map(|team| format!(" and team {team}")).unwrap_or_default())
+    format!("private to its owner{}", team.map_or_default(|team| format!(" and team {team}")))
 }
 
 /// As [`label`] on a terminal. A pipe gets only the short id, which scripts expect.

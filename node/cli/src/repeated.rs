@@ -11,7 +11,7 @@ const FILE_OPTIONS: [&str; 3] = ["file", "entries", "each"];
 /// A warning for each such option that `words` has more than once. `matches` is the result of parsing them.
 pub fn warnings(command: &Command, matches: &ArgMatches, words: &[OsString]) -> Vec<String> {
     if let Some((name, matches)) = matches.subcommand() {
-        return command.find_subcommand(name).map(|command| warnings(command, matches, words)).unwrap_or_default();
+        return command.find_subcommand(name).map_or_default(|command| warnings(command, matches, words));
     }
 
     let keeps_last = command.get_arguments().filter(|option| matches!(option.get_action(), ArgAction::Set));

@@ -12,7 +12,7 @@ use hodei_api_types::error;
 use hodei_common::{base32, durable, pem::generate_key, request, token::Token, verify::NodeVerifier};
 use hodei_proto::v1::{EnrollRequest, EnrollResponse};
 use hodei_state::{FEATURE_LEVEL, level::FIRST_LEVEL};
-use rand::RngCore as _;
+use rand::Rng as _;
 use rcgen::KeyPair;
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};

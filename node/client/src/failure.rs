@@ -114,7 +114,7 @@ fn truncate_long_words(message: String) -> String {
         _ => {
             let space = word.chars().next_back().filter(|last| last.is_whitespace());
             let kept = &word[..word.floor_char_boundary(MAX_WORD_BYTES)];
-            format!("{kept}…{}", space.map(String::from).unwrap_or_default())
+            format!("{kept}…{}", space.map_or_default(String::from))
         }
     });
     words.collect()

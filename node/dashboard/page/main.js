@@ -55,6 +55,7 @@ const group = /** @type {HTMLElement} */ (document.getElementById("group"));
 const content = /** @type {HTMLElement} */ (document.getElementById("content"));
 
 let leave = new AbortController();
+/** @type {string | null} */
 let shownPath = null;
 
 function navigate() {

@@ -52,7 +52,7 @@ impl Filter {
 
     /// The `grep` and `stream` arguments that would recreate this filter.
     pub fn to_arguments(&self) -> (String, u32) {
-        (self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()).unwrap_or_default(), self.kind.unwrap_or(0))
+        (self.pattern.as_ref().map_or_default(|pattern| pattern.as_str().to_owned()), self.kind.unwrap_or(0))
     }
 
     fn has_stream(&self, kind: u32) -> bool {

@@ -86,7 +86,7 @@ mod tests {
         };
         assert_eq!(ended(0, false, "bye").failure(), None);
         assert_eq!(ObservedWorker { phase: Phase::Running, ..ended(0, false, "") }.failure(), None);
-        let said = |observed: ObservedWorker| observed.failure().map(|failure| failure.to_string()).unwrap_or_default();
+        let said = |observed: ObservedWorker| observed.failure().map_or_default(|failure| failure.to_string());
         assert_eq!(said(ended(2, false, "no token")), "agent_failed: the agent exited with code 2: no token");
         assert_eq!(said(ended(137, true, "")), "agent_failed: the agent exited with code 137, out of memory");
     }

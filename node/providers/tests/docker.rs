@@ -162,8 +162,7 @@ async fn a_dead_engine_is_unreachable_and_an_engine_that_returns_is_used() {
 
 /// The agent beside the tests.
 fn static_agent() -> Agent {
-    let exe = std::env::current_exe().expect("a running process has an executable");
-    let found = exe.ancestors().nth(2).expect("tests lie in target/<profile>/deps").join("static-agent");
+    let found = hodei_test_support::programs::directory().join("static-agent");
     Agent::read(&found)
         .unwrap_or_else(|error| panic!("{}: {error}: run cargo build --workspace --bins", found.display()))
 }

@@ -75,7 +75,7 @@ fn printed_commands_are_accepted() {
                 continue;
             }
             let Err(error) = Cli::try_parse_from(words) else { continue };
-            let value = error.get(ContextKind::InvalidValue).map(ToString::to_string).unwrap_or_default();
+            let value = error.get(ContextKind::InvalidValue).map_or_default(ToString::to_string);
             let is_fine = match error.kind() {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => true,
                 ErrorKind::MissingRequiredArgument | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {

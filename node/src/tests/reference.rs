@@ -14,7 +14,7 @@ const GROUP_INTRODUCTION: &str =
     "The [command reference](../commands.md) lists the other commands and the global options.";
 
 fn text(styled: Option<&StyledStr>) -> String {
-    styled.map(ToString::to_string).unwrap_or_default()
+    styled.map_or_default(ToString::to_string)
 }
 
 /// Escapes what Markdown would interpret in a table cell. Code spans stay.
@@ -37,7 +37,7 @@ fn subcommands<'a>(command: &'a Command, path: &[&str]) -> Vec<&'a Command> {
 }
 
 fn argument_row(arg: &Arg) -> String {
-    let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+    let short = arg.get_short().map_or_default(|short| format!("-{short}, "));
     let mut meaning = text(arg.get_long_help().or(arg.get_help()));
     let mut add = |label: &str, values: Vec<String>| {
         if values.iter().any(|value| !value.is_empty()) {

@@ -222,7 +222,7 @@ impl<'a> OpenedEntry<'a> {
 
     /// A file's change time in seconds and nanoseconds. Zero for a link or a directory.
     pub fn changed_at(self) -> (i64, i64) {
-        self.opened.map(|opened| opened.changed_at).unwrap_or_default()
+        self.opened.map_or_default(|opened| opened.changed_at)
     }
 
     /// Whether a file was written since it was opened. Ignores the change time, which also moves when it is deleted.

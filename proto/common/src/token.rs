@@ -4,7 +4,7 @@
 
 use std::{fmt, str::FromStr};
 
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use crate::{base32, role::Role, sha256};
 

@@ -352,7 +352,7 @@ impl Handle {
     /// Returns this node's local state, which may be stale.
     pub fn view(&self) -> View {
         let replicated = self.inner.replica.replicated();
-        View { state: replicated.state, position: replicated.applied.map(Position::from).unwrap_or_default() }
+        View { state: replicated.state, position: replicated.applied.map_or_default(Position::from) }
     }
 
     /// Passes the local state to `read` without copying it, for checks that every request needs. `read` must be quick,

@@ -98,11 +98,11 @@ impl Handle {
             // `leader` was read before `metrics`. Omit it if it has changed since, so that it matches `term`.
             leader: leader.filter(|&leader| metrics.current_leader == Some(leader)),
             term: metrics.current_term,
-            applied: applied.map(Position::from).unwrap_or_default(),
-            committed: committed.map(Position::from).unwrap_or_default(),
+            applied: applied.map_or_default(Position::from),
+            committed: committed.map_or_default(Position::from),
             // Read this after `applied` and `committed`, so that it is never before them: a leader's log only grows,
             // and committed entries are never removed from its end.
-            last_log: self.inner.log.last().map(Position::from).unwrap_or_default(),
+            last_log: self.inner.log.last().map_or_default(Position::from),
             snapshot_index: metrics.snapshot.map_or(0, |id| id.index()),
             stored_index: self.inner.write_behind.written(),
             purged_index: metrics.purged.map_or(0, |id| id.index()),

@@ -101,7 +101,7 @@ impl Drop for JobWatch {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
 

@@ -183,7 +183,7 @@ pub(super) fn from_hex(text: &str) -> Option<PayloadDigest> {
     }
 
     let mut digest = [0; 32];
-    for (at, pair) in bytes.chunks_exact(2).enumerate() {
+    for (at, pair) in bytes.as_chunks::<2>().0.iter().enumerate() {
         let high = (pair[0] as char).to_digit(16)?;
         let low = (pair[1] as char).to_digit(16)?;
         digest[at] = u8::try_from(high * 16 + low).ok()?;

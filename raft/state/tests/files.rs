@@ -126,7 +126,7 @@ fn exactly_the_bundles_and_outputs_exist_that_something_needs() {
                     let mut job = model.jobs[&of].clone();
                     job.outputs.retain(|_, (.., has_succeeded)| *has_succeeded);
                     resumed_twice += u32::from(job.resumes.is_some());
-                    new = Some(ModelJob { resumes: Some(of).filter(|_| !job.outputs.is_empty()), ..job });
+                    new = Some(ModelJob { resumes: (!job.outputs.is_empty()).then_some(of), ..job });
                 }
                 (6 | 7, Some(job)) => {
                     cluster.remove(job);

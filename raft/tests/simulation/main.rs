@@ -150,7 +150,7 @@ fn replicas_keep_their_promises() {
             scope.spawn(|| {
                 while let Some(seed) = next_seed() {
                     let result = simulate(seed, steps, None);
-                    let counts = result.as_deref().map(counts).unwrap_or_default();
+                    let counts = result.as_deref().map_or_default(counts);
                     let mut tally = tally.lock().unwrap();
                     match (result, too_little(&counts)) {
                         (Err(why), _) => {

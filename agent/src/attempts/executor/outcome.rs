@@ -136,7 +136,7 @@ pub fn add_inline_output(end: &JobEnd, intent: &Intent, result: &mut JobResult) 
         && needs_uploads(intent, result)
         && let Some(small) = inline::pack_output(outputs, content)
     {
-        result.outputs = small.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default();
+        result.outputs = small.bundle.as_ref().map_or_default(|bundle| bundle.digest.clone());
         result.bundle = Some(Box::new(small));
     }
     result.bundle.is_some()

@@ -683,8 +683,7 @@ impl Plan {
         };
 
         let private = self.dirs.private.to_string_lossy();
-        let mut env =
-            self.settings.container.as_ref().map(|container| container.environment.clone()).unwrap_or_default();
+        let mut env = self.settings.container.as_ref().map_or_default(|container| container.environment.clone());
         env.extend([
             inherited("PATH", DEFAULT_PATH),
             inherited("HOME", &private),

@@ -212,7 +212,7 @@ impl Executor {
     ) -> Result<ProcessSpec, StartError> {
         // A warm process keeps two things between attempts: its first uploads, and files of its own.
         let retained_count = workspace.warm_state.as_ref().map_or(0, |_| warm::retained_uploads(&plan.job.spec).len());
-        let kept = workspace.warm_state.as_ref().map(|warm_state| warm_state.kept.clone()).unwrap_or_default();
+        let kept = workspace.warm_state.as_ref().map_or_default(|warm_state| warm_state.kept.clone());
 
         // Unpack the retained uploads only once. Then take a snapshot, to which the directory is reset after each
         // attempt.

@@ -12,7 +12,6 @@
 //! against the worker until it has the result.
 
 use std::{
-    convert::Infallible,
     future::pending,
     ops::Range,
     path::{Path, PathBuf},
@@ -163,7 +162,7 @@ impl Executor {
         attempt: &Attempt,
         job: &SupervisedJob,
         packed: &mut Option<PackedOutputs>,
-    ) -> Infallible {
+    ) -> ! {
         if let Some(outputs) = &job.intent.outputs
             && outputs.keep_on_failure
             && outputs.uploaded.is_none()
@@ -446,7 +445,7 @@ impl Executor {
 }
 
 /// Saves the checkpoints of a running job, if it has any.
-pub(super) async fn save_periodically(saver: Option<&mut Saver>, watchdog: &OrderSender) -> Infallible {
+pub(super) async fn save_periodically(saver: Option<&mut Saver>, watchdog: &OrderSender) -> ! {
     match saver {
         Some(saver) => Box::pin(saver.watch(watchdog)).await,
         None => pending().await,

@@ -113,7 +113,7 @@ impl Files {
         let digests: Vec<_> = new_parts.iter().map(|staged| staged.part.digest).collect();
         let mut missing = loop {
             match find(&mut tries, &digests).await {
-                Ok(found) => break found.map(|(_, missing)| missing).unwrap_or_default(),
+                Ok(found) => break found.map_or_default(|(_, missing)| missing),
                 Err(status) => tries.back_off(&status).await?,
             }
         };

@@ -133,7 +133,6 @@ impl Task {
     }
 }
 
-#[must_use]
 pub fn main() -> ExitCode {
     helper::main(|task: Task, file, _| task.run(&file, &CancellationToken::new()), TransferError::Permanent)
 }

@@ -2,7 +2,7 @@
 //!
 //! A result waits only briefly for the last save. If that fails, the history is queued and retried.
 
-use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use hodei_proto::v1::SaveHistoryRequest;
 use parking_lot::Mutex;
@@ -49,7 +49,7 @@ impl Saver {
     }
 
     /// Saves the running attempts that are due, and retries the failed last saves.
-    pub async fn run(&self, nodes: &Nodes, roster: &Roster) -> Infallible {
+    pub async fn run(&self, nodes: &Nodes, roster: &Roster) -> ! {
         loop {
             sleep(POLL_INTERVAL).await;
             // One failure ends the pass, because the other saves would fail too.

@@ -3,7 +3,7 @@
 //! The table talks to gateways and leaders of this release and of earlier ones. Answers are lost, late, out of order,
 //! and arrive on later streams. The model keeps what each leader has really granted.
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 

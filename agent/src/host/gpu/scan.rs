@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    convert::Infallible,
     fs,
     future::pending,
     mem,
@@ -132,9 +131,9 @@ impl Scanner {
     }
 
     /// Scans periodically, and publishes changes to `gpus`.
-    pub async fn watch(mut self, gpus: watch::Sender<Gpus>) -> Infallible {
+    pub async fn watch(mut self, gpus: watch::Sender<Gpus>) -> ! {
         if self.selection == GpuSelection::Listed(Vec::new()) {
-            return pending().await;
+            pending::<!>().await;
         }
 
         let mut previous = gpus.borrow().clone();

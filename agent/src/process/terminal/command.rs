@@ -75,7 +75,6 @@ pub fn start(job: &Image, options: SpawnOptions) -> Result<Pid, StartError> {
 }
 
 /// Runs the command that the agent names.
-#[must_use]
 pub fn main() -> ExitCode {
     let served = take_stdin().and_then(|agent| {
         let runtime = Builder::new_current_thread().enable_all().build()?;

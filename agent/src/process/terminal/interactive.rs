@@ -98,7 +98,6 @@ pub fn was_kept(private: &Path) -> bool {
     fs::symlink_metadata(private.join(KEPT_MARKER)).is_ok()
 }
 
-#[must_use]
 pub fn main() -> ExitCode {
     let mut arguments = env::args_os().skip(2);
     let settings = arguments.next().and_then(|text| serde_json::from_slice(text.as_encoded_bytes()).ok());

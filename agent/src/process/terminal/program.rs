@@ -70,7 +70,6 @@ pub fn with_path_search(name: CString, arguments: Vec<CString>) -> io::Result<(C
     Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
 }
 
-#[must_use]
 pub fn main() -> ExitCode {
     let words: Vec<OsString> = env::args_os().skip(2).collect();
     let [session, program, name, arguments @ ..] = &words[..] else { return ExitCode::from(NOT_RUN_EXIT_CODE) };

@@ -45,7 +45,7 @@ impl OomKillBaseline {
 
 /// The cgroup directories of a process.
 pub fn groups_of(pid: u32) -> impl Iterator<Item = PathBuf> {
-    let procs_files = Mounts::of(&pid.to_string()).map(|mounts| mounts.procs_files()).unwrap_or_default();
+    let procs_files = Mounts::of(&pid.to_string()).map_or_default(|mounts| mounts.procs_files());
     procs_files.into_iter().filter_map(|procs_file| Some(procs_file.parent()?.to_owned()))
 }
 

@@ -27,7 +27,7 @@ const VERBS: &str = "\
 
 pub async fn run(call: Call) -> Outcome {
     let Ok(parsed) = getopt::parse(&OPTIONS, &call.words, Until::End) else { return queries::ask(&call) };
-    let verb = parsed.operands.first().map(|verb| verb.to_ascii_lowercase()).unwrap_or_default();
+    let verb = parsed.operands.first().map_or_default(|verb| verb.to_ascii_lowercase());
     let rest = parsed.operands.get(1..).unwrap_or_default();
     let words: Vec<_> = rest.iter().flat_map(|word| word.splitn(2, '=')).collect();
 

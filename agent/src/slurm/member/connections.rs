@@ -41,7 +41,7 @@ pub fn listen(allocation: &Allocation, agent_user: u32, wakes: &Wakes) -> io::Re
     let commands = allocation.directory.with_socket(UnixListener::bind)?;
     let for_commands = wakes.clone();
     spawn_local(async move {
-        for client in 0.. {
+        for client in 0..=ClientId::MAX {
             let stream = accept(&commands).await;
             spawn_local(serve_command(stream, client, for_commands.clone()));
         }

@@ -153,7 +153,7 @@ impl Checkpointing {
 
     /// The main process must have been reaped. `was_killed` says whether it may have died of the watchdog's SIGKILL.
     pub fn last_save(&self, tree: &ProcessTree, was_killed: bool) -> LastSave {
-        let terminated = self.stop.as_ref().map(StagedStop::interrupted).unwrap_or_default();
+        let terminated = self.stop.as_ref().map_or_default(StagedStop::interrupted);
         let interrupted = terminated.max(self.killed.unwrap_or_default());
 
         match &self.stop {

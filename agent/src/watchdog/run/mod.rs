@@ -52,7 +52,6 @@ use crate::{
 const REPORTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The main function of the watchdog. The process has one thread, and all signals are blocked.
-#[must_use]
 pub fn main(inherited: Inherited) -> ExitCode {
     let ended = Watchdog::new(inherited).and_then(Watchdog::run);
     match ended {

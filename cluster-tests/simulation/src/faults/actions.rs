@@ -7,7 +7,7 @@ use cluster_tests::{
     history::DRIVER,
 };
 use hodei_proto::v1::{RemoveRequest, TransferLeaderRequest};
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Code;
 

@@ -17,7 +17,7 @@ use cluster_tests::{
 use futures::future::join_all;
 use hodei_proto::v1::ListFindingsRequest;
 use rand::{
-    Rng as _,
+    RngExt as _,
     seq::{IteratorRandom as _, SliceRandom as _},
 };
 use tokio::time::{sleep, timeout};

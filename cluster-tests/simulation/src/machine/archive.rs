@@ -12,7 +12,7 @@ use std::{
 use futures::future::BoxFuture;
 use hodei_object_store::{Backend, StoreConfig};
 use object_store::{ObjectStore, memory::InMemory};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::{sync::SemaphorePermit, time::sleep};
 
 const CALL_MS: Range<u64> = 2..40;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::runtime;
 
 const PORT: u16 = 50051;

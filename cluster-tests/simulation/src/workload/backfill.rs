@@ -10,7 +10,7 @@ use cluster_tests::{
 };
 use futures::future::join_all;
 use hodei_proto::v1::{GetJobRequest, JobSelector, JobSpec, JobState, Resources};
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use tokio::time::sleep;
 use uuid::Uuid;
 

@@ -28,7 +28,7 @@ use hodei_proto::v1::{
     pipeline_service_client::PipelineServiceClient, secret_service_client::SecretServiceClient,
 };
 use hodei_state::{array::task_id, dependencies::planned_job_id, ids::JobId};
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 use uuid::Uuid;

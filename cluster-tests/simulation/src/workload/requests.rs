@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster_tests::context::{REQUEST_TIMEOUT, RunContext};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 use tonic::Status;
 

@@ -9,7 +9,7 @@ use cluster_tests::{
     workload::jobs,
 };
 use hodei_proto::v1::{CancelJobRequest, GetJobRequest, Job, JobSelector, JobState, UpdateJobRequest};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 use tonic::Code;
 use uuid::Uuid;

@@ -43,7 +43,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
     let marks = marks(context);
 
     for ((_, job), reader) in readers(context).iter().filter(|(_, reader)| !reader.is_slow) {
-        let marks = marks.get(job).map(Vec::as_slice).unwrap_or_default();
+        let marks = marks.get(job).map_or_default(Vec::as_slice);
         for &change in changes.iter().filter(|change| log_grows(context, marks, **change)) {
             reader.check_resumes(judge, job, change);
         }

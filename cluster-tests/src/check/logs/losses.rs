@@ -302,7 +302,7 @@ pub(super) fn check_readers(
         let Some(&(end_ns, last_attempt)) = ended.get(job) else { continue };
         // A reader may have asked for the attempt after the last one, which does not exist and so has no end.
         if *attempt <= last_attempt && end_ns + READ_TIMEOUT_NS < end_of_history {
-            let line = state.last.map(|at| judge.line(at)).unwrap_or_default();
+            let line = state.last.map_or_default(|at| judge.line(at));
             let text = format!("reader {reader} never came to the end of attempt {attempt} of job {job}");
             judge.invalid(format!("{line}: {text}, which has ended"));
         }

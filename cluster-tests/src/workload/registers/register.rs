@@ -10,7 +10,7 @@ use hodei_proto::v1::{
     RemoveSecretRequest, Role, ScheduledWork, SetPriorityRequest, SetTeamMemberRequest, SubmitJobRequest,
     UpdateJobRequest, put_limit_request::Most,
 };
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use tokio::time::sleep;
 use uuid::Uuid;
 

@@ -22,8 +22,7 @@ impl Dice {
     pub(super) fn files(&self, state: &State, job: JobId) -> (Caller, Command) {
         let extensions = Extensions::default();
         let holder = u64::from(1 + self.c % 3);
-        let attempt =
-            state.all_live_attempts().nth(usize::from(self.a % 2)).map(|attempt| attempt.id).unwrap_or_default();
+        let attempt = state.all_live_attempts().nth(usize::from(self.a % 2)).map_or_default(|attempt| attempt.id);
         let by = self.owner(state, attempt);
         let command = match self.b % 16 {
             1 if state.feature_level() >= PARTS_LEVEL => {

@@ -9,7 +9,7 @@ use std::{
 
 use cluster_tests::{Client, Cluster, client::shell};
 use hodei_proto::v1::{JobSelector, JobState, WatchJobsRequest};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::process::Command;
 
 use super::load::{histogram, micros, millis};

@@ -46,14 +46,14 @@ fn blocked(blocker: Option<Blocker>, jobs: u64) -> v1::BlockedCount {
         Some(Blocker::StartAt { at }) => Some(hodei_state::ids::Millis(at.0)),
         _ => None,
     };
-    let blocker = blocker.map(explanation::blocker).unwrap_or_default().to_owned();
+    let blocker = blocker.map_or_default(explanation::blocker).to_owned();
     v1::BlockedCount { blocker, jobs, until_ms: to_proto::optional_ms(until) }
 }
 
 fn class(state: &State, class: &ClassStatus) -> v1::QueueClass {
     let ClassStatus { jobs, priorities: (highest_priority, lowest_priority), .. } = *class;
     let (start, at) = explanation::start(class.start);
-    let name = |blocker: Option<Blocker>| blocker.map(explanation::blocker).unwrap_or_default().to_owned();
+    let name = |blocker: Option<Blocker>| blocker.map_or_default(explanation::blocker).to_owned();
 
     v1::QueueClass {
         jobs,

@@ -167,8 +167,8 @@ pub fn event(record: &EventRecord) -> v1::ExecutionEvent {
         position: Some(self::position(*position)),
         at_ms: ms(*at),
         kind: kind(event).into(),
-        job_id: event.job().map(|job| job.to_string()).unwrap_or_default(),
-        worker_id: event.worker().map(|worker| worker.to_string()).unwrap_or_default(),
+        job_id: event.job().map_or_default(|job| job.to_string()),
+        worker_id: event.worker().map_or_default(|worker| worker.to_string()),
         by: by(event).map(|by| identity(&by)),
         ..v1::ExecutionEvent::default()
     };
@@ -280,7 +280,7 @@ fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
         | Event::ProviderRemoved { name, .. } => wire.provider.clone_from(name),
         Event::ProviderHealth { name, failure } => {
             wire.provider.clone_from(name);
-            wire.failure = failure.map(|failure| failure.name().to_owned()).unwrap_or_default();
+            wire.failure = failure.map_or_default(|failure| failure.name().to_owned());
         }
         Event::PoolPut { name, .. } | Event::PoolRemoved { name, .. } | Event::WorkerOrdered { pool: name, .. } => {
             wire.pool.clone_from(name);

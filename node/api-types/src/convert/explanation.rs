@@ -49,12 +49,12 @@ pub fn response(
     let workers = workers_to_list(&explanation.workers, explanation.chosen).into_iter();
     let mut response = v1::GetSchedulingDecisionResponse {
         position: Some(position),
-        job_id: job.map(|job| job.to_string()).unwrap_or_default(),
-        job_name: job.map(|job| names::job_name(state, &job.to_string())).unwrap_or_default(),
-        state: row.map(|job| to_proto::state(job.state)).unwrap_or_default().into(),
+        job_id: job.map_or_default(|job| job.to_string()),
+        job_name: job.map_or_default(|job| names::job_name(state, &job.to_string())),
+        state: row.map_or_default(|job| to_proto::state(job.state)).into(),
         ahead: explanation.ahead,
-        blocker: explanation.blocker.map(blocker).unwrap_or_default().to_owned(),
-        chosen_worker_id: explanation.chosen.map(|worker| worker.to_string()).unwrap_or_default(),
+        blocker: explanation.blocker.map_or_default(blocker).to_owned(),
+        chosen_worker_id: explanation.chosen.map_or_default(|worker| worker.to_string()),
         workers: workers.map(|(worker, verdict)| self::verdict(state, *worker, verdict)).collect(),
         workers_left_off: explanation.workers.len().saturating_sub(MAX_WORKERS) as u64,
         pools: explanation
@@ -287,7 +287,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
 
 /// Converts the scheduler's verdict on whether one worker can run the job.
 fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::WorkerVerdict {
-    let hostname = state.worker(worker).map(|worker| worker.hostname.clone()).unwrap_or_default();
+    let hostname = state.worker(worker).map_or_default(|worker| worker.hostname.clone());
     let with_verdict = |verdict: &str| v1::WorkerVerdict {
         worker_id: worker.to_string(),
         hostname: hostname.clone(),
@@ -364,7 +364,7 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
     match standing {
         S::Serves { provider, .. } => {
             let better = chosen.filter(|chosen| *chosen != name);
-            let message = better.map(|better| format!("pool {better} comes first")).unwrap_or_default();
+            let message = better.map_or_default(|better| format!("pool {better} comes first"));
             v1::PoolVerdict { provider: provider.clone(), message, ..with_verdict("serves") }
         }
         S::Missing => with_verdict("missing"),

@@ -60,7 +60,7 @@ pub fn of_worker(state: &State, worker: &Worker) -> Vec<v1::WorkerGpu> {
             job_ids: gpu.usage.users().map(|(job, _)| job.to_string()).collect(),
             is_drained: gpu.drain.is_some(),
             drain_reason: gpu.drain.as_ref().and_then(|drain| drain.reason.clone()).unwrap_or_default(),
-            container: container.map(|worker| worker.to_string()).unwrap_or_default(),
+            container: container.map_or_default(|worker| worker.to_string()),
         }
     };
     state.gpus_of(worker.id).map(describe).collect()

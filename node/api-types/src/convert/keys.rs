@@ -43,7 +43,7 @@ pub fn key(state: &State, key: &ApiKey) -> v1::ApiKey {
         expires_at_ms: ms(key.expires_at),
         revoked_at_ms: optional_ms(key.revoked_at),
         owner_revoked: state.is_revoked(key.owner),
-        parent_id: key.parent().map(|parent| parent.to_string()).unwrap_or_default(),
+        parent_id: key.parent().map_or_default(|parent| parent.to_string()),
     }
 }
 

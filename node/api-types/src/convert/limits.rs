@@ -86,7 +86,7 @@ fn limit_with_usage(state: &State, limit: &Limit, group: Option<Group>) -> v1::L
         max_priority: maxima.priority,
         max_grace_period_ms: maxima.grace_period_ms,
         now: group.map_or(0, |group| state.running_in(group)),
-        user_name: group.map(|group| user_name(state, group)).unwrap_or_default(),
+        user_name: group.map_or_default(|group| user_name(state, group)),
         cpu_millis: limit.max_of(Measure::Cpu),
         memory_mb: limit.max_of(Measure::Memory),
         gpus: limit.max_of(Measure::Gpus),
@@ -104,7 +104,7 @@ fn limit_with_usage(state: &State, limit: &Limit, group: Option<Group>) -> v1::L
 /// Converts the limit that blocks a job.
 pub(super) fn blocking_limit(state: &State, blocking: &BlockingLimit) -> v1::Limit {
     let mut message =
-        state.limit(&blocking.name).map(|row| limit_with_usage(state, row, Some(blocking.group))).unwrap_or_default();
+        state.limit(&blocking.name).map_or_default(|row| limit_with_usage(state, row, Some(blocking.group)));
     if blocking.measure == Measure::Jobs {
         message.running = blocking.max.try_into().ok();
         message.now = blocking.used.try_into().unwrap_or(u32::MAX);

@@ -25,12 +25,12 @@ pub fn job_name(state: &State, id: &str) -> String {
 /// The host name of a worker; empty if the cluster has forgotten the worker.
 pub fn hostname(state: &State, id: &str) -> String {
     let worker = id.parse().ok().and_then(|id| state.worker(id));
-    worker.map(|worker| worker.hostname.clone()).unwrap_or_default()
+    worker.map_or_default(|worker| worker.hostname.clone())
 }
 
 fn pipeline_name(state: &State, id: &str) -> String {
     let pipeline = id.parse().ok().and_then(|id| state.pipeline(id));
-    pipeline.map(|pipeline| pipeline.name.clone()).unwrap_or_default()
+    pipeline.map_or_default(|pipeline| pipeline.name.clone())
 }
 
 /// The name of a caller that is written as `role/id`.

@@ -19,7 +19,7 @@ pub fn notify_on(name: &str) -> Result<Option<NotifyOn>, FieldError> {
 
 /// The reverse of [`notify_on`].
 pub fn to_wire(on: Option<NotifyOn>) -> String {
-    on.map(NotifyOn::as_str).unwrap_or_default().to_owned()
+    on.map_or_default(NotifyOn::as_str).to_owned()
 }
 
 /// The JSON on the notify command's stdin.

@@ -110,13 +110,9 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
         limits: if pipeline.waits_for_limits() { state.awaited_limits(pipeline) } else { pipeline.limits() },
         waits_for_limits: pipeline.waits_for_limits(),
         last_started: pipeline.last_started.and_then(|job| state.job(job)).map(|job| self::job(state, job)),
-        retry_of: pipeline
-            .progress()
-            .and_then(|planned| planned.retry_of)
-            .map(|old| old.to_string())
-            .unwrap_or_default(),
+        retry_of: pipeline.progress().and_then(|planned| planned.retry_of).map_or_default(|old| old.to_string()),
         started_at_ms: optional_ms(pipeline.started_at),
-        ended_at_ms: optional_ms(Some(pipeline.updated_at).filter(|_| has_ended)),
+        ended_at_ms: optional_ms(has_ended.then_some(pipeline.updated_at)),
         has_file: pipeline.progress().is_some(),
         team: pipeline.team().unwrap_or_default(),
         labels: pipeline.labels().unwrap_or_default(),
@@ -191,7 +187,7 @@ pub fn add_job_options(wire: &mut v1::Job, state: &State, job: &Job) {
     let task = state.task(job.id);
     wire.runs_alone = !is_from_file && task.is_none() && !has_stdin && !is_pipeline_cancelled;
 
-    wire.pipeline_id = options.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
+    wire.pipeline_id = options.pipeline.map_or_default(|pipeline| pipeline.to_string());
     wire.default_timeout_ms = options.default_timeout().unwrap_or_default();
     wire.description = options.description.clone().unwrap_or_default();
     let hold = |Hold { by, since, never_queued }| v1::JobHold {

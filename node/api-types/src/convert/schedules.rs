@@ -65,7 +65,7 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
         problem: schedule.problem.clone().unwrap_or_default(),
         work: None,
         health: state.schedule_health(schedule, now).name().to_owned(),
-        failure: outcomes.failure.map(|run| failure(state, name, run)).unwrap_or_default(),
+        failure: outcomes.failure.map_or_default(|run| failure(state, name, run)),
         last_success: outcomes.last_success.map(|run| convert_run(run, Some(RunEnd::Succeeded))),
         live_runs: state
             .live_runs(schedule)
@@ -96,7 +96,7 @@ pub fn failure(state: &State, schedule: &str, run: Run) -> String {
     let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
     // This line goes into alerts, so it must not contain the job's own message.
     let end = job.reason.as_deref().map(|end| v1::Reason { message: String::new(), ..reason(end) });
-    let cause = end.as_ref().map(reason_text).unwrap_or_default();
+    let cause = end.as_ref().map_or_default(reason_text);
     format!("job {name} in the run of {due}: {cause}")
 }
 

@@ -121,7 +121,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     validate::hints(warm.as_deref(), setup_timeout_ms)?;
     let notify = spec.map(|spec| notifications::notify_on(&spec.notify)).transpose()?.flatten();
     let machines = spec.map(|spec| spec.machines).filter(|machines| *machines > 0);
-    let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
+    let variables: BTreeSet<String> = spec.map_or_default(|spec| spec.env.keys().cloned().collect());
     let has_captured_env = spec.is_some_and(|spec| !spec.captured_env.is_empty());
     let is_exclusive = spec.is_some_and(|spec| spec.exclusive);
     let gpu_fraction = gpu_fractions::from_wire(spec.map_or(0, gpu_fractions::hundredths))?;
@@ -213,9 +213,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
         exclusive: submission.is_exclusive,
         services: services::to_wire(submission.services),
         resources: spec.resources.map(|resources| gpu_fractions::with_fraction(resources, submission.gpu_fraction)),
-        captured_env: execution
-            .map(|execution| captured::list(&execution.captured, &execution.env))
-            .unwrap_or_default(),
+        captured_env: execution.map_or_default(|execution| captured::list(&execution.captured, &execution.env)),
         ..spec
     }
 }

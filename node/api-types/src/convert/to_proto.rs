@@ -57,12 +57,12 @@ pub fn job<'a>(job: &Job, attempts: impl Iterator<Item = &'a Attempt>, spec: Opt
 
     v1::Job {
         id: job.id.to_string(),
-        name: spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
+        name: spec.as_ref().map_or_default(|spec| spec.name.clone()),
         state: state(job.state).into(),
         reason: job.reason.as_deref().map(reason),
         attempt: job.attempt,
         exit_code: job.reason.as_deref().and_then(Reason::exit_code),
-        worker_id: newest.map(|attempt| attempt.worker_id.clone()).unwrap_or_default(),
+        worker_id: newest.map_or_default(|attempt| attempt.worker_id.clone()),
         submitted_at_ms: ms(job.submitted_at),
         started_at_ms: optional_ms(job.started_at),
         finished_at_ms: optional_ms(job.finished_at),
@@ -72,7 +72,7 @@ pub fn job<'a>(job: &Job, attempts: impl Iterator<Item = &'a Attempt>, spec: Opt
         submitted_by: Some(identity(&job.owner)),
         attempts,
         cancel_requested: job.cancel.is_some(),
-        retry_of: job.retry_of.as_deref().map(ToString::to_string).unwrap_or_default(),
+        retry_of: job.retry_of.as_deref().map_or_default(ToString::to_string),
         not_before_ms: optional_ms(job.not_before),
         retries_used: Some(v1::RetriesUsed {
             infrastructure: job.retries.infrastructure,
@@ -105,7 +105,7 @@ pub fn state(state: JobState) -> v1::JobState {
 
 pub fn attempt(attempt: &Attempt) -> v1::Attempt {
     let end = attempt.end.as_ref();
-    let (image_digest, pull_error) = attempt.image().map(|image| (image.digest, image.pull_error)).unwrap_or_default();
+    let (image_digest, pull_error) = attempt.image().map_or_default(|image| (image.digest, image.pull_error));
     v1::Attempt {
         image_digest,
         pull_error: pull_error.unwrap_or_default(),
@@ -119,9 +119,9 @@ pub fn attempt(attempt: &Attempt) -> v1::Attempt {
         reason: end.map(|end| reason(&end.reason)),
         log: end.and_then(|end| end.log.as_ref()).map(log_end),
         choice: Some(super::explanation::choice(&attempt.choice)),
-        ended_by: end.map(|end| ended_by(end.by)).unwrap_or_default().into(),
+        ended_by: end.map_or_default(|end| ended_by(end.by)).into(),
         next: end.map(|end| next(&end.next)),
-        taken_back: attempt.eviction.map(eviction_name).unwrap_or_default().into(),
+        taken_back: attempt.eviction.map_or_default(eviction_name).into(),
         preempted_for: match attempt.eviction {
             Some(Eviction::Preempted { for_job }) => for_job.to_string(),
             Some(Eviction::Drained | Eviction::WorkerShortage | Eviction::NoCapacity | Eviction::RoundEnded) | None => {
@@ -280,7 +280,7 @@ pub fn spec(spec: &JobSpec, execution: Option<&Execution>) -> v1::JobSpec {
     v1::JobSpec {
         name: spec.name.clone().unwrap_or_default(),
         command: execution.map(|execution| command(&execution.action)),
-        env: execution.map(|execution| execution.env.clone()).unwrap_or_default(),
+        env: execution.map_or_default(|execution| execution.env.clone()),
         resources: Some(resources(&spec.resources)),
         timeout_ms: spec.timeout_ms.unwrap_or_default(),
         priority: spec.priority,

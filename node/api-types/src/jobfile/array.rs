@@ -102,7 +102,7 @@ impl Array {
     }
 
     pub(super) fn into_proto(self) -> v1::Array {
-        let (numbers, max_parallel) = self.ids.map(|ids| (ids.numbers, ids.max_parallel)).unwrap_or_default();
+        let (numbers, max_parallel) = self.ids.map_or_default(|ids| (ids.numbers, ids.max_parallel));
         v1::Array {
             count: self.count.filter(|_| self.entries.is_none()).unwrap_or_default(),
             max_parallel: max_parallel.unwrap_or(self.max_parallel),

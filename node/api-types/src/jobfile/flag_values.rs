@@ -1,6 +1,6 @@
 //! Values of a job file that are written as on the command line, such as `A=1`, `label.zone=a` or `1,75`.
 
-use std::{borrow::Cow, collections::BTreeMap, convert::Infallible, fmt, str::FromStr};
+use std::{borrow::Cow, collections::BTreeMap, fmt, str::FromStr};
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{
@@ -39,9 +39,9 @@ impl<T> JsonSchema for Repeated<T> {
 
 /// Parses `NAME` or `NAME=VARIABLE`. The names are validated with the rest of the job.
 impl FromStr for Secret {
-    type Err = Infallible;
+    type Err = !;
 
-    fn from_str(text: &str) -> Result<Self, Infallible> {
+    fn from_str(text: &str) -> Result<Self, !> {
         Ok(match text.split_once('=') {
             Some((name, env)) => Self { name: name.to_owned(), env: Some(env.to_owned()) },
             None => Self { name: text.to_owned(), env: None },

@@ -679,7 +679,7 @@ impl JobFile {
             user: self.user.unwrap_or_default(),
             working_directory: self.working_directory.unwrap_or_default(),
             preemptible: self.preemptible,
-            run_if: self.run_if.map(RunIf::name).unwrap_or_default().to_owned(),
+            run_if: self.run_if.map_or_default(RunIf::name).to_owned(),
             queue: self.queue.unwrap_or_default(),
             limits: self.limits,
             team: self.team.unwrap_or_default(),

@@ -15,7 +15,7 @@ pub(crate) fn hint<'a>(typed: &str, names: impl IntoIterator<Item = &'a str>) ->
     let candidates = names.into_iter().filter(|name| name.len().abs_diff(typed.len()) <= 8).take(MAX_NAMES);
     let scored = candidates.map(|name| (distance(&typed, &name.to_lowercase()), name));
     let closest = scored.filter(|(distance, _)| distance * 2 < length).min();
-    closest.map(|(_, name)| format!("; did you mean {name}?")).unwrap_or_default()
+    closest.map_or_default(|(_, name)| format!("; did you mean {name}?"))
 }
 
 /// The Levenshtein distance, in characters.

@@ -112,7 +112,7 @@ impl<'de> de::Visitor<'de> for TreeVisitor {
 struct DuplicateKey;
 
 impl<'de> de::DeserializeSeed<'de> for DuplicateKey {
-    type Value = std::convert::Infallible;
+    type Value = !;
 
     fn deserialize<D: Deserializer<'de>>(self, _: D) -> Result<Self::Value, D::Error> {
         Err(de::Error::custom(DUPLICATE))

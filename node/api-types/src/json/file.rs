@@ -57,7 +57,7 @@ view! {
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Checkpoint from checkpoint: &v1::Checkpoint {
         /// The SHA-256 of the packed bytes, in hex.
-        pub digest: String = checkpoint.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default(),
+        pub digest: String = checkpoint.bundle.as_ref().map_or_default(|bundle| bundle.digest.clone()),
         /// The job or task that saved it. A retry inherits checkpoints.
         pub job: String = checkpoint.job_id.clone(),
         /// The attempt of that job.

@@ -37,7 +37,7 @@ impl From<&v1::User> for User {
     fn from(user: &v1::User) -> Self {
         let identity = user.identity.as_ref();
         Self {
-            id: identity.map(|identity| identity.id.clone()).unwrap_or_default(),
+            id: identity.map_or_default(|identity| identity.id.clone()),
             name: name(identity),
             role: role(identity.map_or(Role::Unspecified, v1::Identity::role)),
             state: if user.revoked_at_ms == 0 { "valid" } else { "revoked" },

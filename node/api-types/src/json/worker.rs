@@ -85,7 +85,7 @@ view! {
     #[derive(Debug, Serialize, ToSchema)]
     pub struct WorkerGpu from gpu: &v1::WorkerGpu {
         /// Its name in the variables of jobs: an index or a UUID. A missing GPU is named by its UUID or PCI address.
-        pub name: String = gpu.id.as_ref().map(|id| id.name.clone()).unwrap_or_default(),
+        pub name: String = gpu.id.as_ref().map_or_default(|id| id.name.clone()),
         /// Its index, which changes when another GPU disappears; null: the driver does not list it.
         pub index: Option<u32> = gpu.id.as_ref().and_then(|id| id.index),
         /// Its UUID, if the driver has reported one.
@@ -126,7 +126,7 @@ view! {
     #[schema(as = DrainDetails)]
     pub struct Drain from drain: &v1::WorkerDrain {
         /// Who drained it, as `role/id`.
-        pub by: String = drain.by.as_ref().map(role_and_id).unwrap_or_default(),
+        pub by: String = drain.by.as_ref().map_or_default(role_and_id),
         /// The name of the user in `by`.
         pub by_name: Option<String> = super::name(drain.by.as_ref()),
         /// When it was drained.

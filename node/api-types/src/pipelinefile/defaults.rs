@@ -61,7 +61,7 @@ impl JobFields {
         let keys: Map<_, _> =
             JOB_KEYS.iter().filter_map(|key| Some(((*key).to_owned(), table.remove(*key)?))).collect();
         let cost = Cost::of_entries(table.iter().chain(keys.iter().filter(|(key, _)| *key != "matrix")));
-        let matrix_cost = keys.get("matrix").map(Cost::of).unwrap_or_default();
+        let matrix_cost = keys.get("matrix").map_or_default(Cost::of);
         Ok(Self { keys, table, cost, matrix_cost, loses_strict_mode, has_flag_keys })
     }
 

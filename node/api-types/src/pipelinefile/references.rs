@@ -11,8 +11,6 @@
 //! While a string still has unresolved references, everything else in it is [escaped](EscapedText). So a substituted
 //! value that contains `${` is never mistaken for a reference.
 
-use std::convert::Infallible;
-
 use hodei_proto::v1::{self, command::Kind};
 
 /// A token of a string with references.
@@ -219,7 +217,7 @@ pub(super) fn map_strings<E>(
 
 /// Unescapes a spec in which all references are resolved.
 pub(super) fn unescape_spec(spec: &mut v1::JobSpec) {
-    let Ok(()) = map_strings::<Infallible>(spec, |text| Ok(unescape(text)));
+    let Ok(()) = map_strings::<!>(spec, |text| Ok(unescape(text)));
 }
 
 /// Substitutes the values that upstream jobs wrote. `value` looks one up by job name and key. Call this only once, and

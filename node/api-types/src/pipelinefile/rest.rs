@@ -1,6 +1,6 @@
 //! Reduces a plan to the jobs that a retry still has to run.
 
-use std::{collections::BTreeMap, convert::Infallible};
+use std::collections::BTreeMap;
 
 use hodei_state::condition::{Condition, Predicate};
 
@@ -92,7 +92,7 @@ fn resolve_conditions(job: &mut PlannedJob, names: &[String], new_positions: &[O
 /// Substitutes the values of completed jobs into a job's spec.
 fn substitute_values(job: &mut PlannedJob, done: &ValuesByJob) {
     let mut has_unresolved = false;
-    let Ok(()) = references::map_strings::<Infallible>(&mut job.spec, |text| {
+    let Ok(()) = references::map_strings::<!>(&mut job.spec, |text| {
         references::replace(text, |inner| {
             let Reference { job: upstream, key, default } = Reference::new(inner);
             let Some(values) = done.get(upstream) else {

@@ -193,8 +193,8 @@ fn text(event: &ExecutionEvent) -> String {
         add("session", output::short(&event.session_id));
     }
 
-    add("let in", event.issued.as_ref().map(party).unwrap_or_default());
-    add("revoked", event.revoked.as_ref().map(party).unwrap_or_default());
+    add("let in", event.issued.as_ref().map_or_default(party));
+    add("revoked", event.revoked.as_ref().map_or_default(party));
     add("as", role(event));
     add("level", number(event.feature_level.into()));
     add("number", number(event.jobs.into()));
@@ -203,7 +203,7 @@ fn text(event: &ExecutionEvent) -> String {
     let is_cancelled = event.state() == JobState::Cancelled;
     let reason = event.reason.as_ref().filter(|reason| !is_cancelled || reason.kind != "worker_lost");
     if event.state() == JobState::Unspecified {
-        add(if output::is_terminal() { "reason:" } else { "for" }, reason.map(reason_text).unwrap_or_default());
+        add(if output::is_terminal() { "reason:" } else { "for" }, reason.map_or_default(reason_text));
     } else {
         add("is", state_text(event.state(), reason));
     }
@@ -214,7 +214,7 @@ fn text(event: &ExecutionEvent) -> String {
         add("after", losses_text(aside));
     }
 
-    add("by", event.by.as_ref().map(party).unwrap_or_default());
+    add("by", event.by.as_ref().map_or_default(party));
     if event.requeue {
         add("its jobs", "requeued".to_owned());
     }
@@ -227,7 +227,7 @@ fn text(event: &ExecutionEvent) -> String {
 /// A job's state with its reason. A pipe gets the form that scripts match, such as `Failed, for exit code 1`.
 fn state_text(state: JobState, reason: Option<&Reason>) -> String {
     let state = json::state(state);
-    let text = reason.map(reason_text).unwrap_or_default();
+    let text = reason.map_or_default(reason_text);
 
     if text.is_empty() {
         state.to_owned()

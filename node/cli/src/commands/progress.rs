@@ -13,7 +13,7 @@ const TTY_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Periodically calls `poll_status` and shows the status that it returns, if any. Never returns.
-pub async fn show<Fut>(poll_status: impl Fn() -> Fut) -> std::convert::Infallible
+pub async fn show<Fut>(poll_status: impl Fn() -> Fut) -> !
 where
     Fut: Future<Output = Option<String>>,
 {

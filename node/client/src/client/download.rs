@@ -144,7 +144,7 @@ fn size(placed: &PlacedBundle) -> u64 {
 }
 
 fn range_from(placed: &PlacedBundle, offset: u64) -> BundleRange {
-    let digest = placed.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default();
+    let digest = placed.bundle.as_ref().map_or_default(|bundle| bundle.digest.clone());
     BundleRange { digest, job_id: placed.job_id.clone(), offset, length: size(placed) - offset }
 }
 

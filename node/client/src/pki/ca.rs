@@ -11,7 +11,7 @@ use hodei_common::{
 };
 use hodei_state::ids::{Caller, ClusterId};
 use pem::{EncodeConfig, LineEnding, Pem};
-use rand::RngCore as _;
+use rand::Rng as _;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,

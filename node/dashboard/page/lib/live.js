@@ -15,7 +15,7 @@ const RETRY_LONGEST = 8_000;
 
 /** @type {"live" | "polling" | "offline" | "idle"} */
 let state = "idle";
-/** An older follower says nothing more about the state. */
+/** An older follower says nothing more about the state. @type {object | null} */
 let newest = null;
 
 export const liveState = () => state;

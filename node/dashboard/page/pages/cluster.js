@@ -78,7 +78,7 @@ function apiKeys(view, changed) {
   /** @type {any[] | null} */
   let valid = null;
   let problem = "";
-  /** The secret of a new key. It is shown once. */
+  /** The secret of a new key. It is shown once. @type {string | null} */
   let secret = null;
   let newestRequest = 0;
   let reloadAt = 0;

@@ -40,6 +40,7 @@ export function events(view) {
   const cursor = view.query.get("cursor");
   /** @type {Happening[]} */
   let shown = [];
+  /** @type {string | null} */
   let next = null;
   let problem = "";
   let frame = 0;

@@ -53,7 +53,8 @@ async function loadHistory(view, range = RANGES[0]) {
 
 /** @param {View} view */
 export function overview(view) {
-  let history = null;
+  /** @type {Awaited<ReturnType<typeof loadHistory>>} */
+  let history;
   let historyExpiresAt = 0;
 
   const refreshHistory = async () => {

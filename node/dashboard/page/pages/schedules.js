@@ -103,6 +103,7 @@ export function schedules(view) {
 /** @param {View} view */
 export function schedule(view) {
   const name = view.path[1];
+  /** @type {HTMLFormElement | null} */
   let change = null;
   let shown = "";
   // Until there is an answer, "Run now" asks for the same run.
@@ -112,7 +113,7 @@ export function schedule(view) {
     const { work } = found;
     const mayChange = may("user") && !found.redacted;
     const runs = [...found.runs, ...found.live_runs.filter((live) => found.runs.every((run) => run.id !== live.id))];
-    if (shown !== terms(found) && !change?.dataset?.touched) [shown, change] = [terms(found), mayChange && form(view, found)];
+    if (shown !== terms(found) && !change?.dataset?.touched) [shown, change] = [terms(found), mayChange ? form(view, found) : null];
     const then = (word, sent) =>
       button(word, () =>
         attempt(async () => {

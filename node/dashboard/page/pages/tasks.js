@@ -35,6 +35,7 @@ export function tasksTab(view, id) {
     if (counts === sortedCounts || (now() < reloadAt && !job.completed_at)) return;
 
     const tasks = [];
+    /** @type {string | null} */
     let next = null;
     do {
       const part = await view.get(`jobs/${id}/tasks`, { status, cursor: next, limit: TASKS_PER_REQUEST });

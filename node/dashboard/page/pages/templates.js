@@ -140,8 +140,10 @@ export function template(view) {
   const said = el("div", { role: "status" });
   let shown = "";
   let form = null;
+  /** @type {HTMLFormElement | null} */
   let file = null;
-  let params = null;
+  /** @type {ReturnType<typeof paramFields>} */
+  let params;
   let stored = "";
   view.keep(async () => {
     const found = await ifAllowed(view.get(`templates/${view.path[1]}`));
@@ -151,7 +153,7 @@ export function template(view) {
     // Keep the user's input when another version appears.
     if (shown !== version) {
       shown = version;
-      const typed = file?.querySelector("textarea").value ?? stored;
+      const typed = file?.querySelector("textarea")?.value ?? stored;
       file = editor(view, name, typed === stored ? found.file : typed, () => route.go(`templates/${name}`), view.reload);
       stored = found.file.replace(/\r\n?/g, "\n");
       params = paramFields(found.params, params?.values());

@@ -69,7 +69,7 @@ impl EventStreamQuery {
         Ok(ExecutionEventStreamRequest {
             job,
             worker,
-            kinds: self.kind.map(|kinds| kinds.split(',').map(str::to_owned).collect()).unwrap_or_default(),
+            kinds: self.kind.map_or_default(|kinds| kinds.split(',').map(str::to_owned).collect()),
             hide_repeats: self.hide_repeats.unwrap_or(false),
             ..ExecutionEventStreamRequest::default()
         })

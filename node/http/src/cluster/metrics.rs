@@ -177,7 +177,7 @@ pub async fn stream(
     call: Call,
     Params(params): Params<MetricStreamQuery>,
 ) -> Result<Response, HttpError> {
-    let metrics = params.metrics.as_deref().map(split_list).unwrap_or_default();
+    let metrics = params.metrics.as_deref().map_or_default(split_list);
     let interval_ms = params.interval.as_deref().map_or(Ok(0), |every| parse_duration_ms("interval", every))?;
     let answers = api.metrics.stream_metrics(call, StreamMetricsRequest { metrics, interval_ms }).await?;
     Ok(sse::response(MetricsStream(answers)))
@@ -225,7 +225,7 @@ impl MetricParameters {
             let (label, value) = text.split_once('=')?;
             Some((label.to_owned(), value.to_owned()))
         };
-        let pairs = self.label_filter.as_deref().map(split_list).unwrap_or_default();
+        let pairs = self.label_filter.as_deref().map_or_default(split_list);
         let label_filter: Option<BTreeMap<_, _>> = pairs.iter().cloned().map(pair).collect();
         // The map is shorter than the list if a label was repeated.
         let label_filter = label_filter.filter(|label_filter| label_filter.len() == pairs.len());
@@ -237,7 +237,7 @@ impl MetricParameters {
             metric: self.metric,
             r#where: label_filter
                 .ok_or_else(|| HttpError::invalid("where", "label=value, separated by commas, each label once"))?,
-            by: self.by.as_deref().map(split_list).unwrap_or_default(),
+            by: self.by.as_deref().map_or_default(split_list),
             since_ms: self.since.map_or(Ok(0), |at| parse_time("since", &at))?,
             until_ms: self.until.map_or(Ok(0), |at| parse_time("until", &at))?,
             aggregation: aggregation.into(),

@@ -241,8 +241,8 @@ fn is_plain(text: &str) -> bool {
 
 /// The command that starts an agent with this type and capacity.
 fn start_command(token: &Token, kind: Option<&str>, capacity: Option<u32>) -> String {
-    let kind = kind.map(|kind| format!(" --label type={kind}")).unwrap_or_default();
-    let capacity = capacity.map(|capacity| format!(" --capacity {capacity}")).unwrap_or_default();
+    let kind = kind.map_or_default(|kind| format!(" --label type={kind}"));
+    let capacity = capacity.map_or_default(|capacity| format!(" --capacity {capacity}"));
     format!("hodei-agent --server NODE --token {}{kind}{capacity}", token.reveal())
 }
 

@@ -253,7 +253,7 @@ impl From<&v1::Job> for Job {
                 .collect(),
             hostname: None,
             summary: job.summary.as_deref().map(Summary::from),
-            labels: spec.map(|spec| spec.labels.clone()).unwrap_or_default(),
+            labels: spec.map_or_default(|spec| spec.labels.clone()),
             submitted_by: job.submitted_by.as_ref().map(json::role_and_id),
             submitted_by_name: json::name(job.submitted_by.as_ref()),
             team: view.team,

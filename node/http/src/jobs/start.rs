@@ -157,7 +157,7 @@ pub async fn job(
         worker_id: execution.worker_id,
         worker_type,
         command: execution.command,
-        environment: job.spec.map(|spec| spec.env).unwrap_or_default(),
+        environment: job.spec.map_or_default(|spec| spec.env),
         started_at: execution.started_at,
         estimated_completion,
     }))

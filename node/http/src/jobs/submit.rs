@@ -116,7 +116,7 @@ pub async fn submit(
     let key = key.or_else(|| key_of_request(call)).unwrap_or_default();
     let id = Uuid::now_v7().to_string();
     let job = QueueJobRequest { id: id.clone(), spec: Some(file.into_spec()), idempotency_key: key };
-    let pipeline_selector = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
+    let pipeline_selector = pipeline.map_or_default(|pipeline| pipeline.to_string());
     let request =
         SubmitJobRequest { job: Some(job), pipeline: pipeline_selector, description, hold, after_same_name: false };
 

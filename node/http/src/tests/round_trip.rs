@@ -4,7 +4,7 @@
 
 use hodei_api_types::{json as shown, pool::Pool};
 use hodei_proto::v1;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Writes server-sent events, with a comment every 15 seconds so that proxies keep the connection open.
 
-use std::{convert::Infallible, task::Poll, time::Duration};
+use std::{task::Poll, time::Duration};
 
 use axum::{
     body::{Body, Bytes},
@@ -68,7 +68,7 @@ pub fn response(source: impl Source) -> Response {
             ready => ready,
         }
     })
-    .map(Ok::<_, Infallible>);
+    .map(Ok::<_, !>);
 
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream")),

@@ -68,7 +68,7 @@ impl Bundles {
     pub fn missing_parts(&self, state: &State, owner: UserId, digests: &[Digest]) -> Vec<Digest> {
         let required_copies = state.wanted_copies().min(2);
         let has_copies = |digest: &Digest| {
-            let holders = state.part_of(owner, digest).map(|part| state.holders(part)).unwrap_or_default();
+            let holders = state.part_of(owner, digest).map_or_default(|part| state.holders(part));
             let live = holders.into_iter().filter(|node| self.is_recently_heard(state, *node, SUSPECT_TIMEOUT));
             live.count() >= required_copies
         };

@@ -234,7 +234,7 @@ impl Bundles {
     /// Commits a bundle's row. With empty `holders`, the command only renews an existing row.
     async fn add(&self, info: BundleInfo, uploader: Uploader, holders: Vec<NodeId>) -> Result<(), Status> {
         let user = uploader.user.filter(|_| self.hub.ledger().state().feature_level() >= TEAMS_LEVEL);
-        let extensions = user.map(|user| Extensions::default().with(Command::UPLOADER, &user)).unwrap_or_default();
+        let extensions = user.map_or_default(|user| Extensions::default().with(Command::UPLOADER, &user));
         let command = match uploader.part {
             Some(part) => part.command(info, holders),
             None => Command::AddBundle { info, holders, extensions },
@@ -248,7 +248,7 @@ impl Bundles {
         uploader: Uploader,
         request_bytes: RequestBytes,
     ) -> Result<Vec<NodeId>, Status> {
-        let caller = uploader.caller.map(|caller| caller.to_string()).unwrap_or_default();
+        let caller = uploader.caller.map_or_default(|caller| caller.to_string());
         let reception = self.start_reception(info, caller, uploader.earlier_bytes()).await?;
         let source = reception.source.clone();
         let accepted = Notify::new();

@@ -61,7 +61,7 @@ impl Cluster {
 
     fn holders(&self, packed: &Packed) -> Vec<NodeId> {
         let state = self.0.replica.state();
-        state.bundle_or_part(&packed.info.digest).map(|bundle| state.holders(bundle)).unwrap_or_default()
+        state.bundle_or_part(&packed.info.digest).map_or_default(|bundle| state.holders(bundle))
     }
 
     fn file(&self, node: NodeId, packed: &Packed) -> PathBuf {

@@ -254,8 +254,7 @@ impl WorkerLogs for Custom {
             let Some(listed) = self.list_workers().await?.into_iter().find(|listed| listed.id == id) else {
                 return Ok(Vec::new());
             };
-            let mut output =
-                self.fetch_state(&listed.worker).await?.map(|state| state.report.output).unwrap_or_default();
+            let mut output = self.fetch_state(&listed.worker).await?.map_or_default(|state| state.report.output);
             output.drain(..output.len().saturating_sub(lines as usize));
             Ok(output.iter().map(|line| self.mask(line)).collect())
         }

@@ -10,10 +10,10 @@ use std::{
 };
 
 use bollard::{
-    API_DEFAULT_VERSION, BollardRequest,
+    API_DEFAULT_VERSION,
     errors::Error,
     models::{ContainerInspectResponse, ImageInspect, SystemVersion},
-    query_parameters::{LogsOptionsBuilder, UploadToContainerOptionsBuilder},
+    query_parameters::{InspectImageOptions, LogsOptionsBuilder, UploadToContainerOptionsBuilder},
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -55,7 +55,6 @@ impl Client {
             }
             Endpoint::Remote(remote) => remote.client(HEADER_TIMEOUT_SECS)?,
         };
-        let docker = docker.with_request_modifier(fix_registry_auth);
 
         let docker =
             with_timeout(CALL_TIMEOUT, docker.negotiate_version()).await.map_err(|error| engine.explain(error))?;
@@ -95,7 +94,7 @@ impl Client {
 
     /// An image that the engine has.
     pub(super) async fn image(&self, name: &str) -> Result<Option<ImageInspect>, Failure> {
-        optional(self.call(CALL_TIMEOUT, self.docker.inspect_image(name)).await)
+        optional(self.call(CALL_TIMEOUT, self.docker.inspect_image(name, None::<InspectImageOptions>)).await)
     }
 
     /// Unpacks an archive in a container's directory. The container need not run.
@@ -133,21 +132,4 @@ async fn with_timeout<T>(
         Ok(response) => response.map_err(ApiError::from),
         Err(_) => Err(ApiError::timed_out(time_limit)),
     }
-}
-
-/// Converts the registry credentials from standard base64, which bollard writes, to URL-safe base64, which engines
-/// expect. Engines ignore a header that they cannot decode, so some passwords would otherwise fail.
-fn fix_registry_auth(mut request: BollardRequest) -> BollardRequest {
-    if let Some(value) = request.headers_mut().get_mut("x-registry-auth") {
-        let translate = |byte: &u8| match byte {
-            b'+' => b'-',
-            b'/' => b'_',
-            other => *other,
-        };
-        let translated: Vec<u8> = value.as_bytes().iter().map(translate).collect();
-        if let Ok(translated) = translated.try_into() {
-            *value = translated;
-        }
-    }
-    request
 }

@@ -170,7 +170,7 @@ impl Docker {
         let options = StopContainerOptionsBuilder::default().t(grace).build();
         let stopped =
             client.call(STOP_GRACE_PERIOD + CALL_TIMEOUT, client.docker.stop_container(id, Some(options))).await;
-        stopped.or_else(ApiError::ignore_not_found).map_err(Failure::from)
+        stopped.map(drop).or_else(ApiError::ignore_not_found).map_err(Failure::from)
     }
 
     /// Removes a container. A worker's services go first, so that a repeated call still finds them.

@@ -74,7 +74,7 @@ impl Docker {
         }
         hodei_common::failpoint!("provision::before-service-start");
         let started = client.call(START_TIMEOUT, client.docker.start_container(&container.id, None)).await;
-        started.map_err(|error| classify(error, "started"))
+        started.map(drop).map_err(|error| classify(error, "started"))
     }
 
     pub(super) async fn read_service(

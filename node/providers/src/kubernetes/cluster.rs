@@ -74,7 +74,7 @@ impl Cluster {
     /// The Pod's events. Empty if they cannot be read, for example for lack of permission.
     pub(super) async fn events(&self, pod: &Id) -> PodEvents {
         let selector = ListParams::default().fields(&format!("involvedObject.uid={}", pod.uid));
-        PodEvents::new(call(self.events.list(&selector)).await.map(|events| events.items).unwrap_or_default())
+        PodEvents::new(call(self.events.list(&selector)).await.map_or_default(|events| events.items))
     }
 
     /// The last lines of a container's output. Empty if the container never started or the Pod is gone.

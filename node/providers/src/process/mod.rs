@@ -274,10 +274,8 @@ impl WorkerHealth for Processes {
 impl WorkerLogs for Processes {
     fn tail<'a>(&'a self, id: &'a str, lines: u32) -> ProviderFuture<'a, Vec<String>> {
         let id = id.to_owned();
-        self.blocking(move |this| {
-            Ok(this.directories.with_id(&id)?.map(|directory| directory.tail(lines)).unwrap_or_default())
-        })
-        .boxed()
+        self.blocking(move |this| Ok(this.directories.with_id(&id)?.map_or_default(|directory| directory.tail(lines))))
+            .boxed()
     }
 }
 

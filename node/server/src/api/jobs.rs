@@ -260,7 +260,7 @@ impl Jobs {
                     existing,
                     position: Some(position),
                     memory_mb,
-                    newer_checkpoint_job_id: newer.map(|newer| newer.to_string()).unwrap_or_default(),
+                    newer_checkpoint_job_id: newer.map_or_default(|newer| newer.to_string()),
                 })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of a retry: {other:?}"))),

@@ -132,7 +132,7 @@ impl Peer {
     ) -> Result<FindReservationResponse, Status> {
         let running = from_proto::id(&request.job_id, "job_id")?;
         let waiting = self.jobs.explainer.reserving_job_as_leader(running, call.deadline).await?;
-        Ok(FindReservationResponse { waiting_job_id: waiting.map(|job| job.to_string()).unwrap_or_default() })
+        Ok(FindReservationResponse { waiting_job_id: waiting.map_or_default(|job| job.to_string()) })
     }
 
     /// Returns the queue status to a follower.

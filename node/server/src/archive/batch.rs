@@ -109,7 +109,7 @@ impl Batch<'_> {
         let is_task = array_and_number.is_some();
         let outputs = state.array(id).is_none().then(|| state.outputs(id, None).next()).flatten();
         let outputs = outputs.filter(|output| output.task != Some(2) || !hodei_state::armed!("bug::task-not-archived"));
-        let digests = state.job_files(id).map(|files| files.bundles).unwrap_or_default();
+        let digests = state.job_files(id).map_or_default(|files| files.bundles);
         let uploads = digests.iter().filter_map(|digest| Some(files::bundle(&state.bundle(digest)?.info))).collect();
 
         let mut task = Task {

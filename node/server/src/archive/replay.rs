@@ -75,7 +75,6 @@ impl Archive {
 
 impl ArchivedJob {
     /// The events that the cluster would send for this request. The last one is the job's end.
-    #[must_use]
     pub fn events(
         self,
         request: &SubscribeLogsRequest,

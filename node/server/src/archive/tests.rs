@@ -52,7 +52,7 @@ fn header(id: JobId, attempts: usize) -> Header {
 fn array(id: JobId, retry_of: Option<JobId>) -> Header {
     let mut header = header(id, 0);
     header.job.array = Some(v1::ArrayStatus { tasks: 3, ..Default::default() });
-    header.job.retry_of = retry_of.map(|id| id.to_string()).unwrap_or_default();
+    header.job.retry_of = retry_of.map_or_default(|id| id.to_string());
     header
 }
 

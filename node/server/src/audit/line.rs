@@ -160,7 +160,7 @@ impl JsonLine {
             who: self.who.unwrap_or_default(),
             name: self.name.unwrap_or_default(),
             by: self.by.unwrap_or_default(),
-            from: self.from.map(|from| from.to_string()).unwrap_or_default(),
+            from: self.from.map_or_default(|from| from.to_string()),
             did: self.did,
             action: self.action.unwrap_or_default(),
             on: self.on.unwrap_or_default(),

@@ -21,7 +21,6 @@ pub mod scan;
 mod writer;
 
 use std::{
-    convert::Infallible,
     pin::Pin,
     sync::{
         Arc,
@@ -86,8 +85,8 @@ impl Log {
         &self,
         actor: Actor,
         endpoint: Endpoint,
-        handler: impl Future<Output = Result<http::Response<Body>, Infallible>>,
-    ) -> Result<http::Response<Body>, Infallible> {
+        handler: impl Future<Output = Result<http::Response<Body>, !>>,
+    ) -> Result<http::Response<Body>, !> {
         let entry = self.entry(Line::new(actor, endpoint), Recorded::IfRefused);
         let response = CURRENT_ENTRY.scope(entry.clone(), handler).await?;
         entry.end(failure(&response));
@@ -104,8 +103,8 @@ impl Log {
         &self,
         actor: Actor,
         endpoint: Endpoint,
-        handler: impl Future<Output = Result<http::Response<Body>, Infallible>>,
-    ) -> Result<http::Response<Body>, Infallible> {
+        handler: impl Future<Output = Result<http::Response<Body>, !>>,
+    ) -> Result<http::Response<Body>, !> {
         let entry = self.entry(Line::new(actor, endpoint), Recorded::Always);
         let response = CURRENT_ENTRY.scope(entry.clone(), handler).await?;
         let failure = failure(&response);

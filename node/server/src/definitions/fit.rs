@@ -15,7 +15,7 @@ const MAX_WARNINGS: usize = 5;
 pub async fn warnings(state: &State, source: Source, owner: Caller, team: Option<String>) -> Vec<String> {
     let state = state.clone();
     let check = move || {
-        let jobs = parse_file(&state, &source, Rules::Current).map(|file| file.jobs).unwrap_or_default();
+        let jobs = parse_file(&state, &source, Rules::Current).map_or_default(|file| file.jobs);
         let checked = jobs.into_iter().take(MAX_CHECKED_JOBS);
         checked.filter_map(|job| warning(&state, job, owner, team.as_deref())).take(MAX_WARNINGS).collect::<Vec<_>>()
     };

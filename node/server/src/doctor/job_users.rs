@@ -32,7 +32,7 @@ pub struct Machine {
 
 pub static THIS_MACHINE: LazyLock<Machine> = LazyLock::new(|| {
     let kernel = |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default().trim().to_owned();
-    let name = User::from_uid(geteuid()).ok().flatten().map(|user| user.name).unwrap_or_default();
+    let name = User::from_uid(geteuid()).ok().flatten().map_or_default(|user| user.name);
     let user = UnixUser { uid: geteuid().as_raw(), name };
     Machine { boot_id: kernel("random/boot_id"), hostname: kernel("hostname"), user }
 });

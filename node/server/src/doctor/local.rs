@@ -134,7 +134,7 @@ fn backup(about: &str, every: Option<Duration>, status: &BackupStatus, now: Mill
         return None;
     }
 
-    let reason = status.failure.as_ref().map(|(reason, _)| format!(": {reason}")).unwrap_or_default();
+    let reason = status.failure.as_ref().map_or_default(|(reason, _)| format!(": {reason}"));
     let message = match age {
         Some(age) if age.as_secs() < 7_200 => {
             format!("the newest backup is {} minutes old{reason}", age.as_secs() / 60)

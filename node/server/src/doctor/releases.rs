@@ -25,8 +25,7 @@ pub fn examine(finalizer: &Finalizer, state: &State) -> Vec<Finding> {
         let manual = || format!("only an administrator finalizes it on {}", node_list(&upgrade.never));
         let reason =
             describe_blocking_nodes(&upgrade.off, &upgrade.old).or_else(|| (!upgrade.never.is_empty()).then(manual));
-        let message =
-            format!("an upgrade is not finalized{}", reason.map(|reason| format!(": {reason}")).unwrap_or_default());
+        let message = format!("an upgrade is not finalized{}", reason.map_or_default(|reason| format!(": {reason}")));
         finding("upgrade_pending", Notice, String::new(), message, "hodei-node cluster upgrade finalize")
     });
 

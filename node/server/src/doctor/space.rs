@@ -13,7 +13,7 @@ pub fn largest_job(logs: &Hub) -> String {
 
 fn name_largest(state: &State, usage: Usage) -> String {
     let Some((job, bytes)) = usage.largest.filter(|(_, bytes)| *bytes >= 1 << 20) else { return String::new() };
-    let name = state.spec(job).and_then(|spec| spec.name).map(|name| format!(" ({name})")).unwrap_or_default();
+    let name = state.spec(job).and_then(|spec| spec.name).map_or_default(|name| format!(" ({name})"));
     format!("; the largest job is {job}{name}, with {} MiB", bytes >> 20)
 }
 

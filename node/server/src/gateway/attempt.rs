@@ -203,7 +203,7 @@ impl Attempt {
 
     /// The acknowledgement to send now; `None` if it would equal the previous one.
     pub fn acknowledgement(&self) -> Option<v1::Ack> {
-        let progress = self.file.as_ref().map(|file| file.progress()).unwrap_or_default();
+        let progress = self.file.as_ref().map_or_default(|file| file.progress());
         let received = progress.tally.last_sequence;
         let durable = progress.durable;
 

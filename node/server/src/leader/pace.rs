@@ -66,7 +66,7 @@ impl Pace {
 }
 
 fn thread_time() -> Duration {
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or_default(Duration::from)
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@
 mod certificate;
 
 use std::{
-    convert::Infallible,
     future::Future,
     pin::Pin,
     sync::Arc,
@@ -203,15 +202,15 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 impl<S, R> Service<http::Request<Body>> for Auth<S, R>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !> + Clone + Send + 'static,
     S::Future: Send,
     R: Registry,
 {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.inner.poll_ready(context)
     }
 
@@ -246,9 +245,9 @@ async fn answer_rpc<S, R>(
     inner: S,
     rules: AuthLayer<R>,
     request: http::Request<Body>,
-) -> Result<http::Response<Body>, Infallible>
+) -> Result<http::Response<Body>, !>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
     R: Registry,
 {
     // Guard against CSRF: a browser sends the user's certificate even if another site's page makes the request.
@@ -270,9 +269,9 @@ async fn answer_http<S, R>(
     inner: S,
     rules: AuthLayer<R>,
     mut request: http::Request<Body>,
-) -> Result<http::Response<Body>, Infallible>
+) -> Result<http::Response<Body>, !>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
     R: Registry,
 {
     if let Some(answer) = rules.origins.preflight(&request) {
@@ -297,9 +296,9 @@ async fn serve<S, R>(
     rules: AuthLayer<R>,
     request: http::Request<Body>,
     allowed: Option<AuthorizedCaller>,
-) -> Result<http::Response<Body>, Infallible>
+) -> Result<http::Response<Body>, !>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
     R: Registry,
 {
     let Some(allowed) = allowed else { return call_audited(&rules.log, inner, request).await };
@@ -322,9 +321,9 @@ async fn serve_caller<S, R>(
     AuthLayer { registry, log, .. }: AuthLayer<R>,
     mut request: http::Request<Body>,
     allowed: AuthorizedCaller,
-) -> Result<http::Response<Body>, Infallible>
+) -> Result<http::Response<Body>, !>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
     R: Registry,
 {
     request.extensions_mut().insert(allowed.peer);
@@ -358,13 +357,9 @@ where
 }
 
 /// Calls the inner service. The audit log records all refusals, and all changes but those by nodes and agents.
-async fn call_audited<S>(
-    log: &Log,
-    mut inner: S,
-    request: http::Request<Body>,
-) -> Result<http::Response<Body>, Infallible>
+async fn call_audited<S>(log: &Log, mut inner: S, request: http::Request<Body>) -> Result<http::Response<Body>, !>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
 {
     let Some((endpoint, is_change)) = Endpoint::of(&request) else { return inner.call(request).await };
     let actor = actor(&request);

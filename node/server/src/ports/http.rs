@@ -5,7 +5,7 @@
 //! Other routes accept plain HTTP only from loopback, for example from a proxy that terminates TLS. Plain connections
 //! have the limits of [`super::anonymous`] until a request presents an API key.
 
-use std::{convert::Infallible, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use axum::{
     Router,
@@ -53,7 +53,7 @@ pub async fn serve<S>(
     stop: CancellationToken,
 ) -> std::io::Result<()>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
     S: Clone + Send + Sync + 'static,
     S::Future: Send,
 {
@@ -82,7 +82,7 @@ async fn track_request(ConnectInfo(client): ConnectInfo<Client>, request: Reques
 /// Serves a request other than a probe, if it comes from loopback.
 async fn serve_loopback<S>(service: S, client: Client, mut request: Request) -> Response
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
 {
     let from = client.address.ip().to_canonical();
     if !from.is_loopback() {
@@ -180,9 +180,8 @@ mod tests {
     async fn the_rest_of_a_request_is_not_waited_for_for_ever() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let service = tower::service_fn(|_: http::Request<Body>| async {
-            Ok::<_, Infallible>(http::Response::new(Body::empty()))
-        });
+        let service =
+            tower::service_fn(|_: http::Request<Body>| async { Ok::<_, !>(http::Response::new(Body::empty())) });
         let (tls, _streams) = mpsc::channel(1);
         let serving = tokio::spawn(serve(listener, tls, Arc::new(|| None), service, CancellationToken::new()));
         let mut client = TcpStream::connect(address).await.unwrap();

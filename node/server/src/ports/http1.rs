@@ -1,6 +1,6 @@
 //! Serves HTTP/1.1 to clients that do not support HTTP/2. Both protocols use the same service.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -17,7 +17,7 @@ pub const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Serves connections until `stop`, and then finishes the requests in flight.
 pub async fn serve<S>(mut connections: mpsc::Receiver<Incoming>, service: S, stop: CancellationToken)
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !> + Clone + Send + 'static,
     S::Future: Send,
 {
     let mut open = JoinSet::new();
@@ -36,7 +36,7 @@ where
 
 async fn serve_connection<S>(connection: Incoming, service: S, stop: CancellationToken)
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !> + Clone + Send + 'static,
     S::Future: Send,
 {
     let info = connection.connect_info();

@@ -516,7 +516,7 @@ impl Lifecycle<'_> {
 
     /// Commits a phase. If the worker has already reached it, only `message` is updated.
     async fn report(&self, phase: Phase, engine_id: Option<String>, message: Option<&str>) {
-        self.note.write(message.map(one_line).unwrap_or_default());
+        self.note.write(message.map_or_default(one_line));
         let message = message.filter(|_| self.has_stored_messages());
         let extensions = message.map_or_else(Extensions::default, |message| {
             Extensions::default().with(ProvisionedWorker::MESSAGE, &one_line(message))

@@ -104,7 +104,7 @@ impl Sources {
         let checked = secret_source::check(&self.0.directory.join(&source), &self.calling_node()).await;
         // A throttling source is not down. If the throttling persists, reads fail and their references become suspects.
         let error = checked.err().filter(|error| !matches!(error, SourceError::Busy(_)));
-        (source, error.map(|error| error_message(&error)).unwrap_or_default())
+        (source, error.map_or_default(|error| error_message(&error)))
     }
 
     /// Retries the references whose reads have failed, if their source itself works. Returns the key and error of each

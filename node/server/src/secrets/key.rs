@@ -5,7 +5,7 @@ use hodei_state::{
     ids::{ClusterId, SecretId, WorkerId},
     secrets_key::{Sealed, SecretsKeyId},
 };
-use rand::RngCore as _;
+use rand::Rng as _;
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     hmac,

@@ -12,7 +12,7 @@ use hodei_state::{
     outcome::Outcome,
 };
 use hodei_test_support::fixture::{ADMIN, founding};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 

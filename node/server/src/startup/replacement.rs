@@ -27,7 +27,7 @@ use hodei_state::{
     FEATURE_LEVEL,
     ids::{Caller, NodeId},
 };
-use rand::RngCore as _;
+use rand::Rng as _;
 use rcgen::KeyPair;
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};

@@ -19,7 +19,7 @@ use hodei_state::{
     command::ReplaceNode,
     ids::{ClusterId, Millis, NodeId},
 };
-use rand::RngCore as _;
+use rand::Rng as _;
 use rustls::ClientConfig;
 use uuid::Uuid;
 
@@ -420,8 +420,7 @@ mod tests {
             let place = place.clone();
             async move { Source::find(from.as_deref(), Some(&place), BTreeMap::new()).await }
         };
-        let reason =
-            |backups: Result<Source, Failure>| backups.err().map(|failure| failure.message).unwrap_or_default();
+        let reason = |backups: Result<Source, Failure>| backups.err().map_or_default(|failure| failure.message);
         assert!(reason(find(None).await).contains("has no backup"));
         let store = Store::open(&place).unwrap();
         let [old, new] =

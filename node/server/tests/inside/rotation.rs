@@ -15,7 +15,7 @@ use hodei_state::{
     ids::{Caller, Role},
 };
 use hodei_test_support::{fixture::ADMIN, sample};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use rustls::{
     client::{WebPkiServerVerifier, danger::ServerCertVerifier as _},
     server::WebPkiClientVerifier,

@@ -1,6 +1,6 @@
 use std::io::{self, Read, Seek, SeekFrom};
 
-use rand::Rng;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom;
 
 use super::*;

@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt as _;
 
 use super::*;
 use crate::parts::{Identity, Owner, Part, PartCache, PartSink, Stage, Verifier, bundle_digest, is_cacheable};

@@ -1,6 +1,6 @@
 //! The peer in these tests writes raw frames, because a library would merge small ones.
 
-use std::{convert::Infallible, future};
+use std::future;
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -75,10 +75,10 @@ struct NeverReads;
 
 impl Service<http::Request<Body>> for NeverReads {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Self::Response, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Self::Response, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -382,7 +382,7 @@ fn check_secrets(state: &State, violations: &mut Violations) {
 
 /// Checks that the kept events are complete and in order.
 fn check_events(state: &State, violations: &mut Violations) {
-    let all = state.events_after(state.newest_dropped_event()).map(Iterator::collect::<Vec<_>>).unwrap_or_default();
+    let all = state.events_after(state.newest_dropped_event()).map_or_default(Iterator::collect::<Vec<_>>);
     violations.check(all.len() as u64 == state.events.kept(), || "events are miscounted".to_string());
     let in_order = all.is_sorted_by(|a, b| {
         let next = a.position.index == b.position.index && a.position.offset.checked_add(1) == Some(b.position.offset);

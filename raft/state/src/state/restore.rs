@@ -148,7 +148,7 @@ impl State {
             let priority = options.and_then(|options| options.priority);
             let spec_and_footprint = || {
                 let spec = with_priority(self.specs.get(&id)?, priority);
-                let capacity = self.workers.get(&attempt.worker).map(|worker| worker.capacity).unwrap_or_default();
+                let capacity = self.workers.get(&attempt.worker).map_or_default(|worker| worker.capacity);
                 let needed = Footprint::of(&spec, options).unshared_on(&capacity);
                 Some((spec, needed))
             };

@@ -197,7 +197,7 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<S
             let job = names::job(arguments.word(0)?)?;
             let mut shown = format!("totals {:?}", state.output_totals(job));
             for output in state.outputs(job, arguments.text("after").map(str::parse).transpose()?) {
-                let task = output.task.map(|number| format!(".{number}")).unwrap_or_default();
+                let task = output.task.map_or_default(|number| format!(".{number}"));
                 write!(shown, ", {} of {}{task}", name(&output.bundle.digest), output.owner)?;
             }
             shown

@@ -19,7 +19,7 @@ mod updates;
 
 use std::{error::Error, fmt::Write as _};
 
-use goldenscript::Command as Line;
+use goldenscript::{Command as Line, Context};
 use hodei_scheduler::{
     Liveness, Plan, Retention,
     backlog::backlog,
@@ -63,14 +63,16 @@ impl Default for Runner {
 }
 
 impl goldenscript::Runner for Runner {
-    fn run(&mut self, line: &Line) -> Shown {
-        let shown = self.run_line(line)?;
+    type Command = Line;
+
+    fn run(&mut self, line: &Line, context: &Context) -> Shown {
+        let shown = self.run_line(line, context)?;
         Ok(names::name_tasks(shown, &self.state))
     }
 }
 
 impl Runner {
-    fn run_line(&mut self, line: &Line) -> Shown {
+    fn run_line(&mut self, line: &Line, context: &Context) -> Shown {
         let view = self.state.clone();
         let arguments = Arguments::new(line, &view);
         if let Some(envelope) = arguments.envelope()? {
@@ -80,7 +82,7 @@ impl Runner {
                 // The node checks this before it proposes a submission.
                 return Ok(format!("turned away: {invalid}"));
             }
-            if line.prefix.as_deref() == Some("foresee") {
+            if context.prefix.as_deref() == Some("foresee") {
                 return self.foresee(&envelope);
             }
             let never_started = match &envelope.command {

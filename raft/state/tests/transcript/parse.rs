@@ -1,8 +1,8 @@
 //! Parses the lines of a transcript.
 
-use std::error::Error;
+use std::{error::Error, iter};
 
-use goldenscript::Command as Line;
+use goldenscript::{Command as Line, Context};
 use hodei_state::{
     State,
     command::{
@@ -31,7 +31,8 @@ pub(super) struct Arguments<'a> {
 
 impl<'a> Arguments<'a> {
     pub(super) fn new(line: &'a Line, state: &'a State) -> Self {
-        let words = line.args.iter().filter(|arg| arg.key.is_none()).map(|arg| arg.value.as_str()).collect();
+        let mut arguments = line.consume_args();
+        let words = iter::from_fn(|| arguments.next_pos()).collect();
         Self { line, words, state }
     }
 
@@ -47,8 +48,14 @@ impl<'a> Arguments<'a> {
         Ok(self.word(at)?.parse()?)
     }
 
+    /// The keys and values, in their order.
+    pub(super) fn pairs(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let mut arguments = self.line.consume_args();
+        iter::from_fn(move || arguments.next_key())
+    }
+
     pub(super) fn all(&self, key: &str) -> impl Iterator<Item = &'a str> {
-        self.line.args.iter().filter(move |arg| arg.key.as_deref() == Some(key)).map(|arg| arg.value.as_str())
+        self.pairs().filter(move |(name, _)| *name == key).map(|(_, value)| value)
     }
 
     pub(super) fn text(&self, key: &str) -> Option<&'a str> {
@@ -511,7 +518,9 @@ pub(super) fn command(line: &str) -> Parsed<Envelope> {
 fn line_of(text: &str) -> Line {
     struct Remember(Option<Line>);
     impl goldenscript::Runner for Remember {
-        fn run(&mut self, line: &Line) -> Parsed<String> {
+        type Command = Line;
+
+        fn run(&mut self, line: &Line, _: &Context) -> Parsed<String> {
             self.0 = Some(line.clone());
             Ok(String::new())
         }

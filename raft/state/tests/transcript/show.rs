@@ -286,7 +286,7 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
     for (name, standing) in pools {
         let better =
             chosen_pool.as_ref().filter(|chosen| *chosen != name && matches!(standing, PoolVerdict::Serves { .. }));
-        let after = better.map(|better| format!(", after {better}")).unwrap_or_default();
+        let after = better.map_or_default(|better| format!(", after {better}"));
         writeln!(shown, "  pool {name} {}{after}", pool(standing, now)).unwrap();
     }
     names::shorten(&shown)
@@ -397,9 +397,9 @@ fn members(state: &State) -> String {
 fn upgrade(state: &State, arguments: &Arguments<'_>) -> Result<String, Box<dyn Error>> {
     let me = names::node(arguments.word(0)?)?;
     let mut heard = ReachableMembers::new();
-    for argument in &arguments.line.args {
-        let Some(Ok(node)) = argument.key.as_deref().map(names::node) else { continue };
-        let (speaks, agrees) = argument.value.split_once('@').unwrap_or((&argument.value, "0"));
+    for (key, value) in arguments.pairs() {
+        let Ok(node) = names::node(key) else { continue };
+        let (speaks, agrees) = value.split_once('@').unwrap_or((value, "0"));
         let agrees_in_ms = (agrees != "never").then(|| agrees.parse()).transpose()?;
         heard.insert(node, MemberUpgrade { supported_level: speaks.parse()?, agrees_in_ms });
     }

@@ -72,7 +72,7 @@ impl Failures {
     /// progress.
     pub async fn report(&mut self) {
         let is_failing = self.failing_since.is_some_and(|since| since.elapsed() >= self.interval);
-        let current = self.error.as_ref().map(|(message, _)| (message.clone(), is_failing)).unwrap_or_default();
+        let current = self.error.as_ref().map_or_default(|(message, _)| (message.clone(), is_failing));
         if current != self.reported
             && let Ok(Ok(())) = timeout(REPORT_TIMEOUT, self.uploader.report(&current.0, current.1)).await
         {

@@ -9,7 +9,7 @@
 //!
 //! The delay is needed because a writer that has crashed also leaves closed files.
 
-use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Duration};
+use std::{future::pending, path::Path, sync::Arc, time::Duration};
 
 use hodei_proto::{ROUND_ENDED, v1::CheckpointKind};
 use tokio::time::sleep;
@@ -127,7 +127,7 @@ impl Saver {
     }
 
     /// Takes the checkpoints of the running job. Cancel-safe.
-    pub async fn watch(&mut self, watchdog: &OrderSender) -> Infallible {
+    pub async fn watch(&mut self, watchdog: &OrderSender) -> ! {
         let mut stops = self.uploader.attempt.stop_requests();
         let mut status = JobStatus::Running;
 

@@ -174,7 +174,6 @@ impl Helper {
     }
 }
 
-#[must_use]
 pub fn main() -> ExitCode {
     helper::main(|task: Task, file, pause| task.run(&file, pause), |message| TransferError::Permanent(message).into())
 }

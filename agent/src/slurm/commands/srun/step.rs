@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     fs::File,
     future::pending,
     io::{self, Write as _},
@@ -160,7 +159,7 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
             // Ignore a failure: reading the replies detects that the member is gone.
             let _ = to_member.send(request).await;
         }
-        pending::<Infallible>().await
+        pending::<!>().await
     };
 
     tokio::select! {
@@ -323,14 +322,14 @@ impl StepMonitor<'_> {
 }
 
 /// Sends stdin to the machines, one chunk at a time.
-async fn send_input(orders: &Orders, machines: &Machines) -> Infallible {
+async fn send_input(orders: &Orders, machines: &Machines) -> ! {
     loop {
         let chunk = spawn_blocking(terminal::read_stdin).await.unwrap_or_default();
         let is_last = chunk.is_empty();
         machines.send_modify(|machines| machines.values_mut().for_each(|has_acknowledged| *has_acknowledged = false));
         orders.send(Order::Input, chunk.into());
         if is_last {
-            return pending().await;
+            pending::<!>().await;
         }
 
         let _ =

@@ -223,13 +223,13 @@ impl Testbed {
 
     /// The simulator's newest counts. All are 0 without a simulator.
     pub fn counts(&self) -> Counts {
-        let output = self.simulator.as_ref().map(Proc::stdout).unwrap_or_default();
+        let output = self.simulator.as_ref().map_or_default(Proc::stdout);
         // The last line may be incomplete.
         output.rsplit(|byte| *byte == b'\n').find_map(|line| serde_json::from_slice(line).ok()).unwrap_or_default()
     }
 
     fn lines(&self) -> usize {
-        memchr::memchr_iter(b'\n', &self.simulator.as_ref().map(Proc::stdout).unwrap_or_default()).count()
+        memchr::memchr_iter(b'\n', &self.simulator.as_ref().map_or_default(Proc::stdout)).count()
     }
 
     /// Waits until the simulator's counts are as `wanted`. Prints progress to stderr.

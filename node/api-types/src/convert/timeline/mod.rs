@@ -132,7 +132,7 @@ impl<'a> Timelines<'a> {
             ended_at_ms: time(span.ended_at),
             attempts: span.attempts,
             failed: span.failed,
-            job_id: job.map(|job| job.to_string()).unwrap_or_default(),
+            job_id: job.map_or_default(|job| job.to_string()),
             job_name: job.and_then(|job| self.state.spec(job)?.name).unwrap_or_default(),
             attempt: span.attempt.map_or(0, |attempt| attempt.attempt),
             owner_name: span.owner.and_then(|owner| self.state.name_of(owner)).unwrap_or_default().to_owned(),

@@ -30,8 +30,7 @@ impl Output for ClusterStatus {
         let is_shared = status.rights.is_empty() || status.rights == Rights::Shared.as_str();
         let rights = if is_shared { String::new() } else { format!("\nrights: {}", status.rights) };
         let nodes = nodes_table(&status.nodes, status.leader);
-        let upgrade =
-            status.upgrade.as_ref().map(|upgrade| format!("\n\n{}", upgrade_text(upgrade))).unwrap_or_default();
+        let upgrade = status.upgrade.as_ref().map_or_default(|upgrade| format!("\n\n{}", upgrade_text(upgrade)));
 
         format!(
             "cluster {}, leader: {leader}, term {}, as node {} sees it{rights}\n\n{nodes}{upgrade}",
@@ -53,7 +52,7 @@ fn upgrade_text(upgrade: &PendingUpgrade) -> String {
     let PendingUpgrade { feature_level, begun, off, old, never, due_in_ms } = upgrade;
     let blocker = describe_blocking_nodes(off, old);
     if *begun {
-        let blocker = blocker.map(|blocker| format!(" It waits because {blocker}.")).unwrap_or_default();
+        let blocker = blocker.map_or_default(|blocker| format!(" It waits because {blocker}."));
         return format!("The upgrade to feature level {feature_level} is being finalized.{blocker}");
     }
 

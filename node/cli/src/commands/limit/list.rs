@@ -43,11 +43,11 @@ impl Args {
 
 fn row(limit: &v1::Limit) -> [String; 13] {
     let max = limit.running.map_or_else(|| "any".to_owned(), |max| max.to_string());
-    let weight = limit.weight.map(|weight| weight.to_string()).unwrap_or_default();
+    let weight = limit.weight.map_or_default(|weight| weight.to_string());
     let [cpu, memory, gpus] = super::resources(limit);
     let [default_timeout, max_timeout, max_grace_period] =
         [limit.default_timeout_ms, limit.max_timeout_ms, limit.max_grace_period_ms]
-            .map(|time_ms| time_ms.map(|ms| DurationText(ms).to_string()).unwrap_or_default());
+            .map(|time_ms| time_ms.map_or_default(|ms| DurationText(ms).to_string()));
     let user = if limit.name == EACH_USER { "(each)" } else { &limit.user_name };
     [
         limit.name.clone(),
@@ -61,7 +61,7 @@ fn row(limit: &v1::Limit) -> [String; 13] {
         borrowed_text(limit),
         default_timeout,
         max_timeout,
-        limit.max_priority.map(|max| max.to_string()).unwrap_or_default(),
+        limit.max_priority.map_or_default(|max| max.to_string()),
         max_grace_period,
     ]
 }

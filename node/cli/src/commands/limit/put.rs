@@ -159,7 +159,7 @@ fn summary(stored: &v1::Limit) -> String {
     let limit = Limit::from(stored);
     let quotas = quotas_text(stored);
     let max = limit.running.map_or_else(|| "any number of".to_owned(), |max| max.to_string());
-    let weight = limit.weight.map(|weight| format!(", weight {weight}")).unwrap_or_default();
+    let weight = limit.weight.map_or_default(|weight| format!(", weight {weight}"));
     let name = limit.user_name.as_ref().map_or_else(|| limit.name.clone(), |user| format!("user:{user}"));
     let counts = if name == EACH_USER {
         format!("{name}: {max} jobs at once for each user{weight}; the busiest runs {} now{quotas}", limit.now)

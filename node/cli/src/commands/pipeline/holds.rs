@@ -1,6 +1,6 @@
 //! Tells a user who waits for a pipeline that the pipeline waits for a user.
 
-use std::{collections::BTreeSet, convert::Infallible, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use hodei_proto::v1::{JobState, PipelineJob};
 
@@ -11,13 +11,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_NAMED_JOBS: usize = 20;
 
 /// Names each held job of the pipeline on stderr, once its dependencies have ended. Never returns.
-pub(super) async fn report(client: &Client, pipeline: &str) -> Infallible {
+pub(super) async fn report(client: &Client, pipeline: &str) -> ! {
     let mut reporter = Reporter { client, pipeline: pipeline.to_owned(), jobs_ended: None, named: BTreeSet::new() };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // The wait itself reports errors.
         if let Ok(Progress::Done) = reporter.poll().await {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }

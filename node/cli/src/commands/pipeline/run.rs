@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -258,7 +257,7 @@ impl Args {
             replace: self.replace.unwrap_or_default(),
             notify: notifications::to_wire(self.notify.value()),
         };
-        let printed_warnings = plan.map(|plan| plan.warnings).unwrap_or_default();
+        let printed_warnings = plan.map_or_default(|plan| plan.warnings);
         Ok(PreparedRun { client: client.with_min_timeout(SUBMIT_TIMEOUT), request, printed_warnings })
     }
 
@@ -340,7 +339,7 @@ async fn follow(
 }
 
 /// After [`ADMISSION_DELAY`], prints why the pipeline has not been admitted, if it still waits. Never returns.
-async fn report_if_waiting(client: &Client, id: &str) -> Infallible {
+async fn report_if_waiting(client: &Client, id: &str) -> ! {
     tokio::time::sleep(ADMISSION_DELAY).await;
     match get_summary(client, id)
         .await
@@ -377,7 +376,7 @@ async fn report_allowed_failures(client: &Client, id: &str) -> Result<(), Failur
     jobs.sort_by_key(|job| job.finished_at_ms);
 
     for job in jobs.iter().take(MAX_NAMED_FAILURES) {
-        let reason = reason_cell(&json::PipelineJob::from(job)).map(|reason| format!(": {reason}")).unwrap_or_default();
+        let reason = reason_cell(&json::PipelineJob::from(job)).map_or_default(|reason| format!(": {reason}"));
         output::note(format_args!("hodei: job {} has failed, which is allowed{reason}", job.name));
     }
     if jobs.len() > MAX_NAMED_FAILURES {

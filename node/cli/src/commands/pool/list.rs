@@ -26,6 +26,6 @@ fn row(pool: &Pool) -> [String; 6] {
         pool.image.clone().unwrap_or_default(),
         pool.max.to_string(),
         pool.warm.to_string(),
-        pool.price.map(|price| price.to_string()).unwrap_or_default(),
+        pool.price.map_or_default(|price| price.to_string()),
     ]
 }

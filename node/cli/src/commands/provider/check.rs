@@ -148,7 +148,7 @@ async fn refresh_provider(client: &Client, name: &str) -> Result<v1::Provider, F
 
 async fn pending_reason(client: &Client, job: &str) -> String {
     let request = GetSchedulingDecisionRequest { job: Some(v1::JobSelector { text: job.to_owned() }), spec: None };
-    client.read(&request).await.map(|answer| format!(": {}", pending_reason_text(&answer))).unwrap_or_default()
+    client.read(&request).await.map_or_default(|answer| format!(": {}", pending_reason_text(&answer)))
 }
 
 /// Submits the check's job and returns its id. The job has a start deadline, so that it stops requesting a worker if

@@ -24,9 +24,9 @@ fn row(provider: &Provider) -> [String; 6] {
     [
         provider.name.clone(),
         provider.kind.clone(),
-        provider.node_id.map(|node| node.to_string()).unwrap_or_default(),
+        provider.node_id.map_or_default(|node| node.to_string()),
         provider.state.to_owned(),
         provider.workers.to_string(),
-        error.map(|error| format!("{}: {}", error.failure, error.message)).unwrap_or_default(),
+        error.map_or_default(|error| format!("{}: {}", error.failure, error.message)),
     ]
 }

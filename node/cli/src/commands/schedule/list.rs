@@ -31,7 +31,7 @@ fn row(schedule: &Schedule) -> [String; 10] {
         schedule.name.clone(),
         next,
         output::shown_time(last.and_then(|run| run.at.as_ref())),
-        last.map(|run| run.result.clone()).unwrap_or_default(),
+        last.map_or_default(|run| run.result.clone()),
         schedule.cron.clone(),
         schedule.timezone.clone(),
         schedule.health.clone().unwrap_or_default(),

@@ -35,6 +35,6 @@ fn row(secret: &Secret, shows_users: bool) -> [String; 6] {
         output::shown_time(secret.put_at.as_ref()),
         secret.put_by_name.as_ref().unwrap_or(&secret.put_by).clone(),
         if shows_users { super::allow::users_text(secret.users.as_deref()) } else { String::new() },
-        link.map(|(source, reference)| format!("{source} {reference}")).unwrap_or_default(),
+        link.map_or_default(|(source, reference)| format!("{source} {reference}")),
     ]
 }

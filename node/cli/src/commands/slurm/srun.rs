@@ -4,7 +4,7 @@
 //! A single task is the job's command, as with `job run --here`. Several tasks, or an option that only steps have,
 //! result in a batch job with one overlapping step. With `--jobid`, the step runs in an existing job instead.
 
-use std::{convert::Infallible, env, future::pending};
+use std::{env, future::pending};
 
 use hodei_api_types::jobfile::{self, Shell};
 use hodei_proto::v1::SubmitJobRequest;
@@ -130,10 +130,10 @@ async fn run_job(client: &Client, id: &str, message: SubmitJobRequest, mode: Inp
 }
 
 /// Keeps SIGUSR1 and SIGUSR2 from killing this process, and with it the job. Their sender usually wants a checkpoint.
-async fn survive_user_signals() -> Infallible {
+async fn survive_user_signals() -> ! {
     let (Ok(mut first), Ok(mut second)) = (signal(SignalKind::user_defined1()), signal(SignalKind::user_defined2()))
     else {
-        return pending().await;
+        pending::<!>().await
     };
 
     loop {

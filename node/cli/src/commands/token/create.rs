@@ -68,8 +68,8 @@ impl Output for NewToken {
     fn table(&self) -> String {
         let expires = output::time_text(self.expires_at_ms).unwrap_or_default();
         let uses = if self.uses == 1 { "once".to_owned() } else { format!("{} times", self.uses) };
-        let name = self.name.as_ref().map(|name| format!("{name} with ")).unwrap_or_default();
-        let team = self.team.as_ref().map(|team| format!(" in team {team}")).unwrap_or_default();
+        let name = self.name.as_ref().map_or_default(|name| format!("{name} with "));
+        let team = self.team.as_ref().map_or_default(|team| format!(" in team {team}"));
         format!("{}\n\nfor {name}role {}{team}, {uses}, until {expires}", self.token.reveal(), self.token.role)
     }
 

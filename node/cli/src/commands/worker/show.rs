@@ -24,15 +24,12 @@ impl Output for WorkerDetails {
         let rows = [
             ("id", worker.id.clone()),
             ("state", state(worker)),
-            ("drain", worker.drain.as_ref().map(drain_text).unwrap_or_default()),
+            ("drain", worker.drain.as_ref().map_or_default(drain_text)),
             ("drains", time(worker.drains_at_ms)),
             ("reason", worker.drain_reason.clone()),
             ("plan reason", worker.plan_reason.clone()),
             ("ends", time(worker.ends_at_ms)),
-            (
-                "set aside",
-                worker.set_aside.as_ref().map(|aside| set_aside_text(aside, output::time_text)).unwrap_or_default(),
-            ),
+            ("set aside", worker.set_aside.as_ref().map_or_default(|aside| set_aside_text(aside, output::time_text))),
             ("health check", health_failure(worker).unwrap_or_default().to_owned()),
             ("stuck", stuck_process(worker).unwrap_or_default()),
             ("removed", time(worker.removed_at_ms)),
@@ -44,11 +41,11 @@ impl Output for WorkerDetails {
             ("+pool", label(worker, Pool::LABEL)),
             ("+gpu model", label(worker, GPU_LABEL)),
             ("+isolates", if label(worker, "hodei.isolate") == "true" { "yes".to_owned() } else { String::new() }),
-            ("capacity", worker.capacity.as_ref().map(capacity_text).unwrap_or_default()),
-            ("free", worker.free.as_ref().map(capacity_text).unwrap_or_default()),
+            ("capacity", worker.capacity.as_ref().map_or_default(capacity_text)),
+            ("free", worker.free.as_ref().map_or_default(capacity_text)),
             ("recent", reliability_text(worker)),
             ("provider", worker.provider.clone()),
-            ("gateway", worker.gateway.map(|node| node.to_string()).unwrap_or_default()),
+            ("gateway", worker.gateway.map_or_default(|node| node.to_string())),
             ("registered", time(worker.registered_at_ms)),
         ];
 
@@ -72,7 +69,7 @@ impl Output for WorkerList {
             let free = worker.free.unwrap_or_default();
             let all = worker.capacity.unwrap_or_default();
             let shows_gpus = self.is_wide || (output::is_terminal() && all.gpu > 0);
-            let gateway = worker.gateway.map(|node| node.to_string()).unwrap_or_default();
+            let gateway = worker.gateway.map_or_default(|node| node.to_string());
             [
                 output::short(&worker.id),
                 worker.hostname.clone(),
@@ -214,7 +211,7 @@ fn drain_text(drain: &WorkerDrain) -> String {
         (false, Some(deadline)) => format!("its jobs may run until {deadline}"),
         (false, None) => "its jobs may run to their end".to_owned(),
     };
-    let caller = drain.by.as_ref().map(output::party).unwrap_or_default();
+    let caller = drain.by.as_ref().map_or_default(output::party);
     format!("by {caller} at {}: {jobs}", time(drain.at_ms))
 }
 

@@ -125,7 +125,7 @@ pub(crate) fn overdue_jobs(cx: Context<'_>, shares: Option<&Shares<'_>>) -> Vec<
     let can_run = |job: &Job| {
         !memory.awaits_source(state, job.id) && memory.demand(state, job).is_some_and(|demand| has_workers(cx, &demand))
     };
-    shares.map(|shares| overdue::jobs(shares, memory.overdue, can_run)).unwrap_or_default()
+    shares.map_or_default(|shares| overdue::jobs(shares, memory.overdue, can_run))
 }
 
 /// The inputs of a plan.

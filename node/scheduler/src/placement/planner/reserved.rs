@@ -248,7 +248,7 @@ impl Reservation {
     }
 
     pub(crate) fn needed_on(&self, state: &State, worker: WorkerId) -> Capacity {
-        self.needed_of_worker(worker, &state.worker(worker).map(|worker| worker.capacity).unwrap_or_default())
+        self.needed_of_worker(worker, &state.worker(worker).map_or_default(|worker| worker.capacity))
     }
 
     fn needed_of_worker(&self, worker: WorkerId, capacity: &Capacity) -> Capacity {
@@ -423,7 +423,7 @@ impl Reservations {
         now: Now,
         earlier: impl Iterator<Item = &'a Reservation>,
     ) -> Self {
-        let estimates = memory.map(|memory| memory.estimates.clone()).unwrap_or_default();
+        let estimates = memory.map_or_default(|memory| memory.estimates.clone());
         let mut reserved = Self { claims: claims(state), estimates, now: now.stamp, ..Self::default() };
         for reservation in earlier.filter_map(|reservation| reservation.renewed(state, now)) {
             reserved.put(reservation);
@@ -529,7 +529,7 @@ impl Reservations {
     /// A job's precedence. Its run time is estimated only if there are reservations, because that decodes the spec.
     pub(crate) fn precedence(&self, state: &State, job: &Job, order: QueuePosition) -> Precedence {
         let spec = (!self.is_empty()).then(|| state.spec(job.id)).flatten();
-        let run_time = spec.map(|spec| self.estimates.of(state, job, &spec)).unwrap_or_default();
+        let run_time = spec.map_or_default(|spec| self.estimates.of(state, job, &spec));
         Precedence { run_time, ..Precedence::of(state, job, order) }
     }
 

@@ -62,7 +62,7 @@ impl<'a> AvailableWorker<'a> {
         provisioned: Option<&'a ProvisionedWorker>,
     ) -> Self {
         let image = provisioned.and_then(|provisioned| provisioned.image.clone());
-        let ordered = provisioned.map(|provisioned| provisioned.size).unwrap_or_default();
+        let ordered = provisioned.map_or_default(|provisioned| provisioned.size);
         let jobs_left =
             provisioned.map_or(u64::MAX, |provisioned| jobs_left(provisioned.max_jobs, provisioned.assigned));
         Self {
@@ -72,7 +72,7 @@ impl<'a> AvailableWorker<'a> {
             provisioned,
             pool,
             image,
-            services: provisioned.map(|provisioned| state.worker_services(provisioned.id).to_vec()).unwrap_or_default(),
+            services: provisioned.map_or_default(|provisioned| state.worker_services(provisioned.id).to_vec()),
             ordered,
             tenancy,
             jobs_left,
@@ -112,7 +112,7 @@ impl<'a> AvailableWorker<'a> {
     }
 
     pub(super) fn purpose(&self) -> Purpose<'_> {
-        self.pool.map(|pool| Purpose::of_order(pool, self.containers(), self.ordered)).unwrap_or_default()
+        self.pool.map_or_default(|pool| Purpose::of_order(pool, self.containers(), self.ordered))
     }
 
     pub(super) fn suits(&self, state: &State, demand: &Demand, now: Millis) -> bool {

@@ -209,9 +209,7 @@ impl<'a> Provisioner<'a> {
             available,
             needed: BTreeSet::new(),
             released,
-            full: FullPools::new(
-                memory.provision_progress.as_ref().map(|earlier| earlier.claims.clone()).unwrap_or_default(),
-            ),
+            full: FullPools::new(memory.provision_progress.as_ref().map_or_default(|earlier| earlier.claims.clone())),
             reserved: Reservations::new(state, Some(memory), now),
             planned: plan.jobs().collect(),
             filled: plan.commands.iter().filter_map(assignee).collect(),

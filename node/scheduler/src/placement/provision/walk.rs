@@ -74,8 +74,7 @@ impl<'a> Provisioner<'a> {
     pub(super) fn serve_all(&mut self, memory: &LeaderMemory, now: Now) {
         let state = self.state;
         let cx = Context { state, memory, now };
-        let handled_classes =
-            memory.provision_progress.as_ref().map(|progress| progress.handled.clone()).unwrap_or_default();
+        let handled_classes = memory.provision_progress.as_ref().map_or_default(|progress| progress.handled.clone());
         let skipped = handled_classes.clone();
         let mut order = QueueOrder::new(state, Some(&memory.recent_usage), now, move |class| skipped.contains(&class));
         if let Some(overdue) = overdue_jobs(cx, order.shares()).first() {

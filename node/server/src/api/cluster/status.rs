@@ -49,7 +49,7 @@ impl Cluster {
         let warnings = actionable.map(|finding| finding.message.clone()).collect();
 
         Ok(StatusResponse {
-            cluster_id: cluster.map(|cluster| cluster.id.to_string()).unwrap_or_default(),
+            cluster_id: cluster.map_or_default(|cluster| cluster.id.to_string()),
             leader,
             term: raft.term,
             applied_index: raft.applied.index,

@@ -252,13 +252,13 @@ pub async fn page(handle: &Handle, call: Call, view: View, mut query: Query) -> 
         Some((index, offset)) if has_more => format!("{index}.{offset}"),
         _ => String::new(),
     };
-    let user_id = user.map(|user| user.to_string()).unwrap_or_default();
+    let user_id = user.map_or_default(|user| user.to_string());
     Ok(ListJobsResponse {
         jobs,
         position: Some(describe::position(position)),
         next_page_token,
         user_id,
-        worker_id: query.filter.worker.map(|worker| worker.to_string()).unwrap_or_default(),
+        worker_id: query.filter.worker.map_or_default(|worker| worker.to_string()),
         knows_search: true,
         has_hidden_repeats,
     })

@@ -49,7 +49,7 @@ impl Summaries {
             let worker = job.worker_id.parse().ok().and_then(|id| state.worker(id));
             let context = Context {
                 wait: waits.remove(queued_id(job)),
-                host: worker.map(|worker| worker.hostname.clone()).unwrap_or_default(),
+                host: worker.map_or_default(|worker| worker.hostname.clone()),
                 now_ms,
                 live: if live && !job.redacted { self.measure(state, job).await } else { None },
             };

@@ -120,7 +120,7 @@ fn archived_task(number: u32, job: v1::Job) -> v1::Task {
         attempt: job.attempt,
         exit_code: job.exit_code,
         reason: job.reason,
-        hostname: job.attempts.last().map(|newest| newest.hostname.clone()).unwrap_or_default(),
+        hostname: job.attempts.last().map_or_default(|newest| newest.hostname.clone()),
         worker_id: job.worker_id,
         started_at_ms: job.started_at_ms,
         finished_at_ms: job.finished_at_ms,
@@ -179,7 +179,7 @@ fn task(state: &State, array: &Array, position: u32) -> v1::Task {
     };
 
     let Job { id, attempt, ref reason, started_at, finished_at, .. } = *job;
-    let worker_id = state.attempt(id, attempt).map(|newest| newest.worker.to_string()).unwrap_or_default();
+    let worker_id = state.attempt(id, attempt).map_or_default(|newest| newest.worker.to_string());
     v1::Task {
         number,
         state: to_proto::state(state.display_state(job)).into(),

@@ -92,7 +92,7 @@ impl Query {
             since_ms: self.period.since.0.cast_signed(),
             until_ms: self.period.until.0.cast_signed(),
             workers: workers.iter().map(|worker| timelines.of(worker)).collect(),
-            next_page_token: last.map(|worker| format!("{}.{}", worker.id, worker.hostname)).unwrap_or_default(),
+            next_page_token: last.map_or_default(|worker| format!("{}.{}", worker.id, worker.hostname)),
         }
     }
 

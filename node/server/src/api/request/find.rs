@@ -169,7 +169,7 @@ fn job_hint(state: &State, text: &str, caller: Caller) -> &'static str {
 }
 
 fn early_removal_hint(state: &State) -> String {
-    describe::early_removal(state, state.stamp()).map(|reason| format!("; note that {reason}")).unwrap_or_default()
+    describe::early_removal(state, state.stamp()).map_or_default(|reason| format!("; note that {reason}"))
 }
 
 /// Finds a pipeline by id, by name (with the rules of [`State::find_job`]), by `last`, or by at least four trailing hex

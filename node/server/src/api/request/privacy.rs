@@ -47,7 +47,7 @@ impl Call {
         audit::record_object(|| Some(id.to_string()));
         let owner =
             ownership.as_ref().map_or_else(|| "its owner".to_owned(), |object| state.display_name(object.owner));
-        let team = ownership.and_then(|object| object.team).map(|team| format!(" and team {team}")).unwrap_or_default();
+        let team = ownership.and_then(|object| object.team).map_or_default(|team| format!(" and team {team}"));
         Err(error::not_allowed(format!("{noun} {id} is private to {owner}{team}")))
     }
 

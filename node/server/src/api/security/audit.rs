@@ -92,7 +92,7 @@ impl Audit {
         let skipped = silent_nodes.iter().map(|silent| silent.node).collect();
         Ok(ReadAuditResponse {
             lines: page.lines.into_values().collect(),
-            next_page_token: page.next.map(|start| PageToken { start, skipped }.text()).unwrap_or_default(),
+            next_page_token: page.next.map_or_default(|start| PageToken { start, skipped }.text()),
             silent_nodes,
             removed_nodes: removed_since(&state, request.since_ms),
         })

@@ -342,7 +342,7 @@ impl Schedules {
 
         // A pipeline takes the path of `pipeline run`, which handles dry runs itself.
         let Source { file, params, bundles, template, author, has_current_dialect, .. } = source;
-        let template = template.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default();
+        let template = template.map_or_default(|(name, version)| format!("{name}@{version}"));
         let request = RunPipelineRequest {
             id: PipelineId(id).to_string(),
             team: team_of_run(state, call.viewer(), &template, schedule.team().unwrap_or_default())?,

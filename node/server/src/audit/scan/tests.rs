@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use hodei_state::ids::{Caller, UserId};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::audit::{Actor, Endpoint, Line};

@@ -92,7 +92,7 @@ impl Session {
         attempt.log_activity = now;
 
         // Check the disk space only after a failed write, because small logs are accepted even when space is short.
-        let progress = attempt.file.as_ref().map(|file| file.progress()).unwrap_or_default();
+        let progress = attempt.file.as_ref().map_or_default(|file| file.progress());
         if attempt.write_failures.current.is_some() && self.gateway.hub.hold_back(attempt.id.job, progress.len) {
             return self.record_write_failure(attempt, progress.durable, now);
         }

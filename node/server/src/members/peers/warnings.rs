@@ -164,7 +164,7 @@ impl Warnings {
 
         let MissingLogs { scanned_at_ms: looked_at_ms, by_holder: logs_to_copy, keys, complete_before } =
             self.missing_logs.lock().clone();
-        let backlog = self.backlog.get().map(|backlog| *backlog.lock()).unwrap_or_default();
+        let backlog = self.backlog.get().map_or_default(|backlog| *backlog.lock());
         // If no logs were waiting to be sent at the last count, all output up to that time has been sent.
         let sent_before = if backlog.logs == 0 { backlog.counted_at.plus(1) } else { Millis(0) };
 

@@ -5,7 +5,7 @@ use hodei_client::{failure::Failure, pki::node_files::save_address};
 use hodei_common::durable;
 use hodei_scheduler::upgrade::MemberUpgrade;
 use hodei_state::{FEATURE_LEVEL, ids::Millis};
-use rand::RngCore as _;
+use rand::Rng as _;
 use tokio::sync::watch;
 
 use super::record::{self, UpgradeRecord};

@@ -81,7 +81,7 @@ async fn send(known: Known, mut request: http::Request<Body>, shown: Shown, body
     let body = Arc::new(Mutex::new(Some(body)));
     let inner = tower::service_fn(move |_| {
         let body = body.lock().unwrap().take().unwrap_or_else(Body::empty);
-        async move { Ok::<_, Infallible>(http::Response::new(body)) }
+        async move { Ok::<_, !>(http::Response::new(body)) }
     });
     let certified = match shown {
         Shown::Certificate(caller) => {
@@ -196,8 +196,7 @@ async fn pages_of_other_sites_need_a_key_and_a_named_origin() {
 
 #[tokio::test(start_paused = true)]
 async fn an_open_stream_ends_with_its_key() {
-    let endless =
-        Body::new(axum::body::Body::from_stream(futures::stream::pending::<Result<bytes::Bytes, Infallible>>()));
+    let endless = Body::new(axum::body::Body::from_stream(futures::stream::pending::<Result<bytes::Bytes, !>>()));
     let known = known(CallerStatus::Active);
     let revoked = known.revoked.clone();
     let request = http::Request::get("/api/v1/events/stream").body(Body::empty()).unwrap();

@@ -70,7 +70,7 @@ async fn send(known: Known, path: &str, shown: Option<CertifiedIdentity>) -> Res
     let inner = tower::service_fn(|request: http::Request<Body>| async move {
         let mut response = http::Response::new(Body::empty());
         response.extensions_mut().insert(request.extensions().get::<Peer>().copied());
-        Ok::<_, Infallible>(response)
+        Ok::<_, !>(response)
     });
     let mut request = http::Request::new(Body::empty());
     *request.uri_mut() = path.parse().unwrap();

@@ -389,7 +389,7 @@ impl State {
         };
 
         job.state = JobState::Pending;
-        job.not_before = Some(self.stamp().plus(wait)).filter(|_| wait > 0);
+        job.not_before = (wait > 0).then(|| self.stamp().plus(wait));
         RetryDecision::Requeue
     }
 

@@ -198,7 +198,7 @@ impl State {
     /// member.
     fn merge_round_outputs(&self, gang: JobId, round: &mut [Attempt]) {
         let reasons = || round.iter().flat_map(|attempt| &attempt.end).map(|end| &end.reason);
-        let outputs = self.job_files(gang).map(|files| files.outputs).unwrap_or_default();
+        let outputs = self.job_files(gang).map_or_default(|files| files.outputs);
         // Each member reports one digit per required output, which is `1` if it has found that output.
         let is_found =
             |index: usize| reasons().filter_map(Reason::found_outputs).any(|digits| digits.get(index) == Some(&b'1'));

@@ -70,7 +70,7 @@ impl State {
     }
 
     fn remove_members_except(&mut self, team: &str, staying: &[UserId]) {
-        let members = self.team(team).map(|team| team.members.clone()).unwrap_or_default();
+        let members = self.team(team).map_or_default(|team| team.members.clone());
         for member in members.into_iter().filter(|member| !staying.contains(member)) {
             self.record_access_loss(member);
             self.drop_default_team(member, team);

@@ -229,13 +229,13 @@ impl Groups {
 
     /// The timeouts of a group's limit. A user gets each unset value from [`Group::EachUser`].
     pub(crate) fn timeouts(&self, group: Group) -> LimitTimeouts {
-        let of = |group: Group| self.limits.get(&group).map(|bounds| bounds.timeouts).unwrap_or_default();
+        let of = |group: Group| self.limits.get(&group).map_or_default(|bounds| bounds.timeouts);
         if matches!(group, Group::User(_)) { of(group).or(of(Group::EachUser)) } else { of(group) }
     }
 
     /// As for timeouts, a user gets each unset value from `user:*`.
     pub(crate) fn maxima(&self, group: Group) -> RequestMaxima {
-        let of = |group: Group| self.limits.get(&group).map(|bounds| bounds.maxima).unwrap_or_default();
+        let of = |group: Group| self.limits.get(&group).map_or_default(|bounds| bounds.maxima);
         if matches!(group, Group::User(_)) { of(group).or(of(Group::EachUser)) } else { of(group) }
     }
 
@@ -457,7 +457,7 @@ impl State {
 fn limit_name(group: Group, options: Option<&JobOptions>) -> String {
     match group {
         Group::Named(_) => {
-            let names = options.map(|options| &options.limits[..]).unwrap_or_default();
+            let names = options.map_or_default(|options| &options.limits[..]);
             names.iter().find(|name| Group::of_limit(name) == Ok(group)).cloned().unwrap_or_default()
         }
         Group::Queue(_) => {

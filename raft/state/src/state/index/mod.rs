@@ -498,7 +498,7 @@ pub(crate) fn is_listed_alike(old: Option<&JobOptions>, new: &JobOptions) -> boo
     let keys = |options: &JobOptions| {
         (options.released, options.is_task(), options.prepared_key(), options.team(), options.pipeline)
     };
-    old.map(keys).unwrap_or_default() == keys(new)
+    old.map_or_default(keys) == keys(new)
 }
 
 /// When a drained worker's live attempts must be evicted; `None` if there is no deadline or the eviction has begun.

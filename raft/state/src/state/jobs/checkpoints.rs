@@ -36,7 +36,7 @@ impl State {
 
     /// The checkpoints of a job, a task or a gang, newest first.
     pub fn checkpoints(&self, job: JobId) -> Vec<Checkpoint> {
-        self.checkpoint_row(job).map(|row| row.kept.clone()).unwrap_or_default()
+        self.checkpoint_row(job).map_or_default(|row| row.kept.clone())
     }
 
     /// What the last crash of a job, a task or a gang has left.

@@ -23,7 +23,7 @@ const MAX_SIZES_READ: usize = 1_000;
 impl State {
     /// The uploads that each run of a schedule gets.
     pub(in crate::state) fn schedule_bundles(&self, name: &str) -> Vec<Digest> {
-        self.scheduled_work.get(&name_key(name)).map(ScheduledWork::bundles).unwrap_or_default()
+        self.scheduled_work.get(&name_key(name)).map_or_default(ScheduledWork::bundles)
     }
 
     /// The files of a job; `None` if it has none. For a task, returns the files of its array.

@@ -29,13 +29,13 @@ impl State {
 
     /// The resources that an attempt of a job occupies on a worker.
     pub fn footprint_on(&self, job: JobId, spec: &JobSpec, worker: WorkerId) -> Capacity {
-        let capacity = self.worker(worker).map(|worker| worker.capacity).unwrap_or_default();
+        let capacity = self.worker(worker).map_or_default(|worker| worker.capacity);
         Footprint::of(spec, self.job_options(job)).on(&capacity)
     }
 
     /// Like [`Self::footprint_on`], without a shared GPU.
     pub fn unshared_footprint_on(&self, job: JobId, spec: &JobSpec, worker: WorkerId) -> Capacity {
-        let capacity = self.worker(worker).map(|worker| worker.capacity).unwrap_or_default();
+        let capacity = self.worker(worker).map_or_default(|worker| worker.capacity);
         Footprint::of(spec, self.job_options(job)).unshared_on(&capacity)
     }
 

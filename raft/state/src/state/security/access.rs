@@ -49,7 +49,7 @@ impl State {
     }
 
     pub fn rights(&self) -> Rights {
-        self.rights_setting.get(&()).map(|row| row.rights).unwrap_or_default()
+        self.rights_setting.get(&()).map_or_default(|row| row.rights)
     }
 
     /// A hash that changes whenever a user's name or profile, a team, the users of a secret or the cluster's rights

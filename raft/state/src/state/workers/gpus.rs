@@ -58,7 +58,7 @@ impl State {
         let if_free = |index: u32| {
             let name = index.to_string();
             let mut rows = known.iter().filter(|row| row.is_present() && row.id.answers_to(&name));
-            let described = rows.clone().next().map(|row| row.id.clone()).unwrap_or_default();
+            let described = rows.clone().next().map_or_default(|row| row.id.clone());
             let gpu = GpuId { name: name.clone(), ..described };
 
             let is_free = rows.all(|row| row.drain.is_none() && row.usage.is_idle())

@@ -44,7 +44,7 @@ impl State {
 
     /// The times in which a worker could get no jobs, oldest first.
     pub fn absences_of(&self, worker: &Worker) -> Vec<Absence> {
-        let mut absences = self.worker_pasts.get(&worker.id).map(|past| past.absences.clone()).unwrap_or_default();
+        let mut absences = self.worker_pasts.get(&worker.id).map_or_default(|past| past.absences.clone());
 
         // An absence has no record if the worker never had a stream, or if it began below `HISTORY_LEVEL`.
         if let Some(cause) = absence_cause(worker)

@@ -49,7 +49,7 @@ impl State {
 
     /// The failure handlers that `job` follows up on: its condition tests whether they have run.
     pub(in crate::state) fn handlers_followed_by(&self, job: JobId) -> Vec<JobId> {
-        self.job_options(job).and_then(JobOptions::condition).map(|condition| condition.handlers()).unwrap_or_default()
+        self.job_options(job).and_then(JobOptions::condition).map_or_default(|condition| condition.handlers())
     }
 
     /// Whether a failure has triggered a rollback in the pipeline that has not finished. A newer pipeline that replaces

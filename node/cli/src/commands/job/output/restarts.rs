@@ -14,7 +14,7 @@ pub fn report_log_end(prefix: &str, end: &AttemptLogEnd) {
 }
 
 fn requeue_text(attempt: u32, reason: Option<&Reason>) -> String {
-    let reason = reason.map(reason_text).unwrap_or_default();
+    let reason = reason.map_or_default(reason_text);
     format!("attempt {attempt} has ended: {}; the job starts again", output::printable(&reason))
 }
 

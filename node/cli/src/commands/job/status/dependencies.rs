@@ -20,7 +20,7 @@ pub async fn unfinished_text(client: &Client, job: &Job, stale: bool) -> Option<
     }
 
     let mut names = Vec::new();
-    let ids = job.spec.as_ref().map(|spec| spec.depends_on.as_slice()).unwrap_or_default();
+    let ids = job.spec.as_ref().map_or_default(|spec| spec.depends_on.as_slice());
     for id in ids.iter().take(MAX_REQUESTS) {
         if let Ok(upstream) = get(client, id, stale).await
             && !has_ended(&upstream)

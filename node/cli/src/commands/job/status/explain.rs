@@ -88,9 +88,9 @@ impl Output for SchedulingDecision {
         add("start", start_text(&answer.start, answer.start_at_ms) + guess_text(answer));
         add("hint", backfill_hint(answer.backfill_timeout_ms));
         if output::is_terminal() || answer.estimated_cost.is_some() {
-            add("duration", answer.estimated_duration_ms.map(output::estimate_text).unwrap_or_default());
+            add("duration", answer.estimated_duration_ms.map_or_default(output::estimate_text));
         }
-        add("cost", answer.estimated_cost.map(|cost| format!("about {}", cost_text(cost))).unwrap_or_default());
+        add("cost", answer.estimated_cost.map_or_default(|cost| format!("about {}", cost_text(cost))));
         if let Some(attempt) = &answer.attempt {
             add("attempt", attempt.number.to_string());
             add("worker", attempt.worker_id.clone());
@@ -143,7 +143,7 @@ impl Output for SchedulingDecision {
 
 fn cause_text(answer: &GetSchedulingDecisionResponse) -> String {
     if answer.blocker.is_empty() && answer.chosen_worker_id.is_empty() {
-        return answer.reason.as_ref().map(show::reason_text).unwrap_or_default();
+        return answer.reason.as_ref().map_or_default(show::reason_text);
     }
     pending_reason_text(answer)
 }
@@ -174,7 +174,7 @@ pub fn pending_reason_text(answer: &GetSchedulingDecisionResponse) -> String {
         "started" => "its agent has not connected yet",
         other => other,
     };
-    let since = output::time_text(provisioned.wanted_at_ms).map(|at| format!(" since {at}")).unwrap_or_default();
+    let since = output::time_text(provisioned.wanted_at_ms).map_or_default(|at| format!(" since {at}"));
     format!("{reason} by {}{since}: {step}", provisioned.provider)
 }
 
@@ -249,7 +249,7 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
         "fits" | "avoided" | "unheard" => text + &score_suffix(worker.score.as_ref()),
         "no_room" => {
             let held: Vec<_> = worker.held_by.iter().map(|job| output::short(job)).collect();
-            let by = output::time_text(worker.free_by_ms).map(|at| format!(", free by {at}")).unwrap_or_default();
+            let by = output::time_text(worker.free_by_ms).map_or_default(|at| format!(", free by {at}"));
             let relation = if worker.reserved { "reserved for" } else { "held by" };
             format!("free: {lacks}; {relation} {}{by}", held.join(" "))
         }
@@ -264,7 +264,7 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
 
 /// The score to append to a verdict. It is omitted on a terminal, because it means nothing to users.
 fn score_suffix(score: Option<&Score>) -> String {
-    if output::is_terminal() { String::new() } else { format!("; {}", score.map(score_text).unwrap_or_default()) }
+    if output::is_terminal() { String::new() } else { format!("; {}", score.map_or_default(score_text)) }
 }
 
 fn score_text(score: &Score) -> String {

@@ -49,7 +49,7 @@ impl JobDetails {
             ("-reason", job.reason.as_ref().map_or_else(|| summary.reason.clone(), reason_text)),
             ("+reason", summary.reason),
             ("host", summary.host),
-            ("+duration", summary.duration_ms.map(duration_text).unwrap_or_default()),
+            ("+duration", summary.duration_ms.map_or_default(duration_text)),
             ("timeout", timeout_text(job, summary.time_left_ms).unwrap_or_default()),
             ("requested", summary.requested),
             (if summary.live.is_some() { "using" } else { "+used" }, summary.used),
@@ -59,44 +59,44 @@ impl JobDetails {
             ),
             ("exclusive", job.spec.iter().filter(|spec| spec.exclusive).map(|_| "yes").collect()),
             ("+preempted", spent_preemptions_text(job).unwrap_or_default()),
-            ("notify", job.spec.as_ref().map(|spec| spec.notify.clone()).unwrap_or_default()),
-            ("tasks", job.array.as_ref().map(|array| array::counts(array).to_string()).unwrap_or_default()),
-            ("task", job.task.as_ref().map(|task| format!("{} of {}", task.number, task.array_id)).unwrap_or_default()),
+            ("notify", job.spec.as_ref().map_or_default(|spec| spec.notify.clone())),
+            ("tasks", job.array.as_ref().map_or_default(|array| array::counts(array).to_string())),
+            ("task", job.task.as_ref().map_or_default(|task| format!("{} of {}", task.number, task.array_id))),
             ("entry", entry(job).unwrap_or_default()),
             ("waits for", waits_for.unwrap_or_default()),
             ("attempt", attempt),
             ("worker", job.worker_id.clone()),
-            ("image", job.spec.as_ref().map(|spec| spec.image.clone()).unwrap_or_default()),
-            ("digest", job.attempts.last().map(|attempt| attempt.image_digest.clone()).unwrap_or_default()),
+            ("image", job.spec.as_ref().map_or_default(|spec| spec.image.clone())),
+            ("digest", job.attempts.last().map_or_default(|attempt| attempt.image_digest.clone())),
             ("not pulled", job.attempts.last().and_then(attempts::pull_error_text).unwrap_or_default()),
-            ("services", job.spec.as_ref().map(services_text).unwrap_or_default()),
-            ("command", job.spec.as_ref().map(command_text).unwrap_or_default()),
+            ("services", job.spec.as_ref().map_or_default(services_text)),
+            ("command", job.spec.as_ref().map_or_default(command_text)),
             ("content", private_text(job).unwrap_or_default()),
-            ("inputs", files.map(|files| inputs_text(job, files)).unwrap_or_default()),
-            ("outputs", files.map(outputs_text).unwrap_or_default()),
+            ("inputs", files.map_or_default(|files| inputs_text(job, files))),
+            ("outputs", files.map_or_default(outputs_text)),
             ("checkpoint", summary.checkpoint),
             ("not saved", job.checkpoint_error.clone()),
             ("retry of", job.retry_of.clone()),
-            ("cancel", job.cancel.as_ref().map(attempts::cancel_text).unwrap_or_default()),
+            ("cancel", job.cancel.as_ref().map_or_default(attempts::cancel_text)),
             ("waits till", time(job.not_before_ms)),
             ("start by", if job.started_at_ms == 0 { time(job.start_by_ms) } else { String::new() }),
-            ("queue", job.spec.as_ref().map(|spec| spec.queue.clone()).unwrap_or_default()),
-            ("limits", job.spec.as_ref().map(|spec| spec.limits.join(", ")).unwrap_or_default()),
-            ("held", job.hold.as_ref().map(attempts::hold_text).unwrap_or_default()),
+            ("queue", job.spec.as_ref().map_or_default(|spec| spec.queue.clone())),
+            ("limits", job.spec.as_ref().map_or_default(|spec| spec.limits.join(", "))),
+            ("held", job.hold.as_ref().map_or_default(attempts::hold_text)),
             ("-pipeline", job.pipeline_id.clone()),
             ("+pipeline", output::label(related_name(job, &job.pipeline_id), &job.pipeline_id)),
             ("about", job.description.clone()),
-            ("owner", job.submitted_by.as_ref().map(output::party).unwrap_or_default()),
+            ("owner", job.submitted_by.as_ref().map_or_default(output::party)),
             ("team", team(job).unwrap_or_default()),
             ("charged to", team(job).or_else(|| json::text(&job.spec.as_ref()?.charged_team)).unwrap_or_default()),
             ("submitted", time(job.submitted_at_ms)),
             ("started", time(job.started_at_ms)),
             ("finished", time(job.finished_at_ms)),
-            ("-cpu time", usage.as_ref().map(|usage| output::span_text(usage.cpu_ms)).unwrap_or_default()),
-            ("-memory", usage.map(|usage| format!("{} MiB at the peak", usage.peak_memory_mb)).unwrap_or_default()),
+            ("-cpu time", usage.as_ref().map_or_default(|usage| output::span_text(usage.cpu_ms))),
+            ("-memory", usage.map_or_default(|usage| format!("{} MiB at the peak", usage.peak_memory_mb))),
             ("log", log.unwrap_or_default()),
             ("output", if job.log_held_back { HELD_BACK.to_owned() } else { String::new() }),
-            ("files", job.outputs.map(|kept| files_text(kept.files, kept.bytes)).unwrap_or_default()),
+            ("files", job.outputs.map_or_default(|kept| files_text(kept.files, kept.bytes))),
             ("+also kept", earlier_outputs_text(job)),
         ];
 
@@ -148,7 +148,7 @@ fn summary(job: &Job) -> JobSummary {
 fn timeout_text(job: &Job, time_left_ms: Option<u64>) -> Option<String> {
     let timeout = DurationText(timeout_ms(job)?);
     let source = if job.default_timeout_ms > 0 { " (from its limits)" } else { "" };
-    let left = time_left_ms.map(|ms| format!(", {} left", duration_text(ms))).unwrap_or_default();
+    let left = time_left_ms.map_or_default(|ms| format!(", {} left", duration_text(ms)));
     Some(format!("{timeout}{source}{left}"))
 }
 
@@ -235,11 +235,11 @@ impl JobList {
                 job.attempt.to_string(),
                 output::short(&job.worker_id),
                 host,
-                hosts.and(job.spec.as_ref()).map(gpus_text).unwrap_or_default(),
+                hosts.and(job.spec.as_ref()).map_or_default(gpus_text),
                 // The summary has no host if it was computed here, or the cluster has forgotten the worker.
                 json::text(&summary.host).unwrap_or_else(|| placed_on(job)),
-                summary.duration_ms.map(duration_text).unwrap_or_default(),
-                hosts.and(summary.time_left_ms).map(duration_text).unwrap_or_default(),
+                summary.duration_ms.map_or_default(duration_text),
+                hosts.and(summary.time_left_ms).map_or_default(duration_text),
                 summary.requested,
                 summary.used,
                 time(job.submitted_at_ms),
@@ -269,7 +269,7 @@ fn owner_cell(job: &Job) -> String {
 /// The worker on which a job runs or has ended.
 fn placed_on(job: &Job) -> String {
     let newest = job.attempts.last().filter(|_| job.state() != JobState::Pending);
-    newest.map(|attempt| worker_cell(&attempt.hostname, &attempt.worker_id)).unwrap_or_default()
+    newest.map_or_default(|attempt| worker_cell(&attempt.hostname, &attempt.worker_id))
 }
 
 /// A cell of the column `WORKER=HOST`: the host name on a terminal if it is known, and otherwise the worker's short id.
@@ -284,7 +284,7 @@ pub fn reason_text(reason: &Reason) -> String {
 
 /// Formats the number of GPUs: `4`, or `2x4` for four on each of two machines. Pipes get whole numbers.
 fn gpus_text(spec: &JobSpec) -> String {
-    let exact = spec.resources.as_ref().map(Gpus::of).unwrap_or_default();
+    let exact = spec.resources.as_ref().map_or_default(Gpus::of);
     let gpus = if output::is_terminal() { exact } else { Gpus::Whole(exact.rounded_up()) };
     if spec.machines > 0 { format!("{}x{gpus}", spec.machines) } else { gpus.to_string() }
 }

@@ -47,7 +47,7 @@ impl Output for Tasks {
             [
                 task.number.to_string(),
                 state(task.state()).to_owned(),
-                task.reason.as_ref().map(show::reason_text).unwrap_or_default(),
+                task.reason.as_ref().map_or_default(show::reason_text),
                 duration(task),
                 show::worker_cell(&task.hostname, &task.worker_id),
                 output::short(&task.job_id),
@@ -87,8 +87,8 @@ fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
             task.number.to_string(),
             task.entry.clone().unwrap_or_default(),
             state(task.state()).to_owned(),
-            task.exit_code.map(|code| code.to_string()).unwrap_or_default(),
-            task.reason.as_ref().map(reason_text).unwrap_or_default(),
+            task.exit_code.map_or_default(|code| code.to_string()),
+            task.reason.as_ref().map_or_default(reason_text),
             json::time(task.started_at_ms).unwrap_or_default(),
             json::time(task.finished_at_ms).unwrap_or_default(),
             task.worker_id.clone(),
@@ -110,7 +110,7 @@ fn duration(task: &Task) -> String {
 
     let took = task.finished_at_ms.checked_sub(task.started_at_ms);
     let took = took.filter(|_| task.started_at_ms > 0 && is_final_state(task.state()));
-    took.map(|ms| format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)).unwrap_or_default()
+    took.map_or_default(|ms| format!("{}.{} s", ms / 1_000, ms % 1_000 / 100))
 }
 
 impl Args {

@@ -61,7 +61,7 @@ impl Args {
         };
 
         let exit = ended.iter().map(exit_code).find(|exit| *exit != 0).unwrap_or(0);
-        let first = Owner::Job(ended.first().map(|job| job.id.clone()).unwrap_or_default());
+        let first = Owner::Job(ended.first().map_or_default(|job| job.id.clone()));
         let ended = JobList(ended);
         output::print(global.output, &ended)?;
         for job in &ended.0 {

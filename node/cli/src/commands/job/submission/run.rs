@@ -216,7 +216,7 @@ impl OwnJob {
         submission: SubmitJobRequest,
         shepherd: Option<Shepherd>,
     ) -> Result<Option<Self>, Failure> {
-        let id = submission.job.as_ref().map(|job| job.id.clone()).unwrap_or_default();
+        let id = submission.job.as_ref().map_or_default(|job| job.id.clone());
         let spec = submission.job.as_ref().and_then(|job| job.spec.as_ref());
         let is_gang = spec.is_some_and(|spec| spec.machines > 0);
         let is_array = spec.is_some_and(|spec| spec.array.is_some());

@@ -177,7 +177,7 @@ pub async fn submit_quietly(client: &Client, mut message: SubmitJobRequest) -> R
     }
 
     let is_plain = message.pipeline.is_empty() && !message.hold && !message.after_same_name;
-    let features = message.job.as_ref().and_then(|job| job.spec.as_ref()).map(features).unwrap_or_default();
+    let features = message.job.as_ref().and_then(|job| job.spec.as_ref()).map_or_default(features);
     let answer = match message {
         // A job that uses newer features is sent as `JobSubmission`, which an older node rejects. With the other two
         // request types, such a node would silently ignore the fields that it does not know.

@@ -67,7 +67,7 @@ fn node(worker: &Worker) -> Node {
     Node {
         name: short_name(worker),
         address: address(worker),
-        partition: worker.labels.get(PARTITION_LABEL).map(|name| printable(name)).unwrap_or_default(),
+        partition: worker.labels.get(PARTITION_LABEL).map_or_default(|name| printable(name)),
         state,
         reason: printable(reason),
         architecture: printable(&worker.architecture),

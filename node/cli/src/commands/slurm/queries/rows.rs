@@ -386,7 +386,7 @@ fn add_files(row: &mut Row, spec: &JobSpec, batch: &Batch) {
     let file = |pattern: &String| absolute(&spec.working_directory, &row.file_name(pattern));
     let stdout = file(&batch.output);
     let stderr = batch.error.as_ref().map_or_else(|| stdout.clone(), file);
-    row.stdin = batch.input.as_ref().map(file).unwrap_or_default();
+    row.stdin = batch.input.as_ref().map_or_default(file);
     row.stdout = stdout;
     row.stderr = stderr;
     row.command = absolute(spec.env.get("SLURM_SUBMIT_DIR").map_or("", String::as_str), &batch.source);

@@ -108,7 +108,7 @@ impl Forecast {
         decisions: &Decisions,
     ) -> Self {
         let mut forecast = Self { workers: BTreeMap::new(), machines: demand.machines, now: cx.now.stamp };
-        let kept = waiting.map(|waiting| &waiting.workers[..]).unwrap_or_default();
+        let kept = waiting.map_or_default(|waiting| &waiting.workers[..]);
         let since = waiting.and_then(|waiting| waiting.since);
         let span_of = |job: JobId, live: &LiveAttempt| match preempting {
             Some(waiting) if attempt_gives_way(cx.state, job, live, waiting) => Span::giving_way(live, cx.now.stamp),
@@ -185,12 +185,12 @@ impl Forecast {
 
     /// See [`Timeline::released_by`].
     pub(crate) fn released_by(&self, worker: WorkerId, start: Millis, ends: Ends) -> Capacity {
-        self.workers.get(&worker).map(|timeline| timeline.released_by(start, ends)).unwrap_or_default()
+        self.workers.get(&worker).map_or_default(|timeline| timeline.released_by(start, ends))
     }
 
     /// See [`Timeline::withheld`].
     fn withheld(&self, worker: WorkerId, start: Millis, ends: Ends) -> Capacity {
-        self.workers.get(&worker).map(|timeline| timeline.withheld(start, ends)).unwrap_or_default()
+        self.workers.get(&worker).map_or_default(|timeline| timeline.withheld(start, ends))
     }
 }
 

@@ -316,7 +316,7 @@ fn bind_arrays(cx: Context<'_>, reservation: &mut Reservation, previous: Option<
         return;
     }
 
-    reservation.bound_arrays = previous.map(|previous| previous.bound_arrays.clone()).unwrap_or_default();
+    reservation.bound_arrays = previous.map_or_default(|previous| previous.bound_arrays.clone());
     if waiting.may_bind_arrays(cx.now.mono) {
         let arrays = capped_arrays(cx.state, reservation);
         reservation.bound_arrays.extend(arrays);

@@ -70,7 +70,7 @@ impl Planner<'_> {
     fn free_after_victims(&mut self, id: WorkerId) -> Capacity {
         let cx = self.cx;
         let victims = self.preemption.victims.get_or_insert_with(|| Victims::new(cx));
-        let free = cx.state.worker(id).map(|worker| self.fleet.free_on(worker)).unwrap_or_default();
+        let free = cx.state.worker(id).map_or_default(|worker| self.fleet.free_on(worker));
         free.plus(&victims.stopping.on_worker(id))
     }
 }

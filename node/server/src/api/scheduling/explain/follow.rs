@@ -105,7 +105,7 @@ mod tests {
     fn heartbeats_alone_change_nothing() {
         let worker = |verdict: &str, heard| WorkerVerdict {
             verdict: verdict.to_owned(),
-            score: Some(Score::default()).filter(|_| heard > 1),
+            score: (heard > 1).then(Score::default),
             heard_ms_ago: Some(heard),
             ..WorkerVerdict::default()
         };

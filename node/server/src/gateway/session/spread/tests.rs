@@ -1,6 +1,6 @@
 //! A model of nodes whose agents send one heartbeat in each round.
 
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
 use super::*;
 

@@ -4,7 +4,7 @@
 //! continues through another node, and input and output arrive exactly once. A disconnect does not end the command, so
 //! a [`shepherd`](super::shepherd) hangs it up when the client is gone.
 
-use std::{cell::RefCell, convert::Infallible, future::pending};
+use std::{cell::RefCell, future::pending};
 
 use hodei_client::resuming::RECONNECT_DELAY;
 use hodei_proto::v1::{
@@ -120,7 +120,7 @@ impl<'a> CommandLink<'a> {
     }
 
     /// Sends what the command lacks, and then new input and acknowledgements.
-    async fn send_input(&self, to_job: Sender<TerminalInput>, inputs: &mut Receiver<TerminalInput>) -> Infallible {
+    async fn send_input(&self, to_job: Sender<TerminalInput>, inputs: &mut Receiver<TerminalInput>) -> ! {
         let mut outputs_received = self.outputs_received.subscribe();
         let mut unsent = self.unconfirmed.borrow_mut().messages_to_resend();
         unsent.push_front(terminal_input::Kind::OutputsReceived(*outputs_received.borrow()));
@@ -130,7 +130,7 @@ impl<'a> CommandLink<'a> {
             for kind in unsent.drain(..) {
                 let Ok(()) = to_job.send(TerminalInput { kind: Some(kind) }).await else {
                     // The output tells whether the command has ended, or the connection is lost.
-                    return pending().await;
+                    pending::<!>().await
                 };
             }
 

@@ -50,7 +50,7 @@ pub fn is_restore_hold(hold: &JobHold) -> bool {
 
 /// Describes who has held a job, since when, and how to release it.
 pub fn hold_text(hold: &JobHold) -> String {
-    let by = hold.by.as_ref().map(output::party).unwrap_or_default();
+    let by = hold.by.as_ref().map_or_default(output::party);
     if is_restore_hold(hold) {
         return format!(
             "since the cluster was restored on {}: it may have run since the backup; `hodei-node job release` starts it",

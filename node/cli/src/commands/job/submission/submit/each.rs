@@ -98,7 +98,7 @@ async fn submit_request(
     request: Result<QueueJobRequest, Failure>,
 ) -> Result<QueueJobResponse, Failure> {
     let job = request?;
-    let newer_features = job.spec.as_ref().map(features).unwrap_or_default();
+    let newer_features = job.spec.as_ref().map_or_default(features);
     if newer_features.is_empty() {
         return submitter.submit(job).await;
     }

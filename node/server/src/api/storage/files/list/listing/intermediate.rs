@@ -28,7 +28,7 @@ impl Listing {
         let stopping = attempt == newest_attempt(&state, job) && is_stopping(&state, job);
         if !stopping && outputs.iter().all(|(number, _)| *number != attempt) {
             let newest = outputs.iter().map(|(number, _)| *number).max();
-            let hint = newest.map(|newest| format!("; the newest attempt with files is {newest}")).unwrap_or_default();
+            let hint = newest.map_or_default(|newest| format!("; the newest attempt with files is {newest}"));
             let message = format!("job {job} has no output files of attempt {attempt}{hint}");
             return Err(error::not_found(code::UNKNOWN_ATTEMPT, message));
         }
