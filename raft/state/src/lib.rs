@@ -89,9 +89,7 @@ mod format;
 mod model;
 mod state;
 
-pub use apply::{
-    IDEMPOTENCY_KEY_TTL_MS, MAX_AHEAD, MAX_ALL_ENTRIES, MAX_REMOVALS, RestoreOptions, RestoredRows, invariants,
-};
+pub use apply::{MAX_AHEAD, MAX_ALL_ENTRIES, MAX_REMOVALS, RestoreOptions, RestoredRows, invariants};
 pub use command::{
     level::{self, FEATURE_LEVEL},
     validate,

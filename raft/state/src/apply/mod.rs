@@ -30,7 +30,7 @@ use crate::state::State;
 pub use attempts::scheduling::MAX_AHEAD;
 pub use cluster::restoring::{RestoreOptions, RestoredRows};
 pub use queue::arrays::MAX_ALL_ENTRIES;
-pub use queue::jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};
+pub use queue::jobs::MAX_REMOVALS;
 
 /// From this feature level on, every command with a malformed field is rejected.
 const STRICT_FIELDS_LEVEL: u32 = 4;

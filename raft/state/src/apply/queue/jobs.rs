@@ -9,16 +9,13 @@ use crate::{
         job::{CancelRequest, Job, JobState, cancelled, finish},
         outcome::{Outcome, Refusal},
         pipeline::JobOptions,
-        registry::Tombstone,
+        registry::{IDEMPOTENCY_KEY_TTL_MS, Tombstone},
     },
     state::State,
 };
 
 /// How long the id of a removed job is remembered, so that a repeated submission does not run it again: one hour.
 const TOMBSTONE_TTL_MS: u64 = 3_600_000;
-/// How long a removed job or pipeline is still recognised by its idempotency key: seven days. Clusters below
-/// [`KEYS_LEVEL`] forget the key of a job after an hour, and that of a pipeline at once.
-pub const IDEMPOTENCY_KEY_TTL_MS: u64 = 7 * 24 * 3_600_000;
 /// From this feature level on, idempotency keys are kept for [`IDEMPOTENCY_KEY_TTL_MS`].
 pub(in crate::apply) const KEYS_LEVEL: u32 = 3;
 /// Above this number of idempotency keys (about 300 MB), the keys of newly removed jobs are kept for only an hour.

@@ -412,6 +412,10 @@ impl Identity {
     }
 }
 
+/// How long a removed job or pipeline is still recognised by its idempotency key: seven days. Clusters below feature
+/// level 3 forget the key of a job after an hour, and that of a pipeline at once.
+pub const IDEMPOTENCY_KEY_TTL_MS: u64 = 7 * 24 * 3_600_000;
+
 /// The record of a removed job. It is kept for a while, so that a repeated submission of the job is recognised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {

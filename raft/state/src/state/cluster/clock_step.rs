@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::IDEMPOTENCY_KEY_TTL_MS;
 use crate::model::{
     ids::{JobId, Millis, TokenId},
     job::Job,
     pipeline::JobOptions,
     provider::ProvisionedWorker,
-    registry::{Token, Tombstone, Worker},
+    registry::{IDEMPOTENCY_KEY_TTL_MS, Token, Tombstone, Worker},
 };
 use crate::state::{State, rows::Meta};
 
