@@ -58,6 +58,22 @@ async fn dev_runs_a_job_as_another_user() {
     assert_eq!(whose.expect(0).text(), "nobody");
 }
 
+/// An allocator may disable transparent huge pages for its process, and all descendants inherit that.
+#[tokio::test]
+async fn jobs_below_a_node_keep_huge_pages() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = Proc::spawn("dev", cli::clean("hodei-node", dir.path()).args(["dev", "--nodes", "1"]), dir.path());
+    dev.ready(WAIT_TIMEOUT).await;
+
+    let of_job = Cli::nobody(dir.path()).run(&["job", "run", "--", "cat", "/proc/self/status"]).await;
+    dev.signal(Signal::SIGINT);
+    dev.exit(WAIT_TIMEOUT).await;
+
+    let setting = |status: &str| status.lines().find(|line| line.starts_with("THP_enabled:")).unwrap().to_owned();
+    let own = fs::read_to_string("/proc/self/status").unwrap();
+    assert_eq!(setting(&of_job.expect(0).text()), setting(&own));
+}
+
 fn arguments_of_children(process: &Proc) -> Vec<String> {
     let of = |child| fs::read_to_string(format!("/proc/{child}/cmdline")).expect("a child has arguments");
     children(process).into_iter().map(of).collect()
