@@ -53,8 +53,12 @@ impl Observer {
     pub fn step(&mut self, world: &mut World) -> Result<(), String> {
         let up: Vec<NodeId> = world.up();
         for id in up {
-            let seen = self.see(&world.hosts[&id]);
+            let mut seen = self.see(&world.hosts[&id]);
             let before = self.before.get(&id);
+            if world.dead.contains(&id) {
+                seen.committed = committed_before_power_cut(before, &seen);
+            }
+
             if before.is_some_and(|before| is_same(before, &seen)) {
                 continue;
             }
@@ -160,6 +164,13 @@ fn range(from: EntryId, to: EntryId) -> RangeInclusive<LogId> {
 /// Completes a read that never waits, because it reads from the simulated disk or from memory.
 fn at_once<T>(read: impl Future<Output = std::io::Result<T>>) -> T {
     read.now_or_never().expect("it does not wait").expect("the simulated disk can be read")
+}
+
+/// A failed write stops openraft, whose last metrics include a commit that it has received even if the truncation and
+/// the append of the same message never ran. So a host without power has committed only what it has shown or applied.
+fn committed_before_power_cut(before: Option<&Seen>, now: &Seen) -> Option<EntryId> {
+    let shown = before.filter(|before| before.life == now.life).and_then(|before| before.committed);
+    shown.max(now.applied)
 }
 
 fn is_same(before: &Seen, now: &Seen) -> bool {
