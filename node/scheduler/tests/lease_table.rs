@@ -172,8 +172,9 @@ impl World {
         for attempt in self.look() {
             let (id, lease) = (attempt.id, self.leases.get_mut(&attempt.id).unwrap());
             let runs = attempt.overdue_at.is_none() && !self.state.has_process_ended(id.job, id.attempt);
-            let limit = attempt.started_at.filter(|_| runs).zip(lease.timeout);
-            let backstop = limit.map_or(u64::MAX, |(at, timeout)| at.0 + timeout + GRACE_PERIOD_MS + BACKSTOP_DELAY_MS);
+            let counted_from = attempt.started_at.filter(|_| runs).map(|at| at.0.max(self.elected_at));
+            let limit = counted_from.zip(lease.timeout);
+            let backstop = limit.map_or(u64::MAX, |(at, timeout)| at + timeout + GRACE_PERIOD_MS + BACKSTOP_DELAY_MS);
             let lost_at = lease.extended + lease.length;
             let due = |lease: &Lease| {
                 if lease.is_closing { lease.repeat_at } else { lost_at.min(backstop.max(lease.repeat_at)) }
@@ -285,10 +286,16 @@ fn a_jump_of_the_stamps_at_an_election_makes_no_attempt_overdue() {
     let job = world.submit_spec(spec);
     world.apply(NODE, Command::Assign { job, attempt: 1, on, heartbeat: 1, choice: Choice::default() });
     world.apply(NODE, Command::JobStarted { attempt: world.live()[0].id, by: on, part: None });
+    let allowed_ms = 1_000 + GRACE_PERIOD_MS + BACKSTOP_DELAY_MS;
+
     world.elect();
     let now = Mono(world.now);
     world.now += 3_600_000;
     world.submit();
     world.liveness.confirm(&world.state, on, 1, &[], now, now);
-    assert_eq!(world.liveness.next_deadline(&world.state), Some(now.plus(1_000 + GRACE_PERIOD_MS + BACKSTOP_DELAY_MS)));
+    assert_eq!(world.liveness.next_deadline(&world.state), Some(now.plus(allowed_ms)));
+
+    // The next leader finds the jump in the state, where it looks like an hour of work.
+    world.elect();
+    assert_eq!(world.liveness.next_deadline(&world.state), Some(Mono(world.now).plus(allowed_ms)));
 }

@@ -52,8 +52,8 @@ impl Lease {
 /// was issued, so a converted time may be late, but is never early.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StampConverter {
-    /// Converts the stamps of earlier terms. The stamp may jump to the wall clock at an election, and that jump must
-    /// not make attempts overdue.
+    /// All stamps of earlier terms convert to this time. The stamp may jump to the wall clock at any election, so the
+    /// distance between two such stamps does not show how much time has passed.
     at_election: Observation,
     /// Converts the stamps of this term. Of all observations so far, this one saw its stamp soonest after it was
     /// issued.
@@ -94,8 +94,10 @@ impl StampConverter {
     /// The monotonic time `delay_ms` after the stamp `timer`.
     fn after(self, timer: Millis, delay_ms: u64) -> Mono {
         let stamp = timer.minus(self.stepped_ms);
-        let observation = if stamp <= self.at_election.stamp { self.at_election } else { self.best };
-        observation.mono(stamp.plus(delay_ms))
+        if stamp <= self.at_election.stamp {
+            return self.at_election.at.plus(delay_ms);
+        }
+        self.best.mono(stamp.plus(delay_ms))
     }
 }
 
