@@ -46,10 +46,11 @@ pub(super) fn record_inventory(world: &World, jobs: &BTreeSet<&str>, live: Vec<S
     world.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live, busy: false }));
 }
 
-/// Records the resources of running attempts, if at least one of each kind is found. Returns whether it did.
+/// Records the resources of running attempts, if at least one of each kind is found. Returns whether it did. As for
+/// the checker `residue`, an item without an owner does not count.
 pub(super) fn record_busy_inventory(world: &World) -> bool {
     let found = inventory::of_running(&world.cluster.agents);
-    let has = |what: &&str| found.iter().any(|found| found.what == **what);
+    let has = |what: &&str| found.iter().any(|found| found.what == **what && !found.owner.is_empty());
     let shows_all = InventoryItem::KINDS.iter().all(has);
     if shows_all {
         world.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live: Vec::new(), busy: true }));
