@@ -264,7 +264,8 @@ run_simulated-clusters-2() { seed_offset=1000 seeded simulate --seeds 500; }
 run_failpoints() { seeded soak --points --jobs 2 --keep "$target/failpoints"; }
 
 # A random run takes two fifths of a core. Busier cores would make restarted nodes miss their bounds on time.
-run_soak() { seeded soak --runs 50 --jobs 3 --keep "$target/soak" --forget-valid; }
+# A run witnesses about one retry, so 50 runs would often miss the 50 retries that `counts` requires.
+run_soak() { seeded soak --runs 75 --jobs 3 --keep "$target/soak" --forget-valid; }
 
 run_counts() {
   local step files=()
