@@ -74,7 +74,7 @@ pub struct Kind {
     pub is_local: fn(&Settings) -> bool,
     /// The settings that this kind accepts.
     pub settings: &'static [Setting],
-    /// Builds the provider. This may read files, but does not contact the engine.
+    /// Builds the provider. This may read files, but does not contact the engine. Blocking.
     pub build: fn(&Settings, ProviderContext) -> BuildResult,
 }
 

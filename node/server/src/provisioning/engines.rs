@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_providers::{Failure, FailureKind, Kind, Owner, Provider as Engine, ProviderContext, Secret, Settings};
 use hodei_state::{State, ids::ClusterId, provider::Provider};
 
@@ -45,7 +46,7 @@ impl Engines {
     }
 
     /// Returns a provider's engine, and whether the result differs from the previous one.
-    pub(super) fn of(&mut self, state: &State, provider: &Provider) -> (EngineResult, bool) {
+    pub(super) async fn of(&mut self, state: &State, provider: &Provider) -> (EngineResult, bool) {
         let config = self.config(state, provider);
         let cached =
             self.built.get(&provider.name).filter(|(cached, _)| *cached == config).map(|(_, engine)| engine.clone());
@@ -54,7 +55,10 @@ impl Engines {
         }
 
         // Retry a failed build even with the same settings: a missing program may have been installed meanwhile.
-        let engine = config.as_ref().map_err(Clone::clone).and_then(|config| self.build(&provider.name, config));
+        let engine = match config.clone() {
+            Ok(config) => self.build(&provider.name, config).await,
+            Err(failure) => Err(failure),
+        };
         let is_new = match (cached, &engine) {
             (Some(Err(cached)), Err(failure)) => cached != *failure,
             _ => true,
@@ -77,9 +81,9 @@ impl Engines {
         Ok((provider.kind.clone(), settings))
     }
 
-    fn build(&self, name: &str, (kind, settings): &EngineConfig) -> EngineResult {
-        let kind =
-            Kind::named(kind).ok_or_else(|| refused(format!("this node does not support providers of kind {kind}")))?;
+    async fn build(&self, name: &str, (kind, settings): EngineConfig) -> EngineResult {
+        let kind = Kind::named(&kind)
+            .ok_or_else(|| refused(format!("this node does not support providers of kind {kind}")))?;
         let program = std::env::current_exe()
             .map_err(|error| refused(format!("cannot locate the node's executable: {error}")))?;
         let context = ProviderContext {
@@ -87,8 +91,14 @@ impl Engines {
             agent: program.with_file_name("hodei-agent"),
             directory: self.directory.join(name),
         };
-        (kind.build)(settings, context)
+        build_in_background(kind, settings, context).await
     }
+}
+
+/// A build may read and hash large files. On an async thread, it would delay Raft's heartbeats and all calls.
+async fn build_in_background(kind: &'static Kind, settings: Settings, context: ProviderContext) -> EngineResult {
+    let built = spawn_blocking(move || (kind.build)(&settings, context)).await;
+    built.map_err(|error| refused(format!("cannot set up the provider: {error}")))?
 }
 
 /// The settings of a provider that name secrets, each with the name of its secret.
@@ -110,4 +120,39 @@ pub(super) fn secret(key_ring: &KeyRing, state: &State, name: &str) -> Result<Se
 
 fn refused(message: String) -> Failure {
     Failure::new(FailureKind::Refused, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs::File, sync::mpsc, thread, time::Duration};
+
+    use nix::{sys::stat::Mode, unistd::mkfifo};
+    use tokio::runtime::Handle;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn other_tasks_run_while_a_build_reads_the_agent() {
+        let directory = tempfile::tempdir().unwrap();
+        let agent = directory.path().join("hodei-agent");
+        mkfifo(&agent, Mode::S_IRWXU).unwrap();
+        let context = ProviderContext {
+            owner: Owner { cluster: "cluster".into(), provider: "docker".into() },
+            agent: agent.clone(),
+            directory: directory.path().into(),
+        };
+
+        // The build reads the pipe for as long as this thread keeps it open. The runtime has only one thread.
+        let runtime = Handle::current();
+        let writer = thread::spawn(move || {
+            let _pipe = File::options().write(true).open(agent).unwrap();
+            let (sender, ran) = mpsc::channel();
+            runtime.spawn(async move { sender.send(()) });
+            ran.recv_timeout(Duration::from_secs(30))
+        });
+
+        let built = build_in_background(Kind::named("docker").unwrap(), Settings::default(), context).await;
+        assert_eq!(built.err(), None);
+        assert_eq!(writer.join().unwrap(), Ok(()), "the build has blocked the runtime");
+    }
 }

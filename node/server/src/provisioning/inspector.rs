@@ -98,7 +98,7 @@ impl Inspector {
         let mut engines =
             Engines::new(self.cluster, self.key_ring.clone(), self.sources.clone(), self.directory.clone());
         engines.read_links(state, &[provider]).await;
-        engines.of(state, provider).0
+        engines.of(state, provider).await.0
     }
 
     async fn record_failure(&self, provider: &str, failure: Failure) -> Option<RegisterProviderResponse> {

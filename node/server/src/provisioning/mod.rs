@@ -109,7 +109,7 @@ async fn reconcile(provisioner: &Provisioner) {
             .filter(|provider| manages(&state, provider, provisioner.handle.node_id(), is_leader))
             .collect();
         engines.read_links(&state, &managed).await;
-        tasks.reconcile(&state, &mut engines, provisioner, &managed);
+        tasks.reconcile(&state, &mut engines, provisioner, &managed).await;
 
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
@@ -137,7 +137,13 @@ struct Tasks {
 
 impl Tasks {
     /// Starts the missing tasks for these providers and their workers, and aborts all others.
-    fn reconcile(&mut self, state: &State, engines: &mut Engines, provisioner: &Provisioner, providers: &[&Provider]) {
+    async fn reconcile(
+        &mut self,
+        state: &State,
+        engines: &mut Engines,
+        provisioner: &Provisioner,
+        providers: &[&Provider],
+    ) {
         let managed: BTreeSet<&str> = providers.iter().map(|provider| provider.name.as_str()).collect();
         let wanted: BTreeMap<WorkerId, &str> = state
             .provisioned_workers()
@@ -148,7 +154,7 @@ impl Tasks {
         // Get each provider's engine, which is rebuilt if its settings have changed.
         let mut built = BTreeMap::new();
         for provider in managed.iter().filter_map(|name| state.provider(name)) {
-            let (engine, is_new) = engines.of(state, provider);
+            let (engine, is_new) = engines.of(state, provider).await;
             // A task holds on to its engine, so it must restart to use a new one.
             if is_new {
                 self.forget(&provider.name);
