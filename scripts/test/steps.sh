@@ -105,7 +105,7 @@ lint_cargo() {
 run_clippy() { lint_cargo clippy --workspace --all-targets --locked -- -D warnings; }
 
 # Tier 2 runs every ignored test but these, which a suite or another test starts, or which need KVM. A test fails if it lacks anything.
-skips=(--skip the_compose_file_makes_a_cluster --skip one_seed --skip firecracker_itself)
+skips=(--skip the_compose_file_makes_a_cluster --skip the_node_image_uses_a_bucket --skip one_seed --skip firecracker_itself)
 
 has_nextest() { command -v cargo-nextest > /dev/null; }
 
