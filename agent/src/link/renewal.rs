@@ -14,7 +14,7 @@ use std::{
         Arc,
         atomic::{AtomicI64, Ordering},
     },
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use hodei_common::{
@@ -263,6 +263,5 @@ fn now() -> i64 {
 }
 
 fn date(unix_seconds: i64) -> String {
-    let since = Duration::from_secs(u64::try_from(unix_seconds).unwrap_or(0));
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string()
+    jiff::Timestamp::from_second(unix_seconds).unwrap_or_default().to_string()
 }

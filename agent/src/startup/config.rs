@@ -91,10 +91,10 @@ pub struct Config {
     #[arg(long, env = "HODEI_INPUT_CACHE_MB", value_name = "MIB")]
     pub input_cache_mb: Option<u64>,
     /// How long running jobs may continue after SIGTERM
-    #[arg(long, env = "HODEI_DRAIN_TIMEOUT", value_parser = humantime::parse_duration, default_value = "10s")]
+    #[arg(long, env = "HODEI_DRAIN_TIMEOUT", value_parser = hodei_common::duration::parse, default_value = "10s")]
     pub drain_timeout: Duration,
     /// Time until this machine ends, such as 4h: take only jobs whose timeout fits, then drain and exit before the end
-    #[arg(long, env = "HODEI_ENDS_IN", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, env = "HODEI_ENDS_IN", value_parser = hodei_common::duration::parse, value_name = "DURATION")]
     pub ends_in: Option<Duration>,
     /// Run inside a function of AWS Lambda: one job at a time, with the agent's environment, even if prctl is denied
     #[arg(long, env = "HODEI_FUNCTION")]

@@ -205,7 +205,7 @@ fn is_empty(variable: &OsStr) -> bool {
 
 /// Parses a non-zero duration, such as `500ms`, `4s` or `1h30m`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(text) {
+    match hodei_common::duration::parse(text) {
         Ok(duration) if !duration.is_zero() => Ok(duration),
         _ => Err("expected a duration such as 500ms, 4s or 1h30m".into()),
     }

@@ -22,6 +22,7 @@ use hodei_client::{
     failure::{CommandResult, Failure},
     stdio,
 };
+use jiff::{Span, SpanRound, Unit};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -312,7 +313,17 @@ pub fn owner_cell(name: Option<&str>, role_and_id: Option<&str>) -> String {
 
 /// Formats milliseconds as a duration, such as `1h 30m`.
 pub fn span_text(ms: u64) -> String {
-    humantime::format_duration(Duration::from_millis(ms)).to_string()
+    duration_text(Duration::from_millis(ms))
+}
+
+/// Formats a duration, such as `1h 30m` or `7d`.
+pub fn duration_text(duration: Duration) -> String {
+    let in_days = SpanRound::new().largest(Unit::Day).days_are_24_hours();
+    match Span::try_from(duration).and_then(|span| span.round(in_days)) {
+        Ok(span) => format!("{span:#}"),
+        // A span has at most 20,000 years.
+        Err(_) => format!("{duration:?}"),
+    }
 }
 
 /// Formats an estimated duration in whole seconds, such as `about 1m 30s`.

@@ -39,7 +39,7 @@ from .api._jobs import Job, Pipeline
 from .calls._executor import Executor
 from .calls._results import Failure, Results
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 # Code that is generated from the gRPC API lives in `hodei.v1`.
 __path__ = extend_path(__path__, __name__)
 

@@ -23,7 +23,7 @@ impl Args {
     pub fn run(self) -> CommandResult {
         let dir = self.dir.display();
         if bootstrap::create_files(&self.dir, self.ttl)? {
-            let ttl = humantime::format_duration(self.ttl);
+            let ttl = output::duration_text(self.ttl);
             output::note(format_args!("created the bootstrap files in {dir}: start the nodes within {ttl}"));
         } else {
             output::note(format_args!("{dir} already contains bootstrap files; nothing was changed"));

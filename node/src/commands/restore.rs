@@ -178,5 +178,5 @@ pub fn summary(opened: &OpenedBackup) -> String {
 
 /// Formats a duration, rounded down to whole seconds.
 fn span(span: Duration) -> String {
-    humantime::format_duration(Duration::from_secs(span.as_secs())).to_string()
+    output::duration_text(Duration::from_secs(span.as_secs()))
 }

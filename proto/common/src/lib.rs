@@ -7,7 +7,7 @@
 //! - Timeouts for network outages: [`gap`]. The owners of local TCP [`sockets`].
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
 //! - The default data directory in a shared home directory: [`machine_dir`]; in a [`container`]. The [`file_lock`] that guards it.
-//! - SIGHUP handling: [`hangup`]. Tracking of terminal modes: [`screen`].
+//! - SIGHUP handling: [`hangup`]. Tracking of terminal modes: [`screen`]. The [`duration`] of an option.
 //! - Hooks for the simulation: the [`net`], and the threads for [`blocking`] work.
 //! - A job's output: the [`checksum`] of its log, the [`mask`] for its secrets, and the messages about a [`service`].
 //! - [Failpoints](mod@failpoint) for tests.
@@ -36,6 +36,8 @@ pub mod connection;
 pub mod container;
 #[cfg(feature = "full")]
 pub mod durable;
+#[cfg(feature = "full")]
+pub mod duration;
 pub mod failpoint;
 #[cfg(feature = "full")]
 pub mod file_lock;

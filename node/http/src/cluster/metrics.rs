@@ -252,6 +252,7 @@ fn split_list(text: &str) -> Vec<String> {
 
 /// Parses a positive duration into milliseconds.
 fn parse_duration_ms(field: &str, text: &str) -> Result<u64, HttpError> {
-    let duration = humantime::parse_duration(text).ok().and_then(|duration| u64::try_from(duration.as_millis()).ok());
+    let duration =
+        hodei_common::duration::parse(text).ok().and_then(|duration| u64::try_from(duration.as_millis()).ok());
     duration.filter(|duration| *duration > 0).ok_or_else(|| HttpError::invalid(field, "a duration such as 30m"))
 }

@@ -9,7 +9,7 @@ pub(super) const ONE_DAY: Duration = Duration::from_secs(86_400);
 /// Parses a duration that must not be shorter than `minimum`.
 pub(super) fn parse_at_least(text: &str, minimum: Duration) -> Result<Duration, String> {
     let duration = units::duration_ms(text).ok().map(Duration::from_millis).filter(|duration| *duration >= minimum);
-    duration.ok_or_else(|| format!("{text:?}: expected {} or more", humantime::format_duration(minimum)))
+    duration.ok_or_else(|| format!("{text:?}: expected {} or more", units::DurationText(minimum.as_secs() * 1_000)))
 }
 
 /// How long the files of the audit log are kept.

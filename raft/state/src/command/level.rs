@@ -42,7 +42,7 @@ use crate::model::{
 };
 
 /// The highest feature level that this build reads and writes.
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 9;
 
 /// The level of the first release. Every node reads it, also before the cluster has a level.
 pub const FIRST_LEVEL: u32 = 1;

@@ -1,9 +1,6 @@
 //! Prepares the checkpoint directories before the job starts.
 
-use std::{
-    path::Path,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::path::Path;
 
 use hodei_proto::v1::{Checkpoint, PlacedBundle};
 use tokio_util::sync::CancellationToken;
@@ -101,8 +98,7 @@ impl From<SaveError> for TransferError {
 }
 
 fn describe(checkpoint: &Checkpoint, attempt: &Attempt) -> String {
-    let saved_at = UNIX_EPOCH + Duration::from_millis(checkpoint.saved_at_ms.unsigned_abs());
-    let saved_at = humantime::format_rfc3339_seconds(saved_at);
+    let saved_at = jiff::Timestamp::from_second(checkpoint.saved_at_ms / 1_000).unwrap_or_default();
     let is_inherited = checkpoint.job_id != attempt.wire.job_id;
     let job = if is_inherited { format!(" of job {}", checkpoint.job_id) } else { String::new() };
     format!("the checkpoint that attempt {}{job} saved at {saved_at}", checkpoint.attempt)

@@ -1,7 +1,5 @@
 //! `pool get NAME`.
 
-use std::time::Duration;
-
 use hodei_api_types::pool::Pool;
 use hodei_proto::v1::ListPoolsRequest;
 use serde::Serialize;
@@ -25,7 +23,7 @@ impl Output for Pool {
         let or = |value: String, other: &str| if value.is_empty() { other.to_owned() } else { value };
         let number = |value: u64, unit: &str| if value == 0 { "default".to_owned() } else { format!("{value}{unit}") };
         let labels: Vec<_> = self.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let time = |ms: i64| humantime::format_duration(Duration::from_millis(u64::try_from(ms).unwrap_or_default()));
+        let time = |ms: i64| output::span_text(u64::try_from(ms).unwrap_or_default());
         let jobs_per_worker =
             if self.jobs_per_worker == 0 { "any number".to_owned() } else { self.jobs_per_worker.to_string() };
 

@@ -59,7 +59,7 @@ pub struct Args {
     #[arg(long, value_name = "NAME")]
     architecture: Option<String>,
     /// Timeout for a new worker to start (default 5m, plus up to a day in a custom provider's queue)
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = hodei_common::duration::parse)]
     start_within: Option<Duration>,
     /// Run only the jobs of this team on the workers
     #[arg(long, value_name = "NAME")]
@@ -77,10 +77,10 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 0)]
     warm: u32,
     /// Idle time after which a worker is removed
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "60s")]
+    #[arg(long, value_name = "TIME", value_parser = hodei_common::duration::parse, default_value = "60s")]
     idle: Duration,
     /// Replace a worker at this age, once its running jobs have ended
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = hodei_common::duration::parse)]
     max_age: Option<Duration>,
     /// How many jobs a worker runs before it is removed; with 0 there is no limit, and jobs of one image share workers
     /// (with --fixed-size, the default is 0)

@@ -55,7 +55,7 @@ pub struct Args {
     #[arg(long)]
     image: Option<String>,
     /// Timeout of the check
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "5m")]
+    #[arg(long, value_name = "TIME", value_parser = hodei_common::duration::parse, default_value = "5m")]
     within: Duration,
 }
 
@@ -113,7 +113,7 @@ impl Args {
             // Ask why the job is pending before the cleanup cancels it. The timeout matters more than a failed cleanup.
             let detail = pending_reason(&client, &job).await;
             let _ = clean_up(&client, &pool, &job).await;
-            let within = humantime::format_duration(self.within);
+            let within = output::duration_text(self.within);
             return Err(Failure::other(format!("{} created no worker within {within}{detail}", self.name)));
         };
 
