@@ -206,6 +206,11 @@ readonly shipped_suites=(
 
 run_build-shipped() { build_programs dist; }
 
+run_python-newest() {
+  [[ -n ${HODEI_BIN_DIR:-} ]] || run_build-shipped
+  HODEI_BIN_DIR=${HODEI_BIN_DIR:-$target/dist} cluster-tests/system/clients/python.sh newest
+}
+
 run_mpi-released() { cluster-tests/system/slurm/mpi.sh released; }
 
 # The images have programs of their own: a static node, and the small agent.
