@@ -9,7 +9,7 @@ from harness import REPOSITORY, write
 
 import hodei
 
-RELEASES = {"0.4.0": "5ea34f0", "0.5.0": "df56f17", "0.6.0": "6b38b67", "0.7.0": "f3abc8bd"}
+RELEASES = {"0.4.0": "5ea34f0", "0.5.0": "df56f17", "0.6.0": "6b38b67", "0.7.0": "f3abc8bd", "0.8.0": "0add8233"}
 START = """
     import os, sys
     from hodei import Job, connect
@@ -54,6 +54,9 @@ def released_env(fleet, tmp_path_factory):
         ("0.7.0", ""),
         ("0.7.0", "initializer=load"),
         ("0.7.0", "strict=True, may_differ='released.PID'"),
+        ("0.8.0", ""),
+        ("0.8.0", "initializer=load"),
+        ("0.8.0", "strict=True, may_differ='released.PID'"),
     ],
 )
 def test_a_map_of_a_release_is_read_and_retried(cluster, client, released_env, version, options):
