@@ -136,7 +136,7 @@ impl World {
     }
 }
 
-fn keeping(patterns: &[&str], spec: JobSpec) -> JobSpec {
+pub fn keeping(patterns: &[&str], spec: JobSpec) -> JobSpec {
     let outputs = patterns.iter().map(|path| Output { path: (*path).to_owned(), optional: false }).collect();
     JobSpec { files: Some(JobFiles { outputs, ..JobFiles::default() }), ..spec }
 }
@@ -340,7 +340,7 @@ async fn a_success_without_its_outputs_fails_and_a_failure_says_so_in_its_log() 
     }
     let key = world.cluster.run(keeping(&["a"], script("echo 1 >a; echo refused >$HODEI_VALUES"))).await;
     let (kind, _, outputs) = world.end(key).await;
-    assert_eq!((kind.as_str(), outputs), ("could_not_start", vec!["a: 1".to_owned()]));
+    assert_eq!((kind.as_str(), outputs), ("outputs_missing", vec!["a: 1".to_owned()]));
     world.cluster.change_bundles(|bundles| bundles.refusal = Some(Status::invalid_argument("too large")));
     let key = world.cluster.run(keeping(&["a"], script("echo 2 >a"))).await;
     assert_eq!(world.end(key).await, ("outputs_missing".into(), "too large".into(), Vec::new()));

@@ -21,6 +21,7 @@ mod leftovers;
 mod nodes;
 mod process;
 mod renewal;
+mod shortage;
 mod slots;
 mod spans;
 mod timeouts;

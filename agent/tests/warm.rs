@@ -460,7 +460,7 @@ async fn anything_else_on_the_socket_ends_the_process() {
     ] {
         let ended = worker.run(call(&format!("{line} >&3; sleep 600"))).await;
         let reason = ended.result.reason.unwrap();
-        assert!(reason.kind == "could_not_start" && reason.message.contains(expected), "{line}: {reason:?}");
+        assert!(reason.kind == "outputs_missing" && reason.message.contains(expected), "{line}: {reason:?}");
         assert!(!exists(ended.pid));
     }
 }

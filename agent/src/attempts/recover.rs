@@ -513,7 +513,7 @@ fn result_from_report(
     // secrets, so it accepts the values only if the job had none, or if the watchdog has checked the values.
     let is_free_of_secrets = !unfinished.intent.options.has_secrets || final_report.values_checked;
     let mask = is_free_of_secrets.then(Mask::default);
-    let values = notes::Values::read(&private, mask.as_ref());
+    let values = notes::Values::read(&private, mask.as_ref())?;
 
     let mut result =
         JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };

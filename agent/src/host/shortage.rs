@@ -7,6 +7,9 @@
 //!
 //! A blocking task measures the resources, at most once a second. Heartbeats never wait for it. The agent tests whether
 //! the disk is writable only if it has reason to doubt it, because each test costs a write.
+//!
+//! A shortage never fails a job. Before the job's start, the agent declines the attempt. After the job's exit, it
+//! repeats the failed step ([`ShortageRetry`]), and reports the attempt as lost if the shortage lasts.
 
 use std::{
     collections::BTreeSet,
@@ -40,6 +43,32 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const START_FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 /// How often the agent searches for the largest directory while the disk is nearly full.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a step after a job's exit is repeated while the agent is short of a resource.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Paces the tries of a step that has failed with an error for which [`is_exhausted`] holds.
+pub struct ShortageRetry {
+    deadline: tokio::time::Instant,
+}
+
+impl ShortageRetry {
+    pub fn start() -> Self {
+        Self { deadline: tokio::time::Instant::now() + RETRY_TIMEOUT }
+    }
+
+    /// Waits before the next try. Returns false if the shortage has lasted too long.
+    pub async fn back_off(&self) -> bool {
+        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::Instant::now() < self.deadline
+    }
+}
+
+/// Whether a call has failed for lack of file descriptors, memory or process ids, which other jobs free when they end.
+pub fn is_exhausted(error: &io::Error) -> bool {
+    let errors = [Errno::EMFILE, Errno::ENFILE, Errno::ENOMEM, Errno::ENOBUFS, Errno::EAGAIN];
+    error.raw_os_error().is_some_and(|code| errors.contains(&Errno::from_raw(code)))
+}
 
 /// How much of one resource is free.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,11 +6,15 @@
 
 use std::{
     collections::BTreeMap,
+    fs,
     io::{self, Read as _},
     path::Path,
 };
 
-use crate::{host::job_dir::JobDir, log::mask::Mask};
+use crate::{
+    host::{job_dir::JobDir, shortage::is_exhausted},
+    log::mask::Mask,
+};
 
 /// The file with values for later jobs: a line `name=value` for each. Its path is in `HODEI_VALUES`.
 pub const VALUES_FILE: &str = ".hodei-values";
@@ -41,8 +45,16 @@ pub struct Values {
 impl Values {
     /// Reads the values. A later line replaces an earlier one with the same name. `mask` has the job's secrets; it is
     /// `None` if the job had secrets that are no longer known.
-    pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
-        let mut values = Self { decline: decline(private, mask), ..Self::default() };
+    ///
+    /// # Errors
+    /// The agent is short of a resource. Any other problem is the job's, and is recorded in `refusal`.
+    pub fn read(private: &Path, mask: Option<&Mask>) -> io::Result<Self> {
+        let mut values = Self::default();
+        match decline(private, mask) {
+            Err(error) if is_exhausted(&error) => return Err(error),
+            decline => values.decline = decline.ok(),
+        }
+
         let text = read_tail(private, VALUES_FILE, MAX_FILE_BYTES).and_then(|(bytes, is_whole)| {
             if !is_whole {
                 return Err(io::Error::other("it is larger than 1 MiB"));
@@ -55,9 +67,10 @@ impl Values {
             (Ok(text), None) if text.trim().is_empty() => {}
             (Ok(_), None) => values.refuse("it could not be checked for secrets after a restart of the agent".into()),
             (Err(error), _) if error.kind() == io::ErrorKind::NotFound => {}
+            (Err(error), _) if is_exhausted(&error) => return Err(error),
             (Err(error), _) => values.refuse(error.to_string()),
         }
-        values
+        Ok(values)
     }
 
     /// Parses `name=value` lines into `accepted`. The first invalid line or oversized value is recorded in `refusal`.
@@ -98,8 +111,8 @@ impl Values {
 }
 
 /// The job's reason for declining its worker, truncated and with secrets masked.
-fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
-    let (mut bytes, is_whole) = read_tail(private, DECLINE_FILE, MAX_FILE_BYTES).ok()?;
+fn decline(private: &Path, mask: Option<&Mask>) -> io::Result<String> {
+    let (mut bytes, is_whole) = read_tail(private, DECLINE_FILE, MAX_FILE_BYTES)?;
     match mask.filter(|_| is_whole) {
         Some(mask) => mask.apply(&mut bytes),
         None => bytes.clear(),
@@ -107,7 +120,7 @@ fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
 
     let text = String::from_utf8_lossy(&bytes).trim().replace(char::is_control, " ");
     let text = if text.is_empty() { "the job has declined its worker" } else { &text };
-    Some(text[..text.floor_char_boundary(MAX_DECLINE_BYTES)].to_owned())
+    Ok(text[..text.floor_char_boundary(MAX_DECLINE_BYTES)].to_owned())
 }
 
 /// The last line that a job wrote about its progress, with its secrets masked.
@@ -123,6 +136,9 @@ pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
 
 /// Reads at most `max_bytes` bytes from the end of a file. Also returns whether that is the whole file.
 fn read_tail(private: &Path, name: &str, max_bytes: u64) -> io::Result<(Vec<u8>, bool)> {
+    // Most jobs write no such file, and finding that out takes no file descriptor.
+    fs::symlink_metadata(private.join(name))?;
+
     let file = JobDir::open(private)?.file(name)?;
     let mut bytes = Vec::new();
     let from = file.metadata()?.len().saturating_sub(max_bytes);
@@ -133,7 +149,7 @@ fn read_tail(private: &Path, name: &str, max_bytes: u64) -> io::Result<(Vec<u8>,
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, os::unix::fs::symlink};
+    use std::os::unix::fs::symlink;
 
     use super::*;
     use crate::log::mask;
@@ -156,9 +172,9 @@ mod tests {
         let secret = dir.path().join("secret");
         fs::write(&secret, "key=secret\n").unwrap();
         symlink(&secret, dir.path().join(VALUES_FILE)).unwrap();
-        assert!(Values::read(dir.path(), Some(&mask())).accepted.is_empty());
+        assert!(Values::read(dir.path(), Some(&mask())).unwrap().accepted.is_empty());
         fs::remove_file(dir.path().join(VALUES_FILE)).unwrap();
         fs::hard_link(&secret, dir.path().join(VALUES_FILE)).unwrap();
-        assert!(Values::read(dir.path(), Some(&mask())).accepted.is_empty());
+        assert!(Values::read(dir.path(), Some(&mask())).unwrap().accepted.is_empty());
     }
 }

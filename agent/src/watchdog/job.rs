@@ -69,7 +69,8 @@ impl KeptOutput {
     /// accepted. Returns false if they are rejected, and for a job without secrets, whose values are not checked here.
     pub fn check_values(&self) -> bool {
         let Some(private) = &self.private else { return false };
-        mask::read(&self.output.mask).is_ok_and(|mask| Values::read(private, Some(&mask)).are_accepted())
+        mask::read(&self.output.mask)
+            .is_ok_and(|mask| Values::read(private, Some(&mask)).is_ok_and(|values| values.are_accepted()))
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
         history::saver::needs_final_save,
         roster::{Decline, Roster},
     },
-    host::blocking_queue::blocking,
+    host::{blocking_queue::blocking, shortage::ShortageRetry},
     log::{capture::CapturedLog, mask::Mask, short::ShortOutput},
     process::{notes::Values, start_error::StartError},
     store::{
@@ -80,10 +80,13 @@ impl Executor {
         };
 
         // Clear the private directory before the rest of the log is written, because the job's files may fill the disk.
-        let mut values = Values::default();
+        let values = self.read_values(attempt, &job).await;
         if was_start_reported && !job.intent.has_uploads() {
-            let mask = attempt.mask().cloned();
-            (values, job) = blocking(move || (job.take_values_and_clear(mask.as_ref()), job)).await;
+            job = blocking(move || {
+                job.clear();
+                job
+            })
+            .await;
         }
 
         // A job that Hodei has stopped says nothing about its GPUs.
@@ -141,12 +144,36 @@ impl Executor {
         if end.is_some_and(|end| outcome::add_inline_output(&end, &job.intent, &mut result)) {
             job.intent.outputs = None;
         }
-        outcome::add_values(values, &mut result);
 
-        if job.intent.has_uploads() {
+        let needs_uploads = outcome::needs_uploads(&job.intent, &result);
+        match values {
+            Ok(values) => outcome::add_values(values, &mut result),
+            Err(error) => {
+                outcome::lose_success(format!("the agent could not read $HODEI_VALUES: {error}"), &mut result)
+            }
+        }
+
+        if needs_uploads {
             Box::pin(self.keep_outputs(attempt, PreliminaryResult { result, short }, job, packed)).await;
+        } else if job.intent.has_uploads() {
+            job.intent.outputs = None;
+            job.intent.checkpoint = None;
+            Box::pin(self.conclude_with_remarks(attempt, PreliminaryResult { result, short }, Some(job))).await;
         } else {
             self.conclude(attempt, result, short, Some(job)).await;
+        }
+    }
+
+    /// Reads what the job has written for the cluster. Fails only after a lasting shortage.
+    async fn read_values(&self, attempt: &Attempt, job: &SupervisedJob) -> io::Result<Values> {
+        let retry = ShortageRetry::start();
+        loop {
+            let private = job.dirs.private.clone();
+            let mask = attempt.mask().cloned().or_else(|| (!job.intent.options.has_secrets).then(Mask::default));
+            let values = self.disk_queue.run(move || Values::read(&private, mask.as_ref())).await;
+            if values.is_ok() || !retry.back_off().await {
+                return values;
+            }
         }
     }
 
@@ -247,7 +274,7 @@ impl Executor {
         }
     }
 
-    /// Adds the job's values to its result, writes the result durably, and releases the job's slot. On error, `result`
+    /// Writes the result durably, and releases the job's slot. On error, `result`
     /// and `job` are left in place for a retry.
     async fn persist_result(
         &self,
@@ -268,11 +295,10 @@ impl Executor {
         // Move the result and the job to another thread for the write, and take them back afterwards.
         let key = attempt.key;
         let dir = Arc::clone(&self.dir);
-        let mask = attempt.mask().cloned();
-        let mut moved_result = std::mem::take(result);
+        let moved_result = std::mem::take(result);
         let mut moved_job = job.take();
         let write = move || {
-            let written = write_result(&dir, key, &mut moved_result, short.as_ref(), moved_job.as_mut(), mask.as_ref());
+            let written = write_result(&dir, key, &moved_result, short.as_ref(), moved_job.as_mut());
             let written = written.map(|record| match early_reporter {
                 Some(reporter) => {
                     reporter.report(&moved_result);
@@ -355,19 +381,18 @@ impl Executor {
     }
 }
 
-/// Adds the job's values to its result, and writes the result to the journal. Blocking.
+/// Writes the result to the journal. Blocking.
 fn write_result(
     dir: &DataDir,
     key: AttemptKey,
-    result: &mut JobResult,
+    result: &JobResult,
     short: Option<&LogBatch>,
     job: Option<&mut SupervisedJob>,
-    mask: Option<&Mask>,
 ) -> io::Result<UnsyncedRecord> {
     // Clear the directory first, because its files may fill the disk. Output files must stay until after the write:
     // without a result, the next agent process would pack them again.
     if let Some(job) = job.filter(|job| !job.intent.has_uploads()) {
-        outcome::add_values(job.take_values_and_clear(mask), result);
+        job.clear();
     }
     dir.reserve().retry_when_full(|| dir.journal().write_result(key, result, short.cloned()))
 }

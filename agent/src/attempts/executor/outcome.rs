@@ -54,8 +54,8 @@ pub fn is_interruption(reason: &Reason) -> bool {
     reason.kind == "worker_lost" || (reason.kind == "cancelled" && requeue::is_reason(&reason.message))
 }
 
-/// Whether files are uploaded for an attempt with this result. Call this before [`add_values`], which may change the
-/// reason to `could_not_start` although the job ran.
+/// Whether files are uploaded for an attempt with this result. Call this before [`add_values`], which changes the
+/// reason to `could_not_start` if the job has declined its worker.
 pub fn needs_uploads(intent: &Intent, result: &JobResult) -> bool {
     match &result.reason {
         _ if !intent.has_uploads() => false,
@@ -107,6 +107,18 @@ pub fn lost(message: impl Into<String>) -> Reason {
     Reason { kind: "worker_lost".to_owned(), message: message.into(), ..Reason::default() }
 }
 
+/// The reason for an attempt that has exited with 0, but has not delivered its files or values.
+pub fn outputs_missing(message: String) -> Reason {
+    Reason { kind: "outputs_missing".to_owned(), exit_code: Some(0), message, ..Reason::default() }
+}
+
+/// Reports a successful attempt as lost, because the agent cannot deliver what the job has written.
+pub fn lose_success(message: String, result: &mut JobResult) {
+    if result.reason.as_ref().is_some_and(is_success) {
+        result.reason = Some(lost(message));
+    }
+}
+
 /// Adds details of the job's `end` to its result: the run time, unless the result has no usage; the translated outcome
 /// of a Slurm batch job; and any failure of a warm process to follow its protocol.
 pub fn add_end(end: &JobEnd, options: &AttemptOptions, result: &mut JobResult) {
@@ -119,7 +131,8 @@ pub fn add_end(end: &JobEnd, options: &AttemptOptions, result: &mut JobResult) {
         return;
     }
     if let Some(violation) = &end.warm.violation {
-        result.reason = Some(could_not_start(StartError::other(format!("it wrote to descriptor 3 {violation}"))));
+        let exit_code = end.status().code().or_else(|| Some(128 + end.status().signal()?));
+        result.reason = Some(Reason { exit_code, ..outputs_missing(format!("it wrote to descriptor 3 {violation}")) });
     } else if end.warm.is_unread && end.warm.output_base64.is_none() {
         result.reason = Some(lost("its warm process ended before it read the attempt"));
         result.retry_cold = true;
@@ -163,10 +176,7 @@ pub fn add_values(values: Values, result: &mut JobResult) {
         && let Some(reason) = &mut result.reason
         && is_success(reason)
     {
-        // The job did start, but `could_not_start` is the only kind of failure that carries a message and that nodes
-        // of all releases understand.
-        let message = format!("{}: {refusal}", hodei_common::VALUES_REFUSED);
-        *reason = could_not_start(StartError { kind: StartErrorKind::Other, message });
+        *reason = outputs_missing(format!("{}: {refusal}", hodei_common::VALUES_REFUSED));
     }
 }
 
@@ -220,7 +230,7 @@ mod tests {
         std::fs::write(dir.path().join(VALUES_FILE), text).unwrap();
         let reason = Reason { kind: "exited".to_owned(), exit_code: Some(code), ..Reason::default() };
         let mut result = JobResult { reason: Some(reason), ..JobResult::default() };
-        add_values(Values::read(dir.path(), mask), &mut result);
+        add_values(Values::read(dir.path(), mask).unwrap(), &mut result);
         let Reason { kind, message, .. } = result.reason.unwrap();
         format!("{:?} {}", result.values, message.split_once("refused: ").map_or(&*kind, |(_, error)| error))
     }

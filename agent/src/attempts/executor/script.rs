@@ -10,7 +10,7 @@ use hodei_proto::v1::Script;
 use nix::libc::SIGTERM;
 
 use crate::{
-    host::job_dir::{JobDir, SCRIPT},
+    host::job_dir::SCRIPT,
     watchdog::wire::{Cause, JobEnd},
 };
 
@@ -49,7 +49,7 @@ pub fn text(script: &Script, has_checkpoint: bool, find: impl Fn(&str) -> Option
 /// with 0 although it has skipped commands. That counts as death by SIGTERM, as in any other job. Blocking.
 pub fn reported_end(end: JobEnd, private: &Path) -> JobEnd {
     let is_success = end.cause == Cause::Exited && end.status().success();
-    let was_terminated = || JobDir::open(private).and_then(|dir| dir.file(&format!("{SCRIPT}.terminated"))).is_ok();
+    let was_terminated = || private.join(format!("{SCRIPT}.terminated")).symlink_metadata().is_ok();
     if is_success && was_terminated() { JobEnd { status: SIGTERM, ..end } } else { end }
 }
 

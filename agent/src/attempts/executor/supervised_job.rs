@@ -9,8 +9,7 @@ use super::slots::{Slot, Workspace, scratch_name};
 use crate::{
     attempts::{attempt::StopRequest, files::checkpoint::saver::Saver},
     host::{blocking_queue::blocking, job_dir},
-    log::mask::Mask,
-    process::{notes::Values, timeout_file},
+    process::timeout_file,
     store::{
         data_dir::{AttemptDirs, discard},
         intent::Intent,
@@ -100,19 +99,6 @@ impl SupervisedJob {
                 let _ = slot.close();
             }
         }
-    }
-
-    /// Returns the [`Values`] that the job has written for later jobs, and clears its private directory. Blocking.
-    pub(super) fn take_values_and_clear(&mut self, mask: Option<&Mask>) -> Values {
-        let values = if self.is_cleared { Values::default() } else { self.values(mask) };
-        self.clear();
-        values
-    }
-
-    /// Reads the [`Values`] that the job has written for later jobs. Blocking.
-    pub(super) fn values(&self, mask: Option<&Mask>) -> Values {
-        let no_secrets = (!self.intent.options.has_secrets).then(Mask::default);
-        Values::read(&self.dirs.private, mask.or(no_secrets.as_ref()))
     }
 
     /// Removes what the job has left in its private directory. Blocking.

@@ -27,7 +27,11 @@ use hodei_proto::{
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Executor, SupervisedJob, outcome, plan::Plan};
+use super::{
+    Executor, SupervisedJob,
+    outcome::{self, outputs_missing},
+    plan::Plan,
+};
 use crate::{
     attempts::{
         attempt::{Attempt, StopRequest},
@@ -35,7 +39,7 @@ use crate::{
         roster::{CANCELLED_BEFORE_START, DRAINING},
         shutdown::UPLOAD_TIMEOUT,
     },
-    host::{blocking_queue::blocking, clock::BootTime},
+    host::{blocking_queue::blocking, clock::BootTime, shortage::ShortageRetry},
     log::remainder,
     process::{
         account::Account,
@@ -218,39 +222,28 @@ impl Executor {
     pub(super) async fn keep_outputs(
         &self,
         attempt: &Arc<Attempt>,
-        mut exit: PreliminaryResult,
+        exit: PreliminaryResult,
         mut job: SupervisedJob,
         packed: Option<PackedOutputs>,
     ) {
-        let needs_uploads = outcome::needs_uploads(&job.intent, &exit.result);
-        let saver = job.saver.take().filter(|_| needs_uploads);
+        let saver = job.saver.take();
         if saver.is_some() {
             self.update_intent(job.intent.clone()).await;
         }
 
         let key = attempt.key;
         let dir = Arc::clone(&self.dir);
-        let mask = attempt.mask().cloned();
         let record_exit = move || {
-            outcome::add_values(job.values(mask.as_ref()), &mut exit.result);
-            if !needs_uploads {
-                job.intent.outputs = None;
-                job.intent.checkpoint = None;
-                return (exit, job);
-            }
-
             // With this record, the next agent process can resume the upload.
             let write = || dir.journal().write_preliminary_result(key, &exit.result, exit.short.clone());
             if let Err(error) = dir.reserve().retry_when_full(write) {
                 tracing::warn!(%error, "cannot write the exit to disk; only the watchdog keeps it");
             }
-            (exit, job)
+            exit
         };
-        let (mut exit, job) = self.disk_queue.run(record_exit).await;
+        let mut exit = self.disk_queue.run(record_exit).await;
 
-        if needs_uploads {
-            self.upload_files(attempt, &job.intent, &job.dirs.private, saver, packed, &mut exit.result).await;
-        }
+        self.upload_files(attempt, &job.intent, &job.dirs.private, saver, packed, &mut exit.result).await;
         self.conclude_with_remarks(attempt, exit, Some(job)).await;
     }
 
@@ -271,7 +264,7 @@ impl Executor {
         intent: &Intent,
         private: &Path,
         mut saver: Option<Box<Saver>>,
-        packed: Option<PackedOutputs>,
+        mut packed: Option<PackedOutputs>,
         result: &mut JobResult,
     ) {
         let uploads = async {
@@ -287,8 +280,18 @@ impl Executor {
             saver = None;
 
             let Some(outputs) = &intent.outputs else { return Ok(StoredOutputs::default()) };
-            let stored = self.store_outputs(attempt, outputs, private, packed).await;
-            stored.map_err(|error| outputs_missing(attempt.masked(&error.to_string())))
+            let retry = ShortageRetry::start();
+            loop {
+                match self.store_outputs(attempt, outputs, private, packed.take()).await {
+                    Err(TransferError::Shortage(_)) if retry.back_off().await => {}
+                    Err(TransferError::Shortage(message)) => {
+                        return Err(outcome::lost(
+                            attempt.masked(&format!("the agent could not pack the outputs: {message}")),
+                        ));
+                    }
+                    stored => return stored.map_err(|error| outputs_missing(attempt.masked(&error.to_string()))),
+                }
+            }
         };
 
         let eviction_timeout = if intent.always_uploads { UPLOAD_TIMEOUT } else { Duration::ZERO };
@@ -410,7 +413,12 @@ impl Executor {
 
     /// Like [`Executor::conclude`], but appends the waiting remarks to the log. They are sent only after the result is
     /// on disk, because until then recovery would truncate them.
-    async fn conclude_with_remarks(&self, attempt: &Arc<Attempt>, exit: PreliminaryResult, job: Option<SupervisedJob>) {
+    pub(super) async fn conclude_with_remarks(
+        &self,
+        attempt: &Arc<Attempt>,
+        exit: PreliminaryResult,
+        job: Option<SupervisedJob>,
+    ) {
         let PreliminaryResult { mut result, mut short } = exit;
         let end = result.log.unwrap_or_default();
 
@@ -478,8 +486,4 @@ fn add_outputs(attempt: &Attempt, stored: Result<StoredOutputs, Reason>, result:
         Some(failure) => attempt.remark(&format!("outputs are missing: {}", failure.message)),
         None => {}
     }
-}
-
-fn outputs_missing(message: String) -> Reason {
-    Reason { kind: "outputs_missing".to_owned(), exit_code: Some(0), message, ..Reason::default() }
 }

@@ -46,7 +46,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{cache::Cache, nodes::Nodes};
 use crate::{
-    host::{blocking_queue::blocking, job_dir::User, reserve::is_full},
+    host::{blocking_queue::blocking, job_dir::User, reserve::is_full, shortage::is_exhausted},
     process::spawn::Program,
 };
 
@@ -91,6 +91,9 @@ pub enum TransferError {
     /// Packing the bundle again stages these parts too.
     #[error("the nodes have lost some of the files during the upload")]
     PartsLost,
+    /// This machine lacks file descriptors, memory or process ids.
+    #[error("{0}")]
+    Shortage(String),
     /// The transfer may succeed later, or on another worker.
     #[serde(rename = "Passing")]
     #[error("{0}")]
@@ -99,7 +102,14 @@ pub enum TransferError {
 
 impl From<io::Error> for TransferError {
     fn from(error: io::Error) -> Self {
-        if is_full(&error) { Self::NoSpace(error.to_string()) } else { Self::Transient(error.to_string()) }
+        let message = error.to_string();
+        if is_full(&error) {
+            Self::NoSpace(message)
+        } else if is_exhausted(&error) {
+            Self::Shortage(message)
+        } else {
+            Self::Transient(message)
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use hodei_bundle::{
     Entry, Error, Index, MAX_UNPACKED, MAX_WHOLE_UNPACKED, Pattern, SelectedOutputs, Selection, Summary, pack_parts,
     parts::MAX_WHOLE_BYTES,
 };
-use nix::libc::{EIO, ENOMEM, EROFS};
+use nix::libc::{EIO, EROFS};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +24,7 @@ use crate::{
     host::{
         job_dir::{FOLDER, User},
         reserve::is_full,
-        shortage::ShortageMonitor,
+        shortage::is_exhausted,
     },
     process::spawn::{Program, helper},
     store::intent::Outputs,
@@ -141,7 +141,7 @@ pub fn main() -> ExitCode {
 fn resolve(named: &Path) -> Result<PathBuf, TransferError> {
     named.canonicalize().map_err(|error| {
         let message = truncated(format!("working directory {}: {error}", named.display()));
-        if is_machine_fault(&error) { TransferError::Transient(message) } else { TransferError::Permanent(message) }
+        classify_file_error(&error, message)
     })
 }
 
@@ -263,14 +263,21 @@ pub(super) fn classify_error(error: &Error, dir: &Path) -> TransferError {
     match error {
         _ if error.is_no_space() => TransferError::NoSpace(message),
         Error::Damaged(_) => TransferError::Damaged(message),
+        Error::Stream(error) if is_exhausted(error) => TransferError::Shortage(message),
         Error::Stream(_) => TransferError::Transient(message),
-        Error::File { error, .. } if is_machine_fault(error) => TransferError::Transient(message),
+        Error::File { error, .. } => classify_file_error(error, message),
         _ => TransferError::Permanent(message),
     }
 }
 
-fn is_machine_fault(error: &io::Error) -> bool {
-    ShortageMonitor::is_shortage_error(error) || matches!(error.raw_os_error(), Some(EIO | ENOMEM | EROFS))
+fn classify_file_error(error: &io::Error, message: String) -> TransferError {
+    if is_exhausted(error) {
+        TransferError::Shortage(message)
+    } else if is_full(error) || matches!(error.raw_os_error(), Some(EIO | EROFS)) {
+        TransferError::Transient(message)
+    } else {
+        TransferError::Permanent(message)
+    }
 }
 
 /// Reads a byte range of a file. It has its own position, because many tasks may read one cached file. Reads fail once
@@ -350,6 +357,7 @@ mod tests {
             classify_error(&Error::File { action: "write", path: "/work/a".into(), error }, Path::new("/work"))
         };
         assert!(matches!([EIO, EROFS].map(of), [TransferError::Transient(_), TransferError::Transient(_)]));
+        assert!(matches!(of(nix::libc::ENOMEM), TransferError::Shortage(_)));
         assert!(
             matches!(of(nix::libc::ENAMETOOLONG), TransferError::Permanent(why) if why.starts_with("cannot write a: "))
         );

@@ -28,7 +28,7 @@ use crate::{
         attempt::Attempt,
         files::{Files, TransferError, nodes::Purpose, task::truncated},
     },
-    host::clock::BootTime,
+    host::{clock::BootTime, shortage::ShortageRetry},
     process::terminal::interactive,
     store::checkpoint::{CheckpointDir, FinalContent, Fingerprint},
     watchdog::{
@@ -362,8 +362,14 @@ impl Saver {
         self.captured = None;
         self.taken.clone_from(&self.dir.known);
 
+        let retry = ShortageRetry::start();
+        let mut saved = self.save_final_content().await;
+        while matches!(saved, Err(SaveError::Failed(TransferError::Shortage(_)))) && retry.back_off().await {
+            saved = self.save_final_content().await;
+        }
+
         // `Busy` now means that the job has removed the directory, which it may do.
-        if let Err(SaveError::Failed(error)) = self.save_final_content().await
+        if let Err(SaveError::Failed(error)) = saved
             && self.dir.may_save
         {
             self.failures.record_final(format!("the last checkpoint was not saved: {error}"));
