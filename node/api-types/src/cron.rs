@@ -14,6 +14,9 @@ use jiff::{Timestamp, tz::TimeZone};
 
 use crate::convert::from_proto::FieldError;
 
+/// The state stores no longer expression.
+const MAX_EXPRESSION_BYTES: usize = 256;
+
 /// The valid values of each field of an expression, for error messages.
 const FIELD_DESCRIPTIONS: [&str; 5] = [
     "a minute from 0 to 59",
@@ -38,6 +41,9 @@ impl CronSchedule {
     /// # Errors
     /// The expression or the time zone is invalid. For a misleading step, the error suggests what to write instead.
     pub fn new_strict(cron: &str, timezone: &str) -> Result<Self, FieldError> {
+        if cron.len() > MAX_EXPRESSION_BYTES {
+            return Err(FieldError::new("cron", "1 to 256 bytes"));
+        }
         check_steps(cron).map_err(|expected| FieldError::new("cron", expected))?;
         Self::new(cron, timezone)
     }
@@ -227,6 +233,12 @@ mod tests {
             let firsts = ["2027-01-03T03:00:00+00:00", "2027-02-07T03:00:00+00:00"];
             assert_eq!(due(cron, "", "2027-01-01T00:00:00Z", 2), firsts);
         }
+        assert!(
+            CronSchedule::new_strict(&format!("{}0 * * * *", "*,".repeat(200)), "")
+                .unwrap_err()
+                .to_string()
+                .contains("256 bytes")
+        );
         assert!(CronSchedule::new("*/90 * * * *", "").is_ok(), "a stored schedule keeps running");
     }
 

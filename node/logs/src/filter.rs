@@ -1,17 +1,23 @@
 //! Filters the lines of a log. A pattern sees whole lines, although a line that is written slowly, or is very long,
-//! takes several entries.
+//! takes several entries. Patterns are compiled and matched within [`Budget::Search`].
 
-use std::{collections::VecDeque, sync::LazyLock};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, LazyLock},
+};
 
 use bytes::Bytes;
 use hodei_api_types::{
     error,
     log_entries::{self, GAP, STDERR},
 };
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::LogBatch;
 use regex::bytes::{Regex, RegexBuilder};
 use tonic::Status;
 
+/// Parsing takes up to 3 KB for each byte of a pattern, before [`MAX_REGEX_BYTES`] can apply.
+const MAX_PATTERN_BYTES: usize = 4 << 10;
 /// The largest regular expression, in bytes of its compiled form.
 const MAX_REGEX_BYTES: usize = 1 << 20;
 /// A longer line is searched in parts of this many bytes.
@@ -24,25 +30,32 @@ const BATCH_OVERHEAD_BYTES: usize = 256;
 /// Selects lines by pattern and stream. Gap records always pass, so that readers learn of lost lines.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    pattern: Option<Regex>,
+    pattern: Option<Arc<Regex>>,
     kind: Option<u32>,
 }
 
 impl Filter {
     /// `grep` is a regular expression, or empty. `stream` is 1 for stdout, 2 for stderr, and 0 for both.
-    pub fn new(grep: &str, stream: u32) -> Result<Self, Status> {
-        let pattern =
-            (!grep.is_empty()).then(|| RegexBuilder::new(grep).size_limit(MAX_REGEX_BYTES).build()).transpose();
-        let pattern = pattern.map_err(|error| {
+    pub async fn new(grep: &str, stream: u32) -> Result<Self, Status> {
+        let kind = match stream {
+            0 => None,
+            1 | 2 => Some(stream),
+            _ => return Err(error::invalid("stream", "1, 2, or 0 for both")),
+        };
+        if grep.is_empty() {
+            return Ok(Self { pattern: None, kind });
+        }
+        if grep.len() > MAX_PATTERN_BYTES {
+            return Err(error::invalid("grep", "a pattern of at most 4 KiB"));
+        }
+
+        let mut builder = RegexBuilder::new(grep);
+        let compiling = Budget::Search.run(move || builder.size_limit(MAX_REGEX_BYTES).build());
+        let pattern = compiling.await.map_err(error::unavailable)?.map_err(|error| {
             let message = error.to_string();
             error::invalid("grep", format!("a regular expression: {}", message.lines().last().unwrap_or_default()))
         })?;
-
-        match stream {
-            0 => Ok(Self { pattern, kind: None }),
-            1 | 2 => Ok(Self { pattern, kind: Some(stream) }),
-            _ => Err(error::invalid("stream", "1, 2, or 0 for both")),
-        }
+        Ok(Self { pattern: Some(Arc::new(pattern)), kind })
     }
 
     /// Whether everything passes.
@@ -66,7 +79,7 @@ impl Filter {
 
 /// Whether `pattern` matches a line, either raw or as a terminal shows it: without control sequences and without text
 /// that a carriage return has overwritten.
-pub fn matches_line(pattern: &Regex, line: &[u8]) -> bool {
+fn matches_line(pattern: &Regex, line: &[u8]) -> bool {
     static CONTROL_SEQUENCE: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:?]*[@-~]").expect("it is valid"));
 
@@ -79,7 +92,7 @@ pub fn matches_line(pattern: &Regex, line: &[u8]) -> bool {
 }
 
 /// Applies a [`Filter`] to the batches of one attempt, in their order.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct LineMatcher {
     filter: Filter,
     /// For stdout and stderr: the line whose end has not come yet.
@@ -96,7 +109,37 @@ impl LineMatcher {
 
     /// Prefilters a batch on the log's holder: returns, unchanged, the entries that may belong to a matching line. The
     /// node that serves the client then applies [`LineMatcher::lines`] to them.
-    pub fn candidates(&mut self, batch: LogBatch) -> Vec<LogBatch> {
+    pub async fn candidates(&mut self, batch: LogBatch) -> Result<Vec<LogBatch>, Status> {
+        self.search(|matcher| matcher.find_candidates(batch)).await
+    }
+
+    /// The matching lines. A line that came in pieces becomes one entry, with the sequence of its last piece.
+    pub async fn lines(&mut self, batch: LogBatch) -> Result<Vec<LogBatch>, Status> {
+        self.search(|matcher| matcher.find_lines(batch)).await
+    }
+
+    /// Flushes the matching unfinished lines at the end of the log. They are renumbered to follow all earlier results.
+    pub async fn finish(&mut self) -> Result<Vec<LogBatch>, Status> {
+        self.search(Self::find_unfinished).await
+    }
+
+    /// Runs `step`, on a thread of the budget if there is a pattern. Matching one line can take seconds.
+    async fn search(
+        &mut self,
+        step: impl FnOnce(&mut Self) -> Vec<LogBatch> + Send + 'static,
+    ) -> Result<Vec<LogBatch>, Status> {
+        if self.filter.pattern.is_none() {
+            return Ok(step(self));
+        }
+
+        let mut matcher = self.clone();
+        let searching = Budget::Search.run(move || (step(&mut matcher), matcher));
+        let found;
+        (found, *self) = searching.await.map_err(error::unavailable)?;
+        Ok(found)
+    }
+
+    fn find_candidates(&mut self, batch: LogBatch) -> Vec<LogBatch> {
         if self.filter.passes_all() {
             return vec![batch];
         }
@@ -117,10 +160,9 @@ impl LineMatcher {
         select(&batch, &passes)
     }
 
-    /// The matching lines. A line that came in pieces becomes one entry, with the sequence of its last piece.
-    pub fn lines(&mut self, batch: LogBatch) -> Vec<LogBatch> {
+    fn find_lines(&mut self, batch: LogBatch) -> Vec<LogBatch> {
         if self.filter.pattern.is_none() {
-            return self.candidates(batch);
+            return self.find_candidates(batch);
         }
 
         // `passes` has a flag for each entry that says whether it is sent as it is. `joined` collects the matching
@@ -159,8 +201,7 @@ impl LineMatcher {
         parts
     }
 
-    /// Flushes the matching unfinished lines at the end of the log. They are renumbered to follow all earlier results.
-    pub fn finish(&mut self) -> Vec<LogBatch> {
+    fn find_unfinished(&mut self) -> Vec<LogBatch> {
         let lines = std::mem::take(&mut self.unfinished).into_iter().flatten();
         let mut lines: Vec<_> = lines.filter(|line| !line.lens.is_empty() && self.filter.matches(&line.data)).collect();
         lines.sort_by_key(|line| line.first_sequence);
@@ -250,44 +291,67 @@ mod tests {
         parts.into_iter().map(|part| (part.first_sequence, String::from_utf8_lossy(&part.data).into_owned())).collect()
     }
 
-    fn line_matcher(grep: &str, stream: u32) -> LineMatcher {
-        LineMatcher::new(Filter::new(grep, stream).unwrap())
+    async fn line_matcher(grep: &str, stream: u32) -> LineMatcher {
+        LineMatcher::new(Filter::new(grep, stream).await.unwrap())
     }
 
-    #[test]
-    fn only_what_fits_passes_and_keeps_its_numbers() {
+    #[tokio::test]
+    async fn only_what_fits_passes_and_keeps_its_numbers() {
         let batch = lines(5, &["error 1\n", "fine\n", "error 2\n", "error 3\n"]);
-        let parts = line_matcher("error [123]$", 0).lines(batch.clone());
+        let parts = line_matcher("error [123]$", 0).await.lines(batch.clone()).await.unwrap();
         assert_eq!(told(parts.clone()), [(5, "error 1\n".into()), (7, "error 2\nerror 3\n".into())]);
         for (wanted, expected) in [(1, (8, "error 3\n")), (2, (7, "error 2\nerror 3\n"))] {
             let mut last = TailBuffer::new(wanted);
             parts.iter().cloned().for_each(|part| last.push(part));
             assert_eq!(told(last.take()), [(expected.0, expected.1.into())]);
         }
-        assert_eq!(line_matcher("", 0).lines(batch.clone()), std::slice::from_ref(&batch));
-        assert!(line_matcher("", 2).lines(batch).is_empty(), "all of it is standard output");
-        assert!(Filter::new("(", 0).unwrap_err().message().contains("regular expression"));
-        assert!(Filter::new("", 3).is_err());
+        assert_eq!(line_matcher("", 0).await.lines(batch.clone()).await.unwrap(), std::slice::from_ref(&batch));
+        assert!(line_matcher("", 2).await.lines(batch).await.unwrap().is_empty(), "all of it is standard output");
+        assert!(Filter::new("(", 0).await.unwrap_err().message().contains("regular expression"));
+        assert!(Filter::new("", 3).await.is_err());
         for pattern in ["^error: disk$", r"\x1b\[31m"] {
             assert!(
-                Filter::new(pattern, 0).unwrap().matches(b"\x1b[?2004l\r\x1b[31merror\x1b[0m: disk\r\n"),
+                Filter::new(pattern, 0).await.unwrap().matches(b"\x1b[?2004l\r\x1b[31merror\x1b[0m: disk\r\n"),
                 "{pattern}"
             );
         }
     }
 
-    #[test]
-    fn a_pattern_sees_lines_however_they_are_cut_and_wherever_they_are_searched() {
+    #[tokio::test]
+    async fn a_pattern_sees_lines_however_they_are_cut_and_wherever_they_are_searched() {
         let pieces = ["a ... ", "ok\n", "fine\n", "b ", "... ", "FAILED\n", "c ... FAILED\n", "d FAIL", "ED"];
         let expected = [(6, "b ... FAILED\n".into()), (7, "c ... FAILED\n".into()), (9, "d FAILED".into())];
         for cut in 1..pieces.len() {
-            let mut holder = line_matcher("^. .*FAILED$", 0);
-            let mut reader = line_matcher("^. .*FAILED$", 0);
+            let mut holder = line_matcher("^. .*FAILED$", 0).await;
+            let mut reader = line_matcher("^. .*FAILED$", 0).await;
             let batches = [lines(1, &pieces[..cut]), lines(cut as u64 + 1, &pieces[cut..])];
-            let candidates = batches.into_iter().flat_map(|batch| holder.candidates(batch));
-            let mut found: Vec<_> = candidates.flat_map(|batch| reader.lines(batch)).collect();
-            found.extend(reader.finish());
+
+            let mut found = Vec::new();
+            for batch in batches {
+                for candidate in holder.candidates(batch).await.unwrap() {
+                    found.extend(reader.lines(candidate).await.unwrap());
+                }
+            }
+            found.extend(reader.finish().await.unwrap());
             assert_eq!(told(found), expected, "cut after {cut}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_long_pattern_is_refused_before_it_is_parsed() {
+        assert!(Filter::new(&"a".repeat(MAX_PATTERN_BYTES), 0).await.is_ok());
+
+        let refusal = Filter::new(&"(".repeat(MAX_PATTERN_BYTES + 1), 0).await.unwrap_err();
+        assert_eq!(refusal.message(), "grep: expected a pattern of at most 4 KiB");
+    }
+
+    #[tokio::test]
+    async fn a_pattern_is_matched_on_another_thread() {
+        let runtime_thread = std::thread::current().id();
+        let step = move |_: &mut LineMatcher| {
+            assert_ne!(std::thread::current().id(), runtime_thread);
+            Vec::new()
+        };
+        line_matcher("a", 0).await.search(step).await.unwrap();
     }
 }

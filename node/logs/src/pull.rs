@@ -24,9 +24,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Streams a log until the reader disconnects, the log is complete or the node stops. Without `follow`, the stream ends
 /// after the entries that this node has now.
-pub fn serve(hub: &Hub, request: &PullLogRequest) -> Result<mpsc::Receiver<Result<PullLogResponse, Status>>, Status> {
+pub async fn serve(
+    hub: &Hub,
+    request: &PullLogRequest,
+) -> Result<mpsc::Receiver<Result<PullLogResponse, Status>>, Status> {
     let job = from_proto::id(&request.job_id, "job_id")?;
-    let filter = Filter::new(&request.grep, request.stream)?;
+    let filter = Filter::new(&request.grep, request.stream).await?;
 
     let (answers, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let handler = PullHandler {
@@ -122,7 +125,11 @@ impl PullHandler {
                 }
                 self.next = log_entries::last_sequence(&batch) + 1;
                 hodei_state::failpoint!("output::before-forward");
-                for part in self.line_matcher.candidates(batch) {
+                let candidates = match self.line_matcher.candidates(batch).await {
+                    Ok(candidates) => candidates,
+                    Err(status) => return self.end_with(status).await,
+                };
+                for part in candidates {
                     self.send(Kind::Batch(part)).await?;
                 }
             }
@@ -147,7 +154,11 @@ impl PullHandler {
     }
 
     async fn fail(&self, error: &std::io::Error) -> Result<(), StreamClosed> {
-        let _ = self.answers.send(Err(hodei_api_types::error::internal(error))).await;
+        self.end_with(hodei_api_types::error::internal(error)).await
+    }
+
+    async fn end_with(&self, status: Status) -> Result<(), StreamClosed> {
+        let _ = self.answers.send(Err(status)).await;
         Err(StreamClosed)
     }
 }

@@ -286,8 +286,10 @@ impl Subscriber {
         let batch = if self.since_ms > 0 { log_entries::since(batch, self.since_ms) } else { Some(batch) };
         let Some(batch) = batch else { return Ok(()) };
         self.since_ms = 0;
-        let lines = self.line_matcher.lines(batch);
-        self.send_or_buffer(lines).await
+        match self.line_matcher.lines(batch).await {
+            Ok(lines) => self.send_or_buffer(lines).await,
+            Err(status) => self.fail(status).await.and(Err(StreamClosed)),
+        }
     }
 
     async fn send_or_buffer(&mut self, lines: Vec<LogBatch>) -> Result<(), StreamClosed> {
@@ -307,8 +309,10 @@ impl Subscriber {
 
     /// Flushes the lines that the filter has buffered. Called when no more of this attempt will be read.
     async fn finish_lines(&mut self) -> Result<(), StreamClosed> {
-        let unfinished = self.line_matcher.finish();
-        self.send_or_buffer(unfinished).await?;
+        match self.line_matcher.finish().await {
+            Ok(unfinished) => self.send_or_buffer(unfinished).await?,
+            Err(status) => return self.fail(status).await.and(Err(StreamClosed)),
+        }
         self.flush_tail().await
     }
 

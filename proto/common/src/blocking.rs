@@ -1,14 +1,22 @@
 //! Runs blocking work outside of the async runtime.
 //!
 //! A node starts all such work here, so that a simulation can [`replace`] the threads and schedule the work
-//! deterministically.
+//! deterministically. Work whose cost depends on a request goes through a [`Budget`].
 
 use std::{
     pin::{Pin, pin},
-    sync::OnceLock,
+    sync::{Arc, Mutex, OnceLock, PoisonError, Weak},
+    time::Duration,
 };
 
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::{
+    runtime::{self, Handle},
+    sync::{Semaphore, oneshot},
+    time::timeout,
+};
+
+/// How long work waits for a thread of its [`Budget`].
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where blocking work runs.
 pub trait Threads: Send + Sync {
@@ -58,6 +66,79 @@ where
     async move { receiver.await.map_err(|_| Unfinished) }
 }
 
+/// The threads that all requests share for one kind of expensive work. A budget bounds the cores and the memory that
+/// such work takes. Each kind has its own, so that a flood of one kind delays no other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Budget {
+    /// Parsing a job file, the top level of a pipeline file, or a cron expression.
+    Parsing,
+    /// Expanding a pipeline file, and checking its jobs.
+    Expansion,
+    /// Compiling a pattern, and matching it against a log.
+    Search,
+    /// Computing an answer from a large part of the state.
+    Report,
+}
+
+/// The work has no result. Another try, or another node, may succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum BudgetError {
+    #[error("this node is busy with other expensive requests; retry later")]
+    Busy,
+    #[error(transparent)]
+    Unfinished(#[from] Unfinished),
+}
+
+impl From<BudgetError> for String {
+    fn from(error: BudgetError) -> Self {
+        error.to_string()
+    }
+}
+
+impl Budget {
+    /// Runs `work` once a thread is free, in the order of arrival. If the future is dropped, work that waits never
+    /// starts, and work that has started keeps its thread until it returns.
+    pub async fn run<T, W>(self, work: W) -> Result<T, BudgetError>
+    where
+        T: Send + 'static,
+        W: FnOnce() -> T + Send + 'static,
+    {
+        let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, self.permits().acquire_owned()).await else {
+            return Err(BudgetError::Busy);
+        };
+
+        let working = spawn_blocking(move || {
+            let _permit = permit;
+            work()
+        });
+        Ok(working.await?)
+    }
+
+    /// The number is the same on every machine, so that a simulation repeats.
+    fn threads(self) -> usize {
+        match self {
+            Self::Parsing | Self::Expansion | Self::Report => 2,
+            Self::Search => 4,
+        }
+    }
+
+    /// Each runtime has its own permits, because a test or a simulation runs several nodes in one process.
+    fn permits(self) -> Arc<Semaphore> {
+        static IN_USE: Mutex<Vec<(runtime::Id, Budget, Weak<Semaphore>)>> = Mutex::new(Vec::new());
+
+        let runtime = Handle::current().id();
+        let mut in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+        in_use.retain(|(.., permits)| permits.strong_count() > 0);
+
+        let mut own = in_use.iter().filter(|(id, budget, _)| (*id, *budget) == (runtime, self));
+        own.find_map(|(.., permits)| permits.upgrade()).unwrap_or_else(|| {
+            let permits = Arc::new(Semaphore::new(self.threads()));
+            in_use.push((runtime, self, Arc::downgrade(&permits)));
+            permits
+        })
+    }
+}
+
 /// Waits for a future within blocking work.
 ///
 /// # Panics
@@ -79,5 +160,27 @@ mod tests {
         send.send(7).unwrap();
         assert_eq!(waiting.await.unwrap(), Ok(7));
         assert!(spawn_blocking(|| panic!("in the work")).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn abandoned_work_keeps_its_thread_and_delays_only_its_own_kind() {
+        let mut releases = Vec::new();
+        for _ in 0..Budget::Expansion.threads() {
+            let (start, started) = oneshot::channel();
+            let (release, released) = oneshot::channel::<()>();
+            let request = tokio::spawn(Budget::Expansion.run(|| (start.send(()), released.blocking_recv())));
+            started.await.unwrap();
+            request.abort();
+            releases.push(release);
+        }
+
+        let waiting = tokio::spawn(Budget::Expansion.run(|| ()));
+        tokio::task::yield_now().await;
+        assert_eq!(Budget::Search.run(|| 7).await.unwrap(), 7);
+        tokio::time::advance(QUEUE_TIMEOUT).await;
+        assert!(matches!(waiting.await.unwrap(), Err(BudgetError::Busy)));
+
+        drop(releases);
+        assert_eq!(Budget::Expansion.run(|| 8).await.unwrap(), 8);
     }
 }

@@ -10,7 +10,7 @@ use crate::jobfile::Dialect;
 const MAX_BYTES: usize = 256 << 20;
 /// The maximum size of all values that are substituted into one job. Validation holds several copies of a job in
 /// memory.
-const MAX_SUBSTITUTED_BYTES: usize = 16 << 20;
+pub(super) const MAX_SUBSTITUTED_BYTES: usize = 16 << 20;
 const MAX_VALUES: usize = 1_500_000;
 /// Files that release 0.3.0 stored may have this many times [`MAX_VALUES`], because that limit did not exist then.
 const LEGACY_FACTOR: usize = 10;

@@ -224,12 +224,18 @@ pub(super) fn unescape_spec(spec: &mut v1::JobSpec) {
 /// only if [`uses_values`](super::PlannedJob::uses_values) is set, because the strings of other jobs are not escaped.
 ///
 /// # Errors
-/// A value is missing, or the resulting working directory is relative. The message is for users.
+/// A value is missing, the values are too large, or the resulting working directory is relative. The message is for users.
 pub fn fill_values(spec: &mut v1::JobSpec, value: &dyn Fn(&str, &str) -> Option<String>) -> Result<(), String> {
     let has_directory = !spec.working_directory.is_empty();
+    let filled_bytes = std::cell::Cell::new(0);
     map_strings(spec, |text| {
         fill(text, |Reference { job, key, default }| {
-            value(job, key).or_else(|| default.map(str::to_owned)).ok_or_else(|| missing(job, key))
+            let value = value(job, key).or_else(|| default.map(str::to_owned)).ok_or_else(|| missing(job, key))?;
+            filled_bytes.update(|bytes| bytes + value.len());
+            if filled_bytes.get() > super::budget::MAX_SUBSTITUTED_BYTES {
+                return Err("expected at most 16 MiB of values in one job".to_owned());
+            }
+            Ok(value)
         })
     })?;
 
@@ -258,6 +264,13 @@ mod tests {
             None => Replacement::Deferred(inner.to_owned()),
         };
         replace(text, |inner| Ok::<_, ()>(value(inner))).unwrap()
+    }
+
+    #[test]
+    fn repeated_references_cannot_inflate_a_job() {
+        let mut spec = v1::JobSpec { env: [("A".to_owned(), "${a.b}".repeat(10_000))].into(), ..Default::default() };
+        let filled = fill_values(&mut spec, &|_, _| Some("x".repeat(1_990)));
+        assert_eq!(filled.unwrap_err(), "expected at most 16 MiB of values in one job");
     }
 
     #[test]

@@ -13,6 +13,7 @@ use hodei_api_types::{
     jobfile::{self, JobFile, JobFileError},
     json,
 };
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{GetSchedulingDecisionRequest, QueueJobRequest, QueueJobResponse, SubmitJobRequest};
 use hodei_server::api::Call;
 use hodei_state::ids::PipelineId;
@@ -110,7 +111,7 @@ pub async fn submit(
     let hold = new.hold.unwrap_or(pipeline.is_some());
     let description = new.description.clone().unwrap_or_default();
 
-    let mut file = new.file()?;
+    let mut file = new.file().await?;
     let script_warning = file.script_warning();
     let key = idempotency_key(headers)?.or(file.idempotency_key.take());
     let key = key.or_else(|| key_of_request(call)).unwrap_or_default();
@@ -145,7 +146,7 @@ pub async fn submit(
 pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewJob>) -> Result<Json<Value>, HttpError> {
     let field_paths = FieldPaths::of(&new);
     new.pipeline_id.as_deref().map(pipeline_id).transpose()?;
-    let file = new.file()?;
+    let file = new.file().await?;
     let warnings = file.script_warning().into_iter().collect();
 
     let request = GetSchedulingDecisionRequest { job: None, spec: Some(file.into_spec()) };
@@ -161,13 +162,16 @@ impl NewJob {
     }
 
     /// Merges the request's fields into one job file.
-    fn file(self) -> Result<JobFile, HttpError> {
+    async fn file(self) -> Result<JobFile, HttpError> {
         // A job of a pipeline needs no command. It then runs the shell's no-op.
         let does_nothing = self.pipeline_id.is_some() && self.spec.is_none() && self.file.is_none();
         let command = self.command.or_else(|| does_nothing.then(|| ":".to_owned()));
         let mut file = match (self.spec, self.file) {
             (Some(_), Some(_)) => return Err(HttpError::invalid("file", "either `spec` or `file`")),
-            (None, Some(text)) => jobfile::parse(&text).map_err(|bad| job_file_error("file", bad))?,
+            (None, Some(text)) => {
+                let parsed = Budget::Parsing.run(move || jobfile::parse(&text)).await.map_err(error::unavailable)?;
+                parsed.map_err(|bad| job_file_error("file", bad))?
+            }
             (spec, None) => spec.unwrap_or_default(),
         };
         file.check().map_err(|bad| job_file_error("spec", bad))?;

@@ -14,14 +14,10 @@ use hodei_api_types::{
     error,
     log_entries::{self, Entry, GAP, STDERR, entries_with_times},
 };
-use hodei_logs::{
-    filter::{Filter, matches_line},
-    output::Output,
-};
+use hodei_logs::{filter::Filter, output::Output};
 use hodei_proto::v1::{self, JobSelector, LogBatch, SubscribeLogsRequest};
 use hodei_server::api::Call;
 use hodei_web::error::HttpError;
-use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -40,8 +36,6 @@ use crate::{
     },
 };
 
-/// The maximum size of a compiled regular expression.
-const MAX_REGEX_BYTES: usize = 1 << 20;
 /// The maximum count of line numbers in one response.
 const MAX_LINE_NUMBERS: usize = 100_000;
 /// After this time, a search returns the line numbers found so far, because clients and proxies drop idle requests.
@@ -273,7 +267,7 @@ impl LogReader {
         Self::search(api, call, execution, from, tail, Filter::default()).await
     }
 
-    /// Like [`Self::open`], but may skip lines that do not match `filter`. The caller must still check each line.
+    /// Like [`Self::open`], but reads only gaps and the lines that pass `filter`.
     async fn search(
         api: &Api,
         call: Call,
@@ -332,7 +326,7 @@ pub async fn lines(
 
     let execution = ResolvedExecution::new(&api, call, &id).await?;
     let log = LogReader::open(&api, call, &execution, from.unwrap_or(1), tail.unwrap_or(0)).await?;
-    collect_page(log, limit, |_| true).await.map(Json)
+    collect_page(log, limit).await.map(Json)
 }
 
 /// Search an attempt's output.
@@ -344,13 +338,12 @@ pub async fn search(
     Params(SearchQuery { q, regex, from, cursor, limit }): Params<SearchQuery>,
 ) -> Result<Json<Page<Line>>, HttpError> {
     let from = first_line(from, cursor)?;
-    let pattern = pattern(q, regex)?;
+    let filter = filter(q, regex, None).await?;
     let limit = page_size(limit)?;
 
     let execution = ResolvedExecution::new(&api, call, &id).await?;
-    let filter = Filter::new(pattern.as_str(), 0)?;
     let log = LogReader::search(&api, call, &execution, from.unwrap_or(1), 0, filter).await?;
-    collect_page(log, limit, |line| matches_line(&pattern, line)).await.map(Json)
+    collect_page(log, limit).await.map(Json)
 }
 
 /// Search an attempt's output by text or stream, and return only the line numbers.
@@ -364,11 +357,10 @@ pub async fn numbers(
     if visible && !q.is_empty() {
         return Err(HttpError::invalid("visible", "either `q` or `visible`"));
     }
-    let pattern = pattern(q, regex)?;
     let kind = parse_stream(stream.as_deref())?;
+    let filter = filter(q, regex, kind).await?;
 
     let execution = ResolvedExecution::new(&api, call, &id).await?;
-    let filter = Filter::new(pattern.as_str(), kind.unwrap_or(0))?;
     let mut log = LogReader::search(&api, call, &execution, from.unwrap_or(1), 0, filter).await?;
 
     let mut items = Vec::new();
@@ -385,7 +377,7 @@ pub async fn numbers(
             LogRead::End => return Ok(Json(Numbers { items, next_from: None })),
         };
         for entry in log_entries::entries(&batch) {
-            let matches_text = visible || (entry.kind != GAP && matches_line(&pattern, text(&entry)));
+            let matches_text = visible || entry.kind != GAP;
             let matches_stream = kind.is_none_or(|kind| kind == entry.kind);
             if !matches_text || !matches_stream {
                 continue;
@@ -417,11 +409,12 @@ fn first_line(from: Option<u64>, cursor: Option<String>) -> Result<Option<u64>, 
     Ok(cursor.map(parse).transpose()?.or(from))
 }
 
-fn pattern(text: String, is_regex: bool) -> Result<Regex, HttpError> {
+/// The filter for the parameters `q`, `regex` and `stream`.
+async fn filter(text: String, is_regex: bool, kind: Option<u32>) -> Result<Filter, HttpError> {
     let pattern = if is_regex { text } else { regex::escape(&text) };
-    RegexBuilder::new(&pattern).size_limit(MAX_REGEX_BYTES).build().map_err(|error| {
-        let message = error.to_string();
-        HttpError::invalid("q", format!("a regular expression: {}", message.lines().last().unwrap_or_default()))
+    Filter::new(&pattern, kind.unwrap_or(0)).await.map_err(|status| match error::detail(&status) {
+        Some(detail) if detail.field == "grep" => HttpError::invalid("q", detail.expected),
+        _ => status.into(),
     })
 }
 
@@ -435,17 +428,8 @@ pub fn parse_stream(stream: Option<&str>) -> Result<Option<u32>, HttpError> {
     }
 }
 
-/// A line without its line break.
-fn text<'a>(entry: &Entry<'a>) -> &'a [u8] {
-    entry.data.strip_suffix(b"\n").unwrap_or(entry.data)
-}
-
-/// Collects up to `limit` matching lines. The cursor is the number of the line at which to continue.
-async fn collect_page(
-    mut log: LogReader,
-    limit: usize,
-    matches: impl Fn(&[u8]) -> bool,
-) -> Result<Page<Line>, HttpError> {
+/// Collects up to `limit` lines. The cursor is the number of the line at which to continue.
+async fn collect_page(mut log: LogReader, limit: usize) -> Result<Page<Line>, HttpError> {
     let mut items = Vec::new();
     loop {
         let batch = match log.next(!items.is_empty()).await? {
@@ -455,7 +439,7 @@ async fn collect_page(
         };
 
         for (at, entry) in entries_with_times(&batch) {
-            if entry.kind == GAP || !matches(text(&entry)) {
+            if entry.kind == GAP {
                 continue;
             }
             if items.len() == limit {

@@ -263,7 +263,7 @@ pub async fn check(
 /// List the parameters that a pipeline file declares.
 #[utoipa::path(post, path = "/pipelines/params", tag = "pipelines", request_body = InspectedFile, responses((status = 200, body = DeclaredParams)))]
 pub async fn declared_params(_: Call, Body(inspected): Body<InspectedFile>) -> Result<Json<DeclaredParams>, HttpError> {
-    let declared = Pipelines::declared_params(&inspected.file)?;
+    let declared = Pipelines::declared_params(inspected.file).await?;
     Ok(Json(DeclaredParams { params: declared.iter().map(json::Param::from).collect() }))
 }
 

@@ -1,5 +1,8 @@
 //! Schedules and templates: validation, dependents, and what a run knows.
 
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use hodei_common::blocking::Budget;
+
 use super::*;
 
 impl Node {
@@ -68,6 +71,59 @@ async fn a_change_of_a_template_names_the_schedules_that_it_affects() {
     assert!(removed["warnings"].to_string().contains("schedule pinned would be refused"), "{removed}");
     assert_eq!(node.put("templates/report", &json!({"file": REPORT})).await.1["version"], 3);
     assert_eq!(node.findings("follows").await, [""; 0]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_finding_outlasts_the_change_of_another_template() {
+    let node = Node::start().await;
+    node.put("templates/report", &json!({"file": REPORT})).await;
+    node.put("schedules/follows", &json!({"cron": "@yearly", "template": "report"})).await;
+    assert_eq!(node.findings("follows").await, [""; 0]);
+
+    node.put("templates/report", &json!({"file": format!("params.limit = {{}}\n{REPORT}")})).await;
+    assert_eq!(node.findings("follows").await, ["schedule_invalid"]);
+    node.put("templates/other", &json!({"file": REPORT})).await;
+    assert_eq!(node.findings("follows").await, ["schedule_invalid"]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipeline_files_wait_for_their_budget_while_jobs_are_submitted() {
+    let node = Node::start().await;
+    for name in ["kept", "removed"] {
+        node.put(&format!("templates/{name}"), &json!({"file": REPORT})).await;
+    }
+
+    let (release, released) = watch::channel(());
+    for _ in 0..2 {
+        let (start, started) = tokio::sync::oneshot::channel();
+        let (mut released, runtime) = (released.clone(), tokio::runtime::Handle::current());
+        tokio::spawn(Budget::Expansion.run(move || (start.send(()), runtime.block_on(released.changed()))));
+        started.await.unwrap();
+    }
+
+    let file = json!({"file": REPORT});
+    let requests = [
+        node.post("/api/v1/pipelines/check", "", &file).boxed(),
+        node.post("/api/v1/pipelines/run", "", &file).boxed(),
+        node.put("templates/report", &file).boxed(),
+    ];
+    let mut requests: FuturesUnordered<_> = requests.into_iter().collect();
+    let job = json!({"file": "run = 'true'"});
+    tokio::select! {
+        answer = requests.next() => panic!("a file was expanded outside of the budget: {answer:?}"),
+        (status, _) = node.post("/api/v1/jobs", "", &job) => assert_eq!(status, 201),
+    }
+
+    // The change of a template expands no other template.
+    let (_, removed) = node.send(Request::delete("/api/v1/templates/removed").body(Body::empty()).unwrap()).await;
+    assert!(!removed.to_string().contains("not checked"), "{removed}");
+
+    drop(release);
+    for (status, answer) in requests.collect::<Vec<_>>().await {
+        assert!(status.is_success(), "{answer}");
+    }
     node.stop().await;
 }
 

@@ -62,7 +62,7 @@ async fn a_log_is_searched_where_it_is() {
         if is_earlier {
             nodes.others.earlier.lock().insert(1);
         }
-        let filter = Filter::new("^error", 0).unwrap();
+        let filter = Filter::new("^error", 0).await.unwrap();
         let wanted = v1::SubscribeLogsRequest::default();
         let mut reader = Reader { events: subscribe::serve(&elsewhere, JOB, &wanted, filter) };
         assert_eq!(reader.text(2).await, "error 1\nerror 2\n", "also if the holder cannot search");

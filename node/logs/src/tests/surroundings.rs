@@ -157,7 +157,7 @@ impl Upstream for Others {
                 return Ok(futures::stream::pending().boxed());
             }
             let (hub, dead) = node.ok_or_else(|| Status::unavailable("dead"))?;
-            let answers = ReceiverStream::new(pull::serve(&hub, &request)?).then(move |answer| async move {
+            let answers = ReceiverStream::new(pull::serve(&hub, &request).await?).then(move |answer| async move {
                 if is_slow {
                     tokio::time::sleep(Duration::from_millis(500)).await;
                 }

@@ -164,7 +164,7 @@ impl Peer {
     /// # Errors
     /// The request names no log.
     pub async fn pull_log(&self, _: Call, request: PullLogRequest) -> Result<ResponseStream<PullLogResponse>, Status> {
-        pull::serve(&self.jobs.hub, &request)
+        pull::serve(&self.jobs.hub, &request).await
     }
 
     /// This node's copies of many small logs.

@@ -6,11 +6,13 @@
 mod handlers;
 mod stream;
 
+use std::sync::Arc;
+
 use hodei_api_types::{
     convert::{from_proto::FieldError, limits, submissions::check_entries},
     summary::misfit_warning,
 };
-use hodei_common::blocking::spawn_blocking;
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{Position, QueueJobResponse};
 use hodei_raft::{Handle, View};
 use hodei_scheduler::{
@@ -174,12 +176,13 @@ pub(super) async fn dry_run(
     handle: &Handle,
     call: Call,
     create: Option<&CreatePipeline>,
-    jobs: &[Submission],
+    jobs: Arc<Vec<Submission>>,
 ) -> Result<(), Status> {
     let apply_on = async |view| {
         let create = create.cloned();
-        let jobs = jobs.to_vec();
-        spawn_blocking(move || apply_to_copy(view, call.caller, create, jobs)).await.map_err(error::internal)?
+        let jobs = Arc::clone(&jobs);
+        let applying = Budget::Expansion.run(move || apply_to_copy(view, call.caller, create, &jobs));
+        applying.await.map_err(error::unavailable)?
     };
 
     if apply_on(handle.view()).await.is_ok() {
@@ -194,7 +197,7 @@ fn apply_to_copy(
     View { mut state, position }: View,
     caller: Caller,
     create: Option<CreatePipeline>,
-    jobs: Vec<Submission>,
+    jobs: &[Submission],
 ) -> Result<(), Status> {
     let level = state.feature_level();
     let has_pipeline = create.is_some();
@@ -224,7 +227,7 @@ fn apply_to_copy(
         }
     }
 
-    for mut submission in jobs {
+    for mut submission in jobs.iter().cloned() {
         submission.drop_hints_above(level);
         let id = submission.job.job;
         let entries = std::mem::take(&mut submission.entries);

@@ -136,8 +136,8 @@ impl Replay {
             for item in items.map_err(|reason| self.damaged(&reason.to_string()))? {
                 match item {
                     _ if self.attempt > self.last_attempt => break,
-                    Item::Batch(attempt, batch) if attempt == self.attempt => self.add(batch),
-                    Item::End(attempt, end) if attempt == self.attempt => self.end_attempt(end)?,
+                    Item::Batch(attempt, batch) if attempt == self.attempt => self.add(batch).await?,
+                    Item::End(attempt, end) if attempt == self.attempt => self.end_attempt(end).await?,
                     Item::Batch(..) | Item::End(..) => {}
                 }
             }
@@ -145,19 +145,20 @@ impl Replay {
         Ok(self.ready.pop_front())
     }
 
-    fn add(&mut self, batch: LogBatch) {
+    async fn add(&mut self, batch: LogBatch) -> Result<(), Status> {
         self.tally.add(&batch);
         let batch = LogBatch { attempt: Some(self.attempt_ref()), ..batch };
         let mut batch = log_entries::from_sequence(batch, self.from_sequence);
         if self.since_ms > 0 {
             batch = batch.and_then(|batch| log_entries::since(batch, self.since_ms));
         }
-        let Some(batch) = batch else { return };
+        let Some(batch) = batch else { return Ok(()) };
 
         // `since_ms` only selects the first line. Later lines pass whatever their time.
         self.since_ms = 0;
-        let lines = self.line_matcher.lines(batch);
+        let lines = self.line_matcher.lines(batch).await?;
         self.emit(lines);
+        Ok(())
     }
 
     fn emit(&mut self, lines: Vec<LogBatch>) {
@@ -172,14 +173,14 @@ impl Replay {
     }
 
     /// Verifies the checksum of the current attempt's log, queues its end event, and moves on to the next attempt.
-    fn end_attempt(&mut self, end: End) -> Result<(), Status> {
+    async fn end_attempt(&mut self, end: End) -> Result<(), Status> {
         let tally = std::mem::take(&mut self.tally);
         if (tally.last_sequence, tally.checksum) != (end.last_sequence, end.checksum) {
             return Err(self.damaged("a log does not match its checksum"));
         }
 
         // Flush the lines that the filter and the tail buffer still hold.
-        let unfinished_lines = self.line_matcher.finish();
+        let unfinished_lines = self.line_matcher.finish().await?;
         self.emit(unfinished_lines);
         self.ready.extend(self.tail.take().into_iter().flat_map(TailBuffer::take).map(Kind::Batch));
 

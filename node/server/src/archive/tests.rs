@@ -70,7 +70,7 @@ fn encoded(header: &Header, attempts: &[&[&str]]) -> Bytes {
 }
 
 async fn printed(job: ArchivedJob, request: SubscribeLogsRequest, grep: &str) -> Result<String, tonic::Status> {
-    let events: Vec<_> = job.events(&request, Filter::new(grep, 0).unwrap()).try_collect().await?;
+    let events: Vec<_> = job.events(&request, Filter::new(grep, 0).await.unwrap()).try_collect().await?;
     let shown = events.into_iter().map(|event| match event.kind.unwrap() {
         Kind::Batch(batch) => String::from_utf8(batch.data.to_vec()).unwrap(),
         Kind::AttemptEnd(_) => "|".to_owned(),

@@ -1,7 +1,7 @@
 //! Warns of the jobs of a new schedule that fit no worker or pool, so that its owner learns of them before a run waits.
 
 use hodei_api_types::summary::misfit_warning;
-use hodei_common::blocking::spawn_blocking;
+use hodei_common::blocking::Budget;
 use hodei_scheduler::{explain::Subject, misfit::misfit, pools};
 use hodei_state::{State, command::Submission, gang, ids::Caller};
 
@@ -19,7 +19,7 @@ pub async fn warnings(state: &State, source: Source, owner: Caller, team: Option
         let checked = jobs.into_iter().take(MAX_CHECKED_JOBS);
         checked.filter_map(|job| warning(&state, job, owner, team.as_deref())).take(MAX_WARNINGS).collect::<Vec<_>>()
     };
-    spawn_blocking(check).await.unwrap_or_default()
+    Budget::Expansion.run(check).await.unwrap_or_default()
 }
 
 fn warning(state: &State, submission: Submission, owner: Caller, team: Option<&str>) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Validates the definitions that the cluster stores and runs later: schedules and templates.
 //!
 //! [`check`] finds the errors that a submission would find. `schedule put` and `template put` call it for new input.
-//! [`inspect`] calls it for all stored definitions. `doctor` shows the result, and [`warnings`] compares the results
+//! [`inspect`] calls it for the stored definitions in a [`Scope`]. `doctor` shows the result, and [`warnings`] compares the results
 //! before and after a change, so that the caller learns what depends on a template, a secret, a pool or a user.
 
 use std::{
@@ -19,7 +19,7 @@ use hodei_api_types::{
     jobfile::{self, JobFileError},
     pipelinefile::{self, Run, add_env},
 };
-use hodei_common::blocking::spawn_blocking;
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{PipelineSource, Position, QueueJobRequest, ScheduledWork, SubmitJobRequest, TemplateParam};
 use hodei_raft::{Handle, NotDone};
 use hodei_scheduler::pools;
@@ -34,7 +34,7 @@ use hodei_state::{
 };
 use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::error;
 
@@ -45,6 +45,9 @@ pub mod templates;
 /// How long a request that has changed something waits for [`warnings`] about the affected schedules and templates.
 const WARNINGS_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_WARNINGS: usize = 100;
+const MAX_PIPELINE_FILE_BYTES: usize = 1 << 20;
+/// The state stores no larger file.
+const MAX_SCHEDULED_FILE_BYTES: usize = 3 << 19;
 
 /// Values of parameters, or environment variables.
 pub type Values = BTreeMap<String, String>;
@@ -54,6 +57,7 @@ pub type Values = BTreeMap<String, String>;
 pub struct Source {
     /// The job file or pipeline file.
     pub file: String,
+    pub is_pipeline: bool,
     pub params: Values,
     /// The digests of uploads that each job gets.
     pub bundles: Vec<String>,
@@ -71,16 +75,12 @@ pub struct Source {
 }
 
 impl Source {
-    pub fn is_pipeline(&self) -> bool {
-        self.template.is_some() || pipelinefile::is_pipeline(&self.file)
-    }
-
     /// The uploads that a schedule has to keep for its runs: its own, and those that its job file names.
-    pub fn uploads(&self) -> Result<Vec<Digest>, Status> {
-        if self.is_pipeline() {
+    pub async fn uploads(&self) -> Result<Vec<Digest>, Status> {
+        if self.is_pipeline {
             return Ok(digests(&self.bundles)?);
         }
-        Ok(job(JobId(1), "", self, &Values::new())?.files.unwrap_or_default().bundles)
+        Ok(job(JobId(1), "", self, Values::new()).await?.files.unwrap_or_default().bundles)
     }
 
     /// The source of a schedule that `owner` is creating or replacing.
@@ -116,7 +116,12 @@ impl Source {
             return Err(error::invalid("work", "a file or a template"));
         }
         if template.is_empty() {
-            return Ok(Self { file, params, bundles, owner: Some(owner), ..Self::default() });
+            if file.len() > MAX_SCHEDULED_FILE_BYTES {
+                return Err(error::invalid("file", "1 byte to 1.5 MiB"));
+            }
+            let parsing = Budget::Parsing.run(move || (pipelinefile::is_pipeline(&file), file));
+            let (is_pipeline, file) = parsing.await.map_err(error::unavailable)?;
+            return Ok(Self { file, is_pipeline, params, bundles, owner: Some(owner), ..Self::default() });
         }
         if !file.is_empty() {
             return Err(error::invalid("work", "either a file or a template"));
@@ -146,7 +151,7 @@ impl Source {
         let author = templates::author(chosen, &template);
         let template = Some((name.to_owned(), version));
         let has_current_dialect = chosen.current_dialect().is_some();
-        Ok(Self { file, params, bundles, template, held_back, owner, author, has_current_dialect })
+        Ok(Self { file, is_pipeline: true, params, bundles, template, held_back, owner, author, has_current_dialect })
     }
 }
 
@@ -159,7 +164,12 @@ pub async fn work(handle: &Handle, state: &State, schedule: &str) -> Result<Sche
 
 /// The submission of a scheduled job file. The job's name defaults to the schedule's name. The file's idempotency key
 /// is not used, because it would make all runs one job.
-pub fn job(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<Submission, Status> {
+pub async fn job(id: JobId, schedule: &str, source: &Source, env: Values) -> Result<Submission, Status> {
+    let (schedule, source) = (schedule.to_owned(), source.clone());
+    Budget::Parsing.run(move || job_blocking(id, &schedule, &source, &env)).await.map_err(error::unavailable)?
+}
+
+fn job_blocking(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<Submission, Status> {
     let parse = if source.has_current_dialect { jobfile::parse } else { jobfile::parse_stored };
     let mut spec = parse(&source.file).map_err(bad_file)?.into_spec();
     if !spec.captured_env.is_empty() {
@@ -178,6 +188,20 @@ pub fn job(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<S
     let job = QueueJobRequest { id: id.to_string(), spec: Some(spec), ..QueueJobRequest::default() };
     let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
     Ok(hodei_api_types::convert::submissions::submission(request, None)?)
+}
+
+/// Refuses a pipeline file that is too large to be parsed.
+pub fn check_size(file: &str) -> Result<(), Status> {
+    if file.len() > MAX_PIPELINE_FILE_BYTES {
+        return Err(error::invalid("file", "at most 1 MiB"));
+    }
+    Ok(())
+}
+
+/// The parameters that a pipeline file declares.
+pub async fn params(file: &str) -> Result<Vec<TemplateParam>, Status> {
+    let file = file.to_owned();
+    Budget::Parsing.run(move || pipelinefile::params(&file)).await.map_err(error::unavailable)?.map_err(bad_file)
 }
 
 /// The secrets and pools that a valid file needs but the cluster lacks, and warnings about the file.
@@ -226,8 +250,7 @@ enum Rules {
 
 async fn check_as(state: &State, source: Source, rules: Rules) -> Result<Missing, Status> {
     let state = state.clone();
-    // Validation can take long, because a pipeline may have 100,000 jobs.
-    spawn_blocking(move || check_blocking(&state, &source, rules)).await.map_err(error::internal)?
+    Budget::Expansion.run(move || check_blocking(&state, &source, rules)).await.map_err(error::unavailable)?
 }
 
 /// The jobs that a run of a file would submit.
@@ -241,10 +264,11 @@ struct ParsedFile {
 }
 
 fn parse_file(state: &State, source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
-    if source.is_pipeline() { parse_pipeline_file(state, source, rules) } else { parse_job_file(source, rules) }
+    if source.is_pipeline { parse_pipeline_file(state, source, rules) } else { parse_job_file(source, rules) }
 }
 
 fn parse_pipeline_file(state: &State, source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
+    check_size(&source.file)?;
     let may_be_legacy = rules == Rules::Stored && !source.has_current_dialect;
     let parse = if may_be_legacy { pipelinefile::parse_stored } else { pipelinefile::parse };
     let plan = parse(&source.file, &source.params).map_err(bad_file)?;
@@ -274,7 +298,7 @@ fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
         warnings.extend(pattern_warnings(&file.into_spec()));
     }
 
-    let jobs = vec![job(JobId(1), "", source, &Values::new())?];
+    let jobs = vec![job_blocking(JobId(1), "", source, &Values::new())?];
     let has_notifications = jobs.iter().any(|job| job.notify.is_some());
     Ok(ParsedFile { jobs, feature_level, warnings, has_notifications })
 }
@@ -322,7 +346,8 @@ pub fn check_level(state: &State, needed: u32) -> Result<(), Status> {
 /// The file is invalid, and no sample values were needed to find that out.
 pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> Result<Vec<Phrase>, Status> {
     let rules = if may_be_legacy { Rules::Stored } else { Rules::Current };
-    let params = pipelinefile::params(file).map_err(bad_file)?;
+    check_size(file)?;
+    let params = params(file).await?;
     let known_value = |param: &TemplateParam| param.default.clone().or_else(|| param.one_of.first().cloned());
     // Validates the file with `sample_string` as the sample for each string parameter that has no known value.
     let check_with = async |sample_string: &str| {
@@ -330,8 +355,7 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
             known_value(param).unwrap_or_else(|| sample(&param.r#type, sample_string).to_owned())
         };
         let params = params.iter().map(|param| (param.name.clone(), value(param))).collect();
-        let template = Some(Default::default());
-        check_as(state, Source { file: file.to_owned(), params, template, ..Source::default() }, rules).await
+        check_as(state, Source { file: file.to_owned(), is_pipeline: true, params, ..Source::default() }, rules).await
     };
 
     if params.iter().all(|param| known_value(param).is_some()) {
@@ -344,6 +368,7 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
     for sample_string in ["x", "1", "1s", "1GiB", "/x"] {
         let phrases: BTreeSet<_> = match check_with(sample_string).await {
             Ok(missing) => missing.phrases().collect(),
+            Err(status) if status.code() == Code::Unavailable => return Err(status),
             Err(status) => {
                 let phrase = format!("is refused with sample values for its parameters: {}", status.message());
                 [(RemarkKind::Invalid, phrase)].into()
@@ -396,23 +421,63 @@ pub enum RemarkKind {
     HeldBack,
     /// Information that is reported only when it changes, such as the template version in use.
     Fact,
+    /// The node was too busy to validate the definition.
+    Unchecked,
 }
 
-/// Validates all stored schedules and the newest version of each template.
-pub async fn inspect(handle: &Handle, state: &State) -> BTreeSet<Remark> {
+/// The names of the schedules and templates to [`inspect`].
+pub struct Scope {
+    schedules: BTreeSet<String>,
+    templates: BTreeSet<String>,
+}
+
+impl Scope {
+    pub fn all(state: &State) -> Self {
+        Self {
+            schedules: state.schedules().map(|schedule| schedule.name.clone()).collect(),
+            templates: state.templates().map(|template| template.name.clone()).collect(),
+        }
+    }
+
+    /// All that a change of these templates can affect: the templates, and the schedules that run them.
+    pub async fn of_templates(handle: &Handle, state: &State, templates: BTreeSet<String>) -> Self {
+        let is_affected =
+            |work: ScheduledWork| template_and_version(&work.template).is_ok_and(|(name, _)| templates.contains(name));
+
+        let mut schedules = BTreeSet::new();
+        for schedule in state.schedules().collect::<Vec<_>>() {
+            if work(handle, state, &schedule.name).await.map_or(true, is_affected) {
+                schedules.insert(schedule.name.clone());
+            }
+            tokio::task::consume_budget().await;
+        }
+        Self { schedules, templates }
+    }
+
+    pub fn contains(&self, remark: &Remark) -> bool {
+        if remark.noun == "schedule" { &self.schedules } else { &self.templates }.contains(&remark.name)
+    }
+}
+
+/// Validates the stored schedules in `scope`, and the newest version of each of its templates.
+pub async fn inspect(handle: &Handle, state: &State, scope: &Scope) -> BTreeSet<Remark> {
     let mut remarks = BTreeSet::new();
     let mut add = |noun, name: &str, (kind, phrase): Phrase| {
         remarks.insert(Remark { noun, name: name.to_owned(), kind, message: format!("{noun} {name} {phrase}") });
     };
 
-    for schedule in state.schedules().collect::<Vec<_>>() {
+    for name in &scope.schedules {
+        let Some(schedule) = state.schedule(name) else { continue };
         for phrase in schedule_phrases(handle, state, schedule).await {
             add("schedule", &schedule.name, phrase);
         }
     }
-    for template in state.templates().collect::<Vec<_>>() {
-        for phrase in template_phrases(handle, state, &template.name).await {
-            add("template", &template.name, phrase);
+    for name in &scope.templates {
+        if templates::find(state, name).is_err() {
+            continue;
+        }
+        for phrase in template_phrases(handle, state, name).await {
+            add("template", name, phrase);
         }
     }
     remarks
@@ -433,10 +498,16 @@ async fn template_phrases(handle: &Handle, state: &State, name: &str) -> Vec<Phr
 
     // A template stored by an earlier release may still be valid under that release's rules.
     let by_old_rules = check(true).await;
+    if by_old_rules.iter().any(|(kind, _)| *kind == RemarkKind::Unchecked) {
+        return by_old_rules;
+    }
     phrases.into_iter().map(|phrase| if by_old_rules.contains(&phrase) { phrase } else { legacy(phrase) }).collect()
 }
 
 fn refused(status: &Status) -> Phrase {
+    if status.code() == Code::Unavailable {
+        return (RemarkKind::Unchecked, format!("was not checked: {}", status.message()));
+    }
     (RemarkKind::Invalid, format!("would be refused: {}", status.message()))
 }
 
@@ -511,21 +582,29 @@ async fn inspect_schedule(
 /// The new remarks on schedules and templates that the command at the log position `position` has caused. `before` is a
 /// state from before that command.
 pub async fn warnings(handle: &Handle, before: &State, position: &Position) -> Vec<String> {
-    warnings_about(handle, before, position, |_| true).await
+    warnings_about(handle, before, position, None, |_| true).await
 }
 
-/// As [`warnings`], but only the remarks that `is_shown` allows the caller to see.
+/// As [`warnings`], but only the remarks that `is_shown` allows the caller to see. `template` is set if the command has
+/// changed nothing but that template.
 pub async fn warnings_about(
     handle: &Handle,
     before: &State,
     position: &Position,
+    template: Option<&str>,
     is_shown: impl Fn(&Remark) -> bool,
 ) -> Vec<String> {
     let deadline = Instant::now() + WARNINGS_TIMEOUT;
     let compared = timeout_at(deadline, async {
         handle.wait_applied(position.index, deadline).await.ok()?;
-        let after = inspect(handle, &handle.view().state).await;
-        Some(if after.is_empty() { after } else { &after - &inspect(handle, before).await })
+        let state = handle.view().state;
+        let scope = match template {
+            Some(name) => Scope::of_templates(handle, &state, [name.to_owned()].into()).await,
+            None => Scope::all(&state),
+        };
+
+        let after = inspect(handle, &state, &scope).await;
+        Some(if after.is_empty() { after } else { &after - &inspect(handle, before, &scope).await })
     });
     let Ok(Some(mut new)) = compared.await else {
         return vec!["schedules and templates were not checked in time; run `hodei-node doctor`".to_owned()];

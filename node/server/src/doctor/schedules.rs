@@ -1,6 +1,6 @@
 //! Findings about schedules and templates, and the output that an alert about a failed run carries.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use hodei_api_types::{convert::schedules, jobfile::units::DurationText, log_entries};
 use hodei_logs::{filter::Filter, hub::Hub, output::Output};
@@ -17,7 +17,7 @@ use super::{
     Severity::{Notice, Warning},
     finding,
 };
-use crate::definitions::{self, Remark, RemarkKind};
+use crate::definitions::{self, Remark, RemarkKind, Scope};
 
 /// The code of a schedule whose last run failed.
 const SCHEDULE_FAILED: &str = "schedule_failed";
@@ -58,9 +58,18 @@ pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Find
 /// Caches the findings about stored schedules and templates until a relevant part of the state changes.
 #[derive(Default)]
 pub struct Definitions {
-    /// The `definitions_hash` of the inspected state. The lock lets one inspection run at a time.
-    inspected: tokio::sync::Mutex<Option<u128>>,
+    /// The lock lets one inspection run at a time.
+    inspected: tokio::sync::Mutex<Inspection>,
     findings: parking_lot::Mutex<Vec<Finding>>,
+}
+
+/// The remarks on a state, and what they depend on.
+#[derive(Default)]
+struct Inspection {
+    definitions_hash: Option<u128>,
+    /// Each template's name and newest version, and whether that version has the current dialect.
+    templates: BTreeSet<(String, u32, bool)>,
+    remarks: BTreeSet<Remark>,
 }
 
 impl Definitions {
@@ -69,27 +78,46 @@ impl Definitions {
         self.findings.lock().clone()
     }
 
-    /// Validates the definitions again if necessary.
+    /// Validates the definitions again that a change may have affected.
     pub async fn refresh(&self, handle: &Handle) {
         let mut inspected = self.inspected.lock().await;
         let state = handle.view().state;
-        let hash = Some(state.definitions_hash());
-        if *inspected == hash {
+        let definitions_hash = Some(state.definitions_hash());
+        let newest = |name: &str| {
+            let version = state.template_versions(name).next_back()?;
+            Some((name.to_owned(), version.version, version.current_dialect().is_some()))
+        };
+        let templates: BTreeSet<_> = state.templates().filter_map(|template| newest(&template.name)).collect();
+
+        let scope = if inspected.definitions_hash != definitions_hash {
+            Scope::all(&state)
+        } else if inspected.templates != templates {
+            let changed = templates.symmetric_difference(&inspected.templates).map(|(name, ..)| name.clone()).collect();
+            Scope::of_templates(handle, &state, changed).await
+        } else {
+            return;
+        };
+
+        // If the node was too busy, the previous findings remain until the next call.
+        let mut remarks = definitions::inspect(handle, &state, &scope).await;
+        if remarks.iter().any(|remark| remark.kind == RemarkKind::Unchecked) {
             return;
         }
+        if inspected.definitions_hash == definitions_hash {
+            remarks.extend(inspected.remarks.iter().filter(|remark| !scope.contains(remark)).cloned());
+        }
 
-        let mut findings: Vec<_> =
-            definitions::inspect(handle, &state).await.into_iter().filter_map(finding_for_remark).collect();
+        let mut findings: Vec<_> = remarks.iter().cloned().filter_map(finding_for_remark).collect();
         // Alerts identify a finding by its code and object, so keep only one finding for each pair.
         findings.dedup_by(|next, first| (&next.code, &next.about) == (&first.code, &first.about));
-        *inspected = hash;
+        *inspected = Inspection { definitions_hash, templates, remarks };
         *self.findings.lock() = findings;
     }
 }
 
 fn finding_for_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
     let (code, severity) = match (kind, noun) {
-        (RemarkKind::Fact | RemarkKind::Advice, _) => return None,
+        (RemarkKind::Fact | RemarkKind::Advice | RemarkKind::Unchecked, _) => return None,
         (RemarkKind::HeldBack, _) => ("schedule_held_back", Notice),
         (RemarkKind::Invalid, "schedule") => ("schedule_invalid", Warning),
         // A notice suffices, because any schedule that uses the template gets its own warning.

@@ -5,7 +5,7 @@ use hodei_api_types::{
     clock,
     convert::timeline::{Period, Timelines},
 };
-use hodei_common::blocking::spawn_blocking;
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{GetTimelineRequest, GetTimelineResponse};
 use hodei_state::{
     State,
@@ -46,7 +46,7 @@ impl Jobs {
         let state = call.view(&self.handle, false).await?.state;
         let query = Query::parse(&state, &request)?;
         let viewer = call.viewer();
-        spawn_blocking(move || query.answer(&state, viewer)).await.map_err(error::internal)
+        Budget::Report.run(move || query.answer(&state, viewer)).await.map_err(error::unavailable)
     }
 }
 

@@ -12,7 +12,7 @@ mod waits;
 use std::{sync::Arc, time::Duration};
 
 use hodei_api_types::convert::{self, explanation, files, from_proto, submissions};
-use hodei_common::blocking::spawn_blocking;
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{
     ExplainForUserRequest, GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest,
     GetSchedulingDecisionResponse, JobSelector, peer_service_client::PeerServiceClient,
@@ -35,10 +35,7 @@ use hodei_state::{
     spec::JobSpec,
     validate,
 };
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use crate::{
@@ -50,8 +47,6 @@ use crate::{
 
 /// How long the leader may take to answer. After that, this node answers from the state alone.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bounds concurrent computations, because each one scans all workers.
-const MAX_CONCURRENT_COMPUTATIONS: usize = 2;
 
 /// Serves `job explain` and the status of the queue. Cheap to clone.
 #[derive(Clone)]
@@ -59,7 +54,6 @@ pub struct Explainer {
     handle: Handle,
     leader: LeaderClient,
     dialer: Arc<dyn Dialer>,
-    computing: Arc<Semaphore>,
     /// Progress notes about the workers that this node is provisioning.
     pub notes: ProgressMessages,
 }
@@ -111,16 +105,15 @@ struct Teams {
     charged: Option<String>,
 }
 
+/// Runs `answer` within the budget, because it scans all workers.
+async fn compute<T: Send + 'static>(answer: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    Budget::Report.run(answer).await.map_err(error::unavailable)
+}
+
 impl Explainer {
     /// `leader` provides the workers' heartbeats while this node leads. `dialer` reaches a remote leader.
     pub fn new(handle: Handle, leader: LeaderClient, dialer: Arc<dyn Dialer>) -> Self {
-        Self {
-            notes: ProgressMessages::default(),
-            handle,
-            leader,
-            dialer,
-            computing: Arc::new(Semaphore::new(MAX_CONCURRENT_COMPUTATIONS)),
-        }
+        Self { notes: ProgressMessages::default(), handle, leader, dialer }
     }
 
     /// Explains a job or a spec to a user.
@@ -289,22 +282,11 @@ impl Explainer {
 
     async fn backlog(&self, view: View) -> Result<GetQueueStatusResponse, Status> {
         let (memory, now) = self.leader_memory(&view).await;
-        self.compute(move || {
+        compute(move || {
             let found = backlog(&view.state, memory.as_ref(), now);
             convert::backlog::response(&view.state, describe::position(view.position), &found, now)
         })
         .await
-    }
-
-    /// Runs `answer` on a blocking thread, once a permit is free.
-    async fn compute<T: Send + 'static>(&self, answer: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-        let permit = self.computing.clone().acquire_owned().await.map_err(error::internal)?;
-        spawn_blocking(move || {
-            let _permit = permit;
-            answer()
-        })
-        .await
-        .map_err(error::internal)
     }
 
     /// The leader's in-memory view of the workers (`None` on a follower), and the current time.
@@ -348,7 +330,7 @@ impl Explainer {
     async fn explain(&self, view: View, target: CheckedRequest) -> Result<GetSchedulingDecisionResponse, Status> {
         let (memory, now) = self.leader_memory(&view).await;
         let notes = self.notes.clone();
-        let answer = self.compute(move || {
+        let answer = compute(move || {
             let (subject, id) = match &target {
                 CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
                 CheckedRequest::Spec(spec) => (spec.subject(), None),

@@ -2,7 +2,7 @@
 
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::{clock, convert::limits, usage};
-use hodei_common::blocking::spawn_blocking;
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{
     GetUsageRequest, GetUsageResponse, ListLimitsRequest, ListLimitsResponse, PutLimitRequest, PutLimitResponse,
     PutResourceLimitRequest, RemoveLimitRequest, RemoveLimitResponse,
@@ -99,8 +99,8 @@ impl Limits {
             .unwrap_or_else(|| WallTime(clock::unix_seconds().unsigned_abs() * 1_000));
 
         let position = Some(describe::position(view.position));
-        let report = spawn_blocking(move || usage::report(&view.state, call.viewer(), &request, now));
-        Ok(GetUsageResponse { position, ..report.await.map_err(error::internal)?? })
+        let report = Budget::Report.run(move || usage::report(&view.state, call.viewer(), &request, now));
+        Ok(GetUsageResponse { position, ..report.await.map_err(error::unavailable)?? })
     }
 
     /// The names under which the state stores a limit. Returns at least one name, and the last is the one in effect.

@@ -12,7 +12,7 @@ use std::{
 
 use async_recursion::async_recursion as boxed;
 use futures::future::join_all;
-use hodei_common::blocking::spawn_blocking;
+use hodei_common::blocking::Budget;
 use hodei_proto::{
     MAX_MESSAGE_BYTES,
     v1::{
@@ -103,7 +103,8 @@ impl Audit {
         let request = ScanAuditRequest { limit: request.limit.clamp(1, MAX_LIMIT), ..request };
         let directory = self.directory.clone();
         let node = self.handle.node_id();
-        let excerpt = spawn_blocking(move || scan::scan(&directory, node, &request)).await.map_err(error::internal)?;
+        let excerpt =
+            Budget::Search.run(move || scan::scan(&directory, node, &request)).await.map_err(error::unavailable)?;
         excerpt
             .map(Into::into)
             .map_err(|error| error::failed_precondition(format!("cannot read its audit log: {error}")))

@@ -122,7 +122,7 @@ impl Logs {
     pub async fn merge_logs(&self, call: Call, request: MergeLogsRequest) -> Result<ResponseStream<MergedLog>, Status> {
         let MergeLogsRequest { jobs, follow, since_ms, label, pipeline, grep, stream, tail, attempt, without_job_ends } =
             request;
-        let filter = Filter::new(&grep, stream)?;
+        let filter = Filter::new(&grep, stream).await?;
         if jobs.is_empty() && label.is_empty() && pipeline.is_empty() {
             return Err(error::invalid("jobs", "a job, a label or a pipeline"));
         }

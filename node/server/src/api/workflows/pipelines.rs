@@ -25,6 +25,7 @@ use hodei_state::{
     outcome::Outcome,
     pipeline::{Pipeline, PipelineState},
 };
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 pub use self::{
@@ -51,11 +52,13 @@ pub struct Pipelines {
     handle: Handle,
     pub(in crate::api) files: Files,
     pub(in crate::api) warnings: Arc<Warnings>,
+    large_runs: Arc<Semaphore>,
 }
 
 impl Pipelines {
     pub fn new(files: Files, warnings: Arc<Warnings>) -> Self {
-        Self { handle: files.handle.clone(), files, warnings }
+        let large_runs = Arc::new(Semaphore::new(run::MAX_LARGE_RUNS));
+        Self { handle: files.handle.clone(), files, warnings, large_runs }
     }
 
     /// Creates a pipeline without jobs. The client chooses the id, so the request is idempotent.

@@ -1,6 +1,9 @@
 //! `ScheduleService`: recurring jobs and pipelines. [`Schedules::start`] starts a run, for a user or the leader's loop.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::{
@@ -8,6 +11,7 @@ use hodei_api_types::{
     cron::CronSchedule,
     jobfile, json,
 };
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{
     self, GetScheduleRequest, GetScheduleResponse, ListSchedulesRequest, ListSchedulesResponse, PauseScheduleRequest,
     PutScheduleRequest, RemoveScheduleRequest, RemoveScheduleResponse, RunPipelineRequest, RunScheduleRequest,
@@ -93,7 +97,7 @@ impl Schedules {
 
         let source = Source::new(&self.handle, &state, call.caller, work.clone()).await?;
         check(&state, &self.pipelines.warnings, source.clone()).await?;
-        let uploads = source.uploads()?;
+        let uploads = source.uploads().await?;
         call.check_uploads(&self.handle, uploads.clone()).await?;
         let misfits = definitions::fit::warnings(&state, source, call.caller, json::text(&team)).await;
 
@@ -329,13 +333,13 @@ impl Schedules {
         ]);
 
         // A single job takes the path of `job submit`, which has a separate function for dry runs.
-        if !source.is_pipeline() {
-            let mut request = definitions::job(JobId(id), name, &source, &env)?;
+        if !source.is_pipeline {
+            let mut request = definitions::job(JobId(id), name, &source, env).await?;
             request.team = schedule.team().or(request.team);
             if is_dry_run {
                 check_no_missing_secrets(&definitions::check_stored(state, source).await?)?;
                 call.check_uploads(&self.handle, request.files.clone().unwrap_or_default().bundles).await?;
-                return dry_run(&self.handle, call, None, &[request]).await.map(|()| RunResult::Job);
+                return dry_run(&self.handle, call, None, Arc::new(vec![request])).await.map(|()| RunResult::Job);
             }
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
@@ -417,7 +421,6 @@ impl Schedules {
     }
 
     /// Shows when a schedule would be due.
-    #[allow(clippy::unused_async, reason = "all handlers are async")]
     #[boxed]
     pub async fn test_schedule(&self, _: Call, request: TestScheduleRequest) -> Result<TestScheduleResponse, Status> {
         let TestScheduleRequest { cron, timezone, from_ms, count } = request;
@@ -428,13 +431,18 @@ impl Schedules {
 
         let from = u64::try_from(from_ms).ok().filter(|from| *from > 0).map_or_else(now, WallTime);
         let count = if count == 0 { 5 } else { count };
-        Ok(TestScheduleResponse { times: times.upcoming(from, count as usize) })
+        // The search for a rare date steps through centuries.
+        let times =
+            Budget::Parsing.run(move || times.upcoming(from, count as usize)).await.map_err(error::unavailable)?;
+        Ok(TestScheduleResponse { times })
     }
 }
 
 /// Rejects a definition that a schedule could not run.
 async fn check(state: &State, warnings: &Warnings, source: Source) -> Result<(), Status> {
-    if !source.is_pipeline() && jobfile::parse(&source.file).is_ok_and(|file| file.idempotency_key.is_some()) {
+    let file = source.file.clone();
+    let has_key = move || jobfile::parse(&file).is_ok_and(|file| file.idempotency_key.is_some());
+    if !source.is_pipeline && Budget::Parsing.run(has_key).await.map_err(error::unavailable)? {
         return Err(error::invalid("idempotency_key", "none in a schedule, because each run is a new job"));
     }
 

@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use async_recursion::async_recursion as boxed;
-use hodei_api_types::{
-    convert::{templates, users::with_team},
-    pipelinefile,
-};
+use hodei_api_types::convert::{templates, users::with_team};
 use hodei_proto::v1::{
     GetTemplateRequest, GetTemplateResponse, ListTemplatesRequest, ListTemplatesResponse, Position, PutTemplateRequest,
     PutTemplateResponse, RemoveTemplateRequest, RemoveTemplateResponse,
@@ -27,7 +24,7 @@ use crate::{
     api::{Call, request::privacy::may_read_about},
     audit,
     definitions::{
-        self, Remark, bad_file,
+        self, Remark,
         templates::{check_read, file, find},
     },
     describe, error,
@@ -57,7 +54,7 @@ impl Templates {
         let file_warnings: Vec<_> =
             file_warnings.iter().map(|(_, phrase)| format!("template {name} {phrase}")).collect();
         let put = PutTemplate {
-            name,
+            name: name.clone(),
             digest: Sha256::digest(&file).into(),
             file: Body::Inline(file.into_bytes()),
             extensions,
@@ -65,7 +62,7 @@ impl Templates {
 
         match call.commit(&self.handle, Command::PutTemplate(Box::new(put))).await? {
             (Outcome::TemplatePut { version, existing }, position) => {
-                let changes = self.warnings(call, &state, &position).await;
+                let changes = self.warnings(call, &name, &state, &position).await;
                 let warnings = changes.into_iter().chain(file_warnings).collect::<BTreeSet<_>>().into_iter().collect();
                 Ok(PutTemplateResponse { version, existing, position: Some(position), warnings })
             }
@@ -73,9 +70,9 @@ impl Templates {
         }
     }
 
-    async fn warnings(&self, call: Call, before: &State, position: &Position) -> Vec<String> {
+    async fn warnings(&self, call: Call, name: &str, before: &State, position: &Position) -> Vec<String> {
         let is_shown = |remark: &Remark| may_read_about(before, call.viewer(), remark.noun, &remark.name);
-        definitions::warnings_about(&self.handle, before, position, is_shown).await
+        definitions::warnings_about(&self.handle, before, position, Some(name), is_shown).await
     }
 
     /// Lists the newest version of each template.
@@ -100,7 +97,7 @@ impl Templates {
         let file = file(&self.handle, &state, &request.name).await?;
         Ok(GetTemplateResponse {
             template: Some(template),
-            params: pipelinefile::params(&file).map_err(bad_file)?,
+            params: definitions::params(&file).await?,
             file,
             versions: state
                 .template_versions(name)
@@ -118,10 +115,11 @@ impl Templates {
         call: Call,
         request: RemoveTemplateRequest,
     ) -> Result<RemoveTemplateResponse, Status> {
-        let command = Command::RemoveTemplate(RemoveByName { name: request.name, extensions: Extensions::default() });
+        let name = request.name;
+        let command = Command::RemoveTemplate(RemoveByName { name: name.clone(), extensions: Extensions::default() });
         let View { state, .. } = call.view(&self.handle, false).await?;
         let (_, position) = call.commit(&self.handle, command).await?;
-        let warnings = self.warnings(call, &state, &position).await;
+        let warnings = self.warnings(call, &name, &state, &position).await;
         Ok(RemoveTemplateResponse { position: Some(position), warnings })
     }
 }

@@ -107,8 +107,8 @@ impl State {
         }
     }
 
-    /// A hash of everything that the validity of stored schedules and templates depends on. They need to be validated
-    /// again only when it changes.
+    /// A hash of everything that the validity of stored schedules and templates depends on, apart from the versions
+    /// of templates. All of them need to be validated again when it changes.
     pub fn definitions_hash(&self) -> u128 {
         let of_admins = self.schedules().filter(|schedule| matches!(schedule.owner, Caller::Admin(_)));
         let schedules = of_admins.map(|schedule| name_key(&schedule.name));
@@ -118,8 +118,7 @@ impl State {
         let transferred = self.schedules().filter(|schedule| schedule.is_transferred());
         let schedules = schedules.chain(transferred.map(|schedule| name_key(&schedule.name).rotate_left(3)));
 
-        let tables =
-            [self.scheduled_work.hash(), self.template_versions.hash(), self.secrets.hash(), self.rights_hash()];
+        let tables = [self.scheduled_work.hash(), self.secrets.hash(), self.rights_hash()];
         schedules.chain(pools).chain(providers).chain(times).chain(tables).fold(0, u128::wrapping_add)
     }
 }

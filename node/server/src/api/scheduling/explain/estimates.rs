@@ -35,7 +35,7 @@ impl Explainer {
         let Some(workload) = workload else { return Ok(answer) };
 
         let tasks = workload.tasks;
-        answer.estimated_duration_ms = self.compute(move || workload.duration_ms(&state)).await?;
+        answer.estimated_duration_ms = super::compute(move || workload.duration_ms(&state)).await?;
         if let (Some(ms), Some(hourly)) = (answer.estimated_duration_ms, answer.price.and_then(price::from_decimal)) {
             answer.estimated_cost = Some(price::cost(u128::from(hourly.0) * u128::from(ms.saturating_mul(tasks))));
         }
@@ -45,7 +45,7 @@ impl Explainer {
     /// How long a job will probably run, from this node's state.
     pub async fn estimated_duration_ms(&self, job: JobId) -> Option<u64> {
         let state = self.handle.view().state;
-        self.compute(move || Workload::of_job(&state, job)?.duration_ms(&state)).await.ok()?
+        super::compute(move || Workload::of_job(&state, job)?.duration_ms(&state)).await.ok()?
     }
 }
 

@@ -37,7 +37,7 @@ impl Explainer {
     ) -> Result<Option<JobId>, Status> {
         let view = self.handle.read(by).await.map_err(error::read)?;
         let (memory, now) = self.leader.memory().await.ok_or_else(no_answer)?;
-        self.compute(move || reserving_job(&view.state, &memory, now, running)).await
+        super::compute(move || reserving_job(&view.state, &memory, now, running)).await
     }
 }
 

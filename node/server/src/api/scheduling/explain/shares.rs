@@ -39,7 +39,7 @@ impl Explainer {
 
     async fn compute_shares(&self, view: View) -> Result<GetSharesResponse, Status> {
         let (memory, now) = self.leader_memory(&view).await;
-        self.compute(move || {
+        super::compute(move || {
             let queues = hodei_scheduler::shares(&view.state, memory.as_ref(), now);
             convert::shares::response(&view.state, describe::position(view.position), queues.as_deref())
         })

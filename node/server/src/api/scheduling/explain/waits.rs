@@ -45,7 +45,7 @@ impl Explainer {
 
     async fn local_waits(&self, view: View, request: WaitsRequest) -> Result<WaitsResponse, Status> {
         let (memory, now) = self.leader_memory(&view).await;
-        self.compute(move || {
+        super::compute(move || {
             let jobs: Vec<_> = request.job_ids.iter().filter_map(|id| id.parse().ok()).collect();
             let found = waits(&view.state, memory.as_ref(), now, &jobs);
             let waits =

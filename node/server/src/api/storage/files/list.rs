@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, stream};
-use hodei_common::blocking::spawn_blocking;
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{
     FileSelector, JobSelector, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse,
     file_selector::Of,
@@ -227,16 +227,15 @@ impl Files {
             Direction::Outputs => self.unseen_outputs(&state, pipeline).await?,
         };
 
-        // Use a blocking thread, because this decodes the spec of every job.
-        spawn_blocking(move || {
+        // The listing decodes the spec of every job.
+        let listing = Budget::Report.run(move || {
             state.pipeline_jobs(pipeline, None).try_for_each(|job| call.check_read_job(&state, job.id))?;
             match direction {
                 Direction::Inputs => Listing::of_pipeline_inputs(state, pipeline),
                 Direction::Outputs => Listing::of_pipeline_outputs(state, pipeline, archived),
             }
-        })
-        .await
-        .map_err(error::internal)?
+        });
+        listing.await.map_err(error::unavailable)?
     }
 }
 

@@ -5,6 +5,7 @@ use hodei_api_types::{
     convert::{checkpoints, from_proto},
     pipelinefile::{self, Plan, PlannedJob, Repair, Run, Version},
 };
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{PipelineSource, RetryPipelineRequest, RetryPlan, RunPipelineResponse};
 use hodei_raft::View;
 use hodei_state::{
@@ -23,7 +24,7 @@ use super::{
 use crate::{
     api::{Call, request::find},
     audit,
-    definitions::{bad_file, check_level},
+    definitions::{bad_file, check_level, check_size},
     describe, error, notifier,
 };
 
@@ -110,7 +111,7 @@ impl Pipelines {
         old: &Pipeline,
         request: &RetryPipelineRequest,
     ) -> Result<(Run, Vec<String>), Status> {
-        let Some(mut source) = source(&self.handle, state, old.id).await? else {
+        let Some(source) = source(&self.handle, state, old.id).await? else {
             let message = if old.progress().is_some() { "has not started" } else { "was not run from a file" };
             return Err(error::failed_precondition(format!("pipeline {} {message}", old.id)));
         };
@@ -118,6 +119,20 @@ impl Pipelines {
             return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
         }
 
+        request.file.as_deref().map(check_size).transpose()?;
+        let (this, state, old, request) = (self.clone(), state.clone(), old.clone(), request.clone());
+        let planning = Budget::Expansion.run(move || this.expand_retry(&state, &old, source, &request));
+        planning.await.map_err(error::unavailable)?
+    }
+
+    /// The blocking part of [`Self::plan_retry`].
+    fn expand_retry(
+        &self,
+        state: &State,
+        old: &Pipeline,
+        mut source: PipelineSource,
+        request: &RetryPipelineRequest,
+    ) -> Result<(Run, Vec<String>), Status> {
         let stored_plan = pipelinefile::parse_source(&source).map_err(bad_file)?;
         let changes = self.apply_changes(&mut source, &stored_plan, request)?;
         let (plan, previous_plan) = match changes.plan {

@@ -7,7 +7,10 @@
 //! Nothing runs before the last command. Job ids are derived from the pipeline's id and the jobs' names, so a repeated
 //! request resumes an interrupted one. The file is stored with the pipeline, to show its graph and to retry it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -21,6 +24,7 @@ use hodei_api_types::{
     jobfile::Dialect,
     pipelinefile::{self, PlannedJob, Run, Version},
 };
+use hodei_common::blocking::{Budget, spawn_blocking};
 use hodei_proto::v1::{
     CancelPipelineRequest, PipelineSource, Position, RunPipelineRequest, RunPipelineResponse, TemplateParam,
 };
@@ -39,6 +43,7 @@ use hodei_state::{
 };
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
 
 use super::Pipelines;
@@ -47,11 +52,14 @@ use crate::{
         Call,
         submit::{dry_run, submit},
     },
-    definitions::{bad_file, check_level, image, templates},
+    definitions::{self, bad_file, check_level, check_size, image, templates},
     error, notifier,
 };
 
-const MAX_FILE_BYTES: usize = 1 << 20;
+/// A node submits only [`MAX_LARGE_RUNS`] pipelines at once that have more jobs or bytes than this.
+const LARGE_RUN_JOBS: usize = 10_000;
+const LARGE_RUN_BYTES: usize = 16 << 20;
+pub(super) const MAX_LARGE_RUNS: usize = 2;
 /// Limits the stored source, which is the file with its parameters and values. It must fit into one command.
 const MAX_SOURCE_BYTES: usize = 3 << 19;
 const MAX_CONCURRENT_SUBMISSIONS: usize = 512;
@@ -122,11 +130,10 @@ impl Pipelines {
     ///
     /// # Errors
     /// The file is too large, or its top level is invalid.
-    pub fn declared_params(file: &str) -> Result<Vec<TemplateParam>, Status> {
-        if file.len() > MAX_FILE_BYTES {
-            return Err(error::invalid("file", "at most 1 MiB"));
-        }
-        pipelinefile::params(file).map_err(bad_file)
+    #[boxed]
+    pub async fn declared_params(file: String) -> Result<Vec<TemplateParam>, Status> {
+        check_size(&file)?;
+        definitions::params(&file).await
     }
 
     /// Runs the pipeline file of a schedule, which an earlier release may have stored. Each job gets the variables
@@ -186,13 +193,8 @@ impl Pipelines {
             template = format!("{}@{}", template.split('@').next().unwrap_or_default(), version.version);
         }
 
-        if file.len() > MAX_FILE_BYTES {
-            return Err(error::invalid("file", "at most 1 MiB"));
-        }
+        check_size(&file)?;
         let may_be_legacy = stored.is_some_and(|stored| !stored.has_current_dialect);
-        let parse = if may_be_legacy { pipelinefile::parse_stored } else { pipelinefile::parse };
-        let mut plan = parse(&file, &params).map_err(bad_file)?;
-        let warnings = std::mem::take(&mut plan.warnings);
         let source = PipelineSource {
             file,
             params,
@@ -203,20 +205,24 @@ impl Pipelines {
             labels,
             replace,
             notify,
-            warnings: warnings.clone(),
-            ..PipelineSource::default()
+            ..Default::default()
         };
-        let run = Run::new(plan, source).map_err(bad_file)?;
-        // A schedule was checked when it was put. Its runs continue even if the nodes have lost their command since.
-        if run.plan.has_notifications() && !is_scheduled {
-            notifier::check_configured(&self.warnings)?;
-        }
+        let cluster_warnings = Arc::clone(&self.warnings);
+        let expand_and_check = move || {
+            let run = expand(source, may_be_legacy)?;
+            // A schedule was checked when it was put. Its runs continue even if the nodes have lost their command since.
+            if run.plan.has_notifications() && !is_scheduled {
+                notifier::check_configured(&cluster_warnings)?;
+            }
+            Ok::<_, Status>(run)
+        };
 
         if check_only {
-            check_run(&run)?;
-            let jobs = count(run.plan.jobs.len());
-            return Ok(RunPipelineResponse { jobs, warnings, ..RunPipelineResponse::default() });
+            let checking = Budget::Expansion.run(move || check_run(&expand_and_check()?));
+            return checking.await.map_err(error::unavailable)?;
         }
+        let run = Budget::Expansion.run(expand_and_check).await.map_err(error::unavailable)??;
+        let warnings = run.source.warnings.clone();
 
         if is_dry_run {
             let author = stored.and_then(|stored| stored.author);
@@ -273,8 +279,8 @@ impl Pipelines {
         // `version = 2`.
         if is_handling_failure {
             let source = source(&self.handle, &state, id).await?;
-            let plan = source.and_then(|source| pipelinefile::parse_graph(&source).ok());
-            if plan.is_some_and(|plan| plan.version == Version::Second) {
+            let version = Budget::Expansion.run(move || Some(pipelinefile::parse_graph(&source?).ok()?.version));
+            if version.await.map_err(error::unavailable)? == Some(Version::Second) {
                 return Ok(());
             }
         }
@@ -291,37 +297,50 @@ impl Pipelines {
         run: Run,
         stored: Option<StoredFileOptions>,
     ) -> Result<RunPipelineResponse, Status> {
+        let run = Arc::new(run);
+        let started = self.create_and_start(call, new, &run, stored).await;
+
+        // Freeing 100,000 jobs takes too long for an async thread.
+        drop(spawn_blocking(move || drop(run)));
+        started
+    }
+
+    async fn create_and_start(
+        &self,
+        call: Call,
+        new: NewPipeline<'_>,
+        run: &Arc<Run>,
+        stored: Option<StoredFileOptions>,
+    ) -> Result<RunPipelineResponse, Status> {
         let NewPipeline { id, idempotency_key, team, charged_team } = new;
+        let _permit = admit(&self.large_runs, run)?;
 
         // Check everything before anything is written.
         call.check_uploads(&self.handle, digests(&run.source.bundles)?).await?;
-        let state = self.state_for_checks(call, &run).await?;
+        let state = self.state_for_checks(call, run).await?;
         let level = state.feature_level();
-        let jobs = run.submissions(id, level)?;
-        check_available(&state, jobs.iter().filter_map(|job| job.files.clone()))?;
-        check_inherited_outputs(&state, run.inherited_jobs())?;
-        for job in &jobs {
-            image::check_job(&state, &job.job.spec, &job.services)?;
-            templates::check_secret_users(&state, job, call.caller, stored.and_then(|stored| stored.author))?;
-        }
+        let has_limits = state.limits().next().is_some();
+        let author = stored.and_then(|stored| stored.author);
+        let jobs = with_run(run, move |run| checked_jobs(run, &state, id, call.caller, author)).await?;
+        let job_count = count(jobs.len());
 
-        let (file, digest) = encode_source(&run, team, level)?;
+        let (file, digest) = encode_source(run, team, level)?;
         let mut create = run.create_command(id, idempotency_key, digest, level);
         create.extensions = with_team(create.extensions, CreatePipeline::TEAM, team)?;
         create.extensions = with_charged_team(create.extensions, charged_team)?;
         validate::pipeline(&create).map_err(from_proto::FieldError::from)?;
 
         if stored.is_some_and(|stored| stored.is_dry_run) {
-            dry_run(&self.handle, call, Some(&create), &jobs).await?;
-            return Ok(RunPipelineResponse { jobs: count(jobs.len()), ..RunPipelineResponse::default() });
+            dry_run(&self.handle, call, Some(&create), Arc::new(jobs)).await?;
+            return Ok(RunPipelineResponse { jobs: job_count, ..RunPipelineResponse::default() });
         }
-        dry_run(&self.handle, call, Some(&create), &jobs[..jobs.len().min(MAX_DRY_RUN_JOBS)]).await?;
+        let first_jobs = jobs.iter().take(MAX_DRY_RUN_JOBS).cloned().collect();
+        dry_run(&self.handle, call, Some(&create), Arc::new(first_jobs)).await?;
 
         let (outcome, position) = call.commit(&self.handle, Command::CreatePipeline(Box::new(create))).await?;
         let Outcome::PipelineCreated { pipeline, existing } = outcome else {
             return Err(error::internal(format!("unexpected outcome of creating a pipeline: {outcome:?}")));
         };
-        let job_count = count(jobs.len());
         let answer = |position: Position, warnings| RunPipelineResponse {
             id: pipeline.to_string(),
             existing,
@@ -333,7 +352,7 @@ impl Pipelines {
 
         // Wait until this node has applied the command, if the steps below need the pipeline's row: to resume an
         // existing pipeline, or to warn about jobs that exceed a limit of the pipeline's team.
-        if existing || state.limits().next().is_some() {
+        if existing || has_limits {
             call.wait_applied(&self.handle, position).await?;
         }
 
@@ -347,7 +366,7 @@ impl Pipelines {
                 return Ok(answer(position, Vec::new()));
             }
             let original_level = self.handle.inspect(|state| level_at_creation(state, pipeline, level));
-            run.submissions(pipeline, original_level)?
+            with_run(run, move |run| Ok(run.submissions(pipeline, original_level)?)).await?
         } else {
             jobs
         };
@@ -423,15 +442,63 @@ pub(super) fn is_resumable(pipeline: &Pipeline, caller: Caller) -> bool {
     pipeline.owner == caller && pipeline.progress().is_some_and(|progress| !progress.started)
 }
 
-/// Validates a run without the state, using placeholders for its id and digest.
-fn check_run(run: &Run) -> Result<(), Status> {
+/// Bounds the memory of large pipelines, whose jobs stay in memory until all are submitted. A request does not wait
+/// for a permit, because it would hold that memory meanwhile.
+fn admit<'a>(large_runs: &'a Semaphore, run: &Run) -> Result<Option<SemaphorePermit<'a>>, Status> {
+    let jobs = &run.plan.jobs;
+    let bytes = || jobs.iter().map(|job| job.spec.encoded_len()).sum::<usize>();
+    let is_large = jobs.len() > LARGE_RUN_JOBS || bytes() > LARGE_RUN_BYTES;
+
+    let permit = is_large.then(|| large_runs.try_acquire()).transpose();
+    permit.map_err(|_| error::unavailable("this node is busy with other large pipelines; retry later"))
+}
+
+/// Parses and expands the file of `source`, and adds the file's warnings to the source. Blocking.
+fn expand(mut source: PipelineSource, may_be_legacy: bool) -> Result<Run, Status> {
+    let parse = if may_be_legacy { pipelinefile::parse_stored } else { pipelinefile::parse };
+    let mut plan = parse(&source.file, &source.params).map_err(bad_file)?;
+    source.warnings = std::mem::take(&mut plan.warnings);
+    Run::new(plan, source).map_err(bad_file)
+}
+
+/// Runs `work`, which reads all jobs of `run`, within the budget.
+async fn with_run<T: Send + 'static>(
+    run: &Arc<Run>,
+    work: impl FnOnce(&Run) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let run = Arc::clone(run);
+    Budget::Expansion.run(move || work(&run)).await.map_err(error::unavailable)?
+}
+
+/// The submissions of a run, if their files, images and secrets are valid. Blocking.
+fn checked_jobs(
+    run: &Run,
+    state: &State,
+    id: PipelineId,
+    owner: Caller,
+    author: Option<Caller>,
+) -> Result<Vec<Submission>, Status> {
+    let jobs = run.submissions(id, state.feature_level())?;
+    check_available(state, jobs.iter().filter_map(|job| job.files.clone()))?;
+    check_inherited_outputs(state, run.inherited_jobs())?;
+    for job in &jobs {
+        image::check_job(state, &job.job.spec, &job.services)?;
+        templates::check_secret_users(state, job, owner, author)?;
+    }
+    Ok(jobs)
+}
+
+/// Validates a run without the state, using placeholders for its id and digest. Blocking.
+fn check_run(run: &Run) -> Result<RunPipelineResponse, Status> {
     // Parsing has checked the jobs, but without the uploads.
     if !run.source.bundles.is_empty() {
         run.submissions(PipelineId(1), FILES_LEVEL)?;
     }
     validate::pipeline(&run.create_command(PipelineId(1), None, [0; 32], FILES_LEVEL))
         .map_err(from_proto::FieldError::from)?;
-    Ok(())
+
+    let warnings = run.source.warnings.clone();
+    Ok(RunPipelineResponse { jobs: count(run.plan.jobs.len()), warnings, ..RunPipelineResponse::default() })
 }
 
 /// Returns the source to store with a pipeline, and the digest that identifies a repeated request.
@@ -491,6 +558,11 @@ pub(super) async fn graph(
     pipeline: &Pipeline,
 ) -> Result<BTreeMap<JobId, Vec<String>>, Status> {
     let Some(source) = source(handle, state, pipeline.id).await? else { return Ok(BTreeMap::new()) };
+    let id = pipeline.id;
+    Budget::Expansion.run(move || graph_of_source(id, source)).await.map_err(error::unavailable)?
+}
+
+fn graph_of_source(pipeline: PipelineId, source: PipelineSource) -> Result<BTreeMap<JobId, Vec<String>>, Status> {
     let plan = pipelinefile::parse_graph(&source).map_err(bad_file)?;
     let plan = Run::new(plan, source).map_err(bad_file)?.plan;
 
@@ -503,5 +575,28 @@ pub(super) async fn graph(
         }
         all.into_iter().collect()
     };
-    Ok(plan.jobs.iter().map(|job| (planned_job_id(pipeline.id, &job.name), names(job))).collect())
+    Ok(plan.jobs.iter().map(|job| (planned_job_id(pipeline, &job.name), names(job))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_runs_are_refused_while_others_are_submitted() {
+        let run = |script_bytes: usize| {
+            let (script, parts) = ("x".repeat(script_bytes), Vec::from_iter(0..100));
+            let file = format!("name = 'p'\njobs.a = {{run = '{script}', matrix = {{part = {parts:?}}}}}");
+            expand(PipelineSource { file, ..PipelineSource::default() }, false).unwrap()
+        };
+        let (small, large) = (run(1), run(200_000));
+        let large_runs = Semaphore::new(1);
+
+        let first = admit(&large_runs, &large).unwrap();
+        assert_eq!(admit(&large_runs, &large).unwrap_err().code(), tonic::Code::Unavailable);
+        assert!(admit(&large_runs, &small).is_ok());
+
+        drop(first);
+        assert!(admit(&large_runs, &large).is_ok());
+    }
 }
