@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use hodei_cli::exit::Failure;
-use hodei_client::stdio;
+use hodei_client::{pki::node_files::default_data_dir, stdio};
 use hodei_server::{
     config::{Config, FinalizeAfter, Http, sources::Settings},
     startup::opened::{Listen, Node},
@@ -18,7 +18,7 @@ pub struct NodeArgs {
     /// Address and port for peers, agents and clients [default: 0.0.0.0:50051]
     #[arg(long, env = "HODEI_LISTEN", value_name = "A")]
     pub listen: Option<String>,
-    /// Address to advertise to other nodes and agents [default: that of --listen; for 0.0.0.0, that of the default route]
+    /// Host, with an optional port, at which others reach this node [default: that of --listen; for 0.0.0.0, detected]
     #[arg(long, env = "HODEI_ADVERTISE", value_name = "A")]
     pub advertise: Option<String>,
     /// Address and port for HTTP, or off [default: the same host, port 8080]
@@ -74,7 +74,7 @@ impl NodeArgs {
         }
 
         if sources.data_dir().is_none() {
-            config.data_dir = hodei_server::config::default_data_dir(hodei_common::machine_dir::claim);
+            config.data_dir = default_data_dir(hodei_common::machine_dir::claim);
         }
         Node::open(config, sources, listen).await.map(Some)
     }

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # A new user's first day, typed into real interactive shells: the commands of docs/start/join.md with their output, enrolling while `dev`
-# runs, names, and Tab.
+# runs, names, and Tab. The last two steps are an administrator's first day, on machines with several networks.
 #
-#   join.sh [page] [beside_dev] [wrong_verb] [names] [bash] [zsh] [fish]
+#   join.sh [page] [beside_dev] [wrong_verb] [colleague] [names] [bash] [zsh] [fish] [addresses] [local_status]
 . "$(dirname "$0")/../harness.sh"
 
-need_all tmux:tmux zsh:zsh fish:fish
+need_all tmux:tmux zsh:zsh fish:fish ip:iproute2 nsenter:util-linux openssl:openssl
 need_programs
 use_home
 start_node 1 init
@@ -206,4 +206,103 @@ test_fish() {
   check_completion
 }
 
-run_steps page beside_dev wrong_verb colleague names bash zsh fish
+# --- machines --------------------------------------------------------------------------------------------------------
+
+# on MACHINE COMMAND…
+on() { nsenter --target "${pid[$1]}" --net --mount env HOME="$work/$1" "${@:2}"; }
+
+# add_machine NAME: namespaces with only loopback, and an empty /var/lib for the default data directories.
+add_machine() {
+  need_root "for network namespaces"
+  mkdir "$work/$1"
+  start_ready "$1" unshare --net --mount sh -ec 'ip link set lo up; mount -t tmpfs none /var/lib; echo ready; exec sleep infinity'
+}
+
+# add_network MACHINE…: creates these machines in one network. They get the addresses 10.0.0.1, 10.0.0.2 and so on.
+add_network() {
+  local switch=$1-switch machine number=0
+  add_machine "$switch"
+  on "$switch" ip link add hub up type bridge
+
+  for machine; do
+    add_machine "$machine"
+    on "$switch" ip link add "port$((++number))" up master hub type veth peer eth0 netns "${pid[$machine]}"
+    on "$machine" sh -ec "ip link set eth0 up; ip address add 10.0.0.$number/24 dev eth0"
+  done
+}
+
+# add_uplink MACHINE ADDRESS: a second network with the default route, which no other machine reaches.
+add_uplink() {
+  on "$1" sh -ec "ip link add uplink up type veth peer outside; ip link set outside up
+    ip address add $2/24 dev uplink; ip route add default via 198.51.100.1"
+}
+
+# start_on MACHINE ARGUMENT…: the process MACHINE-node. It does not use `on`, whose subshell would take its signals.
+start_on() { start_ready "$1-node" nsenter --target "${pid[$1]}" --net --mount env HOME="$work/$1" hodei-node "${@:2}"; }
+
+node_token() { on "$1" hodei-node token create --role node --output quiet --request-timeout 60s; }
+
+# sees_healthy MACHINE ADDRESSES: whether the machine's status shows healthy nodes at exactly these addresses.
+sees_healthy() {
+  local addresses
+  addresses=$(on "$1" hodei-node cluster status --output json | jq -r '[.nodes[] | select(.healthy).address] | join(" ")') ||
+    return
+  say "$addresses"
+  [[ $addresses == "$2" ]]
+}
+
+# certifies_head PORT: whether the certificate at this port of the first node names its private address.
+certifies_head() {
+  on plain openssl s_client -connect "10.0.0.1:$1" < /dev/null | openssl x509 -noout -checkip 10.0.0.1 | grep 'does match'
+}
+
+test_addresses() {
+  local all='10.0.0.1:50051 10.0.0.2:50051 10.0.0.3:50051' machine
+  add_network head dual plain
+  add_uplink head 198.51.100.10
+  add_uplink dual 198.51.100.20
+  start_on head init
+  wait_for "the address of the default route" sees_healthy head 198.51.100.10:50051
+
+  # The second node is told the first one's uplink, and its route there leads through its own uplink.
+  on dual hodei-node join 10.0.0.1 --token "$(node_token head)" --prepare-only
+  start_on dual run
+  start_on plain join 10.0.0.1 --token "$(node_token head)"
+  wait_for "the private addresses" sees_healthy plain "$all"
+  wait_for "the new address in the node's certificate" certifies_head 50051
+  wait_for "the new address in the HTTP certificate" certifies_head 8080
+
+  stop head-node
+  start_on head run
+  expect_in "the address after a restart" 10.0.0.1:50051 "$(grep serving "$work/head-node.log")"
+
+  stop head-node
+  start_on head run --advertise 198.51.100.10
+  wait_for "the advice about a wrong --advertise" grep 'at 198.51.100.10:50051: .*set --advertise' "$work/head-node.log"
+  for machine in head dual plain; do stop "$machine-node"; done
+}
+
+test_local_status() {
+  local both='10.0.0.1:50051 10.0.0.2:50051' advice
+  add_network first second
+  start_on first init
+  start_on second join 10.0.0.1 --token "$(node_token first)" --data-dir /var/lib/hodei/node
+  wait_for "the status beside the directory of the systemd unit" sees_healthy second "$both"
+
+  stop first-node
+  wait_for "the status without a quorum" sees_healthy second ''
+  start_on first run
+  wait_for "the quorum" sees_healthy second "$both"
+
+  # Other commands print two commands, which enroll the user.
+  advice=$(on second hodei-node job list 2>&1 || true)
+  expect_in "the way to a token" '`hodei-node token create --role user --name NAME --data-dir /var/lib/hodei/node`' "$advice"
+  expect_in "the way to enroll" '`hodei-node enroll 10.0.0.2:50051 --token TOKEN`' "$advice"
+  on second hodei-node enroll 10.0.0.2:50051 \
+    --token "$(on second hodei-node token create --role user --name ana --data-dir /var/lib/hodei/node --output quiet)"
+  on second hodei-node job list
+  stop first-node
+  stop second-node
+}
+
+run_steps page beside_dev wrong_verb colleague names bash zsh fish addresses local_status

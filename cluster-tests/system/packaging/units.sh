@@ -10,3 +10,6 @@ for unit in hodei-node hodei-jobs hodei-agent; do
   # It also reports on the machine's own units.
   expect "findings in $unit.service" "" "$(systemd-analyze verify --man=no "$work/$unit.service" 2>&1 | grep -F "$unit")"
 done
+
+# Without netlink, a node cannot list its machine's addresses.
+expect_in "the node's address families" AF_NETLINK "$(grep '^RestrictAddressFamilies=' "$work/hodei-node.service")"

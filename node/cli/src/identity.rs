@@ -4,7 +4,15 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use hodei_client::{known_servers::KnownServers, pki::user_files::read_identity, with_default_port};
+use hodei_client::{
+    files::Files,
+    known_servers::KnownServers,
+    pki::{
+        node_files::{find_data_dir, saved_address},
+        user_files::read_identity,
+    },
+    with_default_port,
+};
 use hodei_common::address;
 use rustls::ClientConfig;
 
@@ -38,6 +46,13 @@ impl Target {
             _ => ClientFile::default(),
         };
 
+        let identity = global.identity.clone().or(file.identity);
+        if identity.is_none()
+            && let Some(failure) = not_enrolled_beside_node()
+        {
+            return Err(failure);
+        }
+
         let mut servers = if global.server.is_empty() { file.servers } else { global.server.clone() };
         if servers.is_empty() {
             servers.extend(address::from_environment().into_iter().next());
@@ -54,7 +69,7 @@ impl Target {
         let known = path.filter(|_| is_default).map(|path| KnownServers::load(&path, &servers));
         let servers = known.as_ref().map_or(servers, KnownServers::all);
 
-        let identity = global.identity.clone().or(file.identity).ok_or_else(no_identity)?;
+        let identity = identity.ok_or_else(no_identity)?;
         Ok(Self { servers, known, tls: read_identity(&identity)?, identity })
     }
 
@@ -63,12 +78,28 @@ impl Target {
     /// # Errors
     /// Bad input: no identity is configured.
     pub fn identity_dir(global: &Global) -> Result<PathBuf, Failure> {
-        if let Some(dir) = &global.identity {
-            return Ok(dir.clone());
+        Self::configured_identity(global)?.ok_or_else(|| not_enrolled_beside_node().unwrap_or_else(no_identity))
+    }
+
+    /// The identity's directory, or `None` if the user has no identity.
+    pub fn configured_identity(global: &Global) -> Result<Option<PathBuf>, Failure> {
+        if global.identity.is_some() {
+            return Ok(global.identity.clone());
         }
         let file = client_file::path().map_or_else(|| Ok(ClientFile::default()), |path| client_file::read(&path))?;
-        file.identity.ok_or_else(no_identity)
+        Ok(file.identity)
     }
+}
+
+/// Tells a user without an identity how to enroll, if this machine has a node whose directory that user can read.
+fn not_enrolled_beside_node() -> Option<Failure> {
+    let dir = find_data_dir()?;
+    let address = saved_address(&Files::new("data directory", &dir)).unwrap_or_else(|| "HOST".to_owned());
+    Some(Failure::bad_input(format!(
+        "no identity: on a node's machine, only `cluster status` works without one. Run `hodei-node enroll {address} --token TOKEN`. \
+         An administrator creates the token, or you do: `hodei-node token create --role user --name NAME --data-dir {}`",
+        dir.display()
+    )))
 }
 
 fn no_identity() -> Failure {

@@ -52,7 +52,7 @@ pub async fn users(client: &Client) -> Result<Vec<User>, Failure> {
 
 /// The servers from `--server`. The default is the servers in the user's file, or else localhost, followed by the
 /// addresses in the node's data directory.
-fn servers(global: &Global, node: &NodeFiles) -> Result<Vec<String>, Failure> {
+pub fn servers(global: &Global, node: &NodeFiles) -> Result<Vec<String>, Failure> {
     if !global.server.is_empty() {
         return global.server.iter().map(|server| with_default_port(server)).collect();
     }

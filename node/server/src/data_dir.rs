@@ -36,8 +36,9 @@ use parking_lot::Mutex;
 const DESCRIPTION: &str = "data directory";
 
 /// The files that a refused initialization or join may have left. [`DataDir::discard`] removes them.
-const INITIAL_FILES: [&str; 10] = [
+const INITIAL_FILES: [&str; 11] = [
     "settings.toml",
+    "address.toml",
     "pki/ca.pem",
     "pki/ca.key",
     "pki/node.pem",
@@ -50,12 +51,14 @@ const INITIAL_FILES: [&str; 10] = [
 ];
 
 /// The entries allowed in an unprepared directory: leftovers of an earlier initialization, and `lost+found`.
-const ALLOWED_BEFORE_INIT: [&str; 10] = [
+const ALLOWED_BEFORE_INIT: [&str; 12] = [
     "lock",
     "pki",
     "admin",
     "settings.toml",
     ".settings.toml.new",
+    "address.toml",
+    ".address.toml.new",
     "peers.toml",
     ".peers.toml.new",
     ".identity.toml.new",

@@ -50,8 +50,6 @@ impl Args {
 }
 
 async fn create_cluster(node: &Node) -> Result<Identity, Failure> {
-    // Check the advertised address without waiting. If the machine has none yet, the node announces it later.
-    node.advertised_address(&[], Duration::ZERO).await?;
     node.save_settings()?;
     prepare::found_cluster(&node.dir)
 }

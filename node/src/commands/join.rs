@@ -6,7 +6,7 @@ use hodei_cli::{
     Global,
     exit::{CommandResult, Failure},
 };
-use hodei_client::enroll::EnrollmentError;
+use hodei_client::{enroll::EnrollmentError, pki::node_files::save_address};
 use hodei_common::token::Token;
 use hodei_server::{
     data_dir::Identity,
@@ -82,5 +82,7 @@ async fn join(
     })?;
 
     node.save_settings()?;
+    // The first start keeps this address. It must not choose by the members' advertised addresses, which may be wrong.
+    save_address(&node.dir, &advertise)?;
     prepare::join(&node.dir, addresses, token, &advertise, timeout).await
 }

@@ -2,9 +2,13 @@
 //!
 //! This does not take the running node's lock. That is safe because the node replaces its files atomically.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    env,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use hodei_common::pem::generate_key;
+use hodei_common::{machine_dir, pem::generate_key};
 use hodei_state::ids::ClusterId;
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
@@ -15,11 +19,35 @@ use crate::{failure::Failure, files::Files, net::tls, pki::address_book::Address
 
 /// The file with the node's last address.
 const ADDRESS_FILE: &str = "address.toml";
+/// The default data directory of root.
+const SYSTEM_DATA_DIR: &str = "/var/lib/hodei";
+/// The data directory in `hodei-node.service`.
+const SERVICE_DATA_DIR: &str = "/var/lib/hodei/node";
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AddressFile {
     address: String,
+}
+
+/// The default data directory. Several machines may share a home directory, so a path below it is passed through
+/// `of_this_machine`, which returns this machine's variant of the path.
+pub fn default_data_dir(of_this_machine: fn(&Path) -> PathBuf) -> PathBuf {
+    if nix::unistd::geteuid().is_root() {
+        return SYSTEM_DATA_DIR.into();
+    }
+
+    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    absolute("XDG_DATA_HOME")
+        .or_else(|| absolute("HOME").map(|home| home.join(".local/share")))
+        .map_or_else(|| SYSTEM_DATA_DIR.into(), |base| of_this_machine(&base.join("hodei")))
+}
+
+/// The data directory of a node on this machine, if the user can read one in a usual place.
+pub fn find_data_dir() -> Option<PathBuf> {
+    let from_environment = env::var_os("HODEI_DATA_DIR").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let defaults = [default_data_dir(machine_dir::find), SERVICE_DATA_DIR.into()];
+    from_environment.into_iter().chain(defaults).find(|dir| dir.join("identity.toml").exists())
 }
 
 /// Saves this node's address. Blocking.
@@ -68,6 +96,11 @@ impl NodeFiles {
         let now = OffsetDateTime::now_utc();
         let chain = self.ca.issue_dated(subject, &key, now, Duration::minutes(10));
         self.connect_with(&chain.map_err(|error| failed(&error))?, &key.serialize_pem())
+    }
+
+    /// The last known address of the node itself.
+    pub fn own_address(&self) -> Option<String> {
+        saved_address(&self.files)
     }
 
     /// The last known addresses of the node itself and of the other members.

@@ -1,7 +1,7 @@
 //! Configuration of a node: what the user has set ([`sources`]), and defaults for the rest.
 
 use std::{
-    env, fmt, io,
+    fmt, io,
     net::{SocketAddr, TcpListener, ToSocketAddrs as _},
     path::{Path, PathBuf},
     str::FromStr,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use hodei_api_types::jobfile::units::size_mb;
-use hodei_client::failure::Failure;
+use hodei_client::{failure::Failure, pki::node_files::default_data_dir};
 use hodei_object_store::StoreConfig;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -164,6 +164,7 @@ impl Config {
     /// Parses the given settings, and fills in the defaults for the rest.
     fn merge(given: Settings, data_dir: PathBuf) -> Result<Self, String> {
         let listen = given.listen.unwrap_or_else(|| "0.0.0.0:50051".into());
+        let advertise = given.advertise.map(|address| with_port_of(&listen, address));
         let http = match given.http {
             Some(text) => text.parse().map_err(|error| format!("http: {error}"))?,
             None => Http::On(format!("{}:8080", host(&listen))),
@@ -182,7 +183,7 @@ impl Config {
         Ok(Self {
             data_dir,
             listen,
-            advertise: given.advertise,
+            advertise,
             http,
             web: Web {
                 http_names: given.http_names.unwrap_or_default(),
@@ -306,19 +307,6 @@ pub async fn bind(flag: &str, address: &str, wait_for_address: bool) -> Result<T
     }
 }
 
-/// The default data directory. Several machines may share a home directory, so a path below it is passed through
-/// `of_this_machine`, which returns this machine's variant of the path.
-pub fn default_data_dir(of_this_machine: fn(&Path) -> PathBuf) -> PathBuf {
-    if nix::unistd::geteuid().is_root() {
-        return "/var/lib/hodei".into();
-    }
-
-    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    absolute("XDG_DATA_HOME")
-        .or_else(|| absolute("HOME").map(|home| home.join(".local/share")))
-        .map_or_else(|| "/var/lib/hodei".into(), |base| of_this_machine(&base.join("hodei")))
-}
-
 /// Checks the form `host:port`.
 fn check_host_port(text: &str) -> Result<(), String> {
     let bad = || format!("{text:?}: expected ADDRESS:PORT, for example 10.0.0.1:50051");
@@ -329,6 +317,15 @@ fn check_host_port(text: &str) -> Result<(), String> {
         return Err(bad());
     }
     Ok(())
+}
+
+/// Adds the port of `listen` to an address that is only a host.
+fn with_port_of(listen: &str, address: String) -> String {
+    let is_only_host = !address.contains(':') || address.ends_with(']');
+    match port(listen) {
+        Some(port) if is_only_host => format!("{address}:{port}"),
+        _ => address,
+    }
 }
 
 fn port(address: &str) -> Option<u16> {
@@ -371,6 +368,14 @@ mod tests {
     }
 
     #[test]
+    fn an_advertised_host_gets_the_port_of_listen() {
+        let advertised = |text| from_file(text, args()).unwrap().advertise.unwrap();
+        assert_eq!(advertised("advertise = '10.0.0.1'"), "10.0.0.1:50051");
+        assert_eq!(advertised("advertise = 'n1.example'\nlisten = '0.0.0.0:7'"), "n1.example:7");
+        assert_eq!(advertised("advertise = '[fd00::1]'\nlisten = '[::]:7'"), "[fd00::1]:7");
+    }
+
+    #[test]
     fn what_is_dumped_can_be_loaded() {
         let config =
             from_file(&"peers = [\"a:1\"]\nhttp = \"off\"\nfinalize_after = \"never\"\nlog_space = \"2G\"\nhttp_names = [\"b\"]\n[audit]\nkeep = \"30d\"\n[archive]\nto = \"s3://b/a\"\nkeep = \"400d\"\n[backup]\nto = \"s3://b/h\"\nrecipients = [\"RECIPIENT\"]\nsettings = {allow_http = true}".replace("RECIPIENT", &hodei_object_store::sealed::new_key().1), args())
@@ -388,6 +393,7 @@ mod tests {
             ("[raft]\nheartbeat_ms = 900", "raft"),
             ("listen = \"nowhere\"", "listen"),
             ("advertise = \"0.0.0.0:1\"", "advertise"),
+            ("advertise = \"0.0.0.0\"", "advertise"),
             ("http = \"on\"", "http"),
             ("http_cert = \"cert.pem\"", "http_key"),
             ("finalize_after = \"soon\"", "finalize_after"),

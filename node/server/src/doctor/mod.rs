@@ -206,7 +206,13 @@ impl Doctor {
 
         for member in view.state.members() {
             if let Some(reason) = peers.warnings.unhealthy(me, member.id) {
-                findings.extend(slowness::unhealthy(member.id, reason, node_with_leader));
+                let outage = if member.id == me { peers.outages.own_reason() } else { peers.unreachable(member.id) };
+                let suspect = match outage {
+                    Some(error) => slowness::Suspect::Address(error),
+                    None if view.state.cas().count() > 1 => slowness::Suspect::CaRotation,
+                    None => slowness::Suspect::Unknown,
+                };
+                findings.extend(slowness::unhealthy(member.id, reason, node_with_leader, suspect));
             }
         }
         findings.extend(orphaned_providers(&view.state));

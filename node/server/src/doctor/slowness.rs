@@ -17,6 +17,7 @@ const LONG_ROUND_TRIP: Duration = Duration::from_millis(100);
 const TESTED_ROUND_TRIP: Duration = Duration::from_millis(350);
 const SLOW_WRITE: Duration = Duration::from_millis(100);
 const DISK_COMMAND: &str = "iostat -x 1";
+const STATUS_COMMAND: &str = "hodei-node cluster status";
 
 pub fn examine(me: NodeId, farthest: Option<(NodeId, Duration)>, write_time: Duration) -> Vec<Finding> {
     let about = || format!("node/{me}");
@@ -26,7 +27,7 @@ pub fn examine(me: NodeId, farthest: Option<(NodeId, Duration)>, write_time: Dur
             time.as_millis()
         );
         let severity = if time > TESTED_ROUND_TRIP { Warning } else { Notice };
-        finding("long_round_trip", severity, about(), message, "hodei-node cluster status")
+        finding("long_round_trip", severity, about(), message, STATUS_COMMAND)
     });
 
     let slow = (write_time >= SLOW_WRITE).then(|| {
@@ -40,9 +41,24 @@ pub fn examine(me: NodeId, farthest: Option<(NodeId, Duration)>, write_time: Dur
     far.into_iter().chain(slow).collect()
 }
 
+/// What may keep a node from reaching the leader.
+#[derive(Clone, Debug)]
+pub enum Suspect {
+    /// The node runs, but others cannot connect to it. Holds its address and the error.
+    Address(String),
+    /// The cluster has had several CAs, and the node may not trust the leader's.
+    CaRotation,
+    Unknown,
+}
+
 /// Reports an unhealthy node. Every node derives this finding from the unhealthy node's Hello, because that node's own
 /// checks may be blocked on its disk. `node_with_leader` is any node that reaches a leader.
-pub fn unhealthy(node: NodeId, reason: Unhealthy, node_with_leader: Option<NodeId>) -> Option<Finding> {
+pub fn unhealthy(
+    node: NodeId,
+    reason: Unhealthy,
+    node_with_leader: Option<NodeId>,
+    suspect: Suspect,
+) -> Option<Finding> {
     let about = format!("node/{node}");
     let message = format!("node {node} is not healthy: {reason}");
     if reason == Unhealthy::DiskHangs {
@@ -50,10 +66,18 @@ pub fn unhealthy(node: NodeId, reason: Unhealthy, node_with_leader: Option<NodeI
     }
 
     let node_with_leader = node_with_leader?;
-    let message = format!(
-        "{message}, unlike node {node_with_leader}; its log says why. If it has missed a rotation of the CA, transfer leadership to a node that it trusts"
-    );
-    Some(finding(CUT_OFF, Warning, about, message, &format!("hodei-node cluster transfer-leader {node_with_leader}")))
+    let transfer = format!("hodei-node cluster transfer-leader {node_with_leader}");
+    let (advice, command) = match suspect {
+        Suspect::Address(error) => {
+            (format!("it cannot be reached at {error}. Open its port, or set its --advertise"), STATUS_COMMAND)
+        }
+        Suspect::CaRotation => {
+            let advice = "If it has missed a rotation of the CA, transfer leadership to a node that it trusts";
+            (format!("its log says why. {advice}"), transfer.as_str())
+        }
+        Suspect::Unknown => ("its log says why".to_owned(), transfer.as_str()),
+    };
+    Some(finding(CUT_OFF, Warning, about, format!("{message}, unlike node {node_with_leader}; {advice}"), command))
 }
 
 #[cfg(test)]
@@ -73,8 +97,19 @@ mod tests {
 
     #[test]
     fn a_node_is_cut_off_only_while_another_one_reaches_a_leader() {
-        let command =
-            |node_with_leader| unhealthy(3, Unhealthy::NoLeader, node_with_leader).map(|finding| finding.command);
+        let command = |node_with_leader| {
+            unhealthy(3, Unhealthy::NoLeader, node_with_leader, Suspect::CaRotation).map(|finding| finding.command)
+        };
         assert_eq!([command(Some(2)), command(None)], [Some("hodei-node cluster transfer-leader 2".to_owned()), None]);
+    }
+
+    #[test]
+    fn a_rotation_of_the_ca_is_suggested_only_if_it_can_be_the_cause() {
+        let message = |suspect| unhealthy(3, Unhealthy::NoLeader, Some(2), suspect).unwrap().message;
+        assert!(message(Suspect::CaRotation).contains("rotation"));
+        assert!(!message(Suspect::Unknown).contains("rotation"));
+
+        let unreachable = message(Suspect::Address("a:1: timed out".to_owned()));
+        assert!(unreachable.contains("a:1: timed out") && !unreachable.contains("rotation"), "{unreachable}");
     }
 }

@@ -15,13 +15,14 @@ const AGENTS_AND_USERS: Access = Roles(&[Role::Agent, Role::User, Role::Admin]);
 const USERS: Access = Roles(&[Role::User, Role::Admin]);
 const AGENTS_AND_ADMINS: Access = Roles(&[Role::Agent, Role::Admin]);
 const ADMINS: Access = Roles(&[Role::Admin]);
+const NODES_AND_USERS: Access = Roles(&[Role::Node, Role::User, Role::Admin]);
 const NODES_AND_ADMINS: Access = Roles(&[Role::Node, Role::Admin]);
 
 #[rustfmt::skip]
 pub const OPERATIONS: &[Operation] = &[
     write("/hodei.v1.ClusterService/Enroll", Anyone),
     internal("/hodei.v1.ClusterService/Replace", AnyNode),
-    read("/hodei.v1.ClusterService/Status", USERS, Summary).at(&[route("GET", "/cluster")]),
+    read("/hodei.v1.ClusterService/Status", NODES_AND_USERS, Summary).at(&[route("GET", "/cluster")]),
     read("/hodei.v1.ClusterService/Members", USERS, Public),
     write("/hodei.v1.ClusterService/Remove", ADMINS).to("remove nodes"),
     write("/hodei.v1.ClusterService/TransferLeader", ADMINS).to("transfer leadership"),

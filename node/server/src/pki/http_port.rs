@@ -81,11 +81,13 @@ impl HttpPort {
         // The key and chain of the current configuration. `None` forces a rebuild.
         let mut served = None;
         let mut last_error = None;
+        let mut announcement = announcer.subscribe();
 
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => {}
+                Ok(()) = announcement.changed() => {}
                 // Rebuild the configuration even if the certificate stays the same, to accept clients of a new CA.
                 Ok(()) = ca.changed() => served = None,
             }

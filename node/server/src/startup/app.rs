@@ -16,7 +16,7 @@ mod registry;
 pub(crate) mod replica;
 mod tasks;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use async_recursion::async_recursion as boxed;
 use hodei_client::{
@@ -434,7 +434,6 @@ impl App {
             dir: self.dir.clone(),
             inbox,
             removed: self.removed.clone(),
-            unreachable_reports: HashMap::new(),
             met_other_founding: false,
         };
         tasks.run("Hello", hello_sender.run(self.stop.clone()));
@@ -580,14 +579,7 @@ async fn advertised_address(
     let book = dir.read_toml::<AddressBook>("peers.toml")?.unwrap_or_default();
     let members: Vec<_> =
         book.entries().map(|(_, address, _)| address.to_owned()).chain(config.peers.iter().cloned()).collect();
-    match reach.find(&members, previous_address, None).await {
-        // A single node works without an address that others can reach.
-        Err(failure) if members.is_empty() => {
-            tracing::warn!("{failure}");
-            Ok(reach.configured())
-        }
-        found => found,
-    }
+    reach.find(&members, previous_address, None).await
 }
 
 /// Resolves once this node answers linearizable reads and is a voter.

@@ -1,7 +1,10 @@
 //! `cluster status`.
 
+use std::path::{Path, PathBuf};
+
 use hodei_api_types::json::Cluster;
 use hodei_api_types::upgrade::describe_blocking_nodes;
+use hodei_client::pki::node_files::{NodeFiles, find_data_dir};
 use hodei_proto::v1::{PendingUpgrade, StatusRequest, StatusResponse};
 use hodei_state::access::Rights;
 use serde::Serialize;
@@ -9,7 +12,10 @@ use serde::Serialize;
 use super::{node_ids, nodes_table};
 use crate::{
     Global,
-    exit::CommandResult,
+    client::Client,
+    exit::{CommandResult, Failure, code},
+    identity::Target,
+    local_admin,
     output::{self, Output},
 };
 
@@ -19,7 +25,11 @@ const FINALIZE: &str = "`hodei-node cluster upgrade finalize`";
 /// Show the nodes and their health; works even without a quorum.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node cluster status --output json")]
-pub struct Args {}
+pub struct Args {
+    /// Ask as the node with this data directory [default: this machine's node, if you have no identity]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
 
 struct ClusterStatus(StatusResponse);
 
@@ -78,10 +88,39 @@ fn rounded_duration(ms: u64) -> String {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let status = global.client()?.read_from_healthy_node(&StatusRequest {}, |status| status.quorum).await?;
+        let status = match self.data_dir {
+            Some(dir) => fetch_as_node(global, &dir).await?,
+            None if Target::configured_identity(global)?.is_none()
+                && let Some(dir) = find_data_dir() =>
+            {
+                fetch_as_node(global, &dir).await?
+            }
+            None => fetch(&global.client()?).await?,
+        };
+
         output::warn(&status.warnings);
         output::print(global.output, &ClusterStatus(status))?;
         Ok(0)
+    }
+}
+
+async fn fetch(client: &Client) -> Result<StatusResponse, Failure> {
+    client.read_from_healthy_node(&StatusRequest {}, |status| status.quorum).await
+}
+
+/// Asks with the certificate of the node in `data_dir`. Acting as an administrator instead would need a quorum.
+async fn fetch_as_node(global: &Global, data_dir: &Path) -> Result<StatusResponse, Failure> {
+    let node = NodeFiles::read(data_dir)?;
+    let tls = node.as_node()?;
+    let client = |servers| Client::new(servers, tls.clone(), global.request_timeout);
+
+    match fetch(&client(local_admin::servers(global, &node)?)).await {
+        // Release 0.8.0 refuses nodes. One of its nodes answers during an upgrade, while this machine's node is starting.
+        Err(refused) if refused.exit == code::NOT_ALLOWED => {
+            let own_address = node.own_address().ok_or(refused)?;
+            fetch(&client(vec![own_address])).await
+        }
+        result => result,
     }
 }
 

@@ -9,11 +9,7 @@
 //! - It reports the node's current feature level and the highest one that it supports. These decide when an upgrade is
 //!   finalized ([`crate::members::upgrade`]).
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use hodei_client::net::{connector, tls};
 use hodei_common::blocking::spawn_blocking;
@@ -44,9 +40,6 @@ use crate::{
 /// Interval between Hellos to one member. Several of them fit into two election timeouts.
 const HELLO_INTERVAL: Duration = Duration::from_millis(300);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// This node logs a warning once a member has said in this many consecutive Hello responses that it cannot reach this
-/// node. One response is not enough: just after a restart, responses still describe the downtime.
-const UNREACHABLE_ANSWERS: u64 = 10;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many Hellos may wait to be committed. Further ones are dropped; their senders repeat them anyway.
 const INBOX_CAPACITY: usize = 64;
@@ -156,8 +149,6 @@ pub struct HelloSender {
     pub inbox: Inbox,
     /// Cancelled when a member reports that this node was removed.
     pub removed: CancellationToken,
-    /// For each member, how many of its consecutive answers have reported that it cannot reach this node.
-    pub unreachable_reports: HashMap<NodeId, u64>,
     /// Whether a peer with a different [`FoundingId`] has answered. That error is logged only once.
     pub met_other_founding: bool,
 }
@@ -264,18 +255,9 @@ impl HelloSender {
         }
     }
 
-    fn handle_response(&mut self, answer: &HelloResponse) {
+    fn handle_response(&self, answer: &HelloResponse) {
         self.peers.record_response(answer);
-
-        let consecutive = self.unreachable_reports.entry(answer.node_id).or_default();
-        *consecutive = if answer.unreachable.is_empty() { 0 } else { *consecutive + 1 };
-        if *consecutive == UNREACHABLE_ANSWERS {
-            let node = answer.node_id;
-            let reason = &answer.unreachable;
-            tracing::warn!(
-                "node {node} cannot reach this node at {reason}; set --advertise to an address that other nodes can reach"
-            );
-        }
+        self.peers.outages.record_report(answer.node_id, &self.myself.address(), &answer.unreachable);
 
         self.peers.check_superseded(&self.myself, answer);
         for (node, address) in &answer.members {

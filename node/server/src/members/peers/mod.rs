@@ -6,7 +6,7 @@
 //! from another member's answer.
 
 pub mod hello;
-mod outages;
+pub mod outages;
 pub mod warnings;
 
 use std::{
@@ -70,7 +70,7 @@ pub struct Peers {
     slack: Mutex<Duration>,
     healthy_at: Mutex<HashMap<NodeId, Instant>>,
     round_trips: Mutex<HashMap<NodeId, LatencySamples>>,
-    outages: Outages,
+    pub outages: Outages,
     /// Whether this node sends nothing to other members, because a [copy of it](crate::members::twin) may be running.
     held_back: AtomicBool,
     /// The address and start counter of another process that has taken over this node's id, if members report one.

@@ -86,6 +86,11 @@ impl Announcer {
         self.announcement.borrow().clone()
     }
 
+    /// Watches the announcement.
+    pub fn subscribe(&self) -> watch::Receiver<Announcement> {
+        self.announcement.subscribe()
+    }
+
     /// The highest feature level that this node supports, and when the node agrees to finalize the upgrade.
     pub fn upgrade_status(&self) -> MemberUpgrade {
         MemberUpgrade {

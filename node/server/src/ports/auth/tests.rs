@@ -127,7 +127,7 @@ fn every_path() -> Vec<String> {
 const EXPECTED: &str = "\
 /hodei.v1.ClusterService/Enroll: node agent user admin nobody
 /hodei.v1.ClusterService/Replace: node
-/hodei.v1.ClusterService/Status: user admin
+/hodei.v1.ClusterService/Status: node user admin
 /hodei.v1.ClusterService/Members: user admin
 /hodei.v1.ClusterService/Remove: admin
 /hodei.v1.ClusterService/TransferLeader: admin
