@@ -102,8 +102,10 @@ fn read_head(client: &mut TcpStream) -> io::Result<Vec<u8>> {
     let (mut head, mut byte) = (Vec::new(), [0]);
     while !head.ends_with(b"\r\n\r\n") {
         client.read_exact(&mut byte)?;
-        // Engines try TLS first and wait for an answer.
+        // Engines try TLS first. With containerd's store, they fall back to plain HTTP only after an answer in HTTP.
         if head.is_empty() && !byte[0].is_ascii_alphabetic() {
+            client.write_all(answer(400).as_bytes())?;
+            io::copy(client, &mut io::sink())?;
             return Err(io::ErrorKind::InvalidData.into());
         }
         head.extend(byte);

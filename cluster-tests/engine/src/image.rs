@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{BUSYBOX, Engine};
+use crate::Engine;
 
 /// The commands of busybox that images contain.
 const COMMANDS: [&str; 14] =
@@ -42,16 +42,22 @@ impl Engine {
         assert!(status.success(), "docker import {image}: {status}");
     }
 
-    /// Makes an image like [`BUSYBOX`] that claims to be for a processor architecture which no machine has.
+    /// Makes an image like [`BUSYBOX`](crate::BUSYBOX) that claims to be for a processor architecture which no machine has.
     ///
     /// # Panics
     /// If the engine refuses.
     pub fn import_foreign(&self, image: &str) {
-        self.docker(&["tag", BUSYBOX, image]);
-        // The new name is as long as `amd64` and `arm64`, so the archive stays valid.
-        let script = r#"docker save "$1" | sed 's/"architecture":"a..64"/"architecture":"alpha"/g' | docker load"#;
+        // `docker import --platform` would be shorter, but Docker 20.10 ignores its architecture.
+        let script = r#"
+cd "$(mktemp -d -p "$1")"
+tar -cf layer.tar -C ../image .
+layer=sha256:$(sha256sum layer.tar | cut -c 1-64)
+printf '{"architecture": "alpha", "os": "linux", "config": {}, "rootfs": {"type": "layers", "diff_ids": ["%s"]}}' "$layer" > config.json
+printf '[{"Config": "config.json", "RepoTags": ["%s"], "Layers": ["layer.tar"]}]' "$2" > manifest.json
+tar -c manifest.json config.json layer.tar | docker load
+"#;
         let mut client = self.client_of("sh");
-        let output = client.args(["-c", script, "import", image]).output().expect("sh runs");
+        let output = client.args(["-ec", script, "import"]).arg(self.dir()).arg(image).output().expect("sh runs");
         assert!(output.status.success(), "docker load: {}", String::from_utf8_lossy(&output.stderr));
     }
 }

@@ -1,4 +1,5 @@
-//! Classifies failures by their message, because engines such as Docker rarely return a specific error code.
+//! Classifies failures by their message. This is the last resort, because the wording changes between releases: it is
+//! for errors without a status, such as a Pod's, and for those whose status has several causes, such as 500.
 
 use crate::FailureKind;
 
@@ -21,20 +22,17 @@ pub(crate) fn classify_common(message: &str) -> Option<FailureKind> {
         ("cannot be used on this platform", FailureKind::WrongArchitecture),
     ];
 
-    let message = message.to_lowercase();
+    let message = without_names(message);
     PATTERNS.iter().find(|(pattern, _)| message.contains(pattern)).map(|(_, kind)| *kind)
 }
 
 /// Classifies a failed pull if the image is at fault: it does not exist, or the registry denies access. Returns `None`
 /// for failures of networks, proxies and registries, which are transient.
 pub(crate) fn classify_pull_error(message: &str) -> Option<FailureKind> {
-    // The wording depends on whether the engine stores its images in containerd.
-    const DENIED: [&str; 8] = [
+    const DENIED: [&str; 6] = [
         "unauthorized",
         "authorization failed",
-        "access denied",
-        "denied: ",
-        "access to the resource is denied",
+        "denied",
         "no basic auth credentials",
         "403 forbidden",
         "http 403 response",
@@ -42,13 +40,20 @@ pub(crate) fn classify_pull_error(message: &str) -> Option<FailureKind> {
     const MISSING: [&str; 4] =
         ["manifest unknown", "name unknown", "repository name not known", "invalid reference format"];
 
-    // A file permission error on the engine's machine must not match "denied: ".
-    let message = message.to_lowercase().replace("permission denied", "");
+    // A file permission error on the engine's machine must not match "denied".
+    let message = without_names(message).replace("permission denied", "");
     let contains_any = |patterns: &[&str]| patterns.iter().any(|pattern| message.contains(pattern));
-    let is_unknown = message.contains("failed to resolve reference") && message.ends_with("not found");
+    let is_unknown = message.contains("failed to resolve") && message.ends_with("not found");
 
     if contains_any(&DENIED) {
         return Some(FailureKind::ImageDenied);
     }
     (contains_any(&MISSING) || is_unknown).then_some(FailureKind::ImageMissing)
+}
+
+/// A message in lower case, without its image names, URLs and paths. Users choose those, so they say nothing about the cause.
+fn without_names(message: &str) -> String {
+    let is_name = |word: &str| word.contains('/') || word.trim_matches(['"', ':']).contains(':');
+    let words: Vec<_> = message.split_whitespace().filter(|word| !is_name(word)).collect();
+    words.join(" ").to_lowercase()
 }

@@ -104,7 +104,12 @@ async fn auto_pulls_latest_again_unless_the_engine_has_built_it() {
         (steps.contains(&CreateStep::Pulling), pull_error.is_some(), digest.clone())
     };
 
-    let (_, _, digest) = create(&name).await;
+    // Somebody else has pulled the engine's first copy.
+    let (user, password) = registry.credential();
+    machine.engine.docker(&["login", "--username", user, "--password", password, &registry.name("")]);
+    machine.engine.docker(&["pull", &name]);
+    let (is_pulled, _, digest) = create(&name).await;
+    assert!(is_pulled);
     assert_eq!(create(&name).await, (true, false, digest.clone()));
     assert_eq!(create(&format!("{name}@{digest}")).await, (false, false, digest.clone()));
 
@@ -113,6 +118,9 @@ async fn auto_pulls_latest_again_unless_the_engine_has_built_it() {
 
     machine.engine.import(&name, &["ENV VERSION=2"]);
     let id = machine.engine.docker(&["inspect", "--format", "{{.Id}}", &name]);
+    let (is_pulled, _, digest) = create(&name).await;
+    assert_eq!((is_pulled, &digest), (false, &id));
+    registry.fail(None);
     assert_eq!(create(&name).await, (false, false, id));
 }
 
@@ -122,10 +130,12 @@ async fn a_registry_that_fails_is_no_verdict(machine: &Machine) {
     let (image, credential) = machine.private();
     let worker = WorkerSpec { image, credential: Some(credential), ..spec(machine, "w7", "exec sleep 1000") };
     machine.engine.docker(&["rmi", "--force", &worker.image]);
+    // containerd asks with HEAD, whose answer has no body. So it takes the 404 of a proxy for the registry's own.
+    let uses_containerd = machine.engine.docker(&["info", "--format", "{{.DriverStatus}}"]).contains("containerd");
     for (fault, kind) in [
         (Fault::Status(401), FailureKind::ImageDenied),
         (Fault::Status(429), FailureKind::Quota),
-        (Fault::Status(404), FailureKind::StartTimeout),
+        (Fault::Status(404), if uses_containerd { FailureKind::ImageMissing } else { FailureKind::StartTimeout }),
         (Fault::Status(500), FailureKind::StartTimeout),
         (Fault::Status(502), FailureKind::StartTimeout),
         (Fault::Close, FailureKind::StartTimeout),

@@ -1,4 +1,6 @@
-//! Classifies the errors of calls to the engine.
+//! Classifies the errors of calls to the engine, by their status if it has one cause, and else by their message.
+//!
+//! A status can mean something else for one call: `image` classifies those of pulls, and `services` those of services.
 
 use std::{error::Error as _, io, time::Duration};
 
@@ -11,7 +13,7 @@ use crate::{Failure, FailureKind, classify::classify_common};
 #[derive(Debug)]
 pub(super) struct ApiError {
     /// The HTTP status, if the engine responded.
-    status: Option<u16>,
+    pub(super) status: Option<u16>,
     /// The underlying I/O error, if any.
     pub(super) cause: Option<io::ErrorKind>,
     failure: Failure,
@@ -64,7 +66,11 @@ impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         match error {
             Error::DockerResponseServerError { status_code, message } => {
-                let kind = if status_code == 403 { FailureKind::NotAllowed } else { classify(&message) };
+                let kind = match status_code {
+                    401 | 403 => FailureKind::NotAllowed,
+                    429 => FailureKind::Quota,
+                    _ => classify(&message),
+                };
                 Self { status: Some(status_code), cause: None, failure: Failure::new(kind, message) }
             }
             Error::DockerStreamError { error } => {
@@ -80,8 +86,7 @@ impl From<Error> for ApiError {
             | Error::RequestTimeoutError => {
                 let (message, cause) = root_cause(&error);
                 // A remote engine rejects a client certificate with a TLS alert.
-                let is_refused = message.contains("received fatal alert");
-                let kind = if is_refused { FailureKind::NotAllowed } else { FailureKind::Unreachable };
+                let kind = if is_tls_alert(&error) { FailureKind::NotAllowed } else { FailureKind::Unreachable };
                 Self { status: None, cause, failure: Failure::new(kind, message) }
             }
             other => Self { status: None, cause: None, failure: Failure::new(FailureKind::Refused, other.to_string()) },
@@ -100,6 +105,14 @@ fn root_cause(error: &Error) -> (String, Option<io::ErrorKind>) {
         next = cause.source();
     }
     (message, kind)
+}
+
+fn is_tls_alert(error: &(dyn std::error::Error + 'static)) -> bool {
+    // The `source` of an I/O error skips the error that it wraps.
+    let wrapped = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+    matches!(error.downcast_ref(), Some(rustls::Error::AlertReceived(_)))
+        || wrapped.is_some_and(|wrapped| is_tls_alert(wrapped))
+        || error.source().is_some_and(is_tls_alert)
 }
 
 fn classify(message: &str) -> FailureKind {

@@ -29,6 +29,16 @@ pub(super) struct ImageSource<'a> {
     pub(super) credential: Option<&'a Credential>,
 }
 
+impl ImageSource<'_> {
+    fn credentials(&self) -> Option<DockerCredentials> {
+        self.credential.map(|credential| DockerCredentials {
+            username: Some(credential.user.clone()),
+            password: Some(credential.password.reveal().to_owned()),
+            ..DockerCredentials::default()
+        })
+    }
+}
+
 /// Pulls the image as the pull policy requires, and checks that it runs on the engine's architecture. Returns
 /// the error of a failed pull if the engine's copy runs instead.
 pub(super) async fn ensure(
@@ -42,8 +52,8 @@ pub(super) async fn ensure(
     let cached = if source.pull == PullPolicy::Always { None } else { client.image(source.name).await? };
     let mut pull_error = None;
     let image = match cached {
-        Some(copy) if source.pull == PullPolicy::Auto && may_be_stale(source.name, &copy) => {
-            fetch(client, source, steps).await.unwrap_or_else(|failure| {
+        Some(copy) if source.pull == PullPolicy::Auto && split(source.name).1 == "latest" => {
+            refresh(client, source, &copy, steps).await.unwrap_or_else(|failure| {
                 tracing::warn!(image = source.name, %failure, "cannot pull an image; using the engine's copy");
                 pull_error = Some(failure.message);
                 copy
@@ -82,10 +92,18 @@ pub(super) async fn report(
     Ok(())
 }
 
-/// Whether the registry is likely to replace the image behind this reference.
-fn may_be_stale(reference: &str, copy: &ImageInspect) -> bool {
-    let (repository, tag) = split(reference);
-    tag == "latest" && origin::is_from_registry(copy, repository)
+/// Pulls the image again, unless that would replace a copy that the registry has never had.
+async fn refresh(
+    client: &Client,
+    source: ImageSource<'_>,
+    copy: &ImageInspect,
+    steps: OnCreateStep<'_>,
+) -> Result<ImageInspect, Failure> {
+    if origin::is_from_registry(client, copy, split(source.name).0, source.credentials()).await? {
+        fetch(client, source, steps).await
+    } else {
+        Ok(copy.clone())
+    }
 }
 
 /// Pulls the image, and inspects the result.
@@ -95,20 +113,17 @@ async fn fetch(client: &Client, source: ImageSource<'_>, steps: OnCreateStep<'_>
 
     let removed =
         || Failure::new(FailureKind::StartTimeout, format!("the image {} was removed after the pull", source.name));
-    client.image(source.name).await?.ok_or_else(removed)
+    let image = client.image(source.name).await?.ok_or_else(removed)?;
+    origin::record_pull(&image, split(source.name).0);
+    Ok(image)
 }
 
 /// Pulls the image. There is no overall deadline: the pull times out only if it stops making progress.
 async fn pull(client: &Client, source: ImageSource<'_>) -> Result<(), Failure> {
     let (repository, tag) = split(source.name);
     let options = CreateImageOptionsBuilder::default().from_image(repository).tag(tag).build();
-    let credentials = source.credential.map(|credential| DockerCredentials {
-        username: Some(credential.user.clone()),
-        password: Some(credential.password.reveal().to_owned()),
-        ..DockerCredentials::default()
-    });
 
-    let mut updates = client.docker.create_image(Some(options), None, credentials);
+    let mut updates = client.docker.create_image(Some(options), None, source.credentials());
     let mut layers = Layers::default();
     let mut deadline = Instant::now() + DOWNLOAD_STALL_TIMEOUT;
     loop {
@@ -152,17 +167,26 @@ impl Layers {
 }
 
 /// Classifies a failed pull: the image's fault, or transient.
+///
+/// The status of a pull is the registry's verdict on one image, and never says that this node may not use the engine.
+/// The message decides if the status is 500, or if the pull fails after its response has begun.
 fn classify(image: &str, error: ApiError) -> Failure {
+    let status = error.status;
     let failure = error.or_kind(FailureKind::StartTimeout);
-    match (failure.kind, classify_pull_error(&failure.message)) {
-        (FailureKind::StartTimeout, Some(kind)) | (FailureKind::NotAllowed, Some(kind @ FailureKind::ImageDenied)) => {
-            Failure { kind, ..failure }
+    let kind = match (status, failure.kind) {
+        (Some(401 | 403), _) => FailureKind::ImageDenied,
+        // Docker Hub's denials are also 404.
+        (Some(404), FailureKind::StartTimeout) => {
+            classify_pull_error(&failure.message).unwrap_or(FailureKind::ImageMissing)
         }
-        (FailureKind::StartTimeout, None) => {
-            Failure { message: format!("{image} cannot be pulled now: {}", failure.message), ..failure }
-        }
-        _ => failure,
+        (_, FailureKind::StartTimeout) => classify_pull_error(&failure.message).unwrap_or(FailureKind::StartTimeout),
+        (_, kind) => kind,
+    };
+
+    if kind == FailureKind::StartTimeout {
+        return Failure { kind, message: format!("{image} cannot be pulled now: {}", failure.message) };
     }
+    Failure { kind, ..failure }
 }
 
 /// Splits a reference into its repository and its tag or digest. The tag defaults to `latest`, because an engine would
@@ -245,13 +269,27 @@ mod tests {
             ("open /var/lib/docker/tmp: permission denied: x", FailureKind::StartTimeout),
             ("content digest sha256:00: not found", FailureKind::StartTimeout),
         ] {
-            for status_code in [403, 404, 500] {
-                let error = Error::DockerResponseServerError { status_code, message: message.to_owned() };
+            let response = Error::DockerResponseServerError { status_code: 500, message: message.to_owned() };
+            for error in [response, Error::DockerStreamError { error: message.to_owned() }] {
                 let failure = classify("r.example/a:1", error.into());
-                // An engine's own 403 says that this node may not ask it.
-                let is_own = status_code == 403 && kind != FailureKind::ImageDenied;
-                assert_eq!(failure.kind, if is_own { FailureKind::NotAllowed } else { kind }, "{failure}");
+                assert_eq!(failure.kind, kind, "{failure}");
             }
+        }
+    }
+
+    #[test]
+    fn the_status_of_a_pull_needs_no_known_words() {
+        for (status_code, message, kind) in [
+            (401, "new words", FailureKind::ImageDenied),
+            (403, "new words", FailureKind::ImageDenied),
+            (404, "new words", FailureKind::ImageMissing),
+            (404, "pull access denied for a", FailureKind::ImageDenied),
+            (404, "no match for platform in manifest", FailureKind::WrongArchitecture),
+            (429, "new words", FailureKind::Quota),
+            (500, "new words", FailureKind::StartTimeout),
+        ] {
+            let error = Error::DockerResponseServerError { status_code, message: message.to_owned() };
+            assert_eq!(classify("a", error.into()).kind, kind, "{status_code} {message}");
         }
     }
 

@@ -1,9 +1,31 @@
 //! Tells whether an engine has pulled an image, or has built, imported or tagged it.
 //!
 //! The classic image store gives an image a repository digest only when it is pulled or pushed. containerd's store gives
-//! one to every image, and uses it as the image's id. There, only the image's `Identity` tells, which older engines lack.
+//! one to every image, and uses it as the image's id. There, the image's `Identity` tells from Docker 29.2 on. Without
+//! that, the registry is asked whether it has the digest.
 
-use bollard::models::ImageInspect;
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use bollard::{auth::DockerCredentials, models::ImageInspect};
+
+use super::client::{CALL_TIMEOUT, Client};
+use crate::Failure;
+
+/// The digest that this process has last pulled from each repository. The registry need not be asked about it, which
+/// would count against its rate limit, and would fail once it has deleted the untagged image.
+fn last_pulls() -> MutexGuard<'static, BTreeMap<String, String>> {
+    static LAST_PULLS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+    LAST_PULLS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn record_pull(image: &ImageInspect, repository: &str) {
+    if let Some(digest) = repository_digest(image, repository) {
+        last_pulls().insert(short_name(repository).to_owned(), digest.to_owned());
+    }
+}
 
 /// The image's digest in `repository`, if it has one.
 pub(super) fn repository_digest<'a>(image: &'a ImageInspect, repository: &str) -> Option<&'a str> {
@@ -11,8 +33,31 @@ pub(super) fn repository_digest<'a>(image: &'a ImageInspect, repository: &str) -
     digests.find(|(name, _)| short_name(name) == short_name(repository)).map(|(_, digest)| digest)
 }
 
-/// Whether the image is known to be a copy from `repository`, so that a pull destroys nobody's work.
-pub(super) fn is_from_registry(image: &ImageInspect, repository: &str) -> bool {
+/// Whether the image is a copy from `repository`, so that a pull destroys nobody's work. Fails if only the registry can
+/// tell, and does not answer.
+pub(super) async fn is_from_registry(
+    client: &Client,
+    image: &ImageInspect,
+    repository: &str,
+    credentials: Option<DockerCredentials>,
+) -> Result<bool, Failure> {
+    let Some(digest) = repository_digest(image, repository) else { return Ok(false) };
+    let is_last_pull = last_pulls().get(short_name(repository)).is_some_and(|last| last == digest);
+    if is_last_pull || engine_reports_pull(image, repository) {
+        return Ok(true);
+    }
+
+    let reference = format!("{repository}@{digest}");
+    match client.call(CALL_TIMEOUT, client.docker.inspect_registry_image(&reference, credentials)).await {
+        // The engine repeats the digest of the request, so only the size shows which manifest it has received.
+        Ok(found) => Ok(image.descriptor.as_ref().is_none_or(|own| own.size == found.descriptor.size)),
+        // Registries also deny access to repositories that do not exist.
+        Err(error) if matches!(error.status, Some(401 | 403 | 404)) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn engine_reports_pull(image: &ImageInspect, repository: &str) -> bool {
     let Some(digest) = repository_digest(image, repository) else { return false };
     let is_in_classic_store = image.id.as_deref() != Some(digest);
 
@@ -46,7 +91,7 @@ mod tests {
         ] {
             let inspected: ImageInspect = serde_json::from_value(image.clone()).unwrap();
             for repository in ["app", "docker.io/library/app"] {
-                assert_eq!(is_from_registry(&inspected, repository), expected, "{repository} {image}");
+                assert_eq!(engine_reports_pull(&inspected, repository), expected, "{repository} {image}");
             }
         }
     }

@@ -15,8 +15,8 @@ use super::{
     image::{self, ImageSource},
 };
 use crate::{
-    Failure, ObservedService, ObservedWorker, OnCreateStep, Phase, ServiceSpec, WorkerSpec, service::attribute,
-    worker_name,
+    Failure, FailureKind, ObservedService, ObservedWorker, OnCreateStep, Phase, ServiceSpec, WorkerSpec,
+    service::attribute, worker_name,
 };
 
 pub(super) fn container_name(worker: &str, service: &str) -> String {
@@ -94,5 +94,25 @@ impl Docker {
 }
 
 fn classify(error: ApiError, step: &str) -> Failure {
-    if error.is_timeout() { timed_out(step) } else { error.into() }
+    if error.is_timeout() {
+        return timed_out(step);
+    }
+
+    // The engine has just started the worker, so it forbids only this service, for example by a policy on images.
+    let is_forbidden = error.status == Some(403);
+    let failure = Failure::from(error);
+    if is_forbidden { Failure { kind: FailureKind::ServiceFailed, ..failure } } else { failure }
+}
+
+#[cfg(test)]
+mod tests {
+    use bollard::errors::Error;
+
+    use super::*;
+
+    #[test]
+    fn a_forbidden_service_does_not_pause_the_provider() {
+        let error = Error::DockerResponseServerError { status_code: 403, message: "not this image".to_owned() };
+        assert_eq!(attribute("db", classify(error.into(), "created")).kind, FailureKind::ServiceFailed);
+    }
 }

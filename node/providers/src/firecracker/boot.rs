@@ -154,7 +154,8 @@ fn populate_jail(jail: &Path, options: &Options, image: &Path, settings: &[u8], 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let mut command = Command::new("cp");
     command.args(["--sparse=always", "--reflink=auto", "--"]).arg(from).arg(to).stdin(Stdio::null());
-    let output = command.output()?;
+    // `cp` tells the cause of a failure only in its message, which other locales translate.
+    let output = command.env("LC_ALL", "C").output()?;
     if output.status.success() {
         return Ok(());
     }

@@ -210,6 +210,8 @@ mod tests {
                        \"docker.io/library/a:1\": docker.io/library/a:1: not found";
         for (reason, message, kind) in [
             ("ErrImagePull", unknown, FailureKind::ImageMissing),
+            ("ErrImagePull", "failed to resolve image: docker.io/library/a:1: not found", FailureKind::ImageMissing),
+            ("ErrImagePull", "error from registry: denied", FailureKind::ImageDenied),
             ("ErrImagePull", "pull access denied, repository does not exist", FailureKind::ImageDenied),
             ("ErrImagePull", "no match for platform in manifest: not found", FailureKind::WrongArchitecture),
             ("InvalidImageName", "couldn't parse image name \"A\"", FailureKind::ImageMissing),
@@ -238,6 +240,8 @@ mod tests {
             ("ErrImagePull", "dial tcp 10.0.0.1:443: connect: connection refused", FailureKind::StartTimeout),
             ("ErrImagePull", "429 Too Many Requests - Server message: toomanyrequests", FailureKind::StartTimeout),
             ("ImagePullBackOff", "Back-off pulling image \"a:1\"", FailureKind::StartTimeout),
+            ("ImagePullBackOff", "Back-off pulling image \"denied:1\"", FailureKind::StartTimeout),
+            ("ErrImagePull", "HEAD request to https://r/v2/unauthorized/manifests/1: 502", FailureKind::StartTimeout),
             (
                 "CreateContainerConfigError",
                 "failed to sync secret cache: timed out waiting for the condition",

@@ -147,6 +147,11 @@ mod tests {
     }
 
     #[test]
+    fn a_field_of_a_recent_kubernetes_is_known() {
+        assert!(Template::parse("spec: {hostnameOverride: builder}").is_ok());
+    }
+
+    #[test]
     fn a_field_that_pods_do_not_have_is_named() {
         let failure = Template::parse("spec: {containers: [], toleration: [{key: a}]}").expect_err("it has a typo");
         assert_eq!(failure.message, "template: Pods have no field spec.toleration");
