@@ -4,12 +4,13 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::{Path as FilePath, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use object_store::{
     ClientConfigKey, ObjectStore, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider},
     local::LocalFileSystem,
     path::Path,
 };
@@ -212,9 +213,46 @@ impl StoreConfig {
         if let Some(directory) = self.directory() {
             return directory_store(&directory);
         }
-        let store = self.builder()?.build().map_err(|error| format!("settings: {}", crate::root_cause(&error)))?;
-        Ok(Box::new(store))
+        Ok(Box::new(build_client(self.builder()?.with_credentials(self.credential_provider()?))?))
     }
+
+    /// The source of the bucket's credentials. It fetches those of a role again only when they are about to expire.
+    fn credential_provider(&self) -> Result<AwsCredentialProvider, String> {
+        let mut providers = credential_providers();
+        if let Some((_, provider)) = providers.iter().find(|(config, _)| config == self) {
+            return Ok(provider.clone());
+        }
+
+        // The provider must keep no connection, because that would end with the runtime of the call that opened it.
+        let builder = self.builder()?.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::PoolMaxIdlePerHost), "0");
+        let provider = build_client(builder)?.credentials().clone();
+        providers.push((self.clone(), provider.clone()));
+        Ok(provider)
+    }
+
+    /// Makes the next call fetch new credentials.
+    pub(crate) fn forget_credentials(&self) {
+        credential_providers().retain(|(config, _)| config != self);
+    }
+}
+
+/// The credential provider of each bucket. They belong to the process, because each backup opens its store again, and
+/// each call builds its own client.
+fn credential_providers() -> MutexGuard<'static, Vec<(StoreConfig, AwsCredentialProvider)>> {
+    static PROVIDERS: Mutex<Vec<(StoreConfig, AwsCredentialProvider)>> = Mutex::new(Vec::new());
+    PROVIDERS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Builds a client with the machine's CA certificates. A machine without any can still use plain HTTP.
+fn build_client(builder: AmazonS3Builder) -> Result<AmazonS3, String> {
+    let endpoints = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+    let endpoint = endpoints.iter().find_map(|key| builder.get_config_value(key));
+
+    let mut built = builder.clone().build();
+    if built.is_err() && endpoint.is_some_and(|url| url.starts_with("http://")) {
+        built = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true").build();
+    }
+    built.map_err(|error| format!("settings: {}", crate::root_cause(&error)))
 }
 
 /// Whether `text` is a valid name for a bucket or a region. Such names become part of a URL.

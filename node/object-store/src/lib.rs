@@ -3,6 +3,8 @@
 //! A [`StoreConfig`] configures a store. [`Store`] reads, writes, lists and deletes its objects. [`sealed`] packs files
 //! into an encrypted archive that `age`, `zstd` and `tar` can open.
 
+#[cfg(test)]
+mod bucket_tests;
 mod check;
 mod config;
 mod directory;
@@ -34,6 +36,10 @@ pub use self::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a transfer may make no progress.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How the description of a response with the status 403 begins.
+const ACCESS_DENIED: &str = "access denied";
+/// The description of a response with the status 401.
+const UNAUTHENTICATED: &str = "the store does not accept these credentials";
 
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{location}: {reason}")]
@@ -298,7 +304,14 @@ impl Store {
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
         let Self { config, backend } = self.clone();
-        let call = move |deadline| async move { call(backend.open(&config)?, deadline).await };
+        let call = move |deadline| async move {
+            call(backend.open(&config)?, deadline).await.inspect_err(|reason| {
+                // The credentials may have been revoked, or the machine may have another role by now.
+                if reason.starts_with(ACCESS_DENIED) || reason == UNAUTHENTICATED {
+                    config.forget_credentials();
+                }
+            })
+        };
         Box::pin(async move { isolated::run(&*self.backend, idle, call).await.map_err(|reason| self.error(&reason)) })
     }
 
@@ -311,8 +324,8 @@ impl Store {
 fn describe_error(error: object_store::Error) -> String {
     match &error {
         object_store::Error::NotFound { path, .. } => format!("{path} does not exist"),
-        object_store::Error::PermissionDenied { .. } => format!("access denied: {}", root_cause(&error)),
-        object_store::Error::Unauthenticated { .. } => "the store does not accept these credentials".to_owned(),
+        object_store::Error::PermissionDenied { .. } => format!("{ACCESS_DENIED}: {}", root_cause(&error)),
+        object_store::Error::Unauthenticated { .. } => UNAUTHENTICATED.to_owned(),
         error => with_hint(error),
     }
 }
