@@ -56,7 +56,7 @@ say "==> tests"
 finish fill || die "cannot create the jobs for the tests"
 HODEI_THINGS=$(tail -n 1 "$work/fill.log")
 export HODEI_THINGS
-(($# > 0)) || set -- sources pieces jobs approvals lists starts owners words reading controls pages network log files results services history workers sharing node
+(($# > 0)) || set -- sources pieces jobs approvals lists starts owners words reading controls sessions pages network log files results services history workers sharing node
 together=()
 for name; do [[ $name =~ ^(history|workers|sharing|fleet|node)$ ]] || together+=("$tests/$name.test.js"); done
 ((${#together[@]} == 0)) || node --test --test-concurrency=2 --test-reporter=spec "${together[@]}"

@@ -59,7 +59,6 @@ let leave = new AbortController();
 let shownPath = null;
 
 function navigate() {
-  session.takeFromAddress();
   leave.abort();
   leave = new AbortController();
   const { path, query } = route.current();
@@ -158,7 +157,7 @@ function frame() {
     inside && el("nav", { "aria-label": "Pages" }, Object.entries(GROUPS).map(groupLink)),
     inside && el("span", { class: `news ${liveState()}`, title }, word),
     inside && button("Keys", help, { class: "plain wide", title: "Keys that work on every page" }),
-    inside && button("Sign out", signOut, { class: "plain", title: "Forget the key on this machine" }),
+    inside && button("Sign out", session.signOut, { class: "plain", title: "Remove the key and your drafts from this browser" }),
   );
   group.hidden = !inside || Boolean(below) || siblings.length < 2;
   show(group, !group.hidden && el("nav.tabs", { "aria-label": "Pages of the group" }, siblings.map(pageLink)));
@@ -167,16 +166,8 @@ function frame() {
   current?.parentElement?.scrollTo(current.offsetLeft - group.clientWidth / 2, 0);
 }
 
-function signOut() {
-  session.signOut();
-  navigate();
-}
-
+session.start();
 addEventListener("hashchange", navigate);
 addEventListener("frame", frame);
-// A key that has ended leads to sign-in, and from there back to this page.
-addEventListener("signed-out", () => session.key() !== null && signOut());
-// Another tab has signed in or out.
-addEventListener("storage", (event) => event.key === "hodei.key" && navigate());
 keys();
 navigate();

@@ -46,7 +46,7 @@ export async function request(method, path, { body, headers, signal } = /** @typ
   noted.add(note);
   if (answer.ok) return answer;
   const failure = new ApiError(answer.status, await answer.json().catch(() => null));
-  if (answer.status === 401) dispatchEvent(new CustomEvent("signed-out"));
+  if (answer.status === 401) session.end();
   throw failure;
 }
 

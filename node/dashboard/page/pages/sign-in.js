@@ -34,7 +34,6 @@ export function signIn(view) {
     try {
       await request("GET", "queue", { headers: { Authorization: `Bearer ${key}` } });
       session.signIn(key);
-      dispatchEvent(new HashChangeEvent("hashchange"));
     } catch (failure) {
       draw(failure.status === 401 ? "This key is not valid. It may have been revoked or have expired." : failure.message);
     }
