@@ -183,6 +183,25 @@ def test_an_ignored_module_travels_with_its_package_or_the_error_says_how(cluste
     assert f".hodeiignore excludes {name}.py" in str(cluster.map(tools.score, [1], send=[tools]).failures()[0].exception)
 
 
+@pytest.mark.parametrize("statement", ["from .absent import N", "from . import absent"])
+@pytest.mark.parametrize("is_cause", [False, True])
+def test_reporting_a_failed_import_does_not_repeat_it(cluster, tmp_path_factory, statement, is_cause):
+    imports = tmp_path_factory.mktemp("imports") / "count"
+    write({"tools/__init__.py": f"with open({str(imports)!r}, 'a') as file: file.write('x')\n{statement}"})
+
+    def call(_):
+        try:
+            importlib.import_module("tools")
+        except ImportError as error:
+            if is_cause:
+                raise RuntimeError("no tools") from error
+            raise
+
+    [failure] = cluster.map(call, [0], send=".").failures()
+    assert isinstance(failure.exception, RuntimeError if is_cause else ImportError)
+    assert "absent" in failure.traceback and imports.read_text() == "x"
+
+
 def test_imported_modules_of_an_ignored_directory_travel_with_their_package(cluster, on_path):
     write({"tools/__init__.py": "from .gen.deep import a", "tools/gen/__init__.py": "", "tools/gen/deep/a.py": "N = 7"})
     write({".gitignore": "gen/", "tools/gen/unused.py": "", "tools/gen/own.py": "", "tools/gen/.hodeiignore": "own.py"})

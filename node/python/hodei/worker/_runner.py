@@ -21,6 +21,7 @@ import time
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from traceback import TracebackException
     from typing import IO, Any, NoReturn
 
     from ._imports import Imports
@@ -208,19 +209,49 @@ class ResultFile:
 
         If `context` is given, it is put before the exception's summary, and the exception itself is not pickled.
         """
-        import traceback
-
         text = traceback_text(error)
         print(text, end="", file=sys.stderr)
-        summary = context + "".join(traceback.format_exception_only(type(error), error)).strip()
+        summary = context + "".join(describe(error).format_exception_only()).strip()
         content = summary, text + missing_files(error), None if context else pickled_error(error)
         self.end(RAISED, lambda file: pickle.dump(content, file))
 
 
-def traceback_text(error: BaseException) -> str:
+def describe(error: BaseException) -> "TracebackException":
+    """Prepares an error for formatting, without the frame that caught it, and without importing anything of the user's.
+
+    To suggest a spelling, Python imports the module that an `ImportError` names, or its package. If that import is the one that failed,
+    its code would run again, and Python 3.15 lets its error escape. So such names are hidden meanwhile.
+    """
     import traceback
 
-    text = "".join(traceback.format_exception(type(error), error, error.__traceback__ and error.__traceback__.tb_next))
+    seen: dict[int, BaseException] = {}
+    pending: list[BaseException | None] = [error]
+    while pending:
+        link = pending.pop()
+        if link is not None and id(link) not in seen:
+            seen[id(link)] = link
+            pending += [link.__cause__, link.__context__]
+            if sys.version_info >= (3, 11) and isinstance(link, BaseExceptionGroup):  # noqa: F821
+                pending += link.exceptions
+
+    hidden = [(link, link.name) for link in seen.values() if isinstance(link, ImportError) and names_unloaded_module(link)]
+    for link, _ in hidden:
+        link.name = None
+    try:
+        return traceback.TracebackException(type(error), error, error.__traceback__ and error.__traceback__.tb_next)
+    finally:
+        for link, name in hidden:
+            link.name = name
+
+
+def names_unloaded_module(error: ImportError) -> bool:
+    name = str(error.name or "")
+    module = name.rpartition(".")[0] if isinstance(error, ModuleNotFoundError) else name
+    return bool(module) and module not in sys.modules
+
+
+def traceback_text(error: BaseException) -> str:
+    text = "".join(describe(error).format())
     return text + f"The worker lacks this module: {MODULE_ADVICE}.\n" if isinstance(error, ModuleNotFoundError) else text
 
 
@@ -338,9 +369,7 @@ class Caller:
             advice = "import it in your script, or inside the functions that use it" if error.name == "hodei" else MODULE_ADVICE
             raise Unfit(f"the worker has no module named {error.name!r}: {self.imports.remedy(error) or advice}") from None
         except Exception as error:
-            import traceback
-
-            traceback.print_exc()
+            print(traceback_text(error), end="", file=sys.stderr)
             advice = self.imports.remedy(error) or "check that it has the same versions of your modules and packages"
             text = f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}"
             raise SetupError(text + missing_files(error)) from None
