@@ -35,5 +35,19 @@ for binary in "$node" "$agent"; do
   cp "$binary" "$context/"
   install_licences "$context/${binary##*/}.doc" "${binary##*/}"
 done
+
+# The image gets Mozilla's CA certificates. The machine's own bundle may also have private ones, so it serves only outside Debian.
+bundles=(/usr/share/ca-certificates/mozilla/*.crt)
+[[ -f ${bundles[0]} ]] || bundles=(/etc/ssl/certs/ca-certificates.crt)
+[[ -f ${bundles[0]} ]] || bundles=(/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem)
+[[ -f ${bundles[0]} ]] || die "missing: install ca-certificates"
+awk 1 "${bundles[@]}" | install -D -m 644 /dev/stdin "$context/certs/ca-certificates.crt"
+cat >> "$context/hodei-node.doc/THIRD-PARTY-NOTICES" << 'END'
+
+Mozilla's CA certificates (MPL-2.0), in /etc/ssl/certs/ca-certificates.crt
+  source code: https://hg.mozilla.org/projects/nss/file/tip/lib/ckfw/builtins/certdata.txt
+  licence: the Mozilla Public License Version 2.0, above
+END
+
 docker build --quiet --tag hodei-node --file deploy/docker/node.Dockerfile "$context"
 docker build --quiet --tag hodei-agent --file deploy/docker/agent.Dockerfile "${base[@]}" "$context"

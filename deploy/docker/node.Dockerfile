@@ -1,7 +1,9 @@
-# A node, or the command line. scripts/build-images.sh builds it; the context has the static binary.
+# A node, or the command line. scripts/build-images.sh builds it; the context has the static binary and CA certificates.
 ARG BASE=scratch
 FROM ${BASE}
 COPY hodei-node /usr/bin/hodei-node
+# For buckets with TLS.
+COPY certs /etc/ssl/certs
 # The licences. With `empty` and the wildcard, a context without them builds too.
 COPY empty hodei-node.doc* /usr/share/doc/hodei-node/
 # New volumes get the owner of the directory that they cover.

@@ -139,4 +139,7 @@ for image in hodei-node hodei-agent; do
   docker cp "$(docker create "$image"):/usr/share/doc/$image" "$work/$image.doc"
   expect_notices "$work/$image.doc" "$image"
 done
+docker cp "$(docker create hodei-node):/etc/ssl/certs/ca-certificates.crt" "$work"
+grep -q 'BEGIN CERTIFICATE' "$work/ca-certificates.crt" || die "the node's image has no CA certificates"
+grep -q "^Mozilla's CA certificates" "$work/hodei-node.doc/THIRD-PARTY-NOTICES" || die "the CA certificates have no notice"
 say "built the images"

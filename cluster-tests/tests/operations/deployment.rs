@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    ffi::OsStr,
     fs,
     path::{Path, PathBuf},
     process::Command,
@@ -107,6 +108,13 @@ async fn without_a_home_directory_init_says_what_commands_need() {
 
 // --- containers ------------------------------------------------------------------------------------------------------
 
+/// Runs a command that must succeed, and returns its output.
+fn succeed(command: &mut Command) -> String {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
 /// The compose file, on an engine of the test's own.
 struct ComposeStack {
     engine: Engine,
@@ -114,11 +122,10 @@ struct ComposeStack {
 }
 
 impl ComposeStack {
-    /// Builds the images with the test binaries. Unlike released binaries, these need the machine's shared libraries.
+    /// Builds the images as users do, but with the test binaries. These also need the machine's shared libraries.
     fn new() -> Self {
         let composed = Self { engine: Engine::start(), dir: tempfile::tempdir().unwrap() };
         let context = composed.dir.path();
-        fs::create_dir(context.join("empty")).unwrap();
         // The job never ends by itself, so its agent need not wait for it when it stops.
         let agent = "{command: [--drain-timeout, 1s]}";
         let hurry = format!("services:\n  agent1: {agent}\n  agent2: {agent}\n");
@@ -135,32 +142,31 @@ impl ComposeStack {
                 fs::copy(library, copy).unwrap();
             }
         }
-        for (image, base) in [("node-base", "scratch"), ("agent-base", BUSYBOX)] {
-            let recipe = context.join(image);
-            fs::write(&recipe, format!("FROM {base}\nCOPY libraries /\n")).unwrap();
-            composed.build(image, &recipe, &[]);
+
+        let mut build = composed.client(deploy("../scripts/build-images.sh"));
+        succeed(build.args(["--base", BUSYBOX]).env("HODEI_BIN_DIR", context));
+        for image in ["hodei-node", "hodei-agent"] {
+            fs::write(context.join("Dockerfile"), format!("FROM {image}\nCOPY libraries /\n")).unwrap();
+            composed.engine.docker(&["build", "--quiet", "--tag", image, context.to_str().unwrap()]);
         }
-        composed.build("hodei-node", &deploy("docker/node.Dockerfile"), &["--build-arg", "BASE=node-base"]);
-        composed.build("hodei-agent", &deploy("docker/agent.Dockerfile"), &["--build-arg", "BASE=agent-base"]);
         composed
     }
 
-    fn build(&self, image: &str, recipe: &Path, arguments: &[&str]) {
-        let (recipe, context) = (recipe.to_str().unwrap(), self.dir.path().to_str().unwrap());
-        let build = ["build", "--quiet", "--tag", image, "--file", recipe];
-        self.engine.docker(&[&build, arguments, &[context]].concat());
+    /// A program that uses the stack's engine.
+    fn client(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
+        command.env("DOCKER_HOST", format!("unix://{}", self.engine.socket().display()));
+        command.env("DOCKER_CONFIG", self.dir.path()).env_remove("DOCKER_CONTEXT");
+        command
     }
 
     fn compose(&self, arguments: &[&str]) -> String {
-        let mut command = Command::new("docker-compose");
-        command.env("DOCKER_HOST", format!("unix://{}", self.engine.socket().display())).env("HOME", self.dir.path());
+        let mut command = self.client("docker-compose");
+        command.env("HOME", self.dir.path());
         // Version 2 then names containers as version 1 does.
         command.env("COMPOSE_COMPATIBILITY", "true");
         command.args(["--project-name", "t", "--file"]).arg(deploy("docker/compose.yaml"));
-        command.arg("--file").arg(self.dir.path().join("hurry.yaml")).args(arguments);
-        let output = command.output().expect("docker-compose runs: install docker-compose");
-        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+        succeed(command.arg("--file").arg(self.dir.path().join("hurry.yaml")).args(arguments))
     }
 
     fn inspect(&self, service: &str, format: &str) -> String {
@@ -269,6 +275,42 @@ async fn the_compose_file_makes_a_cluster_that_survives() {
     }
     composed.run(&["job", "wait", &job]);
     assert_eq!(composed.run(&["job", "logs", &job]), "through");
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO: cluster-tests/system/packaging/compose.sh runs it"]
+async fn the_node_image_uses_a_bucket_with_tls() {
+    let composed = ComposeStack::new();
+    let dir = composed.dir.path();
+    let config = "[archive]\nto = \"s3://logs/hodei\"\nsettings = {endpoint = \"https://127.0.0.1:9000\"}\n";
+    fs::write(dir.join("node.toml"), config).unwrap();
+    fs::create_dir_all(dir.join("minio/logs")).unwrap();
+    let mut openssl = Command::new("openssl");
+    openssl.args("req -x509 -newkey rsa:2048 -nodes -subj /CN=minio -keyout private.key -out public.crt".split(' '));
+    openssl.args(["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]);
+    succeed(openssl.current_dir(dir));
+
+    let mut minio = composed.engine.on_network("minio");
+    minio.args(["server", "--quiet", "--address", "127.0.0.1:9000", "--certs-dir"]).arg(dir).arg(dir.join("minio"));
+    minio.env("MINIO_ROOT_USER", "tester").env("MINIO_ROOT_PASSWORD", "not-a-secret").env("HOME", dir);
+    let _minio = Proc::spawn("minio", minio.env("MINIO_UPDATE", "off").env("MINIO_BROWSER", "off"), dir);
+
+    let check = |mounts: &[(&str, &str)]| {
+        let mut docker = composed.client("docker");
+        docker.args(["run", "--rm", "--network", "host"]);
+        docker.args(["--env", "AWS_ACCESS_KEY_ID=tester", "--env", "AWS_SECRET_ACCESS_KEY=not-a-secret"]);
+        for (file, target) in mounts {
+            docker.arg("--volume").arg(format!("{}:{target}:ro", dir.join(file).display()));
+        }
+        let output = docker.args(["hodei-node", "store", "check", "--config", "/node.toml"]).output().unwrap();
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+    };
+    let mounts = [("node.toml", "/node.toml"), ("public.crt", "/etc/ssl/certs/private.crt")];
+    wait::until_true("the image uses the bucket", WAIT_TIMEOUT, || async { check(&mounts).is_ok() }).await;
+
+    // The image's own CA certificates are loaded, and none of them has signed MinIO's.
+    let error = check(&mounts[..1]).unwrap_err();
+    assert!(error.contains("UnknownIssuer"), "{error}");
 }
 
 // --- manifests -------------------------------------------------------------------------------------------------------
