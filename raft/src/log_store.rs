@@ -6,7 +6,9 @@
 //! `append`, `truncate_after` and `purge` return when readers can see the change. `save_vote` returns when the vote is
 //! durable, and `append` calls back when the entries are. All four go through one queue, in order.
 //!
-//! The committed index is not stored. A restarted node waits until the leader sends it (`Raft::wait_for_recovery`).
+//! The committed index is not stored. Until a leader sends it, a restarted node's local state may be older than before
+//! the restart. No answer that must be current depends on it: [`Handle::read`](crate::Handle::read) waits for the
+//! leader's read index, and a leader applies its whole log before it decides anything.
 
 pub mod entry;
 
@@ -33,7 +35,7 @@ use crate::{
     os::{Entropy, Fs, RealFs, blocking},
     timing::WriteLatency,
     types::{Entry, LogId, TypeConfig, Vote},
-    wal::{self, DurableCallback, EntryId, OpenError, Permit, Record, Recovered, Wal, steps::WalStepper},
+    wal::{self, DurableCallback, DurablePoint, OpenError, Permit, Record, Recovered, Wal, steps::WalStepper},
 };
 
 /// Maximum number of bytes that are read for one replication message, unless one entry is larger.
@@ -124,6 +126,12 @@ fn approximate_size(entry: &Entry) -> usize {
 pub(crate) trait Log: Send + Sync {
     /// The last entry, durable or not, or the last purged one if the log is empty.
     fn last(&self) -> Option<LogId>;
+    /// See [`Durable::last`].
+    fn last_durable(&self) -> Option<LogId>;
+    /// The last entry, if it lies before the end of `snapshot` but has a later term. Such an entry was never committed.
+    fn overtaken_entry(&self, snapshot: LogId) -> Option<LogId> {
+        self.last().filter(|last| *last > snapshot && last.index < snapshot.index)
+    }
     /// See [`Wal::newest_beyond_bytes`].
     fn newest_beyond_bytes(&self, last: u64, max_bytes: u64) -> Option<u64>;
     /// Submits an empty write, to measure the latency of the disk.
@@ -135,6 +143,10 @@ pub(crate) trait Log: Send + Sync {
 impl<F: Fs> Log for LogStore<F> {
     fn last(&self) -> Option<LogId> {
         self.inner.wal.last().map(log_id)
+    }
+
+    fn last_durable(&self) -> Option<LogId> {
+        self.durable().last()
     }
 
     fn newest_beyond_bytes(&self, last: u64, max_bytes: u64) -> Option<u64> {
@@ -314,11 +326,18 @@ impl<F: Fs> RaftLogReader<TypeConfig> for LogStore<F> {
         self.read(to_range(&range), u64::MAX).await
     }
 
+    /// Fails if the entry at `start` is purged, because later entries would leave a gap in the follower's log. openraft
+    /// purges no entry that it is replicating.
+    ///
+    /// A range beyond the end of the log is no error, which would stop the node: a deposed leader may truncate its log
+    /// while its last read begins, and openraft then discards the result.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start..end.max(start), MAX_READ_BYTES).await?;
-        // openraft assumes that the first entry has the index `start`. If a purge has removed that entry, return
-        // nothing, because the remaining entries would leave a gap in the follower's log.
-        Ok(if entries.first().is_some_and(|first| first.log_id.index == start) { entries } else { Vec::new() })
+        let has_start = entries.first().is_some_and(|first| first.log_id.index == start);
+        if !has_start && start < end.min(self.inner.wal.range().start) {
+            return Err(io::Error::new(io::ErrorKind::NotFound, format!("entry {start} is purged")));
+        }
+        Ok(entries)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -455,8 +474,7 @@ impl<F: Fs> Durable<F> {
     /// # Errors
     /// If the log closes first.
     pub async fn wait(&self, through: LogId) -> io::Result<()> {
-        let through = id(&through);
-        self.store.inner.wal.durable().wait(|point| contains_committed(point.last, through)).await
+        self.store.inner.wal.durable().wait(self.covers(through)).await
     }
 
     /// Like [`Durable::wait`], but blocks the thread.
@@ -464,8 +482,14 @@ impl<F: Fs> Durable<F> {
     /// # Errors
     /// If the log closes first.
     pub fn wait_blocking(&self, through: LogId) -> io::Result<()> {
-        let through = id(&through);
-        self.store.inner.wal.durable().wait_blocking(|point| contains_committed(point.last, through))
+        self.store.inner.wal.durable().wait_blocking(self.covers(through))
+    }
+
+    /// Returns a test of whether a durable point includes the committed entry `through`. Comparing ids does not
+    /// suffice: until a truncation is durable, the log on disk may end with an uncommitted entry of a later term.
+    fn covers(&self, through: LogId) -> impl Fn(&DurablePoint) -> bool {
+        let lsn = self.store.inner.wal.lsn_of(through.index).unwrap_or_default();
+        move |point| point.lsn >= lsn && point.last >= Some(id(&through))
     }
 
     /// Waits until all records submitted so far are durable, truncations included.
@@ -485,10 +509,4 @@ impl<F: Fs> Durable<F> {
         let lsn = self.store.inner.wal.lsn();
         self.store.inner.wal.durable().wait_blocking(|point| point.lsn >= lsn)
     }
-}
-
-/// Whether a log that ends with `last` contains the committed entry `through`. By Raft's log matching property,
-/// comparing the ids suffices.
-fn contains_committed(last: Option<EntryId>, through: EntryId) -> bool {
-    last.is_some_and(|last| last >= through)
 }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use hodei_raft::{
     log_store::{LogStore, Options},
     os::{RealFs, SystemEntropy},
@@ -189,14 +189,20 @@ async fn purged_segments_are_removed_and_log_bytes_shrink() {
 
 /// openraft sends the entries that it reads as those that follow index `start - 1`, so they must begin at `start`.
 #[tokio::test]
-async fn entries_to_send_begin_at_the_requested_index_or_are_empty() {
+async fn entries_to_send_begin_at_the_requested_index() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(&dir, 1 << 20);
     append(&mut store, (0..20).map(|index| entry(1, index))).await;
     store.purge(log_id(1, 9)).await.unwrap();
     assert_eq!(store.limited_get_log_entries(10, 20).await.unwrap().len(), 10);
-    assert_eq!(store.limited_get_log_entries(9, 20).await.unwrap(), []);
-    assert_eq!(store.limited_get_log_entries(20, 30).await.unwrap(), []);
+    for purged in [9..20, 0..5] {
+        let error = store.limited_get_log_entries(purged.start, purged.end).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
+    }
+
+    // A deposed leader may truncate the entries that it was about to send, and must keep running.
+    store.truncate_after(Some(log_id(1, 14))).await.unwrap();
+    assert_eq!(store.limited_get_log_entries(15, 20).await.unwrap(), []);
     store.close().await.unwrap();
 }
 
@@ -241,6 +247,24 @@ async fn durability_can_be_awaited_by_tasks_and_threads() {
     let never = std::thread::spawn(move || durable.wait_blocking(log_id(9, 9)));
     store.close().await.unwrap();
     assert!(never.join().unwrap().is_err(), "waiters get an error when the log closes");
+}
+
+#[tokio::test]
+async fn a_truncated_entry_of_a_later_term_does_not_make_its_replacement_durable() {
+    let (mut store, _, mut disk) =
+        LogStore::open_stepped(&SimFs::default(), Path::new("/wal"), &options(0), Arc::new(SystemEntropy)).unwrap();
+    let mut sync = || {
+        while disk.write().unwrap().is_some() {}
+        disk.mark().unwrap();
+    };
+    store.append([entry(1, 0), entry(3, 1)], IOFlushed::noop()).await.unwrap();
+    sync();
+
+    store.truncate_after(Some(log_id(1, 0))).await.unwrap();
+    store.append([entry(2, 1), entry(2, 2)], IOFlushed::noop()).await.unwrap();
+    assert!(store.durable().wait(log_id(2, 2)).now_or_never().is_none());
+    sync();
+    assert!(store.durable().wait(log_id(2, 2)).now_or_never().is_some());
 }
 
 /// Reads while entries are appended, truncated and purged, and while segments are removed.

@@ -4,6 +4,7 @@
 
 mod at_most_once;
 mod codecs;
+mod disk_space;
 mod failover;
 mod levels;
 mod log_store_suite;

@@ -4,6 +4,7 @@ use std::{
     fs,
     io::Write,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -17,14 +18,22 @@ use hodei_proto::v1::{RaftMessage, raft_service_client::RaftServiceClient};
 use hodei_raft::{
     Config, Dialer as _, Handle, StartError,
     codec::{self, LogIdV1, StoredMembershipV1, VoteV1},
+    log_store::{LogStore, Options, entry::log_id},
     network::wire::{SnapshotIdV1, SnapshotPartV1},
+    os::{RealFs, SystemEntropy},
     start,
+    types::{Entry, Vote},
+    wal::EntryId,
 };
 use hodei_state::{
     RowKey, State,
     command::{Command, Envelope, StartJob, SubmitWithOptions},
     extensions::Extensions,
     ids::JobId,
+};
+use openraft::{
+    entry::RaftEntry,
+    storage::{IOFlushed, RaftLogStorage},
 };
 
 fn as_is(_: &mut Config) {}
@@ -51,7 +60,7 @@ async fn stored(handle: &Handle) {
 
 async fn restart(cluster: &mut Cluster, id: u64) {
     cluster.run(id).await;
-    assert!(cluster.node(id).wait_for_recovery(Some(OPERATION_TIMEOUT)).await);
+    cluster.read(id).await;
 }
 
 /// Submits jobs with scripts of this size until node 1 has a new snapshot and has purged its log. Returns the number of
@@ -116,7 +125,7 @@ async fn a_restarted_node_has_the_same_state() {
         assert_eq!((status.applied, status.hash), (before.applied, before.hash), "node {id} read its store");
     }
     for id in 1..=3 {
-        assert!(cluster.node(id).wait_for_recovery(Some(OPERATION_TIMEOUT)).await);
+        cluster.read(id).await;
     }
     cluster.submit(2, 1000).await;
     assert_eq!(cluster.read(3).await.state.counts().pending, 51);
@@ -355,6 +364,55 @@ async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
     cluster.stop(behind).await;
     fs::remove_dir_all(cluster.dir_of(behind).join("db")).unwrap();
     restart(&mut cluster, behind).await;
+    cluster.converged().await;
+    cluster.shutdown().await;
+}
+
+/// Returns a cluster whose stopped node 3 has a log that ends before the snapshot of node 1, but in a later term.
+async fn with_overtaken_log() -> Cluster {
+    let mut cluster = Cluster::start(3, small_with_one_leader).await;
+    cluster.converged().await;
+    cluster.stop(3).await;
+    fill(&cluster, 100, 200).await;
+    let term = cluster.node(1).status().term + 1;
+    cluster.hand_over(2).await;
+    cluster.hand_over(1).await;
+
+    let wal = cluster.dir_of(3).join("wal");
+    let (mut log, _) = LogStore::open(&RealFs, &wal, &Options::default(), Arc::new(SystemEntropy)).unwrap();
+    let index = log.get_log_state().await.unwrap().last_log_id.unwrap().index + 1;
+    log.save_vote(&Vote::new_committed(term, 2)).await.unwrap();
+    log.append([Entry::new_blank(log_id(EntryId { term, index }))], IOFlushed::noop()).await.unwrap();
+    log.close().await.unwrap();
+
+    let (snapshot, _) = newest_snapshot(&cluster.dir_of(1));
+    assert!(snapshot.to_str().unwrap().ends_with(&format!("-{}.snap", term - 1)), "{snapshot:?} is of the first term");
+    assert!(cluster.node(1).status().purged_index > index, "only the snapshot can bring the node up to date");
+    cluster
+}
+
+#[tokio::test]
+async fn a_snapshot_replaces_a_shorter_log_of_a_later_term() {
+    let mut cluster = with_overtaken_log().await;
+    restart(&mut cluster, 3).await;
+    cluster.submit(3, 1).await;
+    cluster.converged().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_start_completes_the_installation_of_a_snapshot_over_a_shorter_log_of_a_later_term() {
+    let mut cluster = with_overtaken_log().await;
+    let (path, bytes) = newest_snapshot(&cluster.dir_of(1));
+    fs::write(cluster.dir_of(3).join("snapshots").join(path.file_name().unwrap()), bytes).unwrap();
+
+    cluster.net.set_reachable(3, false);
+    cluster.run(3).await;
+    let status = cluster.node(3).status();
+    assert_eq!(status.last_log, status.applied, "the log continues after the snapshot");
+
+    cluster.net.set_reachable(3, true);
+    cluster.submit(1, 1).await;
     cluster.converged().await;
     cluster.shutdown().await;
 }

@@ -100,7 +100,7 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
     }
     // The old leader comes back and follows.
     cluster.run(old).await;
-    assert!(cluster.node(old).wait_for_recovery(Some(nodes::OPERATION_TIMEOUT)).await);
+    cluster.read(old).await;
     cluster.submit(old, 1_000_000).await;
     cluster.converged().await;
     cluster.shutdown().await;

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use crate::nodes::{CLUSTER, Cluster, Net, OPERATION_TIMEOUT, execution, submission, until};
+use crate::nodes::{CLUSTER, Cluster, Net, execution, soon, submission, until};
 use futures::StreamExt as _;
 use hodei_damage::{
     Case, EMPTY, FOREIGN, Matrix, Of, Row, Verdict, WHOLE, cases, copy_dir, directory, harm_dir, row, whole,
@@ -86,7 +86,7 @@ async fn victim(cluster: ClusterId, first: u128) -> Victim {
         copy_dir(&cluster.dir_of(1), &copy);
         past.push((copy, status));
         cluster.run(1).await;
-        assert!(cluster.node(1).wait_for_recovery(Some(OPERATION_TIMEOUT)).await);
+        cluster.read(1).await;
     }
     unreachable!("the last life returns")
 }
@@ -162,7 +162,7 @@ impl Victim {
             let mut config = Config::new(1, CLUSTER, dir.path().to_owned());
             small(&mut config);
             let handle = start(config, Arc::<Net>::default()).await.unwrap();
-            assert!(handle.wait_for_recovery(Some(OPERATION_TIMEOUT)).await);
+            handle.read(soon()).await.unwrap();
             assert_eq!(handle.status().hash, self.status.hash);
             handle.shutdown().await;
         }
@@ -187,7 +187,7 @@ impl Victim {
             Err(error) => return Verdict::Silent(format!("refused without a code: {error}")),
         };
         let found = handle.status();
-        assert!(handle.wait_for_recovery(Some(OPERATION_TIMEOUT)).await, "it does not come up");
+        handle.read(soon()).await.expect("the replica comes up");
         let (view, now) = (handle.view(), handle.status());
         let mut verdict = match () {
             () if now.hash != was.hash => Verdict::Silent("another state".to_owned()),

@@ -35,7 +35,8 @@ impl Handle {
 
     pub(crate) fn disk_hangs_for(&self) -> Option<Duration> {
         let timeouts = &self.inner.peers.timeouts;
-        let waiting = timeouts.writes.lock().oldest_pending()?;
+        let waiting_for_write = timeouts.writes.lock().oldest_pending();
+        let waiting = waiting_for_write.max(self.inner.space.short_for())?;
         waiting.checked_sub(timeouts.timing().outage_limit())
     }
 
@@ -91,9 +92,10 @@ async fn check_disk(handle: &Handle) {
         sleep(DISK_CHECK_INTERVAL).await;
 
         let is_idle = handle.inner.peers.timeouts.writes.lock().oldest_pending().is_none();
-        if handle.disk_hangs_for().is_some() && handle.leader() == Some(handle.node_id()) {
+        let is_disk_unfit = handle.disk_hangs_for().is_some() || handle.inner.space.short_for().is_some();
+        if is_disk_unfit && handle.leader() == Some(handle.node_id()) {
             let handed = handle.start_transfer(None).await;
-            tracing::warn!(?handed, "this node's disk hangs; transferring leadership");
+            tracing::warn!(?handed, "this node's disk hangs or is full; transferring leadership");
         } else if is_idle && handle.inner.quorum.has_lease() {
             // Probe only while there is a leader: during an election, the extra write would delay saving a vote.
             handle.inner.log.probe_disk();

@@ -16,6 +16,7 @@
 //! bring the replica back, remove its `db/` and `snapshots/` if the log reaches far enough, or join it as a new member.
 
 mod clocks;
+mod compact;
 mod compare;
 mod election;
 mod failover;
@@ -27,6 +28,7 @@ mod once;
 pub(crate) mod propose;
 mod quorum;
 mod read;
+mod space;
 mod start;
 mod status;
 mod transfer;
@@ -52,7 +54,7 @@ use tokio::{
     time::Instant,
 };
 
-use self::{forward::Forwarder, propose::Proposer, quorum::Quorum, read::ReadIndex};
+use self::{forward::Forwarder, propose::Proposer, quorum::Quorum, read::ReadIndex, space::DiskSpace};
 pub use self::{
     health::Unhealthy,
     leadership::{Election, Leadership},
@@ -118,7 +120,8 @@ pub struct Handle {
 pub(crate) struct Inner {
     pub(crate) config: Config,
     pub(crate) raft: Raft,
-    log: Arc<dyn Log>,
+    pub(crate) log: Arc<dyn Log>,
+    pub(crate) space: Arc<DiskSpace>,
     pub(crate) replica: Arc<Replica>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) peers: Peers,
@@ -134,7 +137,7 @@ pub(crate) struct Inner {
     upcoming: watch::Sender<Option<UpcomingEntry>>,
     forwarder: Forwarder,
     pub(crate) reads: ReadIndex,
-    write_behind: WriteBehind,
+    pub(crate) write_behind: WriteBehind,
     fatal: watch::Sender<Option<Fatal>>,
     stopping: watch::Sender<bool>,
     full: Mutex<Option<ClusterFull>>,
@@ -429,12 +432,6 @@ impl Handle {
             hodei_state::codec::decode_execution(&bytes)
                 .map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error.to_string()))
         })
-    }
-
-    /// Waits until this node has applied everything that it may have acknowledged before its restart. Returns false if
-    /// that takes longer than `time_limit`; `None` waits without a limit.
-    pub fn wait_for_recovery(&self, time_limit: Option<Duration>) -> BoxFuture<'_, bool> {
-        Box::pin(async move { self.inner.raft.wait_for_recovery(time_limit).await.is_ok() })
     }
 
     /// Resolves when this replica must stop. The process must then log the code and exit with a non-zero status.

@@ -27,7 +27,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{leadership::TermClock, quorum::Quorum, upcoming::UpcomingEntry};
+use super::{leadership::TermClock, quorum::Quorum, space::DiskSpace, upcoming::UpcomingEntry};
 use crate::{
     codec,
     error::NotDone,
@@ -180,6 +180,7 @@ pub(crate) struct Coalescer {
     quorum: Quorum,
     clock: Arc<dyn Clock>,
     upcoming: watch::Sender<Option<UpcomingEntry>>,
+    space: Arc<DiskSpace>,
     incoming: mpsc::Receiver<Proposal>,
     queue: VecDeque<Proposal>,
     in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -192,12 +193,13 @@ pub(crate) fn coalescer(
     quorum: Quorum,
     clock: Arc<dyn Clock>,
     upcoming: watch::Sender<Option<UpcomingEntry>>,
+    space: Arc<DiskSpace>,
 ) -> (Proposer, Coalescer) {
     let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
     let proposer = Proposer { queue, capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)) };
     let in_flight = FuturesUnordered::new();
     let queue = VecDeque::new();
-    (proposer, Coalescer { raft, replica, term_clock, quorum, clock, upcoming, incoming, queue, in_flight })
+    (proposer, Coalescer { raft, replica, term_clock, quorum, clock, upcoming, space, incoming, queue, in_flight })
 }
 
 impl Coalescer {
@@ -290,6 +292,7 @@ impl Coalescer {
     fn gather(&mut self, batch: &mut Vec<Proposal>, term: u64) {
         let mut count: usize = batch.iter().map(|proposal| proposal.commands.len()).sum();
         let mut bytes: usize = batch.iter().map(|proposal| proposal.bytes).sum();
+        let index = self.replica.applied().borrow().map_or(0, |id| id.index()) + self.in_flight.len() as u64 + 1;
 
         loop {
             let Some(proposal) = self.queue.pop_front().or_else(|| self.incoming.try_recv().ok()) else { break };
@@ -298,6 +301,10 @@ impl Coalescer {
             if !fits {
                 self.queue.push_front(proposal);
                 break;
+            }
+            if !self.space.admit_commands(index, &proposal.commands) {
+                reject(proposal, &NotDone::Overloaded);
+                continue;
             }
 
             if proposal.term.is_some_and(|wanted| wanted != term) {

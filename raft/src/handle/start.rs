@@ -1,23 +1,20 @@
 //! Starts a replica: first the log, then the state, then openraft, then the tasks.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{async_runtime::watch::WatchReceiver, storage::RaftLogStorage};
 use parking_lot::Mutex;
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::{sync::watch, time::sleep};
 
 use super::{
-    Handle, Inner, Leadership, compare, election, failover, forward, health, leadership::LeadershipTracker, propose,
-    quorum::Quorum, read,
+    Handle, Inner, Leadership, compact, compare, election, failover, forward, health, leadership::LeadershipTracker,
+    propose, quorum::Quorum, read, space::DiskSpace,
 };
 use crate::{
     config::{self, Config, Dialer},
     error::{Fatal, RAFT_STOPPED, STATE_UNREADABLE, StartError},
-    log_store::LogStore,
+    log_store::{Log, LogStore},
     machine::{
         Raft,
         recover::{self, OpenedMachine, Options},
@@ -25,6 +22,7 @@ use crate::{
     network::{factory::Factory, peers::Peers},
     os::{Fs, RealFs, SystemEntropy, blocking},
     timing::Timeouts,
+    types::LogId,
 };
 
 /// Opens the data under `config.dir` and takes part in the cluster. A node without a membership waits for
@@ -66,6 +64,7 @@ async fn start_on<F: Fs>(
     let durable = Arc::new(log.durable());
     let OpenedMachine { machine, replica, snapshots, write_behind } =
         recover::open(&config.dir, &mut log, durable, options).await?;
+    purge_overtaken_log(&mut log, snapshots.current_id()).await?;
 
     let peers = Peers::new(&config, dialer, Timeouts::new(config.timing, log.writes()));
     let raft = Raft::new(config.node_id, settings, Factory(peers.clone()), log.clone(), machine)
@@ -77,6 +76,8 @@ async fn start_on<F: Fs>(
     let leadership = watch::Sender::new(Leadership::Following { leader: None });
     let quorum = Quorum::new(raft.metrics(), peers.timeouts.clone());
     let upcoming = watch::Sender::new(None);
+    let log = Arc::new(log);
+    let space = Arc::new(DiskSpace::new(config.clone(), log.clone(), replica.clone(), snapshots.clone()));
     let (proposer, coalescer) = propose::coalescer(
         raft.clone(),
         replica.clone(),
@@ -84,6 +85,7 @@ async fn start_on<F: Fs>(
         quorum.clone(),
         config.clock.clone(),
         upcoming.clone(),
+        space.clone(),
     );
     let (forwarder, forward_task) = forward::forwarder(peers.clone());
     let (reads, read_index_task) = read::read_index(raft.clone(), peers.clone());
@@ -100,7 +102,8 @@ async fn start_on<F: Fs>(
     let inner = Inner {
         config,
         raft,
-        log: Arc::new(log),
+        log,
+        space,
         replica,
         snapshots,
         peers,
@@ -128,7 +131,7 @@ async fn start_on<F: Fs>(
     tasks.spawn(forward_task.run());
     tasks.spawn(read_index_task.run());
     tasks.spawn(compare::run(handle.clone()));
-    tasks.spawn(take_snapshots(handle.clone()));
+    tasks.spawn(compact::run(handle.clone()));
     tasks.spawn(election::run(handle.clone()));
     tasks.spawn(failover::run(handle.clone()));
     tasks.spawn(health::run(handle.clone()));
@@ -145,51 +148,15 @@ async fn open_log(config: &Config) -> Result<LogStore, StartError> {
     Ok(log)
 }
 
-/// How long to wait for a snapshot before triggering it again. A trigger has no effect during a build.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Triggers a snapshot when enough log has been applied. openraft then purges the log that the snapshot covers, except
-/// for a number of entries.
-async fn take_snapshots(handle: Handle) {
-    let replica = &handle.inner.replica;
-    loop {
-        purge_excess(&handle).await;
-        replica.snapshot_due.notified().await;
-
-        let applied = *replica.applied().borrow();
-        if handle.inner.snapshots.current_id() >= applied {
-            // The newest snapshot contains all applied entries. Another one would not change openraft's metrics, so the
-            // wait below would only time out.
-            continue;
+/// Completes the installation of a snapshot that a crash has interrupted before its purge. openraft does that itself,
+/// unless the shorter log ends in a later term than the snapshot. It then takes the log for the newer of the two, and
+/// would append entries after a gap.
+async fn purge_overtaken_log<F: Fs>(log: &mut LogStore<F>, snapshot: Option<LogId>) -> Result<(), StartError> {
+    match snapshot {
+        Some(snapshot) if log.overtaken_entry(snapshot).is_some() => {
+            log.purge(snapshot).await.map_err(StartError::io("purging the log"))
         }
-
-        if handle.inner.raft.trigger().snapshot().await.is_err() {
-            return;
-        }
-
-        // Wait for the snapshot, with a timeout: openraft ignores the trigger while it builds an older snapshot.
-        let mut metrics = handle.inner.raft.data_metrics();
-        let built = async {
-            while metrics.borrow_watched().snapshot < applied {
-                metrics.changed().await.map_err(drop)?;
-            }
-            Ok(())
-        };
-        let has_raft_stopped = timeout(SNAPSHOT_TIMEOUT, built).await == Ok(Err(()));
-        if has_raft_stopped {
-            return;
-        }
-    }
-}
-
-/// Limits the size of the entries that stay behind the snapshot. openraft only counts them, and each may have megabytes.
-async fn purge_excess(handle: &Handle) {
-    let Inner { config, log, raft, snapshots, .. } = &*handle.inner;
-    let Some(snapshot) = snapshots.current_id() else { return };
-
-    if let Some(excess) = log.newest_beyond_bytes(snapshot.index(), config.storage.keep_bytes) {
-        // This fails only if openraft has stopped, which `monitor_raft` reports.
-        let _ = raft.trigger().purge_log(excess).await;
+        _ => Ok(()),
     }
 }
 

@@ -22,7 +22,12 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
 pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
+    if let Err(error) = file.write_all(bytes) {
+        // Remove the partial file, which could keep the disk full.
+        let _ = fs::remove_file(&temporary);
+        return Err(error);
+    }
+
     file.sync_all()?;
     fs::rename(&temporary, path)
 }

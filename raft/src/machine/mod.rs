@@ -43,7 +43,7 @@ use openraft::{
 
 pub(crate) use self::{
     files::{SyncingWriter, sync_dir},
-    payloads::{PayloadDigest, digest_of, hex, write_payload},
+    payloads::{PayloadDigest, digest_of, has_payload, hex, write_payload},
     replica::{Replica, ReplicatedState},
     snapshot::{Builder, SnapshotFile, Snapshots},
     unused_payloads::PayloadPins,

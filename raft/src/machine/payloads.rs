@@ -77,6 +77,10 @@ impl Payloads {
         self.unwritten_bytes.load(Ordering::Relaxed) > UNWRITTEN_LIMIT
     }
 
+    pub(crate) fn unwritten_bytes(&self) -> u64 {
+        self.unwritten_bytes.load(Ordering::Relaxed) as u64
+    }
+
     pub(super) fn has_unwritten(&self) -> bool {
         !self.unwritten.lock().is_empty()
     }
@@ -156,6 +160,11 @@ pub(super) fn split(envelope: &mut Envelope) -> Option<(PayloadDigest, Bytes)> {
     let digest = digest_of(&bytes);
     *body = Body::Payload { digest, len: bytes.len() as u64 };
     Some((digest, bytes))
+}
+
+/// Whether applying the command would write a payload file.
+pub(crate) fn has_payload(mut envelope: Envelope) -> bool {
+    matches!(envelope.command.body_mut(), Some(Body::Inline(inline)) if inline.len() > INLINE_LIMIT)
 }
 
 pub(crate) fn digest_of(bytes: &[u8]) -> PayloadDigest {

@@ -29,6 +29,15 @@ impl Payloads {
         removed
     }
 
+    /// The size of the payload files that the current state does not refer to. A new snapshot frees them. Blocks.
+    pub(crate) fn unused_bytes(&self, replica: &Replica) -> io::Result<u64> {
+        let used: HashSet<PayloadDigest> = hodei_state::payload_digests(&replica.replicated().state).collect();
+        let files = fs::read_dir(&self.dir)?.flatten();
+        let unused = files
+            .filter(|file| file.file_name().to_str().and_then(from_hex).is_some_and(|digest| !used.contains(&digest)));
+        Ok(unused.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum())
+    }
+
     /// Returns all payloads that are in use. Scans copies of the states, because the scan is slow and holding the
     /// state's lock would block `apply`.
     fn referenced(

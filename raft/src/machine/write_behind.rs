@@ -191,7 +191,7 @@ impl WriteBehindHandle {
     }
 
     /// Asks the thread to remove unused payload files in its next pass.
-    pub(super) fn collect_garbage(&self) {
+    pub(crate) fn collect_garbage(&self) {
         self.0.staged.lock().collect_garbage = true;
         self.0.wake.notify_one();
     }
@@ -279,27 +279,26 @@ impl Writer {
             // The receiver is gone if the snapshot build was cancelled.
             let _ = waiter.send(result);
         }
-        if payloads.is_err() {
-            self.restage(staged);
-            return false;
-        }
 
-        let collect_garbage = staged.collect_garbage;
-        self.write(staged, replicated);
+        // Collect garbage also after a failure, because the disk may be full of it.
+        let collect_garbage = std::mem::take(&mut staged.collect_garbage);
+        match payloads {
+            Ok(()) => self.write(staged, replicated),
+            Err(_) => self.restage(staged),
+        }
         if collect_garbage {
             self.collect_garbage();
         }
-        true
+        payloads.is_ok()
     }
 
     /// Writes the staged rows to sled once the log is durable up to them. After a sled error, sled is not used again.
-    fn write(&mut self, mut staged: StagedChanges, replicated: ReplicatedState) {
+    fn write(&mut self, staged: StagedChanges, replicated: ReplicatedState) {
         if !staged.dirty || self.store.is_none() {
             return;
         }
         if !self.log_durable_through(replicated.applied) {
-            // Retry the rows in the next pass. The garbage collection still runs in this one.
-            staged.collect_garbage = false;
+            // Retry the rows in the next pass.
             self.restage(staged);
             return;
         }
@@ -346,7 +345,6 @@ impl Writer {
         // Deduplicate, so that the keys do not pile up while the disk keeps failing.
         let keys = sort_and_dedup(older.keys);
         let mut staged = self.shared.staged.lock();
-        staged.collect_garbage |= older.collect_garbage;
         if staged.replace {
             // A snapshot was installed meanwhile, so the older changes are obsolete.
             return;

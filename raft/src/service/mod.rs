@@ -98,9 +98,12 @@ impl RaftService for Service {
         });
 
         let quorum = self.handle.inner.quorum.clone();
+        // A follower that lacks disk space ends the call, and the leader retries with a backoff.
+        let space = self.handle.inner.space.clone();
         let requests = futures::stream::once(async { first })
             .chain(rest)
-            .inspect(move |request| quorum.record_leader_contact(request.vote.leader_id.term));
+            .inspect(move |request| quorum.record_leader_contact(request.vote.leader_id.term))
+            .take_while(move |request| std::future::ready(space.admit_entries(request)));
         let results = self.handle.inner.raft.stream_append(requests).map(|result| match result {
             Ok(Ok(matched)) => {
                 hodei_state::failpoint!("replicate::before-answer");

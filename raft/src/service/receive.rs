@@ -13,8 +13,11 @@ use std::{
 
 use bytes::Bytes;
 use hodei_proto::v1::RaftMessage;
-use openraft::alias::SnapshotOf;
-use tonic::{Status, Streaming};
+use openraft::{
+    alias::SnapshotOf,
+    raft::{AppendEntriesRequest, AppendError},
+};
+use tonic::{Code, Status, Streaming};
 
 use crate::{
     codec,
@@ -22,7 +25,7 @@ use crate::{
     machine::{PayloadDigest, PayloadPins, SnapshotFile, SyncingWriter, digest_of, hex},
     network::wire::{OffsetRequestV1, OffsetResponseV1, SnapshotIdV1, SnapshotPartV1, SnapshotResponseV1},
     os,
-    types::{TypeConfig, Vote},
+    types::{LogId, TypeConfig, Vote},
 };
 
 /// Timeout for the next chunk from the sender.
@@ -66,7 +69,15 @@ pub(super) async fn snapshot(
     let pins = Arc::new(PayloadPins::new(handle.inner.replica.clone(), token));
     let path = partial_path(handle, &id);
     let receiver = Receiver::open(handle, path.clone(), &id).await?;
-    let receiver = receive_parts(receiver, &mut parts, &pins).await?;
+    let receiver = match receive_parts(receiver, &mut parts, &pins).await {
+        Err(status) if status.code() == Code::ResourceExhausted => {
+            // The payloads do not fit. Remove those that have arrived, or they would keep a smaller snapshot out.
+            drop(pins);
+            handle.inner.write_behind.stage().collect_garbage();
+            return Err(status);
+        }
+        received => received?,
+    };
 
     // A payload that we reported as present may have been collected since, so pin all payloads and check again. If one
     // is gone, reject the snapshot, and the leader retries. A failure during the installation would stop this node.
@@ -82,6 +93,10 @@ pub(super) async fn snapshot(
     })
     .await?;
 
+    if let Some(last) = meta.last_log_id {
+        truncate_overtaken_entries(handle, vote.into(), last).await;
+    }
+
     hodei_state::failpoint!("snapshot::before-install");
     let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: file };
     let installed = handle.inner.raft.install_full_snapshot(Vote::from(vote), snapshot).await;
@@ -91,6 +106,19 @@ pub(super) async fn snapshot(
     // local state, and no later transfer would resume it.
     let _ = os::blocking(move || std::fs::remove_file(&path)).await;
     Ok(SnapshotResponseV1 { vote: response.vote.into() })
+}
+
+/// Removes the entries of a later term from a log that ends before the `snapshot`. They were never committed, and
+/// openraft expects a snapshot to be newer than the log that it replaces. It truncates only for a conflicting append,
+/// so this sends it one for each such entry.
+async fn truncate_overtaken_entries(handle: &Handle, vote: Vote, snapshot: LogId) {
+    while let Some(last) = handle.inner.log.overtaken_entry(snapshot) {
+        let prev_log_id = Some(LogId { index: last.index, ..snapshot });
+        let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+        if !matches!(handle.inner.raft.append_entries(request).await, Ok(Err(AppendError::Conflict { .. }))) {
+            return;
+        }
+    }
 }
 
 /// Writes the chunks of the snapshot and of its payloads until the stream ends.
@@ -223,6 +251,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
     match os::blocking(work).await {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => Err(Status::data_loss(error.to_string())),
+        Ok(Err(error)) if os::is_disk_full(&error) => Err(Status::resource_exhausted(error.to_string())),
         Ok(Err(error)) => Err(Status::internal(error.to_string())),
         Err(_) => Err(Status::internal("a thread panicked")),
     }

@@ -191,6 +191,11 @@ impl<F: Fs> Wal<F> {
         self.index.lock().entry(index).map(|entry| entry.term)
     }
 
+    /// The LSN of the entry at `index`, if the log has that entry.
+    pub fn lsn_of(&self, index: u64) -> Option<Lsn> {
+        self.index.lock().entry(index).map(|entry| entry.lsn)
+    }
+
     /// Bytes that the log's entries take in the segments.
     pub fn bytes(&self) -> u64 {
         self.index.lock().bytes

@@ -136,6 +136,10 @@ impl Snapshots {
         self.current.lock().as_ref().and_then(|(meta, _)| meta.last_log_id)
     }
 
+    pub(crate) fn current_len(&self) -> u64 {
+        self.current.lock().as_ref().map_or(0, |(_, file)| file.len)
+    }
+
     /// Forgets an unusable snapshot. Its file is removed when a new snapshot replaces it.
     pub(crate) fn discard(&self) {
         *self.current.lock() = None;
