@@ -16,5 +16,5 @@ pub fn print_failure(failure: &Failure, format: Format) {
         let Failure { code, message, field, .. } = failure.clone();
         return output::note(json::value(json::Error { code, message, field }));
     }
-    output::note(format_args!("error: {failure}"));
+    output::note_lines(format_args!("error: {failure}"));
 }

@@ -161,8 +161,14 @@ pub fn clear_status() {
     }
 }
 
-/// Prints a diagnostic message on stderr.
+/// Prints a diagnostic message on stderr, as one line. Its line breaks are escaped, because they come from users' text,
+/// and could forge another message.
 pub fn note(text: impl std::fmt::Display) {
+    note_lines(one_line(&text.to_string()));
+}
+
+/// Like [`note`], for a message that is laid out in several lines.
+pub fn note_lines(text: impl std::fmt::Display) {
     clear_status();
     // A failure to write to stderr cannot be reported anywhere.
     let _ = writeln!(io::stderr().lock(), "{}", escape::lines(&text.to_string()));

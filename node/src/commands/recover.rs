@@ -65,7 +65,7 @@ impl Args {
             )));
         }
 
-        output::note(summary(&identity, &salvaged, &others));
+        output::note_lines(summary(&identity, &salvaged, &others));
         compare_with_backup(&node, &identity, salvaged.state()).await;
         if !self.accept_data_loss {
             return Err(Failure::bad_input(

@@ -101,7 +101,7 @@ impl Args {
             )));
         }
 
-        output::note(format_args!("{source}\n{}", summary(&opened)));
+        output::note_lines(format_args!("{source}\n{}", summary(&opened)));
         let address = node.advertised_address(&[], Duration::ZERO).await?;
         let is_old_address = opened.manifest.members.iter().any(|member| member.address.eq_ignore_ascii_case(&address));
         if !is_old_address && !self.as_copy {
@@ -129,7 +129,7 @@ fn print_steps_for_copy(node: &Node, identity: &Identity, address: &str) {
     let listen = if is_numeric { address.to_owned() } else { format!("0.0.0.0:{port}") };
 
     let dir = node.dir.path().display();
-    output::note(format_args!(
+    output::note_lines(format_args!(
         "cluster {} is a copy. Start it with `hodei-node run --data-dir {dir} --listen {listen} --http off`.\n\
          commands need HODEI_SERVER={address} HODEI_IDENTITY={dir}/admin",
         identity.cluster_id
@@ -137,7 +137,7 @@ fn print_steps_for_copy(node: &Node, identity: &Identity, address: &str) {
 }
 
 fn print_next_steps(node: &Node, identity: &Identity, address: &str) {
-    output::note(format_args!(
+    output::note_lines(format_args!(
         "node {} at {address} is the only member now. Start it with `hodei-node run`, and let the other machines join \
          again with empty data directories.\nPending jobs are held: `hodei-node job release --restored` starts them.\n\
          Schedules do not catch up on the time since the backup: `hodei-node schedule list` shows missed runs.\n\

@@ -153,3 +153,17 @@ async fn a_request_id_covers_the_tries_of_one_change() {
     let (_, refused) = admin.ask("POST /api/v1/schedules/nightly/run", &with_id, json!({})).await;
     assert_eq!(refused["details"]["field"], "at_ms");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_prints_the_reason_of_a_mark_on_one_line() {
+    let admin = Admin { started: start() };
+    let file = admin.started.root.path().join("release.yaml");
+    std::fs::write(&file, "name: release\njobs: {approval: {run: make, hold: true}}").unwrap();
+    admin.ok(&format!("pipeline submit -f {}", file.display()));
+    admin.ok("job mark approval --failed --reason 'no\nhodei: forged'");
+
+    for line in ["pipeline wait release", "job logs approval"] {
+        let stderr = String::from_utf8(admin.run(line).stderr).unwrap();
+        assert!(stderr.contains(r"no\nhodei: forged"), "{line}: {stderr}");
+    }
+}

@@ -142,7 +142,7 @@ impl Children {
                 if self.node_count() < majority {
                     return failure;
                 }
-                output::note(format_args!("{failure}\nThe other processes keep running."));
+                output::note_lines(format_args!("{failure}\nThe other processes keep running."));
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -34,10 +34,12 @@ impl Output for ProviderAndWorkers {
             format!("{:<12}{}", "state", provider.state),
         ];
         lines.extend(provider.node_id.map(|node| format!("{:<12}{node}", "node")));
-        lines.extend(provider.settings.iter().map(|(key, value)| format!("{:<12}{key}={value}", "setting")));
+        lines.extend(
+            provider.settings.iter().map(|(key, value)| output::field(12, "setting", &format!("{key}={value}"))),
+        );
         lines.extend(capabilities_text(&self.capabilities).lines().map(str::to_owned));
         if let Some(error) = &provider.trouble {
-            lines.push(format!("{:<12}{}: {}", "trouble", error.failure, error.message));
+            lines.push(output::field(12, "trouble", &format!("{}: {}", error.failure, error.message)));
             lines.extend(
                 error.next_try_at.as_ref().map(|at| format!("{:<12}{}", "next try", output::shown_time(Some(at)))),
             );

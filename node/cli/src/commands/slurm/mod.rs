@@ -99,7 +99,7 @@ fn report(name: &str, failure: &Failure) -> u8 {
     if failure.exit == code::UNREACHABLE {
         output::note(format_args!("{}", outage_line(name)));
     }
-    output::note(format_args!("{name}: error: {failure}"));
+    output::note_lines(format_args!("{name}: error: {failure}"));
     code::FAILURE
 }
 

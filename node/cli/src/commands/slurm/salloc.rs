@@ -143,6 +143,7 @@ async fn allocate(client: &Client, job: OwnJob, number: u32) -> CommandResult {
     let Some(job) = job.leave_when_started(client, &format!("job {number}")).await? else { return Ok(CANCELLED) };
     if has_ended(&job) {
         let reason = end_note(job.reason.as_ref()).unwrap_or_else(|| format!("see `hodei-node job logs {number}`"));
+        let reason = output::one_line(&reason);
         return Err(Failure::other(format!("Job allocation {number} has been revoked: {reason}")));
     }
     output::note(format_args!("{GRANTED} {number}"));

@@ -109,7 +109,7 @@ impl Args {
         output::print(global.output, &created)?;
         // The instructions contain the token. Omit them in the formats for scripts, whose stderr often goes to a log.
         if global.output == Format::Table {
-            output::note(instructions(created.token.role, &addresses(&client).await, &created.token.reveal()));
+            output::note_lines(instructions(created.token.role, &addresses(&client).await, &created.token.reveal()));
         }
         output::warn(&created.warnings);
         Ok(0)
