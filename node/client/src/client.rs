@@ -44,7 +44,7 @@ use tonic::{Code, Response, Status, metadata::MetadataMap, transport::Channel};
 
 use self::{
     call::{AnyCall, AnyResponse, Reply, erased, typed, unary},
-    unsafe_writes::UNSAFE_WRITES,
+    unsafe_writes::{PINNED_WRITES, UNSAFE_WRITES},
 };
 use crate::{
     failure::Failure,
@@ -108,6 +108,8 @@ enum RequestKind {
     Write,
     /// A write that the cluster recognizes as repeated only for a limited time.
     UnsafeWrite,
+    /// A repeatable write whose name the cluster pins only for a limited time.
+    PinnedWrite,
     WriteOnce,
 }
 
@@ -239,7 +241,11 @@ impl Client {
     /// # Errors
     /// A definite refusal, not done within the request timeout (exit code 69), or outcome unknown (exit code 75).
     pub fn write<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
-        let kind = if UNSAFE_WRITES.contains(&R::PATH) { RequestKind::UnsafeWrite } else { RequestKind::Write };
+        let kind = match R::PATH {
+            path if UNSAFE_WRITES.contains(&path) => RequestKind::UnsafeWrite,
+            path if PINNED_WRITES.contains(&path) => RequestKind::PinnedWrite,
+            _ => RequestKind::Write,
+        };
         typed(self.call(kind, self.request_timeout, unary(request)))
     }
 
@@ -352,7 +358,7 @@ impl Client {
                     if sent && kind == RequestKind::WriteOnce {
                         return Err(failures.failure(kind));
                     }
-                    if sent && kind == RequestKind::UnsafeWrite {
+                    if sent && matches!(kind, RequestKind::UnsafeWrite | RequestKind::PinnedWrite) {
                         deadline = deadline.min(started + Duration::from_millis(REPEAT_PERIOD_MS));
                     }
                 }

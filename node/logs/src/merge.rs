@@ -256,7 +256,12 @@ impl LogQueue {
             }
 
             tokio::select! {
-                Some((wanted, event)) = open.next() => send(events, &wanted, event).await?,
+                // The end of the last log yields `None`, which must wake this loop too.
+                next = open.next(), if !open.is_empty() => {
+                    if let Some((wanted, event)) = next {
+                        send(events, &wanted, event).await?;
+                    }
+                }
                 Some(()) = changes.next() => {
                     // The more jobs wait, the longer it takes to check all of them.
                     let waiting_jobs = u32::try_from(changes.len()).unwrap_or(u32::MAX);

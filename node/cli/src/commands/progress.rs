@@ -5,12 +5,20 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::output;
 
 const TTY_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Pauses between two polls for an end that no stream reports. The pause is a tenth of the time since `started`, so
+/// that a short wait ends promptly, and a long one sends few requests.
+pub async fn poll_delay(started: Instant) {
+    sleep((started.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+}
 
 /// Periodically calls `poll_status` and shows the status that it returns, if any. Never returns.
 pub async fn show<Fut>(poll_status: impl Fn() -> Fut) -> !

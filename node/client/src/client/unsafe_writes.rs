@@ -1,8 +1,11 @@
-//! The requests that lead to an unsafe command ([`hodei_state::request`]).
+//! The requests that are safe to repeat only for a limited time ([`hodei_state::request`]).
 
 use hodei_proto::{Rpc as _, v1};
 
-/// The paths of their RPCs.
+/// The RPCs that only a pinned name keeps from acting on a newer object.
+pub const PINNED_WRITES: &[&str] = &[v1::CancelJobRequest::PATH, v1::CancelPipelineRequest::PATH];
+
+/// The RPCs that lead to an unsafe command.
 pub const UNSAFE_WRITES: &[&str] = &[
     v1::AddCaRequest::PATH,
     v1::AssignJobRequest::PATH,

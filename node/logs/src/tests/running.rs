@@ -1,6 +1,7 @@
 //! What readers of an attempt that goes on see while its copies, or who has them, fail and come back.
 
 use super::*;
+use crate::merge;
 
 /// Node 1 is the gateway and has one line; node 2 has nothing.
 async fn with_a_line_on_node_1() -> (Nodes, [Hub; 2], AttemptRef) {
@@ -339,4 +340,22 @@ async fn a_slow_subscriber_slows_nobody() {
     }
     assert_eq!(quick.text(1_000).await.len(), 5_000);
     assert_eq!(slow.text(1_000).await.len(), 5_000);
+}
+
+#[tokio::test]
+async fn a_followed_merge_ends_with_its_last_log() {
+    let (nodes, [gateway, _], attempt) = with_a_line_on_node_1().await;
+    let request = small::merge_request(&[LogKey { job: attempt.job, attempt: attempt.attempt }]);
+    let mut logs = merge::serve(&gateway, merge::Request { follow: true, ..request });
+    let mut next = async || Some(logs.recv().await?.unwrap().event.unwrap().kind.unwrap());
+    assert!(matches!(next().await, Some(Kind::Batch(_))));
+
+    // The paused clock advances only if the merge waits for a timer.
+    nodes.replica.result(attempt, totals(&[lines(1, &["a\n"])]));
+    assert!(matches!(next().await, Some(Kind::AttemptEnd(_))));
+    assert!(matches!(next().await, Some(Kind::JobEnd(_))));
+    tokio::time::pause();
+    let ended_at = Instant::now();
+    assert!(next().await.is_none());
+    assert_eq!(ended_at.elapsed(), Duration::ZERO);
 }

@@ -63,14 +63,15 @@ async fn ended_jobs(nodes: &Nodes, count: u32, hubs: &[&Hub]) -> Vec<LogKey> {
 }
 
 fn merge(hub: &Hub, keys: &[LogKey]) -> mpsc::Receiver<Result<v1::MergedLog, Status>> {
+    merge::serve(hub, merge_request(keys))
+}
+
+pub(super) fn merge_request(keys: &[LogKey]) -> merge::Request {
     let jobs = keys.iter().map(|key| NamedJob { job: key.job, name: String::new() }).collect();
     let future_jobs = None;
     let filter = Filter::default();
     let without_job_ends = false;
-    merge::serve(
-        hub,
-        merge::Request { jobs, follow: false, future_jobs, since_ms: 0, tail: 0, attempt: 0, filter, without_job_ends },
-    )
+    merge::Request { jobs, follow: false, future_jobs, since_ms: 0, tail: 0, attempt: 0, filter, without_job_ends }
 }
 
 /// The numbers that these jobs have printed, sorted. Each log must end as complete.

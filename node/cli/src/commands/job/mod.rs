@@ -3,7 +3,7 @@
 pub mod control;
 pub mod interactive;
 pub mod output;
-mod selection;
+pub mod selection;
 pub mod status;
 pub mod submission;
 

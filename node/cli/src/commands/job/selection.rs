@@ -5,10 +5,11 @@
 
 use std::{
     collections::BTreeSet,
+    future::ready,
     io::{self, Read},
 };
 
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, stream};
 use hodei_api_types::json;
 use hodei_client::bounded;
 use hodei_proto::v1::Identity;
@@ -29,6 +30,11 @@ const MAX_STDIN_BYTES: u64 = 64 << 20;
 /// The line limit of stdin. [`MAX_STDIN_BYTES`] alone does not bound memory well, because a short line takes many
 /// times its length as a `String`.
 const MAX_STDIN_LINES: usize = 2_000_000;
+
+/// Runs requests about many jobs concurrently, and yields their results in the order of the requests.
+pub fn concurrently<F: Future>(requests: impl IntoIterator<Item = F>) -> impl Stream<Item = F::Output> + Unpin {
+    stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS)
+}
 
 /// The jobs that a command line names.
 #[derive(Debug, clap::Args)]
@@ -78,16 +84,12 @@ impl Jobs {
 /// The arguments that are names of jobs, each with its job's owner. A name may refer to another user's job, so a
 /// command that ends jobs asks first ([`confirm`]). Empty if there is no terminal to ask on.
 pub async fn owners_to_confirm(client: &Client, texts: &[String]) -> Vec<(String, Option<Identity>)> {
-    let mut owners = Vec::new();
-    for text in texts.iter().filter(|text| *text != "-" && confirm::can_prompt()) {
+    let lookups = texts.iter().filter(|text| *text != "-" && confirm::can_prompt()).map(async |text| {
         // Ignore a failed lookup: the command's own request reports an unknown job.
-        if let Ok(job) = get(client, text, false).await
-            && job.name == *text
-        {
-            owners.push((job.name, job.submitted_by));
-        }
-    }
-    owners
+        let job = get(client, text, false).await.ok().filter(|job| job.name == *text)?;
+        Some((job.name, job.submitted_by))
+    });
+    concurrently(lookups).filter_map(ready).collect().await
 }
 
 fn read_ids(stdin: impl Read) -> Result<String, Failure> {
@@ -104,7 +106,7 @@ fn read_ids(stdin: impl Read) -> Result<String, Failure> {
 /// from `job tasks --output quiet`, and a number of four digits can match the end of an unrelated job's id by accident.
 async fn reject_task_numbers(client: &Client, numbers: &[String]) -> Result<(), Failure> {
     let find = async |number| (number, get(client, number, false).await);
-    let mut found = stream::iter(numbers.iter().map(String::as_str)).map(find).buffered(MAX_CONCURRENT_REQUESTS);
+    let mut found = concurrently(numbers.iter().map(String::as_str).map(find));
 
     while let Some((number, job)) = found.next().await {
         match job {
@@ -143,7 +145,7 @@ impl JobSelection {
     where
         Fut: Future<Output = Result<String, Failure>>,
     {
-        let mut found = stream::iter(self.texts).map(find).buffered(MAX_CONCURRENT_REQUESTS);
+        let mut found = concurrently(self.texts.into_iter().map(find));
         let mut texts = Vec::new();
         let mut seen = BTreeSet::new();
         while let Some(id) = found.next().await {

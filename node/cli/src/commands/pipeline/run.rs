@@ -3,9 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use futures::future::join_all;
 use hodei_api_types::{
     convert::notifications,
     json::{self, StartedPipeline},
@@ -17,6 +18,7 @@ use hodei_proto::v1::{
 };
 use hodei_providers::check_image;
 use serde::Serialize;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{
@@ -36,6 +38,7 @@ use crate::{
                 failed_tasks,
                 get::get,
                 show::{is_skipped, reason_text},
+                wait::{MAX_WATCHED_JOBS, watch},
             },
             submission::{
                 file::{check_pipeline_level, read_text, rejection},
@@ -66,8 +69,6 @@ const MAX_NAMED_FAILURES: usize = 20;
 const PAGE_SIZE: u32 = 1_000;
 /// How long a pipeline may be blocked by its concurrency limits before the user is told so.
 const ADMISSION_DELAY: Duration = Duration::from_millis(300);
-/// The longest interval between checks for a pipeline's end. The interval starts shorter and grows.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The file or the template of a pipeline, with its parameters.
 #[derive(Debug, clap::Args)]
@@ -401,7 +402,7 @@ async fn follow_output(client: &Client, id: &str, jobs: u32) -> Result<(), Failu
 /// Waits for the end of a pipeline, also while the cluster cannot be reached. Returns its id.
 pub(super) async fn wait_for_end(client: &Client, pipeline: &str) -> Result<String, Failure> {
     let mut pipeline = pipeline.to_owned();
-    let started = Instant::now();
+    let mut polling_since = Instant::now();
     loop {
         match get_summary(client, &pipeline).await.map(|current| current.pipeline.unwrap_or_default()) {
             Ok(current)
@@ -410,13 +411,30 @@ pub(super) async fn wait_for_end(client: &Client, pipeline: &str) -> Result<Stri
             {
                 return Ok(current.id);
             }
-            // Continue by id, because the name may soon resolve to a newer pipeline.
-            Ok(current) => pipeline = current.id,
+            Ok(current) => {
+                // Continue by id, because the name may soon resolve to a newer pipeline.
+                pipeline = current.id;
+
+                // Once one stream covers all unfinished jobs, their ends replace the polls.
+                let unfinished = current.jobs.saturating_sub(current.jobs_ended) as usize;
+                if (1..=MAX_WATCHED_JOBS).contains(&unfinished) && wait_for_jobs(client, &pipeline).await {
+                    polling_since = Instant::now();
+                    continue;
+                }
+            }
             Err(failure) if failure.exit != code::UNREACHABLE => return Err(failure),
             Err(_) => {}
         }
-        tokio::time::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL / 20, POLL_INTERVAL)).await;
+        progress::poll_delay(polling_since).await;
     }
+}
+
+/// Waits for the unfinished jobs of a pipeline. Returns false if there were none, or if a request has failed.
+async fn wait_for_jobs(client: &Client, pipeline: &str) -> bool {
+    let jobs = all_jobs(client, pipeline).await.unwrap_or_default();
+    let unfinished: BTreeSet<_> =
+        jobs.into_iter().filter(|job| !ending::is_final_state(job.state())).map(|job| job.id).collect();
+    !unfinished.is_empty() && watch(client, unfinished, drop).await.is_ok()
 }
 
 /// The job of a pipeline that failed first. Ignores skipped jobs and allowed failures.
@@ -462,14 +480,19 @@ fn result_counts_text(jobs: &[PipelineJob]) -> String {
 
 /// Names the first failed jobs on stderr, each with its reason and its failed tasks.
 async fn report_failures(client: &Client, failed: &[&PipelineJob]) {
-    for job in failed.iter().take(MAX_NAMED_FAILURES) {
+    let notes = failed.iter().take(MAX_NAMED_FAILURES).map(async |job| {
         // Ignore errors: the pipeline has ended, so an outage must not change the exit code.
         let details = get(client, &job.id, false).await.unwrap_or_default();
-        failed_tasks::report(client, &details, Some(job.name.as_str())).await;
+        let mut notes = failed_tasks::notes(client, &details, Some(job.name.as_str())).await;
 
         let reason = details.reason.as_ref().or(job.reason.as_ref());
         let reason = reason.map_or_else(|| "did not succeed".to_owned(), reason_text);
-        output::note(format_args!("hodei: job {}: {reason}", job.name));
+        notes.push(format!("hodei: job {}: {reason}", job.name));
+        notes
+    });
+
+    for note in join_all(notes).await.concat() {
+        output::note(note);
     }
     if failed.len() > MAX_NAMED_FAILURES {
         output::note(format_args!("hodei: further jobs without success: {}", failed.len() - MAX_NAMED_FAILURES));

@@ -16,20 +16,19 @@ use hodei_client::{
     listing::BundleList,
 };
 use hodei_proto::v1::{JobSpec, PlacedBundle};
-use tokio::time::sleep;
+use tokio::time::Instant;
 
 use super::{FileSet, Owner, bar::Bar, blocking, describe, files_text};
 use crate::{
     client::Client,
     commands::{
         job::status::{ending::CANCELLED, show::shell_word},
+        progress,
         signals::Signals,
     },
     exit::{CommandResult, Failure},
     output::{self, Format},
 };
-
-const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The `--fetch` flag of commands that wait for a job or a pipeline.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -182,8 +181,10 @@ async fn list_when_stopped(client: &Client, owner: &Owner, set: FileSet) -> Resu
     if list.stopping {
         output::note(format_args!("hodei: waiting for {owner} to stop and return its files"));
     }
+
+    let started = Instant::now();
     while list.stopping {
-        sleep(STOP_POLL_INTERVAL).await;
+        progress::poll_delay(started).await;
         list = client.list_bundles(owner.selector(set)).await?;
     }
     Ok(list)

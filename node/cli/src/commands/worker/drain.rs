@@ -10,20 +10,19 @@ use hodei_state::{
     gpus::GPUS_LEVEL,
     maintenance::{MAINTENANCE_LEVEL, REPAIR_LEVEL},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{gpus, selection::Selection};
 use crate::{
     Global,
     client::Client,
-    commands::{feature_level, job::submission::options::time_or_delay},
+    commands::{feature_level, job::submission::options::time_or_delay, progress},
     duration,
     exit::{CommandResult, Failure, code},
     output,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a worker to deliver its jobs' remaining output, once the drain's deadline has passed or the
 /// worker has disconnected.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -152,7 +151,7 @@ async fn wait(client: &Client, id: &str, started: Instant, deadline: Option<Dura
             output::note(format_args!("hodei: {status}"));
             last_status = status;
         }
-        sleep(POLL_INTERVAL).await;
+        progress::poll_delay(started).await;
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
             job_help, selector,
             status::{
                 ending::{exit_code, has_ended},
-                get::{get, get_with_retries, is_unstarted_task},
+                get::{get, get_all, get_with_retries, is_unstarted_task},
                 show,
             },
             task_of,
@@ -169,10 +169,7 @@ impl Args {
 
     /// Shows output through the merged stream, which supports several jobs, filters and timestamps.
     async fn show_merged(&self, client: &Client, is_json: bool) -> CommandResult {
-        let mut jobs = Vec::new();
-        for named in &self.jobs {
-            jobs.push(get(client, &task_of(named, self.task), false).await?);
-        }
+        let jobs = get_all(client, self.jobs.iter().map(|named| task_of(named, self.task))).await?;
 
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         let wanted = MergeLogsRequest {
@@ -220,10 +217,7 @@ impl Args {
 
     /// The exit code of the job that failed first, among `jobs` and those of `--pipeline`. 0 if none has failed.
     async fn first_failure_code(&self, client: &Client, jobs: &[Job]) -> CommandResult {
-        let mut ended = Vec::new();
-        for job in jobs {
-            ended.push(get(client, &job.id, false).await?);
-        }
+        let mut ended = get_all(client, jobs.iter().map(|job| &job.id)).await?;
         if let Some(pipeline) = &self.pipeline {
             ended.extend(run::first_failure(client, pipeline).await?);
         }

@@ -1,12 +1,13 @@
 //! Names the unfinished dependencies of a pending job.
 
+use futures::StreamExt as _;
 use hodei_proto::v1::{GetPipelineRequest, Job, PipelineJob};
 
 use super::{
     ending::{has_ended, is_final_state},
     get::get,
 };
-use crate::{client::Client, output};
+use crate::{client::Client, commands::job::selection::concurrently, output};
 
 const MAX_NAMED: usize = 5;
 /// Each dependency outside of a pipeline file takes one request.
@@ -21,8 +22,9 @@ pub async fn unfinished_text(client: &Client, job: &Job, stale: bool) -> Option<
 
     let mut names = Vec::new();
     let ids = job.spec.as_ref().map_or_default(|spec| spec.depends_on.as_slice());
-    for id in ids.iter().take(MAX_REQUESTS) {
-        if let Ok(upstream) = get(client, id, stale).await
+    let mut answers = concurrently(ids.iter().take(MAX_REQUESTS).map(|id| get(client, id, stale)));
+    while let Some(answer) = answers.next().await {
+        if let Ok(upstream) = answer
             && !has_ended(&upstream)
         {
             names.push(output::label(&upstream.name, &upstream.id));

@@ -1,22 +1,29 @@
 //! `job get`.
 
-use std::time::Duration;
+use std::{sync::Once, time::Duration};
 
+use futures::TryStreamExt as _;
 use hodei_proto::v1::{GetJobRequest, Job};
 use serde::Serialize;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{dependencies, ending::has_ended, history, show::JobDetails};
 use crate::{
     Global,
     client::Client,
-    commands::job::{output::service, selection::Jobs, selector},
+    commands::{
+        job::{
+            output::service,
+            selection::{Jobs, concurrently},
+            selector,
+        },
+        progress,
+    },
     exit::{CommandResult, Failure, code},
     output::{self, Format, Output},
 };
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-const TASK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Show the details of jobs.
 #[derive(Debug, clap::Args)]
@@ -88,6 +95,11 @@ pub async fn get(client: &Client, text: &str, stale: bool) -> Result<Job, Failur
     read(client, &GetJobRequest { job: selector(text), stale, ..Default::default() }).await
 }
 
+/// Fetches the jobs that `texts` name, in their order.
+pub async fn get_all(client: &Client, texts: impl IntoIterator<Item: AsRef<str>>) -> Result<Vec<Job>, Failure> {
+    concurrently(texts.into_iter().map(async |text| get(client, text.as_ref(), false).await)).try_collect().await
+}
+
 async fn read(client: &Client, message: &GetJobRequest) -> Result<Job, Failure> {
     let answer = client.read(message).await?;
     answer.job.ok_or_else(|| Failure::other("invalid response from the node"))
@@ -101,20 +113,18 @@ pub fn is_unstarted_task(job: &Job) -> bool {
 /// Like [`get`], but retries through an outage, and waits until an array task has a job of its own. For commands
 /// that wait for the job anyway.
 pub async fn get_with_retries(client: &Client, text: &str) -> Result<Job, Failure> {
+    static OUTAGE_NOTE: Once = Once::new();
     let mut text = text.to_owned();
-    let mut has_warned = false;
+    let started = Instant::now();
 
     loop {
         match get(client, &text, false).await {
             Ok(task) if is_unstarted_task(&task) && !has_ended(&task) => {
                 text = task.id;
-                sleep(TASK_POLL_INTERVAL).await;
+                progress::poll_delay(started).await;
             }
             Err(failure) if failure.exit == code::UNREACHABLE => {
-                if !has_warned {
-                    has_warned = true;
-                    output::note(format_args!("hodei: {failure}; trying again"));
-                }
+                OUTAGE_NOTE.call_once(|| output::note(format_args!("hodei: {failure}; trying again")));
                 sleep(RETRY_DELAY).await;
             }
             answer => return answer,

@@ -1,7 +1,11 @@
 //! `job wait`.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use hodei_api_types::error;
 use hodei_client::resuming::{ResumingStream, StreamItem};
 use hodei_proto::v1::{Job, WatchJobsRequest};
@@ -17,7 +21,12 @@ use crate::{
     Global,
     client::Client,
     commands::{
-        job::{output::restarts::Restarts, selection::Jobs, selector, submission::array},
+        job::{
+            output::restarts::Restarts,
+            selection::{Jobs, concurrently},
+            selector,
+            submission::array,
+        },
         progress,
         transfer::{
             Owner,
@@ -30,7 +39,7 @@ use crate::{
 
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum number of jobs in one watch request. Further jobs are watched afterwards.
-const MAX_WATCHED_JOBS: usize = 1_000;
+pub const MAX_WATCHED_JOBS: usize = 1_000;
 
 /// Wait until jobs have ended; exit with the first exit code that is not zero, in the order given.
 #[derive(Debug, clap::Args)]
@@ -64,9 +73,13 @@ impl Args {
         let first = Owner::Job(ended.first().map_or_default(|job| job.id.clone()));
         let ended = JobList(ended);
         output::print(global.output, &ended)?;
-        for job in &ended.0 {
+
+        let notes = concurrently(ended.0.iter().map(async |job| {
             let name = (ended.0.len() > 1).then(|| output::label(&job.name, &job.id));
-            failed_tasks::report(&client, job, name.as_deref()).await;
+            failed_tasks::notes(&client, job, name.as_deref()).await
+        }));
+        for note in notes.concat().await {
+            output::note(note);
         }
 
         self.fetch.download_after_exit(&client, &first, exit, global.output).await
@@ -93,10 +106,7 @@ async fn wait_at_most(
 }
 
 async fn wait(client: &Client, selectors: &[String], fetch: &Fetch) -> Result<Vec<Job>, Failure> {
-    let mut jobs = Vec::with_capacity(selectors.len());
-    for text in selectors {
-        jobs.push(get_with_retries(client, text).await?);
-    }
+    let jobs: Vec<_> = concurrently(selectors.iter().map(|text| get_with_retries(client, text))).try_collect().await?;
 
     if let Some(private) = jobs.iter().find_map(private_text).filter(|_| fetch.directory().is_some()) {
         return Err(Failure::new(
@@ -107,11 +117,10 @@ async fn wait(client: &Client, selectors: &[String], fetch: &Fetch) -> Result<Ve
     }
     fetch.check(jobs.iter().flat_map(|job| &job.spec).any(has_outputs))?;
 
-    let has_tasks = jobs.iter().any(|job| job.array.is_some());
-    let ids: Vec<_> = jobs.iter().map(|job| job.id.clone()).collect();
+    let arrays: Vec<_> = jobs.iter().filter(|job| job.array.is_some()).map(|job| job.id.clone()).collect();
     let ended = tokio::select! {
         ended = wait_until_ended(client, jobs) => ended,
-        never = progress::show(|| array::progress(client, &ids)), if has_tasks => match never {},
+        never = progress::show(|| array::progress(client, &arrays)), if !arrays.is_empty() => match never {},
     };
     output::clear_status();
     ended
@@ -124,22 +133,41 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
     let mut ended: BTreeMap<String, Job> = BTreeMap::new();
     ended.extend(jobs.into_iter().filter(has_ended).map(|job| (job.id.clone(), job)));
 
-    // Each round watches a batch of unfinished jobs, until they have ended or the stream breaks.
+    let unfinished = ids.iter().filter(|id| !ended.contains_key(*id)).cloned().collect();
+    watch(client, unfinished, |job| {
+        for note in restarts.notes(&job) {
+            output::note(format_args!("hodei: job {}: {note}", output::label(&job.name, &job.id)));
+        }
+        if has_ended(&job) {
+            ended.insert(job.id.clone(), job);
+        }
+    })
+    .await?;
+
+    Ok(ids.iter().filter_map(|id| ended.get(id).cloned()).collect())
+}
+
+/// Passes each change of the jobs with these ids to `on_change`, until all have ended. Outlasts outages of the cluster.
+pub async fn watch(
+    client: &Client,
+    mut unfinished: BTreeSet<String>,
+    mut on_change: impl FnMut(Job),
+) -> Result<(), Failure> {
     let outlasts_outages = true;
     let mut stream = ResumingStream::new(client, outlasts_outages, output::note_reconnect);
-    while ids.iter().any(|id| !ended.contains_key(id)) {
-        let unfinished = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS);
-        let request = WatchJobsRequest { jobs: unfinished.filter_map(|id| selector(id)).collect() };
+
+    // Each round watches a batch of unfinished jobs, until they have ended or the stream breaks.
+    while !unfinished.is_empty() {
+        let batch = unfinished.iter().take(MAX_WATCHED_JOBS);
+        let request = WatchJobsRequest { jobs: batch.filter_map(|id| selector(id)).collect() };
         loop {
             match stream.next(|| request.clone()).await? {
                 StreamItem::Message(answer) => {
                     let Some(job) = answer.job else { continue };
-                    for note in restarts.notes(&job) {
-                        output::note(format_args!("hodei: job {}: {note}", output::label(&job.name, &job.id)));
-                    }
                     if has_ended(&job) {
-                        ended.insert(job.id.clone(), job);
+                        unfinished.remove(&job.id);
                     }
+                    on_change(job);
                 }
                 StreamItem::End => {
                     stream.mark_recovered();
@@ -157,6 +185,5 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
             }
         }
     }
-
-    Ok(ids.iter().filter_map(|id| ended.get(id).cloned()).collect())
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::{io::ErrorKind, path::Path};
 
+use futures::StreamExt as _;
 use hodei_api_types::jobfile::{Ids, encoding};
 use hodei_client::bounded;
 use hodei_proto::v1::{AddEntriesRequest, ArrayStatus, EntriesToCome, JobSpec};
@@ -13,6 +14,7 @@ use crate::{
     commands::{
         job::{
             output::merged::MergedLogs,
+            selection::concurrently,
             selector,
             status::{get::get, wait::wait_until_ended},
         },
@@ -136,8 +138,9 @@ pub fn counts(array: &ArrayStatus) -> JobCounts {
 /// Describes the combined progress of arrays. Returns `None` if the cluster does not answer, or no job has tasks.
 pub async fn progress(client: &Client, jobs: &[String]) -> Option<String> {
     let mut total = JobCounts::default();
-    for job in jobs {
-        if let Some(array) = get(client, job, true).await.ok()?.array {
+    let mut answers = concurrently(jobs.iter().map(|job| get(client, job, true)));
+    while let Some(job) = answers.next().await {
+        if let Some(array) = job.ok()?.array {
             let JobCounts { total: all, ended, running, failed, cancelled, .. } = counts(&array);
             total.total += all;
             total.ended += ended;

@@ -297,7 +297,9 @@ async fn follow_array(client: &Client, id: &str, is_gang: bool, notes: Notes) ->
     };
 
     if lists_failures(&job, notes) {
-        failed_tasks::report(client, &job, None).await;
+        for note in failed_tasks::notes(client, &job, None).await {
+            output::note(note);
+        }
     }
     Ok(FollowEnd::Ended(Box::new(job)))
 }
@@ -432,12 +434,16 @@ pub async fn run_session(
             Reaction::Cancel => {
                 // After `~.`, the cursor is in the middle of a line, and the user has not pressed Ctrl-C yet.
                 let (newline, again) = if event == Event::Stop { ("\n", "") } else { ("", " again") };
-                output::note(format_args!("{newline}hodei: cancelling the job; press Ctrl-C{again} to stop waiting"));
+                output::note_lines(format_args!(
+                    "{newline}hodei: cancelling the job; press Ctrl-C{again} to stop waiting"
+                ));
                 cancelling.set(cancel(client, job, "interrupted").fuse());
             }
             Reaction::Leave(code) if event == Event::Detach => {
                 let _ = timeout(INPUT_FLUSH_TIMEOUT, link.flush()).await;
-                output::note(format_args!("\nhodei: the job keeps running; `hodei-node job attach {job}` reattaches"));
+                output::note_lines(format_args!(
+                    "\nhodei: the job keeps running; `hodei-node job attach {job}` reattaches"
+                ));
                 return Ok(SessionEnd::early(code));
             }
             Reaction::Leave(code) => return Ok(SessionEnd::early(code)),

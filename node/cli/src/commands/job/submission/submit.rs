@@ -26,7 +26,7 @@ use crate::{
     Global,
     client::Client,
     commands::{
-        job::status::{explain::SchedulingDecision, get::get},
+        job::status::{explain::SchedulingDecision, get::get_all},
         slurm::sbatch::script::ignored_directives_warning,
         transfer::send::print_selections,
     },
@@ -171,8 +171,10 @@ pub async fn submit_quietly(client: &Client, mut message: SubmitJobRequest) -> R
     if let Some(spec) = message.job.as_mut().and_then(|job| job.spec.as_mut()) {
         entries = split_entries(spec);
         // Replace the names of upstream jobs with their ids.
-        for upstream in upstream_jobs(spec).filter(|upstream| upstream.parse::<JobId>().is_err()) {
-            *upstream = get(client, upstream, false).await?.id;
+        let names: Vec<_> = upstream_jobs(spec).filter(|upstream| upstream.parse::<JobId>().is_err()).collect();
+        let found = get_all(client, &names).await?;
+        for (name, job) in names.into_iter().zip(found) {
+            *name = job.id;
         }
     }
 

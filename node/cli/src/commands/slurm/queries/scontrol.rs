@@ -2,6 +2,7 @@
 
 use std::env;
 
+use futures::StreamExt as _;
 use hodei_proto::v1::{HoldJobRequest, JobSelector, ListJobsRequest, StartJobRequest};
 use hodei_slurm::{
     VERSION,
@@ -24,6 +25,7 @@ use super::{
 };
 use crate::{
     Global,
+    commands::job::selection::concurrently,
     exit::{CommandResult, Failure, code},
     output,
 };
@@ -215,7 +217,7 @@ async fn change_hold(global: &Global, words: &[String], action: HoldAction) -> C
     let mut errors: Vec<_> = missing.iter().map(|number| format!("{INVALID_JOB} for job {number}")).collect();
 
     let client = global.client()?;
-    for Target { id, selector, .. } in targets {
+    let mut answers = concurrently(targets.into_iter().map(async |Target { id, selector, .. }| {
         let job = Some(JobSelector { text: selector });
         let answer = match action {
             HoldAction::Hold => client.write(&HoldJobRequest { job }).await.map(drop),
@@ -224,6 +226,10 @@ async fn change_hold(global: &Global, words: &[String], action: HoldAction) -> C
                 client.write(&request).await.map(drop)
             }
         };
+        (id, answer)
+    }));
+
+    while let Some((id, answer)) = answers.next().await {
         match answer {
             Err(failure) if failure.exit == code::UNREACHABLE => return Err(failure),
             Err(failure) => errors.push(format!("job {id}: {failure}")),

@@ -1,5 +1,6 @@
 //! Translates `--dependency` to `depends_on` and `if`. Forms that would mean something else in Hodei are rejected.
 
+use futures::StreamExt as _;
 use hodei_api_types::jobfile::{JobFile, RunIf};
 use hodei_proto::v1::Job;
 use hodei_state::array::PREPARED_TASKS_LEVEL;
@@ -8,9 +9,12 @@ use super::{options::Settings, singleton};
 use crate::{
     Global,
     client::Client,
-    commands::job::status::{
-        ending::has_ended,
-        get::{get, is_unstarted_task},
+    commands::job::{
+        selection::concurrently,
+        status::{
+            ending::has_ended,
+            get::{get, is_unstarted_task},
+        },
     },
     exit::{Failure, code},
 };
@@ -78,8 +82,9 @@ pub async fn resolve(
     let Some(setting) = settings.get("dependency") else { return Ok(()) };
     let (condition, ids) = parse(&setting.value).map_err(|problem| setting.reject(problem))?;
 
-    for id in ids {
-        let job = match get(client, &id, false).await {
+    let mut answers = concurrently(ids.iter().map(async |id| (id, get(client, id, false).await)));
+    while let Some((id, answer)) = answers.next().await {
+        let job = match answer {
             Err(failure) if failure.exit == code::FAILURE => {
                 return Err(setting.reject(&failure).with_code(failure.code));
             }
