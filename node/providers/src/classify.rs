@@ -5,12 +5,11 @@ use crate::FailureKind;
 
 /// Classifies the messages that mean the same on every engine.
 pub(crate) fn classify_common(message: &str) -> Option<FailureKind> {
-    const PATTERNS: [(&str, FailureKind); 14] = [
+    const PATTERNS: [(&str, FailureKind); 13] = [
         ("no space left on device", FailureKind::DiskFull),
         ("disk quota exceeded", FailureKind::DiskFull),
         ("toomanyrequests", FailureKind::Quota),
         ("too many requests", FailureKind::Quota),
-        ("http 429 response", FailureKind::Quota),
         ("address pools", FailureKind::Quota),
         ("could not select device driver", FailureKind::NoGpu),
         ("nvidia-container-cli", FailureKind::NoGpu),
@@ -26,17 +25,10 @@ pub(crate) fn classify_common(message: &str) -> Option<FailureKind> {
     PATTERNS.iter().find(|(pattern, _)| message.contains(pattern)).map(|(_, kind)| *kind)
 }
 
-/// Classifies a failed pull if the image is at fault: it does not exist, or the registry denies access. Returns `None`
-/// for failures of networks, proxies and registries, which are transient.
+/// Classifies a failed pull if the registry has refused it: the image does not exist, access is denied, or the rate
+/// limit is reached. Returns `None` for failures of networks, proxies and registries, which are transient.
 pub(crate) fn classify_pull_error(message: &str) -> Option<FailureKind> {
-    const DENIED: [&str; 6] = [
-        "unauthorized",
-        "authorization failed",
-        "denied",
-        "no basic auth credentials",
-        "403 forbidden",
-        "http 403 response",
-    ];
+    const DENIED: [&str; 4] = ["unauthorized", "authorization failed", "denied", "no basic auth credentials"];
     const MISSING: [&str; 4] =
         ["manifest unknown", "name unknown", "repository name not known", "invalid reference format"];
 
@@ -45,7 +37,12 @@ pub(crate) fn classify_pull_error(message: &str) -> Option<FailureKind> {
     let contains_any = |patterns: &[&str]| patterns.iter().any(|pattern| message.contains(pattern));
     let is_unknown = message.contains("failed to resolve") && message.ends_with("not found");
 
-    if contains_any(&DENIED) {
+    // Engines quote the registry's status, followed by a phrase that the registry chooses.
+    let quotes_status = |status: &str| message.split(' ').any(|word| word == status);
+    if quotes_status("429") {
+        return Some(FailureKind::Quota);
+    }
+    if quotes_status("401") || quotes_status("403") || contains_any(&DENIED) {
         return Some(FailureKind::ImageDenied);
     }
     (contains_any(&MISSING) || is_unknown).then_some(FailureKind::ImageMissing)

@@ -264,6 +264,8 @@ mod tests {
                 "failed to authorize: failed to fetch anonymous token: 503 Service Unavailable",
                 FailureKind::StartTimeout,
             ),
+            ("unexpected status from HEAD request to http://r.example/v2/a: 401 No", FailureKind::ImageDenied),
+            ("unexpected status from HEAD request to http://r.example/v2/a: 429 Wait", FailureKind::Quota),
             ("failed to copy: httpReadSeeker: failed open: 429 Too Many Requests", FailureKind::Quota),
             ("failed to extract layer: write /a: no space left on device", FailureKind::DiskFull),
             ("open /var/lib/docker/tmp: permission denied: x", FailureKind::StartTimeout),

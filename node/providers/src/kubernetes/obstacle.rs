@@ -133,8 +133,8 @@ fn waiting_failure(container: &ContainerStatus, events: &PodEvents) -> Option<(F
         "InvalidImageName" | "ErrImageNeverPull" => (Some(FailureKind::ImageMissing), FailureKind::ImageMissing),
         "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" | "ImageInspectError" => {
             // A registry's rate limit (`Quota`) is not permanent, because the kubelet retries the pull.
-            let common = classify_common(message).filter(|kind| *kind != FailureKind::Quota);
-            (common.or_else(|| classify_pull_error(message)), FailureKind::StartTimeout)
+            let cause = classify_common(message).or_else(|| classify_pull_error(message));
+            (cause.filter(|kind| *kind != FailureKind::Quota), FailureKind::StartTimeout)
         }
         "CreateContainerConfigError" => {
             // The template names a Secret or ConfigMap that does not exist.
