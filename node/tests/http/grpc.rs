@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hodei_client::net::REQUEST_ID_KEY;
 use hodei_proto::v1::{
-    AssignJobRequest, Command, Constraint, GetJobRequest, JobSelector, JobSpec, JobSubmission, QueueJobRequest,
+    self, AssignJobRequest, Command, Constraint, GetJobRequest, JobSelector, JobSpec, JobSubmission, QueueJobRequest,
     ScheduleJobRequest, Shell, StartJobRequest, command::Kind, job_execution_service_client::JobExecutionServiceClient,
+    pipeline_service_client::PipelineServiceClient,
 };
 use hodei_server::operations::{self, Access};
 use hodei_state::ids::Role;
@@ -106,5 +108,110 @@ async fn start_job_and_assign_job_release_a_held_job() {
 
     let refused = client.write(&assign(1)).await.unwrap_err();
     assert!(refused.message.contains("was in the queue before"), "{refused:?}");
+    started.node.abort();
+}
+
+async fn submit_named(client: &Client, number: u8, name: &str) {
+    let mut job = job(number).unwrap();
+    job.spec.as_mut().unwrap().name = name.to_owned();
+    client.write(&job).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_pages_of_jobs_hold_the_whole_list() {
+    let started = start();
+    let client = client(&started);
+    for number in 1..=101 {
+        submit_named(&client, number, "listed").await;
+    }
+
+    for (limit, expected) in [(0, &[100, 1][..]), (50, &[50, 50, 1]), (101, &[101]), (5_000, &[101])] {
+        let mut request = v1::ListJobsRequest { limit, ..Default::default() };
+        let mut ids = BTreeSet::new();
+        let mut sizes = Vec::new();
+        while sizes.is_empty() || !request.page_token.is_empty() {
+            let page = client.read(&request).await.unwrap();
+            sizes.push(page.jobs.len());
+            ids.extend(page.jobs.into_iter().map(|job| job.id));
+            request.page_token = page.next_page_token;
+        }
+        assert_eq!((&sizes[..], ids.len()), (expected, 101), "limit {limit}");
+    }
+    started.node.abort();
+}
+
+/// Sends one try of the request with this number, and returns the response.
+macro_rules! send_try {
+    ($client:expr, $number:expr, $service:ident::$rpc:ident($message:expr)) => {
+        $client
+            .write_with(|connection| {
+                let mut request = connection.request($message);
+                request.metadata_mut().insert(REQUEST_ID_KEY, id($number).parse().unwrap());
+                async move { $service::new(connection.channel).$rpc(request).await }
+            })
+            .await
+            .unwrap()
+    };
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_request_acts_on_the_job_that_it_first_meant() {
+    let started = start();
+    let client = client(&started);
+
+    for (first, name) in [(10, "nightly"), (20, "last")] {
+        let named = || Some(JobSelector { text: name.to_owned() });
+        let hold = || v1::HoldJobRequest { job: named() };
+        let cancel = || v1::CancelJobRequest { job: named(), reason: String::new() };
+        let retry = || v1::RetryJobRequest { id: id(first + 5), job: named(), ..Default::default() };
+
+        // Before the second try, the name selects a newer job.
+        for newest in [first, first + 1] {
+            submit_named(&client, newest, "nightly").await;
+            assert_eq!(send_try!(client, first, PipelineServiceClient::hold_job(hold())).id, id(first));
+            assert_eq!(send_try!(client, first + 1, JobExecutionServiceClient::cancel_job(cancel())).id, id(first));
+            let retried = send_try!(client, first + 2, JobExecutionServiceClient::retry_job(retry()));
+            assert_eq!((retried.id, retried.retry_of), (id(first + 5), id(first)));
+        }
+
+        // The newer job is untouched, and a new request reaches it.
+        let newer = client.read(&GetJobRequest { job: named(), ..Default::default() }).await.unwrap().job.unwrap();
+        assert_eq!((newer.state(), newer.hold), (v1::JobState::Pending, None));
+        assert_eq!(client.write(&cancel()).await.unwrap().id, id(first + 1));
+    }
+    started.node.abort();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_request_acts_on_the_pipeline_that_it_first_meant() {
+    let started = start();
+    let client = client(&started);
+    let name = || "release".to_owned();
+    let submit = || v1::SubmitJobRequest { job: job(9), pipeline: name(), ..Default::default() };
+    let cancel = || v1::CancelPipelineRequest { pipeline: name(), ..Default::default() };
+
+    // Before the second try, the name selects a newer pipeline.
+    for newest in [1, 2] {
+        client.write(&v1::CreatePipelineRequest { id: id(newest), name: name(), ..Default::default() }).await.unwrap();
+        assert_eq!(send_try!(client, 1, PipelineServiceClient::submit_job(submit())).id, id(9));
+        assert_eq!(send_try!(client, 2, PipelineServiceClient::cancel_pipeline(cancel())).id, id(1));
+    }
+
+    let newer = client.read(&v1::GetPipelineRequest { pipeline: name(), ..Default::default() }).await.unwrap();
+    assert_eq!((newer.pipeline.unwrap().state(), newer.jobs.len()), (v1::PipelineState::Created, 0));
+    started.node.abort();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_run_uses_the_template_version_that_it_first_meant() {
+    let started = start();
+    let client = client(&started);
+    let run = || v1::RunPipelineRequest { id: id(1), template: "ci".to_owned(), ..Default::default() };
+
+    for (command, is_repeat) in [("make", false), ("make all", true)] {
+        let file = format!("name: ci\njobs: {{build: {{run: {command}}}}}");
+        client.write(&v1::PutTemplateRequest { name: "ci".to_owned(), file, team: String::new() }).await.unwrap();
+        assert_eq!(send_try!(client, 1, PipelineServiceClient::run_pipeline(run())).existing, is_repeat);
+    }
     started.node.abort();
 }

@@ -31,9 +31,12 @@ fn commands() {
     let level_6 = samples::level_6::history();
     let level_7 = samples::level_7::history();
     let level_8 = samples::level_8::history();
-    let all = [&released, &level_2, &level_3, &level_4, &level_5, &level_6, &level_7, &level_8].into_iter().flatten();
+    let level_9 = samples::level_9::history();
+    let all = [&released, &level_2, &level_3, &level_4, &level_5, &level_6, &level_7, &level_8, &level_9]
+        .into_iter()
+        .flatten();
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
-    assert_eq!(kinds.len(), 101, "each kind of command has a sample: {kinds:?}");
+    assert_eq!(kinds.len(), 102, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
@@ -42,6 +45,7 @@ fn commands() {
     check_commands("commands_6.hex", &level_6);
     check_commands("commands_7.hex", &level_7);
     check_commands("commands_8.hex", &level_8);
+    check_commands("commands_9.hex", &level_9);
 }
 
 fn check_commands(file: &str, samples: &History) {
@@ -69,6 +73,7 @@ fn rows() {
     kinds.extend(check_rows("rows_6.hex", samples::level_6::history(), samples::level_6::HASH));
     kinds.extend(check_rows("rows_7.hex", samples::level_7::history(), samples::level_7::HASH));
     kinds.extend(check_rows("rows_8.hex", samples::level_8::history(), samples::level_8::HASH));
+    kinds.extend(check_rows("rows_9.hex", samples::level_9::history(), samples::level_9::HASH));
     assert_eq!(kinds, (0..74).collect(), "each kind of row has a sample");
 }
 
@@ -240,5 +245,6 @@ fn kind(command: &Command) -> &'static str {
         Command::Gpus(_) => "Gpus",
         Command::SaveShares(_) => "SaveShares",
         Command::Parts(_) => "Parts",
+        Command::PinSelector { .. } => "PinSelector",
     }
 }

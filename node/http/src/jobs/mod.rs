@@ -118,7 +118,7 @@ pub async fn list(
     call: Call,
     Params(mut query): Params<JobQuery>,
 ) -> Result<Json<Page<Job>>, HttpError> {
-    let page = page_size(query.limit)?;
+    let limit = u32::try_from(page_size(query.limit)?).unwrap_or(u32::MAX);
     let summary = query.summary.take().unwrap_or(false);
 
     // The parameter `job` selects a single job, and excludes all filters.
@@ -156,12 +156,12 @@ pub async fn list(
         held,
         since: since.map(millis),
         until: until.map(millis),
-        page_size: page,
     };
 
     let request = ListJobsRequest {
         states,
         labels: query.label.map(|text| labels(&text)).transpose()?.unwrap_or_default(),
+        limit,
         page_token: query.cursor.clone().unwrap_or_default(),
         user: query.user.unwrap_or_default(),
         name_pattern: query.name_pattern.unwrap_or_default(),

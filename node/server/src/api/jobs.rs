@@ -47,7 +47,7 @@ pub use self::{list::Filter, summaries::Summaries};
 use super::storage::files::Files;
 use super::{
     Call, ResponseStream,
-    request::{find, privacy},
+    request::{find, pin, privacy},
 };
 use crate::{archive::Archive, audit, describe, error, members::peers::warnings::Warnings};
 
@@ -73,8 +73,12 @@ impl Jobs {
     /// # Errors
     /// No such job, it has ended, no quorum.
     #[boxed]
-    pub async fn set_priority(&self, call: Call, request: SetPriorityRequest) -> Result<SetPriorityResponse, Status> {
-        let View { state, .. } = call.view(&self.handle, false).await?;
+    pub async fn set_priority(
+        &self,
+        call: Call,
+        mut request: SetPriorityRequest,
+    ) -> Result<SetPriorityResponse, Status> {
+        let View { state, .. } = pin::job(&self.handle, call, &mut request.job).await?;
         let job = find::job(&state, request.job.as_ref(), call.caller)?;
 
         let set = SetPriority { job, priority: request.priority, extensions: Extensions::default() };
@@ -160,7 +164,7 @@ impl Jobs {
         self.page(call, list::Query::parse(request)?).await
     }
 
-    /// As [`Jobs::list_jobs`], with an additional filter and a fixed page size.
+    /// As [`Jobs::list_jobs`], with an additional filter.
     #[boxed]
     pub async fn find_jobs(
         &self,
@@ -168,7 +172,7 @@ impl Jobs {
         request: ListJobsRequest,
         filter: Filter,
     ) -> Result<ListJobsResponse, Status> {
-        self.page(call, list::Query::parse(request)?.paged(filter)).await
+        self.page(call, list::Query::parse(request)?.with_filter(filter)).await
     }
 
     async fn page(&self, call: Call, query: list::Query) -> Result<ListJobsResponse, Status> {
@@ -208,8 +212,8 @@ impl Jobs {
 
     /// Cancels a job, an array or a task.
     #[boxed]
-    pub async fn cancel_job(&self, call: Call, request: CancelJobRequest) -> Result<CancelJobResponse, Status> {
-        let View { state, .. } = call.view(&self.handle, false).await?;
+    pub async fn cancel_job(&self, call: Call, mut request: CancelJobRequest) -> Result<CancelJobResponse, Status> {
+        let View { state, .. } = pin::job(&self.handle, call, &mut request.job).await?;
         let (command, is_array) =
             if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
                 let extensions = Extensions::default().with(Command::ONE_TASK, &(number, request.reason));
@@ -239,9 +243,9 @@ impl Jobs {
 
     /// Submits a job again as a new one.
     #[boxed]
-    pub async fn retry_job(&self, call: Call, request: RetryJobRequest) -> Result<RetryJobResponse, Status> {
+    pub async fn retry_job(&self, call: Call, mut request: RetryJobRequest) -> Result<RetryJobResponse, Status> {
         let job: JobId = from_proto::id(&request.id, "id")?;
-        let View { state, .. } = call.view(&self.handle, false).await?;
+        let View { state, .. } = pin::job(&self.handle, call, &mut request.job).await?;
         let of = find::job(&state, request.job.as_ref(), call.caller)?;
         check_dependency(&state, job, of)?;
         check_retry(&state, job, of)?;

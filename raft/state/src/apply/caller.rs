@@ -143,6 +143,7 @@ fn required_right(command: &Command) -> Right<'_> {
         Command::SubmitJob(_) | Command::AddEntries(_) | Command::CreateKey(_) | Command::RevokeKey { .. } => {
             Right::User
         }
+        Command::PinSelector { .. } => Right::User,
         Command::RetryJob { of, .. } => Right::Owner(OwnedObject::TeamJob(*of)),
         Command::PrepareTask { array, .. } => Right::Owner(OwnedObject::TeamJob(*array)),
         Command::MarkJob(mark) => Right::Owner(OwnedObject::TeamJob(mark.job)),

@@ -36,7 +36,7 @@ use crate::model::{
     mark::MARK_LEVEL,
     notification::NOTIFICATIONS_LEVEL,
     provider::{Failure, Phase},
-    request::ONCE_LEVEL,
+    request::{ONCE_LEVEL, PIN_LEVEL},
     service::SERVICES_LEVEL,
     spec::{Body, Extras, JobSpec, OutputPolicy},
 };
@@ -168,6 +168,7 @@ impl Command {
             Self::Gpus(_) => crate::model::gpus::GPUS_LEVEL,
             Self::SaveShares(_) => crate::model::shares::SAVED_SHARES_LEVEL,
             Self::SaveHistory(_) => crate::model::history::HISTORY_LEVEL,
+            Self::PinSelector { .. } => PIN_LEVEL,
             Self::Once(once) => once.command.feature_level().max(ONCE_LEVEL),
         }
     }

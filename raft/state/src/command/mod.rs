@@ -533,6 +533,12 @@ pub enum Command {
     SaveShares(Box<SaveShares>),
     /// Stores, joins or releases parts of bundles ([`crate::parts`]). Needs feature level 8.
     Parts(Box<PartsCommand>),
+    /// Returns `selector`, so that [`Command::Once`] keeps it for the later tries of a request ([`crate::request`]).
+    /// Needs feature level 9.
+    PinSelector {
+        selector: String,
+        extensions: Extensions,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Command, GpuCommand, RetentionCommand};
 use crate::format::extensions::Extensions;
-use crate::model::ids::RequestId;
+use crate::model::{ids::RequestId, request::PIN_STEP};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Once {
@@ -42,6 +42,7 @@ impl Command {
             Self::HoldJob { .. } => Some("hold job"),
             Self::StartJob(_) => Some("start job"),
             Self::MarkJob(_) => Some("mark job"),
+            Self::PinSelector { .. } => Some(PIN_STEP),
 
             // An agent's own drain belongs to its session, and ends with it.
             Self::DrainWorker(drain) if drain.session.is_some() => None,

@@ -68,6 +68,8 @@ pub enum Outcome {
     },
     /// The job has ended with the result that the user gave it. Needs feature level 8.
     Marked { job: JobId },
+    /// All tries of the request use this selector instead of the name that they carry. Needs feature level 9.
+    Pinned { selector: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

@@ -8,6 +8,7 @@ pub mod level_5;
 pub mod level_6;
 pub mod level_7;
 pub mod level_8;
+pub mod level_9;
 
 use std::collections::BTreeMap;
 

@@ -120,6 +120,10 @@ impl<'a> Arguments<'a> {
                 let reason = self.text("reason").unwrap_or("no longer wanted").to_string();
                 ("u1", Command::CancelJob { job: names::job(self.word(0)?)?, reason })
             }
+            "pin" => {
+                let selector = self.word(0)?.to_owned();
+                ("u1", Command::PinSelector { selector, extensions: Extensions::default() })
+            }
             "retry" => {
                 let (job, of) = (names::job(self.word(0)?)?, names::job(self.text("of").ok_or("expected of=JOB")?)?);
                 ("u1", Command::RetryJob { job, of })

@@ -25,6 +25,7 @@ use crate::{
 };
 
 const DEFAULT_LIMIT: u32 = 100;
+/// A limit above [`MAX_PAGE_JOBS`] is valid, because clients pass the number of jobs that they want from all pages.
 const MAX_LIMIT: u32 = 1_000_000;
 /// A page ends at this many jobs or at [`MAX_PAGE_BYTES`], whichever comes first.
 const MAX_PAGE_JOBS: usize = 1_000;
@@ -48,8 +49,6 @@ pub struct Filter {
     pub since: Option<Millis>,
     /// Submitted before this time.
     pub until: Option<Millis>,
-    /// Maximum number of jobs on a page, regardless of the request's limit.
-    pub page_size: usize,
 }
 
 /// A validated request.
@@ -68,7 +67,7 @@ pub struct Query {
     ended_since: Millis,
     submitted_since: Millis,
     name_pattern: Option<Glob>,
-    limit: usize,
+    page_size: usize,
     before: Option<(u64, u32)>,
     filter: Filter,
 }
@@ -96,18 +95,17 @@ impl Query {
             ended_since: Millis(u64::try_from(request.ended_since_ms).unwrap_or(0)),
             submitted_since: Millis(u64::try_from(request.submitted_since_ms).unwrap_or(0)),
             name_pattern,
-            limit: limit as usize,
+            page_size: MAX_PAGE_JOBS.min(limit as usize),
             before,
-            filter: Filter { page_size: MAX_PAGE_JOBS, ..Filter::default() },
+            filter: Filter::default(),
         })
     }
 
-    /// Adds a filter, whose page size replaces the request's limit.
     #[must_use]
-    pub fn paged(self, filter: Filter) -> Self {
+    pub fn with_filter(self, filter: Filter) -> Self {
         // A caller who names a pipeline wants its jobs, even if it is a repeat.
         let hides_repeats = self.hides_repeats && filter.pipeline.is_none();
-        Self { limit: usize::MAX, hides_repeats, filter, ..self }
+        Self { hides_repeats, filter, ..self }
     }
 
     /// The jobs to examine, newest first, from the narrowest index that covers the query.
@@ -199,11 +197,8 @@ pub async fn page(handle: &Handle, call: Call, view: View, mut query: Query) -> 
             break;
         }
 
-        let is_page_full = rows.len() == query.limit.min(query.filter.page_size);
-        let is_at_scan_limit = scanned >= MAX_SCANNED_JOBS;
-        if is_page_full || is_at_scan_limit {
-            // Reaching the request's own limit ends the whole list. Any other limit only ends this page.
-            has_more = rows.len() < query.limit;
+        if rows.len() == query.page_size || scanned >= MAX_SCANNED_JOBS {
+            has_more = true;
             break;
         }
 

@@ -12,7 +12,10 @@ use tonic::Status;
 
 use super::Jobs;
 use crate::{
-    api::{Call, request::find},
+    api::{
+        Call,
+        request::{find, pin},
+    },
     error,
 };
 
@@ -32,11 +35,11 @@ impl Jobs {
     async fn mark(
         &self,
         call: Call,
-        selector: Option<JobSelector>,
+        mut selector: Option<JobSelector>,
         mark: Mark,
         reason: String,
     ) -> Result<MarkJobResponse, Status> {
-        let state = call.view(&self.handle, false).await?.state;
+        let state = pin::job(&self.handle, call, &mut selector).await?.state;
         let job = match find::open_task(&state, selector.as_ref(), call.caller) {
             // An unstarted task has no job. The core refuses its array in the same words as any task.
             Some((array, _)) => array,

@@ -19,7 +19,7 @@ use hodei_state::{
 use tokio::time::timeout_at;
 use tonic::Status;
 
-use super::{notes, privacy};
+use super::{notes, pin, privacy};
 use crate::{
     api::Call,
     archive::{Archive, ArchivedJob},
@@ -96,7 +96,7 @@ pub fn select_job(state: &State, text: &str, caller: Caller) -> Result<JobId, Se
     found
 }
 
-fn array_part(selector: &str) -> &str {
+pub(super) fn array_part(selector: &str) -> &str {
     selector.rsplit_once('[').map_or(selector, |(array, _)| array)
 }
 
@@ -336,7 +336,10 @@ pub async fn job_to_change(
     call: Call,
     selector: Option<&JobSelector>,
 ) -> Result<(State, JobId), Status> {
-    let state = call.view(handle, false).await?.state;
+    let mut selector = selector.cloned();
+    let state = pin::job(handle, call, &mut selector).await?.state;
+    let selector = selector.as_ref();
+
     let can_prepare =
         |(array, _): &(JobId, u32)| state.feature_level() >= PREPARED_TASKS_LEVEL && state.machines(*array) < 2;
     let Some((array, number)) = open_task(&state, selector, call.caller).filter(can_prepare) else {

@@ -7,4 +7,5 @@ pub mod deadline;
 pub mod find;
 pub mod notes;
 pub(super) mod paging;
+pub(super) mod pin;
 pub(super) mod privacy;

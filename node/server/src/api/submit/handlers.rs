@@ -21,7 +21,13 @@ use tonic::Status;
 
 use super::{Submissions, add_entries, submit};
 use crate::{
-    api::{AccessCheck, Call, jobs::Jobs, request::find, storage::files::Files, workflows::pipelines::Pipelines},
+    api::{
+        AccessCheck, Call,
+        jobs::Jobs,
+        request::{find, pin},
+        storage::files::Files,
+        workflows::pipelines::Pipelines,
+    },
     error,
     members::peers::warnings::Warnings,
     notifier,
@@ -86,8 +92,8 @@ impl Jobs {
     }
 
     /// Adds entries to an array.
-    pub async fn add_entries(&self, call: Call, request: AddEntriesRequest) -> Result<AddEntriesResponse, Status> {
-        let View { state, .. } = call.view(&self.handle, false).await?;
+    pub async fn add_entries(&self, call: Call, mut request: AddEntriesRequest) -> Result<AddEntriesResponse, Status> {
+        let View { state, .. } = pin::job(&self.handle, call, &mut request.array).await?;
         let array = find::job(&state, request.array.as_ref(), call.caller)?;
         let (missing, position) = add_entries(&self.handle, call, array, request.first, &request.entries).await?;
         Ok(AddEntriesResponse { missing, position: Some(position) })
@@ -136,6 +142,7 @@ async fn resolve_pipeline(handle: &Handle, call: Call, selector: &str) -> Result
         return Ok(Some(id));
     }
 
-    let View { state, .. } = call.view(handle, false).await?;
-    Ok(Some(find::pipeline(&state, selector, call.caller)?.id))
+    let mut selector = selector.to_owned();
+    let View { state, .. } = pin::pipeline(handle, call, &mut selector).await?;
+    Ok(Some(find::pipeline(&state, &selector, call.caller)?.id))
 }

@@ -35,7 +35,7 @@ pub use self::{
 use crate::{
     api::{
         Call,
-        request::{find, paging},
+        request::{find, paging, pin},
         storage::{files::Files, retention},
     },
     describe, error,
@@ -132,9 +132,9 @@ impl Pipelines {
     pub async fn cancel_pipeline(
         &self,
         call: Call,
-        request: CancelPipelineRequest,
+        mut request: CancelPipelineRequest,
     ) -> Result<CancelPipelineResponse, Status> {
-        let View { state, position } = call.view(&self.handle, false).await?;
+        let View { state, position } = pin::pipeline(&self.handle, call, &mut request.pipeline).await?;
         let found = find::pipeline(&state, &request.pipeline, call.caller)?;
         let pipeline = found.id;
 
@@ -181,8 +181,8 @@ impl Pipelines {
     }
 
     /// Cancels a pipeline as a newer run would, for a caller that has no such run to submit.
-    pub async fn cancel_as_replaced(&self, call: Call, request: CancelPipelineRequest) -> Result<(), Status> {
-        let View { state, .. } = call.view(&self.handle, false).await?;
+    pub async fn cancel_as_replaced(&self, call: Call, mut request: CancelPipelineRequest) -> Result<(), Status> {
+        let View { state, .. } = pin::pipeline(&self.handle, call, &mut request.pipeline).await?;
         let pipeline = find::pipeline(&state, &request.pipeline, call.caller)?.id;
         self.cancel_replaced(call, pipeline, request.reason).await
     }

@@ -12,6 +12,10 @@
 //! So from [`ONCE_LEVEL`] on, nodes wrap each unsafe command in a [`crate::command::Once`] with the id of its request.
 //! The state keeps the outcome of an accepted one for [`OUTCOME_RETENTION_MS`]. A repeat gets that outcome, and changes
 //! nothing. A refusal changes nothing either, so it is not kept.
+//!
+//! A name, such as `nightly` or `last`, may select a newer object by the time a request is repeated. So from
+//! [`PIN_LEVEL`] on, the first try **pins** the name: it keeps the id that the name selects as the outcome of a
+//! [`crate::command::Command::PinSelector`]. Every try then acts on that id.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -24,6 +28,10 @@ use crate::model::{
 
 /// The feature level from which unsafe commands take effect at most once.
 pub const ONCE_LEVEL: u32 = 8;
+/// The feature level from which requests pin their names.
+pub const PIN_LEVEL: u32 = 9;
+/// The step of a request that pins a name.
+pub(crate) const PIN_STEP: &str = "pin selector";
 
 /// How long a client or a node repeats an unsafe write after a try with an unknown outcome.
 pub const REPEAT_PERIOD_MS: u64 = 5 * 60_000;

@@ -4,7 +4,7 @@ use crate::format::extensions::Extensions;
 use crate::model::{
     ids::{Caller, Millis, RequestId},
     outcome::Outcome,
-    request::{OUTCOME_RETENTION_MS, RequestOutcome},
+    request::{OUTCOME_RETENTION_MS, PIN_STEP, RequestOutcome},
 };
 use crate::state::State;
 
@@ -14,6 +14,14 @@ const OUTCOMES_PER_COMMAND: usize = 64;
 impl State {
     pub(crate) fn request_outcome(&self, caller: Caller, id: RequestId) -> Option<&Outcome> {
         self.request_outcomes.get(&(caller, id)).map(|row| &row.outcome)
+    }
+
+    /// The selector that an earlier try of the request has pinned.
+    pub fn pinned_selector(&self, caller: Caller, request: RequestId) -> Option<&str> {
+        match self.request_outcome(caller, request.for_step(PIN_STEP))? {
+            Outcome::Pinned { selector } => Some(selector),
+            _ => None,
+        }
     }
 
     pub(crate) fn put_request_outcome(&mut self, caller: Caller, id: RequestId, outcome: Outcome) {

@@ -22,7 +22,10 @@ use super::{
     run::{NewPipeline, StoredFileOptions, count, is_resumable, source},
 };
 use crate::{
-    api::{Call, request::find},
+    api::{
+        Call,
+        request::{find, pin},
+    },
     audit,
     definitions::{bad_file, check_level, check_size},
     describe, error, notifier,
@@ -45,10 +48,10 @@ impl Pipelines {
     pub async fn retry_pipeline(
         &self,
         mut call: Call,
-        request: RetryPipelineRequest,
+        mut request: RetryPipelineRequest,
     ) -> Result<RunPipelineResponse, Status> {
         let mut id = from_proto::id(&request.id, "id")?;
-        let View { state, position } = call.view(&self.handle, false).await?;
+        let View { state, position } = pin::pipeline(&self.handle, call, &mut request.pipeline).await?;
         let mut old = find::pipeline(&state, &request.pipeline, call.caller)?;
         audit::record_object(|| Some(old.id.to_string()));
         check_repair(&state, call.caller, old, &request)?;

@@ -50,6 +50,7 @@ use super::Pipelines;
 use crate::{
     api::{
         Call,
+        request::pin,
         submit::{dry_run, submit},
     },
     definitions::{self, bad_file, check_level, check_size, image, templates},
@@ -183,9 +184,12 @@ impl Pipelines {
             if !file.is_empty() {
                 return Err(error::invalid("template", "either a file or a template"));
             }
-            let View { state, .. } = call.view(&self.handle, false).await?;
+
+            // `template` stays as the caller wrote it, because only a version that the caller names counts as reviewed.
+            let mut pinned = template.clone();
+            let View { state, .. } = pin::template(&self.handle, call, &mut pinned).await?;
             team = templates::team_of_run(&state, call.viewer(), &template, team)?;
-            let version = templates::find(&state, &template)?;
+            let version = templates::find(&state, &pinned)?;
             file = templates::text(&self.handle, version).await?;
             let author = templates::author(version, &template);
             let has_current_dialect = version.current_dialect().is_some();

@@ -1,0 +1,29 @@
+//! A sample of each command, field and row that level 9 adds. Once a release writes level 9, this history is frozen, and the
+//! next level gets its own.
+
+use hodei_state::{
+    command::{Command, Envelope, NodeHello},
+    extensions::Extensions,
+    ids::{Caller, JobId, RequestId},
+};
+
+use super::{ADMIN, History};
+
+/// The rolling hash after the whole history.
+pub const HASH: &str = "2d8bd4d2efdf04afe50784f0ceb146ad";
+
+pub fn history() -> Vec<(u64, Envelope)> {
+    let mut history = History { entries: Vec::new() };
+    history.members();
+    for node in 1..=2 {
+        let address = format!("10.0.9.{node}:50051");
+        let hello = NodeHello { node, address, start_counter: 10, version: "0.9.0".to_string(), feature_level: 9 };
+        history.push(Caller::Node(node), Command::NodeHello(hello));
+    }
+    history.push(ADMIN, Command::SetFeatureLevel { level: 9 });
+
+    let pin = Command::PinSelector { selector: JobId(0x900).to_string(), extensions: Extensions::default() };
+    history.push(ADMIN, pin.clone());
+    history.push(ADMIN, pin.at_most_once(RequestId(0x90)));
+    history.entries
+}
