@@ -267,14 +267,19 @@ def _lock(path: Path, extras: list[str], sent: Sent) -> Packages:
 
 def _export(path: Path, extras: list[str], mode: str) -> str:
     """Returns the output of `uv export` for a lock file. `mode` is `--locked` or `--frozen`."""
-    uv = shutil.which("uv", path=os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)])) or os.getenv("UV")
+    search_path = os.environ.get("PATH", os.defpath)
+    uv = shutil.which("uv", path=os.pathsep.join([sysconfig.get_path("scripts"), search_path])) or os.getenv("UV")
     if not uv:
         raise ConfigError(f"requirements: {path} needs uv in the client's PATH")
 
+    # Without `requires-python`, uv checks the lock file against the first Python in PATH that is in no virtual environment.
+    env = {**os.environ, "PATH": os.pathsep.join([str(Path(sys.executable).resolve().parent), search_path])}
     command = [uv, "export", mode, "--offline", "--no-default-groups", "--no-emit-project", "--color=never"]
     command += [f"--extra={extra}" for extra in extras]
     try:
-        done = subprocess.run(command, cwd=path.parent, stdin=subprocess.DEVNULL, capture_output=True, timeout=EXPORT_TIMEOUT, check=False)
+        done = subprocess.run(
+            command, cwd=path.parent, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=EXPORT_TIMEOUT, check=False
+        )
     except subprocess.TimeoutExpired:
         raise ConfigError(f"requirements: uv did not export {path} within {EXPORT_TIMEOUT:g} s") from None
 
