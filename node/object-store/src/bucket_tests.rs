@@ -70,7 +70,9 @@ async fn a_plain_bucket_needs_no_ca_and_reuses_credentials_until_they_are_refuse
 }
 
 async fn use_bucket(token_file: &str) {
-    rustls::crypto::ring::default_provider().install_default().unwrap();
+    #[expect(deprecated, reason = "ring is the only TLS provider in the build")]
+    let ring = rustls::crypto::ring::default_provider();
+    ring.install_default().unwrap();
     let config = StoreConfig { to: "s3://bucket".to_owned(), ..StoreConfig::default() };
     let size = async |name: &str| Store::open(&config).unwrap().size(name).await;
 
