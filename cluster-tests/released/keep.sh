@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Stores what the checked-out commit offers in cluster-tests/released/COMMIT: protocol, commands and flags, golden bytes and
-# data directories. From then on tests fail if a build does not offer it any more.
+# Stores what the checked-out commit offers in cluster-tests/released/COMMIT: protocol, commands and flags, golden bytes,
+# data directories, snapshots and a backup. From then on tests fail if a build does not offer it any more.
 #
 # The data directories hold what cluster-tests/src/release/fill.rs stores. If the release stores more, add it there
 # before the release. After the release, a later commit can do it: `HODEI_BIN_DIR=DIR target/debug/keep-release FOLDER` makes the
-# archives with the released binaries in DIR.
+# archives with the released binaries in DIR, which need failpoints.
 #
 # Command lines with new flags are added by hand, to the file that the last line names.
 #

@@ -6,6 +6,8 @@
 //! 2. All processes stop, and their directories are packed.
 //! 3. The nodes start again without agents. Their answers to the command line are stored in the [`Record`].
 //!
+//! [`keep_snapshot`] and [`keep_backup`] make two more archives from these, with the same answers.
+//!
 //! [`unpack`] gives the directories to a later build. Its nodes start in the same way and must give the same answers
 //! ([`changed`]).
 //!
@@ -14,27 +16,41 @@
 
 mod answers;
 mod charges_and_rollbacks;
+mod copies;
 mod files_and_keys;
 mod fill;
 mod groups;
 mod long_jobs_and_gpus;
+mod parts_and_marks;
 mod queueing;
 mod teams_and_gangs;
 
 use std::{
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
-    time::{SystemTime, UNIX_EPOCH},
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use hodei_client::{Client, pki::user_files::read_identity};
+use hodei_proto::v1::StatusRequest;
+use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use self::answers::{answer, ask};
-use crate::{Cli, Cluster, cluster::Node, faketime};
+use crate::{
+    Cli, Cluster,
+    cluster::{Node, SETTLE_TIMEOUT},
+    faketime,
+};
 
-pub use self::answers::changed;
+pub use self::{
+    answers::changed,
+    copies::{BACKUP_KEY, BACKUPS, keep_backup, keep_snapshot},
+    parts_and_marks::LARGE_FILE_BYTES,
+};
 
 /// What a test needs to know about the directories of an archive.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -88,41 +104,68 @@ pub async fn keep(nodes: usize, name: &str, to: &Path) {
     let mut record = fill::fill(&mut cluster).await;
     let events = answer(&cluster, "events").await;
     cluster.cut_agents();
-    futures::future::join_all(cluster.nodes.iter_mut().map(Node::stop)).await;
+    stop_nodes(&mut cluster).await;
     record.left_at = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_secs();
 
-    // Pack the data directories.
-    let archive = to.join(name).with_extension("tar");
-    let source = cluster.dir().to_owned();
-    let tar = |action: &str| {
-        let mut tar = Command::new("tar");
-        tar.args(["--sparse", "--owner=0", "--group=0", action]).arg("--file").arg(&archive);
-        tar.arg("--directory").arg(&source);
-        tar
-    };
-    // Leave out the file `place`, because an agent uses it to detect and reject a copied directory.
-    let left_out = ["--exclude=place", "--exclude=lock", "--exclude=watchdog"];
-    let directories = (1..=nodes).map(|node| format!("node{node}"));
-    succeed(tar("--create").args(left_out).args(["agent1", "user"]).args(directories));
+    let archive = Archive::new(&cluster, &to.join(name));
+    archive.add_data_directories(nodes);
 
     // Record the answers without the configuration file, because the nodes of a later build will not have it either.
     for node in &mut cluster.nodes {
         node.env.retain(|variable| *variable != with_config);
     }
-    record.alone = start_again(&mut cluster, nodes).await;
+    record.alone = start_again(&mut cluster, &record).await;
     record.answers = ask(&cluster).await;
     record.answers.push(("events".to_owned(), events));
-
-    // Append the record to the archive, with one line for each command and its output.
-    let answers = record.answers.iter().map(|answer| json!(answer).to_string());
-    let lines: Vec<_> = [json!(record).to_string()].into_iter().chain(answers).collect();
-    fs::write(source.join(RECORD), lines.join("\n") + "\n").expect("the cluster's directory is writable");
-    succeed(tar("--append").arg(RECORD));
+    archive.finish(&record);
 
     // Let the interrupted job finish, so that the agent removes the cgroup of its first attempt.
     cluster.start_agent(0).await;
     cluster.wait_state(&record.interrupted, "Succeeded").await;
-    succeed(Command::new("gzip").args(["--best", "--no-name", "--force"]).arg(&archive));
+}
+
+async fn stop_nodes(cluster: &mut Cluster) {
+    futures::future::join_all(cluster.nodes.iter_mut().map(Node::stop)).await;
+}
+
+/// An archive of files in a cluster's directory, while it is written.
+struct Archive {
+    tar: PathBuf,
+    source: PathBuf,
+}
+
+impl Archive {
+    /// `path` has no extension.
+    fn new(cluster: &Cluster, path: &Path) -> Self {
+        let tar = path.with_extension("tar");
+        fs::write(&tar, "").expect("the folder of the release is writable");
+        Self { tar, source: cluster.dir().to_owned() }
+    }
+
+    fn add_data_directories(&self, nodes: usize) {
+        self.add(&["agent1", "user"]);
+        for node in 1..=nodes {
+            self.add(&[&format!("node{node}")]);
+        }
+    }
+
+    fn add(&self, names: &[&str]) {
+        let mut tar = Command::new("tar");
+        tar.args(["--sparse", "--owner=0", "--group=0", "--append", "--file"]).arg(&self.tar);
+        // Leave out the file `place`, because an agent uses it to detect and reject a copied directory.
+        tar.args(["--exclude=place", "--exclude=lock", "--exclude=watchdog"]);
+        succeed(tar.arg("--directory").arg(&self.source).args(names));
+    }
+
+    /// Appends the record, with one line for each command and its output, and compresses the archive.
+    fn finish(self, record: &Record) {
+        let answers = record.answers.iter().map(|answer| json!(answer).to_string());
+        let lines: Vec<_> = [json!(record).to_string()].into_iter().chain(answers).collect();
+        fs::write(self.source.join(RECORD), lines.join("\n") + "\n").expect("the cluster's directory is writable");
+
+        self.add(&[RECORD]);
+        succeed(Command::new("gzip").args(["--best", "--no-name", "--force"]).arg(&self.tar));
+    }
 }
 
 fn succeed(command: &mut Command) {
@@ -135,20 +178,42 @@ fn succeed(command: &mut Command) {
 ///
 /// # Panics
 /// If the nodes do not become healthy.
-pub async fn start_again(cluster: &mut Cluster, nodes: usize) -> Option<(u64, String)> {
+pub async fn start_again(cluster: &mut Cluster, record: &Record) -> Option<(u64, String)> {
+    let nodes = record.nodes;
     let seeds = cluster.nodes.iter().map(|node| node.address.to_string()).collect::<Vec<_>>().join(",");
     let mut alone = None;
     for index in 0..nodes {
         cluster.nodes[index].start(&["run", "--peer", &seeds]).await;
         if index == 0 && nodes > 1 {
-            let request = hodei_proto::v1::StatusRequest {};
-            let status = cluster.client(0).cluster().status(request).await.expect("a node answers without a quorum");
-            let status = status.into_inner();
-            alone = Some((status.applied_index, status.state_hash));
+            alone = Some(index_and_hash(cluster, record, 0).await);
         }
     }
     cluster.wait_healthy(nodes).await;
     alone
+}
+
+/// The applied index and the state hash of a node, which needs no quorum to answer.
+///
+/// # Panics
+/// If the node does not answer.
+pub async fn index_and_hash(cluster: &Cluster, record: &Record, node: usize) -> (u64, String) {
+    let mut tls = Arc::unwrap_or_clone(read_identity(&cluster.admin()).expect("the archive has an administrator"));
+    // This process has the real time, by which the certificates of an archive may have expired.
+    tls.time_provider = Arc::new(FixedTime(Duration::from_secs(record.left_at) + Duration::from_hours(1)));
+
+    let client = Client::new(vec![cluster.nodes[node].address.to_string()], Arc::new(tls), SETTLE_TIMEOUT);
+    let status = client.read(&StatusRequest {}).await.expect("a running node answers");
+    (status.applied_index, status.state_hash)
+}
+
+/// The time since 1970.
+#[derive(Debug)]
+struct FixedTime(Duration);
+
+impl TimeProvider for FixedTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(self.0))
+    }
 }
 
 /// Unpacks `NAME.tar.gz` of a release into a new cluster. No process runs yet.

@@ -8,6 +8,7 @@
 //! wire.binpb                         the descriptor set of the .proto files ([`wire`])
 //! golden/                            bytes of log entries, rows and messages between nodes
 //! one.tar.gz, three.tar.gz           data directories of one node and of three, and what that release answered about them
+//! snapshot.tar.gz, backup.tar.gz     the same data as snapshots and as a backup: from 0.8.0 on, and of the first release that had each
 //! ```
 //!
 //! Protocol and commands are described as text, one fact a line. A later build may add lines but not lose any.

@@ -62,6 +62,11 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
         "job files copy",
         "team list",
         "job get counter",
+        "job files parts",
+        "job tasks tasks",
+        "job get measured",
+        "job get crashed",
+        "job get probation",
     ];
     let mut answers = answer_all(cluster, lists.map(str::to_owned).to_vec()).await;
 

@@ -5,7 +5,8 @@ use std::{fs, time::Duration};
 use serde_json::{Value, json};
 
 use super::{
-    PASSWORD, Record, charges_and_rollbacks, files_and_keys, groups, long_jobs_and_gpus, queueing, teams_and_gangs,
+    PASSWORD, Record, charges_and_rollbacks, files_and_keys, groups, long_jobs_and_gpus, parts_and_marks, queueing,
+    teams_and_gangs,
 };
 use crate::{Cli, Cluster, wait};
 
@@ -37,6 +38,7 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     teams_and_gangs::add(cluster).await;
     charges_and_rollbacks::add(cluster).await;
     long_jobs_and_gpus::add(cluster).await;
+    parts_and_marks::add(cluster).await;
     cli.ok(&["secret", "remove", "old"]).await;
 
     // Leave one job pending, and one running in its first attempt.
