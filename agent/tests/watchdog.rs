@@ -135,8 +135,9 @@ async fn values_of_a_job_that_ends_without_an_agent_are_checked_for_secrets() {
         until_gone(watchdog).await;
         let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
         let result = cluster.result(key).await;
-        let has_succeeded = result.reason.as_ref().unwrap().exit_code == Some(0);
-        assert_eq!((result.values.contains_key("v"), has_succeeded), (is_accepted, is_accepted), "{result:?}");
+        let expected_kind = if is_accepted { "exited" } else { "outputs_missing" };
+        assert_eq!(result.reason.as_ref().unwrap().kind, expected_kind, "{result:?}");
+        assert_eq!(result.values.contains_key("v"), is_accepted, "{result:?}");
         assert!(result.usage.is_some());
     }
 }
