@@ -9,10 +9,11 @@ use super::fill::WAIT_TIMEOUT;
 use crate::Cluster;
 
 /// Fields whose value changes with each start or with an upgrade. They must exist, with any value.
-const VOLATILE: [&str; 11] = [
+const VOLATILE: [&str; 12] = [
     "address",
     "applied_index",
     "as_of",
+    "elections",
     "gateway",
     "healthy",
     "heard_ms_ago",

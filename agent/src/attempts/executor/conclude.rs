@@ -149,7 +149,7 @@ impl Executor {
         match values {
             Ok(values) => outcome::add_values(values, &mut result),
             Err(error) => {
-                outcome::lose_success(format!("the agent could not read $HODEI_VALUES: {error}"), &mut result)
+                outcome::lose_success(format!("the agent could not read $HODEI_VALUES: {error}"), &mut result);
             }
         }
 
