@@ -66,7 +66,7 @@ async fn for_each_archive(name: &str, expected: usize, test: impl AsyncFn(&Path,
         let (cluster, record) = release::unpack(folder, name);
         test(folder, cluster, record).await;
     };
-    stream::iter(&releases).for_each_concurrent(PARALLEL_CLUSTERS, |folder| run(folder)).await;
+    stream::iter(&releases).for_each_concurrent(PARALLEL_CLUSTERS, run).await;
 }
 
 /// The recorded answers hold only until the lease of the interrupted job expires.
@@ -95,9 +95,9 @@ async fn use_all(folder: &Path, mut cluster: Cluster, record: Record) {
     people_and_tokens_are_known(&mut cluster, &record).await;
 }
 
-/// Removes `db/`. Of three nodes, the last one keeps the rows that the release wrote, and the others must arrive at the same.
+/// Removes `db/`. Of three nodes, the first one keeps the rows that the release wrote, and the others must arrive at the same.
 async fn rebuild(folder: &Path, mut cluster: Cluster, record: Record) {
-    for node in cluster.nodes.iter().take(2) {
+    for node in cluster.nodes.iter().rev().take(2) {
         fs::remove_dir_all(node.data.join("db")).unwrap();
     }
 
@@ -134,7 +134,7 @@ async fn restore(folder: &Path, mut cluster: Cluster, record: Record) {
 }
 
 /// The answers about ended jobs and about settings. A restore replaces the nodes and holds the waiting jobs, and a backup
-/// has neither logs nor files.
+/// has no logs, files or checkpoints.
 fn unchanged_by_restore(record: &Record) -> Vec<(String, Value)> {
     let settings =
         ["user list", "key list", "secret list", "scheduler get", "limit list", "template list", "team list"];
@@ -143,7 +143,8 @@ fn unchanged_by_restore(record: &Record) -> Vec<(String, Value)> {
 
     let (_, jobs) = answers.iter_mut().find(|(command, _)| command == "job list").unwrap();
     let jobs = jobs.as_array_mut().unwrap();
-    jobs.retain(|job| !job["finished_at"].is_null());
+    let has_checkpoint = |job: &Value| job["checkpoints"][0].is_object() || job["unconfirmed_checkpoint"].is_object();
+    jobs.retain(|job| !job["finished_at"].is_null() && !has_checkpoint(job));
     assert!(jobs.len() >= 10, "{jobs:?}");
     answers
 }
