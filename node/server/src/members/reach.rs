@@ -293,6 +293,11 @@ mod tests {
         fn choice(&self, members: &[&str]) -> String {
             self.decide(members, |machine, members| machine.choose(members, None))
         }
+
+        #[expect(clippy::redundant_closure_for_method_calls, reason = "the method is not generic over the lifetime")]
+        fn new_address(&self, members: &[&str]) -> String {
+            self.decide(members, |machine, members| machine.shared_source(members))
+        }
     }
 
     fn choice_without_routes(interfaces: &[(&str, &str)]) -> String {
@@ -323,7 +328,7 @@ mod tests {
 
     #[test]
     fn an_unreachable_node_moves_only_to_the_network_of_all_members() {
-        let moves_to = |members: &[&str]| HEAD.decide(members, |machine, members| machine.shared_source(members));
+        let moves_to = |members: &[&str]| HEAD.new_address(members);
 
         assert_eq!(moves_to(&["10.0.0.2", "10.0.0.3"]), "10.0.0.1");
         assert_eq!(moves_to(&["127.0.0.1", "198.51.100.10", "10.0.0.3"]), "10.0.0.1", "two are on this machine");
@@ -343,7 +348,7 @@ mod tests {
         let interfaces = &[LO, ("eth0", "fe80::7"), ("eth0", "fd00::7")];
         let ipv4 = Network { v6: false, interfaces, routes: &[("", "fd00::7")] };
         assert_eq!(ipv4.choice(&["fd00::1"]), "none");
-        assert_eq!(ipv4.decide(&["fd00::1"], |machine, members| machine.shared_source(members)), "none");
+        assert_eq!(ipv4.new_address(&["fd00::1"]), "none");
 
         assert_eq!(Network { v6: true, interfaces, routes: &[("fd00", "fd00::7")] }.choice(&["fd00::1"]), "fd00::7");
         assert_eq!(Network { v6: true, interfaces, routes: &[] }.choice(&[]), "fd00::7");
