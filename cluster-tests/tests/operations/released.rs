@@ -128,7 +128,7 @@ async fn restore(folder: &Path, mut cluster: Cluster, record: Record) {
     assert_answers(folder, &cluster, &unchanged_by_restore(&record)).await;
 
     cluster.start_agent(0).await;
-    the_secret_and_the_idempotency_key_are_known(&cluster, &record).await;
+    the_secret_is_known(&cluster).await;
     let job = release::user(&cluster).json(&["job", "get", &record.waiting]).await;
     assert!(job["hold"]["by"].as_str().is_some_and(|by| by.starts_with("node/")), "{job}");
 }
@@ -179,15 +179,18 @@ async fn jobs_go_on(cluster: &mut Cluster, record: &Record) {
         cluster.cli().ok(&["job", "download", "crashed", "--checkpoint=unconfirmed", "--to", "crashed"]).await;
         assert_eq!(fs::read_to_string(cluster.dir().join("crashed/data/b")).unwrap(), "b\n");
     }
-    the_secret_and_the_idempotency_key_are_known(cluster, record).await;
+
+    the_secret_is_known(cluster).await;
+    assert_eq!(cluster.submit(&["--idempotency-key", "once"], &["true"]).await, record.once);
 }
 
-async fn the_secret_and_the_idempotency_key_are_known(cluster: &Cluster, record: &Record) {
+async fn the_secret_is_known(cluster: &Cluster) {
     let print = format!("[ $PASSWORD = {PASSWORD} ] && echo right");
-    let job = cluster.submit(&["--secret", "password=PASSWORD"], &["bash", "-c", &print]).await;
+    // After a restore, a job starts only when its `lost_after` has passed.
+    let options = ["--secret", "password=PASSWORD", "--lost-after", "10s"];
+    let job = cluster.submit(&options, &["bash", "-c", &print]).await;
     cluster.wait_state(&job, "Succeeded").await;
     assert_eq!(cluster.cli().ok(&["job", "logs", &job]).await, "right");
-    assert_eq!(cluster.submit(&["--idempotency-key", "once"], &["true"]).await, record.once);
 }
 
 async fn people_and_tokens_are_known(cluster: &mut Cluster, record: &Record) {
