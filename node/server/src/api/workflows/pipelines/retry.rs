@@ -123,7 +123,10 @@ impl Pipelines {
         }
 
         request.file.as_deref().map(check_size).transpose()?;
-        let (this, state, old, request) = (self.clone(), state.clone(), old.clone(), request.clone());
+        let this = self.clone();
+        let state = state.clone();
+        let old = old.clone();
+        let request = request.clone();
         let planning = Budget::Expansion.run(move || this.expand_retry(&state, &old, source, &request));
         planning.await.map_err(error::unavailable)?
     }
