@@ -155,7 +155,7 @@ async fn a_job_that_uses_all_memory_of_the_container_is_reported_as_out_of_memor
         let reason = cluster.result(key).await.reason.unwrap();
         reasons.push([reason.kind, reason.cause].join(" "));
     }
-    assert_eq!(reasons, ["signaled ", "out_of_memory ", "exited out_of_memory", "signaled "]);
+    assert_eq!(reasons, ["signaled ", "out_of_memory ", "out_of_memory ", "signaled "]);
 }
 
 /// Runs the test in a container with little memory.

@@ -97,18 +97,12 @@ pub fn directory_variable(private: &Path) -> (String, String) {
     (DIRECTORY_VARIABLE.to_owned(), private.join(directory::NAME).to_string_lossy().into_owned())
 }
 
-/// Adjusts the end reason of an attempt for a batch job: a requeue takes precedence over a timeout, and an OOM kill
-/// takes precedence over the exit code.
+/// Adjusts the end reason of an attempt for a batch job: a requeue takes precedence over a timeout.
 pub fn outcome(reason: Reason) -> Reason {
-    match reason.kind.as_str() {
-        "timeout" if reason.exit_code == Some(REQUEUE_CODE) => {
-            Reason { kind: "exited".to_owned(), deadline: String::new(), ..reason }
-        }
-        "exited" if reason.cause == "out_of_memory" => {
-            Reason { kind: "out_of_memory".to_owned(), cause: String::new(), ..reason }
-        }
-        _ => reason,
+    if reason.kind == "timeout" && reason.exit_code == Some(REQUEUE_CODE) {
+        return Reason { kind: "exited".to_owned(), deadline: String::new(), ..reason };
     }
+    reason
 }
 
 /// Runs a Slurm command or a batch subcommand if the arguments name one. Otherwise returns `None`.
@@ -138,15 +132,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_requeue_outranks_the_timeout_and_a_lost_process_outranks_success() {
-        let kind = |kind: &str, cause: &str, code| {
-            let reason = Reason { kind: kind.into(), cause: cause.into(), exit_code: Some(code), ..Reason::default() };
-            outcome(reason).kind
-        };
-        assert_eq!(kind("timeout", "", REQUEUE_CODE), "exited");
-        assert_eq!(kind("timeout", "", 0), "timeout");
-        assert_eq!(kind("cancelled", "", REQUEUE_CODE), "cancelled");
-        assert_eq!(kind("exited", "out_of_memory", 0), "out_of_memory");
-        assert_eq!(kind("exited", "", 0), "exited");
+    fn a_requeue_outranks_the_timeout() {
+        let kind =
+            |kind: &str, code| outcome(Reason { kind: kind.into(), exit_code: Some(code), ..Reason::default() }).kind;
+        assert_eq!(kind("timeout", REQUEUE_CODE), "exited");
+        assert_eq!(kind("timeout", 0), "timeout");
+        assert_eq!(kind("cancelled", REQUEUE_CODE), "cancelled");
     }
 }

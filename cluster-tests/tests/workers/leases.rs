@@ -380,6 +380,13 @@ async fn a_job_that_takes_more_memory_than_it_asked_for_ends_as_out_of_memory() 
     let job = cluster.submit(&["--memory", "32M", "--max-attempts", "1"], &["bash", "-c", greedy]).await;
     let end = cluster.wait_state(&job, "Failed").await;
     assert_eq!(end["reason"]["kind"], "out_of_memory", "{end}");
+
+    // The job also fails if its script ignores the death of a child.
+    let careless = format!("({greedy}) || true");
+    let job = cluster.submit(&["--memory", "32M", "--max-attempts", "1"], &["bash", "-c", &careless]).await;
+    let end = cluster.wait_state(&job, "Failed").await;
+    assert_eq!(end["reason"]["kind"], "out_of_memory", "{end}");
+
     // A greedy command inside a job dies alone, and is no reason for the job's end.
     let go = cluster.dir().join("go");
     let modest = format!("until [ -e {} ]; do sleep 0.05; done; exit 3", go.display());
@@ -393,6 +400,7 @@ async fn a_job_that_takes_more_memory_than_it_asked_for_ends_as_out_of_memory() 
     fs::write(go, "").unwrap();
     let end = cluster.wait_state(&job, "Failed").await;
     assert!(end["reason"]["kind"] == "exited" && !end["reason"].to_string().contains("memory"), "{end}");
+
     // With enough memory, the same job succeeds.
     let job = cluster.submit(&["--memory", "512M", "--cpu", "0.5"], &["bash", "-c", greedy]).await;
     cluster.wait_state(&job, "Succeeded").await;

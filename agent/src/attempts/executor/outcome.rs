@@ -17,7 +17,7 @@ use crate::{
     store::intent::{AttemptOptions, Intent},
     watchdog::{
         final_report::AttemptOutcome,
-        wire::{Cause, JobEnd, was_killed},
+        wire::{Cause, JobEnd},
     },
 };
 
@@ -27,12 +27,8 @@ const LEASE_LOST: &str = "the lease was lost";
 pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
     let of_kind = |kind: &str| Reason { kind: kind.to_owned(), ..Reason::default() };
     let reason = match cause {
-        Cause::Exited if out_of_memory && was_killed(status) => of_kind("out_of_memory"),
-        // Only a child process was killed, and the job continued. The exit code decides the result, but users should
-        // see the OOM kill.
-        Cause::Exited if out_of_memory && status.code().is_some() => {
-            Reason { cause: "out_of_memory".to_owned(), ..of_kind("exited") }
-        }
+        // The exit code does not count: a program may ignore the death of a child, and exit with half of its results.
+        Cause::Exited if out_of_memory => of_kind("out_of_memory"),
         Cause::Exited if status.signal().is_some() => of_kind("signaled"),
         Cause::Exited => of_kind("exited"),
         Cause::Cancelled(message) => Reason { message, ..of_kind("cancelled") },
@@ -74,10 +70,10 @@ pub fn usage(outcome: &AttemptOutcome, sampled_kib: u64) -> Option<AttemptUsage>
     })
 }
 
-/// Whether the attempt has failed by itself after one of its processes was killed for lack of memory.
+/// Whether the attempt has failed because one of its processes was killed for lack of memory.
 pub fn died_of_memory(outcome: Option<&AttemptOutcome>) -> bool {
     let Some(AttemptOutcome::Ended(end)) = outcome else { return false };
-    end.out_of_memory && end.cause == Cause::Exited && !end.status().success()
+    end.out_of_memory && end.cause == Cause::Exited
 }
 
 /// Builds the [`Reason`] for an attempt whose process could not be started.
@@ -138,7 +134,7 @@ pub fn add_end(end: &JobEnd, options: &AttemptOptions, result: &mut JobResult) {
         result.retry_cold = true;
     } else {
         // If a reused process ran out of memory, its earlier attempts may be to blame, so ask for a retry in a new one.
-        result.retry_cold = end.warm.is_reused && end.out_of_memory && !end.status().success();
+        result.retry_cold = end.warm.is_reused && end.out_of_memory;
     }
 }
 
@@ -213,15 +209,14 @@ mod tests {
         assert_eq!((killed.kind.as_str(), killed.exit_code, killed.signal), ("signaled", None, Some(9)));
         let cancelled = reason(Cause::Cancelled("enough".into()), ExitStatus::from_raw(0), false);
         assert_eq!((cancelled.kind.as_str(), cancelled.exit_code), ("cancelled", Some(0)));
-        for status in [9, 137 << 8] {
+        assert_eq!(reason(Cause::Timeout, ExitStatus::from_raw(15), false).deadline, "timeout");
+    }
+
+    #[test]
+    fn a_job_that_loses_a_process_to_the_oom_killer_fails_whatever_its_status() {
+        for status in [0, 3 << 8, 9, 15] {
             assert_eq!(reason(Cause::Exited, ExitStatus::from_raw(status), true).kind, "out_of_memory");
         }
-        let went_on = reason(Cause::Exited, ExitStatus::from_raw(3 << 8), true);
-        assert_eq!(
-            (went_on.kind.as_str(), went_on.exit_code, went_on.cause.as_str()),
-            ("exited", Some(3), "out_of_memory")
-        );
-        assert_eq!(reason(Cause::Timeout, ExitStatus::from_raw(15), false).deadline, "timeout");
     }
 
     /// The values and the end of a job that wrote this text and exited with this code.

@@ -41,6 +41,8 @@ use crate::{
 
 /// The exit code of a program that was killed.
 const KILLED_EXIT_CODE: i32 = 128 + 9;
+/// How often the OOM kills in a job are counted while a command runs in it.
+const OOM_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long it may take to connect to the node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the last output may wait for a slow reader.
@@ -137,7 +139,19 @@ async fn run(
     let (mut connection, _own_child) = connect::command(attempt, pid).await?;
     let order = OpenTerminal { ticket: String::new(), ..order };
     send(&mut connection, TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }).await;
-    let end = relay(connection, inputs, outputs).await;
+
+    // The job may end while a shell is still open in it, so the kills of the shell's children are excused as they occur.
+    let mut had_oom_kills = false;
+    let excusing = async {
+        loop {
+            sleep(OOM_POLL_INTERVAL).await;
+            had_oom_kills |= kills.excuse(false);
+        }
+    };
+    let end = tokio::select! {
+        end = relay(connection, inputs, outputs) => end,
+        () = excusing => None,
+    };
     let mut end = end.unwrap_or(TerminalEnd { exit_code: KILLED_EXIT_CODE, message: String::new() });
 
     // A killed command has either died with its job or run out of memory. Wait briefly to find out which.
@@ -156,7 +170,7 @@ async fn run(
         return Ok(end);
     }
 
-    let had_oom_kills = kills.excuse(was_killed);
+    had_oom_kills |= kills.excuse(was_killed);
     if had_oom_kills {
         "a process was killed, because the job's memory had run out".clone_into(&mut end.message);
     }

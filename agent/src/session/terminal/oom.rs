@@ -25,10 +25,10 @@ impl OomKillBaseline {
     /// Attributes the OOM kills since this baseline to the `job exec` command, so that they do not fail the job. If the
     /// command itself was killed, only one kill is attributed to it, because the others may have hit the job's own
     /// processes. Returns whether there was any kill.
-    pub fn excuse(self, was_killed: bool) -> bool {
+    pub fn excuse(&self, was_killed: bool) -> bool {
         let mut were_any = false;
-        for (group, before) in self.0 {
-            let new_kills = group.oom_kills().unwrap_or(before).saturating_sub(before);
+        for (group, before) in &self.0 {
+            let new_kills = group.oom_kills().unwrap_or(*before).saturating_sub(*before);
             if new_kills == 0 {
                 continue;
             }
