@@ -160,11 +160,11 @@ async fn fractions_share_a_device_through_a_restart_and_avoid_one_that_has_faile
     let mut cluster = Cluster::one().await;
     let agent = cluster.agent(&[0], &["--capacity", "8", "--gpus", "0,1"]).await;
     let start_half = async |cluster: &Cluster, expected: &str| {
-        let script = "echo $HODEI_GPU_FRACTION of $CUDA_VISIBLE_DEVICES; sleep 600";
+        let script = "echo $HODEI_GPU_FRACTION of $CUDA_VISIBLE_DEVICES, $XLA_CLIENT_MEM_FRACTION for JAX; sleep 600";
         let job = cluster.submit(&["--gpu", "0.5"], &["sh", "-c", script]).await;
         let shows = async || cluster.cli().run(&["job", "logs", &job]).await.stdout.ends_with(b"\n");
         wait::until_true("the job has printed its GPU", WAIT_TIMEOUT, shows).await;
-        assert_eq!(cluster.cli().ok(&["job", "logs", &job]).await, expected);
+        assert_eq!(cluster.cli().ok(&["job", "logs", &job]).await, format!("{expected}, 0.450 for JAX"));
         job
     };
 

@@ -718,6 +718,9 @@ impl Plan {
         let mut env = self.default_environment(user);
         env.extend(self.job.spec.env.iter().map(|(name, value)| (name.clone(), value.clone())));
         env.extend(self.job.secrets.environment());
+        if let Some(resources) = self.job.spec.resources.as_ref().filter(|resources| resources.gpu_hundredths > 0) {
+            gpu::environment::limit_memory(&mut env, resources.gpu_hundredths);
+        }
 
         // The following variables are set last, so that the job cannot override them.
         if let Some(gpus) = &self.gpus {
