@@ -62,6 +62,7 @@ async fn a_directory_goes_there_and_results_come_back_although_any_node_is_lost(
     let (project, key) = (cluster.dir().join("project"), cluster.agents[0].data.join("pki/key.pem"));
     fs::create_dir_all(project.join("empty")).unwrap();
     let data = write_random(&project.join("data"), 2 * MIB, 1);
+    fs::create_dir(project.join(".git")).unwrap();
     fs::write(project.join(".gitignore"), "*.o\n").unwrap();
     fs::write(project.join("stale.o"), "").unwrap();
     symlink("data", project.join("link")).unwrap();

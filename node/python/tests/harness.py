@@ -49,6 +49,12 @@ def write(files):
         Path(name).write_text(text)
 
 
+def write_checkout(files: dict[str, str]) -> None:
+    """Writes the files, and makes the current directory a checkout, in which `.gitignore` counts."""
+    Path(".git").mkdir()
+    write(files)
+
+
 def is_gone(process):
     try:
         return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE

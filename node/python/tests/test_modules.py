@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from harness import write
+from harness import write, write_checkout
 
 import hodei
 from hodei.send import _environment, _modules, _sent, _sources
@@ -154,7 +154,8 @@ def test_a_module_that_the_client_would_import_is_missed(cluster, on_path, caplo
 
 
 def test_an_ignored_module_is_missed_also_if_it_is_compiled(cluster, on_path, caplog):
-    write({"tools/__init__.py": "", "tools/own.py": RIGHT, f"tools/fast{EXTENSION_SUFFIXES[0]}": "", ".gitignore": "*.so\nown.py"})
+    write({"tools/__init__.py": "", "tools/own.py": RIGHT, f"tools/fast{EXTENSION_SUFFIXES[0]}": ""})
+    write_checkout({".gitignore": "*.so\nown.py"})
     on_path(".")
 
     def optional(name):
@@ -173,7 +174,7 @@ def test_an_ignored_module_is_missed_also_if_it_is_compiled(cluster, on_path, ca
 @pytest.mark.parametrize("statement", ["from .{} import N", "from . import {}"])
 def test_an_ignored_module_travels_with_its_package_or_the_error_says_how(cluster, on_path, tmp_path, name, statement):
     write({"tools/__init__.py": f"{statement.format(name)}\n{RIGHT}", f"tools/{name}.py": "N = 1", "tools/unused.py": ""})
-    write({"tools/.gitignore": f"{name}.py\nunused.py"})
+    write_checkout({"tools/.gitignore": f"{name}.py\nunused.py"})
     on_path(".")
     tools = importlib.import_module("tools")
     assert cluster.map(lambda n: (tools.score(n), os.path.exists("tools/unused.py")), [1], send=[tools])[0] == (100, False)
@@ -204,8 +205,7 @@ def test_reporting_a_failed_import_does_not_repeat_it(cluster, tmp_path_factory,
 
 def test_imported_modules_of_an_ignored_directory_travel_with_their_package(cluster, on_path):
     write({"tools/__init__.py": "from .gen.deep import a", "tools/gen/__init__.py": "", "tools/gen/deep/a.py": "N = 7"})
-    write({".gitignore": "gen/", "tools/gen/unused.py": "", "tools/gen/own.py": "", "tools/gen/.hodeiignore": "own.py"})
-    Path(".git").mkdir()
+    write_checkout({".gitignore": "gen/", "tools/gen/unused.py": "", "tools/gen/own.py": "", "tools/gen/.hodeiignore": "own.py"})
     on_path(".")
     tools = importlib.import_module("tools")
     importlib.import_module("tools.gen.own")
@@ -214,7 +214,7 @@ def test_imported_modules_of_an_ignored_directory_travel_with_their_package(clus
 
 
 def test_an_ignored_module_may_arrive_in_another_way(cluster, on_path, tmp_path):
-    write({"shared.py": RIGHT, "src/named.py": RIGHT, "there/shared.py": RIGHT, ".gitignore": "shared.py\nnamed.py"})
+    write_checkout({"shared.py": RIGHT, "src/named.py": RIGHT, "there/shared.py": RIGHT, ".gitignore": "shared.py\nnamed.py"})
     on_path(".")
     on_path("src")
     options = {"chunksize": 2, "send": [".", "src/named.py"], "env": {"PYTHONPATH": str(tmp_path / "there")}}
@@ -288,7 +288,7 @@ def test_a_module_travels_as_it_was_imported_until_it_is_reloaded(cluster, on_pa
 
 
 def test_a_removed_module_stays_here_if_it_is_ignored(on_path):
-    write({"private.py": RIGHT, ".gitignore": "private.py"})
+    write_checkout({"private.py": RIGHT, ".gitignore": "private.py"})
     on_path(".")
     importlib.import_module("private")
     os.remove("private.py")

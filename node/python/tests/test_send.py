@@ -5,6 +5,10 @@ import random
 import subprocess
 from pathlib import Path
 
+from harness import write
+
+from hodei.send import _ignore
+
 NAMES = ["a", "b", "ab", "a.o", "b.o", ".a", "a b", "é", "#a", "!a", "[a]", "*"]
 PATTERNS = [*NAMES, "*", "**", "*.o", "a*", "a**", "**b", "?", "??", "[ab]", "[!a]", "[^a]*", "[a-c].o", r"\#a", r"\!a", r"\*", "{a,b}"]
 
@@ -47,6 +51,12 @@ def test_send_selects_the_files_that_the_command_line_does(cluster, fleet, tmp_p
     listing = ["find", ".", "-mindepth", "1", "-printf", r"%p %y %m %l\n"]
     ours, theirs = cluster.run(listing, send=sent), cluster.job(fleet.cli("job", "submit", "--send", sent, "--", *listing))
     assert set(ours.check().logs()) == set(theirs.check().logs()) != set()
+
+
+def test_gitignore_counts_only_in_a_checkout(tmp_path: Path) -> None:
+    write({".gitignore": "data", "data": "", "inner/.git/HEAD": "", "inner/.gitignore": "cache", "inner/cache": "", "inner/data": ""})
+    sent = [path.relative_to(tmp_path).as_posix() for path in _ignore.contents(tmp_path, {})]
+    assert sent == [".gitignore", "data", "inner", "inner/.gitignore", "inner/data"]
 
 
 def git(directory, *arguments):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from harness import write
+from harness import write, write_checkout
 
 import hodei
 from hodei.strict import _watch
@@ -27,7 +27,7 @@ def settings(monkeypatch, tmp_path):
 
 
 def test_each_ignored_file_needs_a_decision_before_a_job_is_submitted(cluster):
-    write({".env": "", "data/deep/a.csv": "", "__pycache__/a.pyc": "", ".venv/pyvenv.cfg": "", ".gitignore": "*"})
+    write_checkout({".env": "", "data/deep/a.csv": "", "__pycache__/a.pyc": "", ".venv/pyvenv.cfg": "", ".gitignore": "*"})
     for start in (cluster.executor, lambda **options: cluster.map(abs, [1], **options)):
         with pytest.raises(hodei.WorkerError, match=r"Git ignores: \.env, data\. "):
             start(send=".", strict=True)
@@ -187,7 +187,7 @@ def test_an_optional_module_may_be_absent(cluster, settings, caplog):
 @pytest.mark.parametrize("send", [".", "app.py"])
 def test_local_settings_that_are_not_sent_only_warn(cluster, settings, monkeypatch, caplog, send):
     app = "try: from settings import *\nexcept ImportError: pass\ndef invert(n): return 1 / n"
-    write({"app.py": app, ".gitignore": "settings.py"})
+    write_checkout({"app.py": app, ".gitignore": "settings.py"})
     monkeypatch.setitem(sys.modules, "app", importlib.import_module("app"))
     results = cluster.map(sys.modules["app"].invert, [2, 0], chunksize=2, send=send)
     assert results[0] == 0.5 and type(results.failures()[0].exception) is ZeroDivisionError

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy
 import pytest
-from harness import write
+from harness import write, write_checkout
 
 import hodei
 
@@ -15,7 +15,7 @@ def test_the_default_loads_nothing_of_strict_and_patches_nothing(client, fleet):
     """An audit hook cannot be listed, but each earlier one is told of a new one. Only a warm process has one, to track its files."""
     hook = "sys.addaudithook(lambda event, _: event == 'sys.addaudithook' and sys.hooks.append(event))"
     write({"site/sitecustomize.py": f"import sys\nsys.hooks = []\n{hook}"})
-    write({"model.py": "", "ignored": "", ".gitignore": "ignored"})
+    write_checkout({"model.py": "", "ignored": "", ".gitignore": "ignored"})
     code = """
         import os, posix, sys
         def look(_=None):
@@ -35,7 +35,7 @@ def test_the_default_loads_nothing_of_strict_and_patches_nothing(client, fleet):
 
 
 def test_state_variables_and_ignored_files_draw_no_warning(cluster, caplog, monkeypatch, tmp_path):
-    write({"harmless.py": "import os\nPID = os.getpid()", "cache/a": "", ".env": "", ".gitignore": "cache\n.env"})
+    write_checkout({"harmless.py": "import os\nPID = os.getpid()", "cache/a": "", ".env": "", ".gitignore": "cache\n.env"})
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(sys.modules, "harmless", harmless := __import__("harmless"))
     monkeypatch.setenv("SCALE", "2")
@@ -52,7 +52,7 @@ def test_state_variables_and_ignored_files_draw_no_warning(cluster, caplog, monk
 def test_the_error_says_how_to_send_a_file(cluster, monkeypatch, tmp_path):
     write(dict.fromkeys(["up.csv", "p/in/a.csv", "p/data/deep/a.csv", "p/private"], "1"))
     monkeypatch.chdir("p")
-    write({".gitignore": "data/\n*.csv", ".hodeiignore": "private"})
+    write_checkout({".gitignore": "data/\n*.csv", ".hodeiignore": "private"})
     os.symlink("..", "link")
 
     def wrapping():

@@ -1,6 +1,7 @@
 //! Selects a directory's content as Git would: files that are tracked or not ignored. `.hodeiignore` overrides both.
 //!
-//! Git's rules stop at a nested repository, which has its own. The rules of `.hodeiignore` also apply inside it.
+//! Git's rules count only in a checkout, and stop at a nested repository, which has its own. The rules of `.hodeiignore`
+//! apply everywhere.
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -154,8 +155,12 @@ impl NotIgnored<'_> {
             inner.ignored_by = None;
         }
 
+        if inner.repository.is_some() {
+            inner.git = Rules::read(path.join(GITIGNORE), &path, inner.git)?;
+        }
+
         let hodei = Rules::read(path.join(HODEIIGNORE), &path, inner.hodei)?;
-        Ok(Self { hodei, git: Rules::read(path.join(GITIGNORE), &path, inner.git)?, path, ..inner })
+        Ok(Self { hodei, path, ..inner })
     }
 }
 

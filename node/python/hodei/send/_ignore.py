@@ -1,6 +1,6 @@
 """Selects the files that `send` takes from a directory.
 
-As on the command line, Git's ignore rules apply, and the rules in `.hodeiignore` override them.
+As on the command line, Git's ignore rules apply in a checkout, and the rules in `.hodeiignore` override them.
 """
 
 import os
@@ -47,7 +47,8 @@ class Rules(NamedTuple):
             is_ignored = False
 
         file = directory / ".gitignore"
-        git = git if file.is_symlink() else [*git, *_read(file, directory)]
+        if repository and not file.is_symlink():
+            git = [*git, *_read(file, directory)]
         return Rules([*self.own, *_read(directory / OWN_FILE, directory)], git, repository, is_ignored)
 
     def excludes(self, path: Path, is_directory: bool) -> bool | None:

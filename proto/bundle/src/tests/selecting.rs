@@ -194,10 +194,12 @@ fn ignore_files_count_up_to_the_top_of_the_repository() {
     let app = root.path().join("repo/app");
     assert_eq!(contents(&app), [".gitignore", ".hidden", "a.rs", "dev.env", "keep.log", "sub/", "sub/build"]);
     assert_eq!(contents(&app.join("build")), ["a"]);
+
+    // Outside of a checkout, neither the files of parents nor the directory's own `.gitignore` count.
     fs::remove_dir_all(root.path().join("repo/.git")).unwrap();
     assert_eq!(
-        contents(&app),
-        [".gitignore", ".hidden", "a.log", "a.rs", "build/", "build/a", "dev.env", "secret", "sub/", "sub/build"]
+        contents(&app).join(" "),
+        ".gitignore .hidden a.log a.rs build/ build/a dev.env keep.log secret sub/ sub/build"
     );
 
     fs::write(app.join(".hodeiignore"), "a\n[z-a]").unwrap();

@@ -350,7 +350,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().join(name);
         fs::create_dir(at("out")).unwrap();
-        for (name, content) in [(".gitignore", "data"), ("data", "1234567"), ("out/result", "1")] {
+        for (name, content) in [(".hodeiignore", "data"), ("data", "1234567"), ("out/result", "1")] {
             fs::write(at(name), content).unwrap();
         }
         let uploads = Uploads { send: vec![at("")], input_file: vec![at("data")] };
