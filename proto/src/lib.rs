@@ -3,6 +3,7 @@
 
 pub mod history;
 pub mod packed;
+pub mod script;
 
 /// Messages, clients and servers of package `hodei.v1`.
 #[allow(missing_docs, unused_qualifications, clippy::all, reason = "generated code")]

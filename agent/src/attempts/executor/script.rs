@@ -6,7 +6,10 @@
 
 use std::path::{Path, PathBuf};
 
-use hodei_proto::v1::Script;
+use hodei_proto::{
+    script::{insert, shell},
+    v1::Script,
+};
 use nix::libc::SIGTERM;
 
 use crate::{
@@ -15,8 +18,9 @@ use crate::{
 };
 
 const BASH: &str = "/bin/bash";
+const STRICT_BASH: &str = "set -euo pipefail; ";
 /// Strict mode for sh. Some versions do not know `pipefail` and would exit.
-const STRICT_SH: &str = "set -eu; if (set -o pipefail) 2>/dev/null; then set -o pipefail; fi";
+const STRICT_SH: &str = "set -eu; if (set -o pipefail) 2>/dev/null; then set -o pipefail; fi; ";
 /// Makes the shell outlive SIGTERM until the running command has ended, and then exit with that command's code. A
 /// script's own trap replaces this one. The file beside the script is for [`reported_end`].
 const AWAIT_COMMAND: &str = r#"trap 'set -- $?; true >"$0.terminated" || true; exit "$1"' TERM; "#;
@@ -26,7 +30,8 @@ const SELF_REFERENCES: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "arg
 const MAX_SHEBANG_BYTES: usize = 256;
 
 /// Returns the script with a `#!` line. The default interpreter is bash in strict mode. Many small images have no bash;
-/// the script then runs in sh, with the strict options that it supports. `find` resolves a program's path.
+/// the script then runs in sh, with the strict options that it supports. A script whose own `#!` line names one of these
+/// shells is strict too. `find` resolves a program's path.
 ///
 /// If the job has a checkpoint, the default shell survives SIGTERM. After a signal from outside, only the shell's exit
 /// code can show that the last save is complete.
@@ -35,10 +40,14 @@ pub fn text(script: &Script, has_checkpoint: bool, find: impl Fn(&str) -> Option
     let trap = if has_checkpoint { AWAIT_COMMAND } else { "" };
     let first = |names: [&str; 2]| names.into_iter().find_map(&find).map(|path| path.display().to_string());
     match script.interpreter.trim() {
-        "" if content.starts_with("#!") => content.clone(),
+        "" if content.starts_with("#!") => match shell(content) {
+            Some("bash") => insert(content, STRICT_BASH),
+            Some(_) => insert(content, STRICT_SH),
+            None => content.clone(),
+        },
         "" => match (first([BASH, "bash"]), first(["/bin/sh", "sh"])) {
-            (None, Some(sh)) => format!("#!{sh}\n{STRICT_SH}; {trap}{content}"),
-            (bash, _) => format!("#!{}\nset -euo pipefail; {trap}{content}", bash.as_deref().unwrap_or(BASH)),
+            (None, Some(sh)) => format!("#!{sh}\n{STRICT_SH}{trap}{content}"),
+            (bash, _) => format!("#!{}\n{STRICT_BASH}{trap}{content}", bash.as_deref().unwrap_or(BASH)),
         },
         interpreter if interpreter.starts_with('/') => format!("#!{interpreter}\n{content}"),
         interpreter => format!("#!/usr/bin/env {interpreter}\n{content}"),
@@ -56,7 +65,8 @@ pub fn reported_end(end: JobEnd, private: &Path) -> JobEnd {
 /// The part of `text` to write to the script file. A generated `#!` line is omitted, because it would shift the line
 /// numbers in error messages. It is kept if the script may execute its own file.
 pub fn file<'a>(script: &Script, text: &'a str) -> &'a str {
-    let needs_shebang = text == script.content || SELF_REFERENCES.iter().any(|name| script.content.contains(name));
+    let is_own_line = script.interpreter.trim().is_empty() && script.content.starts_with("#!");
+    let needs_shebang = is_own_line || SELF_REFERENCES.iter().any(|name| script.content.contains(name));
     text.split_once('\n').filter(|_| !needs_shebang).map_or(text, |(_, rest)| rest)
 }
 
@@ -92,7 +102,7 @@ mod tests {
             text(&Script { interpreter: interpreter.into(), content: content.into() }, false, |name| Some(name.into()))
         };
         assert_eq!(text("", "echo"), "#!/bin/bash\nset -euo pipefail; echo");
-        assert_eq!(text("", "#!/bin/sh\necho"), "#!/bin/sh\necho");
+        assert_eq!(text("", "#!/usr/bin/perl\nx"), "#!/usr/bin/perl\nx");
         assert_eq!(text("/usr/bin/perl -w", "x"), "#!/usr/bin/perl -w\nx");
         assert_eq!(text("python3", "x"), "#!/usr/bin/env python3\nx");
     }
@@ -105,8 +115,26 @@ mod tests {
         };
         assert_eq!(file("", "a\nb"), "set -euo pipefail; a\nb");
         assert_eq!(file("python3", "a\nb"), "a\nb");
-        assert_eq!(file("", "#!/bin/sh\nb"), "#!/bin/sh\nb");
+        assert_eq!(file("", "#!/bin/bash\nb"), "#!/bin/bash\nset -euo pipefail; b");
         assert_eq!(file("", "flock x $0"), "#!/bin/bash\nset -euo pipefail; flock x $0");
+    }
+
+    #[test]
+    fn a_shell_that_the_script_names_is_strict_until_the_script_says_otherwise() {
+        let succeeds = |content: &str| {
+            let text = text(&Script { content: content.into(), ..Script::default() }, false, |_| None);
+            let words = interpreter(&text);
+            let shell = std::process::Command::new(&words[0]).args(&words[1..]).args(["-c", &text]).output();
+            shell.unwrap().status.success()
+        };
+
+        for shebang in ["#!/bin/bash", "#!/usr/bin/env bash", "#!/bin/sh"] {
+            assert!(!succeeds(&format!("{shebang}\n# tests\nfalse\ntrue")), "{shebang}");
+            assert!(!succeeds(&format!("{shebang}\necho $NO_SUCH_VARIABLE")), "{shebang}");
+            assert!(succeeds(&format!("{shebang}\nset +e\nfalse\ntrue")), "{shebang}");
+            assert!(succeeds(shebang), "{shebang}");
+        }
+        assert!(!succeeds("#!/bin/bash\nset -e\nfalse | cat"));
     }
 
     #[test]

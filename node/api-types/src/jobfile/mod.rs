@@ -35,7 +35,6 @@ pub(crate) mod read;
 mod scalar;
 pub mod schema;
 mod services;
-pub(crate) mod strict_mode;
 pub(crate) mod suggest;
 pub(crate) mod unique;
 pub mod units;
@@ -124,9 +123,6 @@ pub struct JobFile {
     pub command: Option<Command>,
     /// A script that the job runs. It is short for `command.script.content`.
     run: Option<String>,
-    /// Whether `run` had a script whose `#!` line turns strict mode off.
-    #[serde(skip)]
-    loses_strict_mode: bool,
     /// Variables that are added to the job's clean environment: a map, or a list of `NAME=VALUE`.
     #[serde(default, rename = "env")]
     variables: Pairs,
@@ -516,7 +512,6 @@ impl<'de> Deserialize<'de> for JobFile {
         let mut file = Self::deserialize(deserializer)?;
         // If both `run` and `command` are set, `run` stays set, and `check` rejects the file.
         if file.command.is_none() {
-            file.loses_strict_mode = file.run.as_deref().is_some_and(strict_mode::is_lost);
             file.command = file.run.take().map(|content| Command::Script(Script { interpreter: None, content }));
         }
 
@@ -620,11 +615,6 @@ impl JobFile {
         } else {
             1
         }
-    }
-
-    /// A warning if the script in `run` would continue after a failed command. It begins with the field.
-    pub fn script_warning(&self) -> Option<String> {
-        self.loses_strict_mode.then(|| format!("run: {}", strict_mode::WARNING))
     }
 
     /// Sets environment variables, and removes them from `captured_env`, whose values only the job's owner may read. So

@@ -23,9 +23,6 @@ pub struct Explanation {
     pub job_id: Option<String>,
     /// `not_submitted`, `pending`, `scheduled`, `running` or `ended`.
     pub standing: String,
-    /// Likely mistakes in a job that is checked over HTTP.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
     /// The attempt that is scheduled or running.
     pub attempt: Option<Attempt>,
     /// Why the job ended.
@@ -216,7 +213,6 @@ impl From<&v1::GetSchedulingDecisionResponse> for Explanation {
     fn from(response: &v1::GetSchedulingDecisionResponse) -> Self {
         let start = || Start { kind: response.start.clone(), at: time(response.start_at_ms) };
         Self {
-            warnings: Vec::new(),
             job_id: text(&response.job_id),
             standing: response.standing.clone(),
             attempt: response.attempt.as_ref().map(Attempt::from),

@@ -10,7 +10,7 @@ use crate::jobfile::{
     JobFileError,
     flag_keys::{SYNONYMS, first_flag_key},
     flag_values::Pairs,
-    read, strict_mode,
+    read,
 };
 
 /// The keys of a job file that are not allowed in a pipeline's job, with their error messages.
@@ -40,8 +40,6 @@ pub(super) struct JobFields {
     pub cost: Cost,
     /// The size of the matrix, which is parsed only once per job.
     pub matrix_cost: Cost,
-    /// Whether `run` has a script whose `#!` line turns strict mode off.
-    pub loses_strict_mode: bool,
     /// Whether a key has the name or the values of a flag, such as `memory`.
     pub has_flag_keys: bool,
 }
@@ -53,7 +51,6 @@ impl JobFields {
             return Err(field_error(field, "expected a table such as {run = \"make\"}"));
         };
 
-        let loses_strict_mode = table.get("run").and_then(Value::as_str).is_some_and(strict_mode::is_lost);
         let has_flag_keys = first_flag_key(&table).is_some();
         let mut table = normalize(table, field)?;
         expand_flag_values(&mut table);
@@ -62,7 +59,7 @@ impl JobFields {
             JOB_KEYS.iter().filter_map(|key| Some(((*key).to_owned(), table.remove(*key)?))).collect();
         let cost = Cost::of_entries(table.iter().chain(keys.iter().filter(|(key, _)| *key != "matrix")));
         let matrix_cost = keys.get("matrix").map_or_default(Cost::of);
-        Ok(Self { keys, table, cost, matrix_cost, loses_strict_mode, has_flag_keys })
+        Ok(Self { keys, table, cost, matrix_cost, has_flag_keys })
     }
 
     /// Whether the field with this path, such as `retry.failure`, is set.

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     convert::files::pattern_warnings,
-    jobfile::{Command, FLAG_KEYS_LEVEL, Ids, JobFile, JobFileError, Script, flag_keys, read, strict_mode},
+    jobfile::{FLAG_KEYS_LEVEL, Ids, JobFile, JobFileError, flag_keys, read},
 };
 
 type Conditions = Vec<Condition<u32>>;
@@ -166,7 +166,6 @@ impl<'a> Job<'a> {
         let allow_failure = resolve_switch("allow_failure", &keys.allow_failure.0)?;
         let is_held = resolve_switch("hold", &keys.hold.0)?;
         let file = self.job_file(table, &combination.name).map_err(|error| self.locate(error))?;
-        self.check_strict_mode(&file);
         let has_flag_keys = [&self.own, self.defaults].iter().any(|fields| fields.has_flag_keys || fields.has("hold"));
         let level = file.feature_level().max(if has_flag_keys { FLAG_KEYS_LEVEL } else { 1 });
         let mut spec = file.into_spec();
@@ -267,19 +266,6 @@ impl<'a> Job<'a> {
         Ok(file)
     }
 
-    /// Warns if the job's script would continue after a failed command.
-    fn check_strict_mode(&self, file: &JobFile) {
-        let Some(Command::Script(Script { interpreter: None, .. })) = &file.command else { return };
-        let source = if self.own.has(SCRIPT_FIELD) { &self.own } else { self.defaults };
-        if source.loses_strict_mode {
-            self.params.diagnostics.warn(format!("{}: {}", self.script_path(), strict_mode::WARNING));
-        }
-    }
-
-    fn script_path(&self) -> String {
-        self.path(SCRIPT_FIELD).replace(SCRIPT_FIELD, "run")
-    }
-
     /// Reports a reference inside a script, where references are not substituted.
     fn check_script(&self, table: &Value, names: &JobIndex<'_>) -> Result<(), JobFileError> {
         let script = table["command"]["script"]["content"].as_str().unwrap_or_default();
@@ -288,7 +274,7 @@ impl<'a> Job<'a> {
             return Ok(());
         };
 
-        let field = self.script_path();
+        let field = self.path(SCRIPT_FIELD).replace(SCRIPT_FIELD, "run");
         let expected = format!("expected a variable from `env`, because ${{{inner}}} is not replaced in a script");
         self.params.diagnostics.reject_or_warn(field, &format!("${{{inner}}}"), &expected)
     }

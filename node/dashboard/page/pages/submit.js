@@ -121,7 +121,6 @@ export function submit(view) {
           { id: "verdict", class: "panel", role: "status" },
           el("h2", "Check"),
           said(checked, editor.value),
-          checked?.told?.warnings?.map((warning) => el("p", { role: "alert" }, warning)),
           otherOwner && el("p", `The new job will belong to you, not to ${otherOwner}.`),
           beside.pipeline_id && el("p.quiet", "It belongs to the same pipeline as the job that it changes."),
         ),

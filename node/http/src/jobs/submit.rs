@@ -112,7 +112,6 @@ pub async fn submit(
     let description = new.description.clone().unwrap_or_default();
 
     let mut file = new.file().await?;
-    let script_warning = file.script_warning();
     let key = idempotency_key(headers)?.or(file.idempotency_key.take());
     let key = key.or_else(|| key_of_request(call)).unwrap_or_default();
     let id = Uuid::now_v7().to_string();
@@ -127,10 +126,7 @@ pub async fn submit(
         api.jobs.submit_request_with_files(call, request, files).await
     };
     match (submitted, pipeline_param) {
-        (Ok(mut response), _) => {
-            response.warnings.extend(script_warning);
-            Ok(response)
-        }
+        (Ok(response), _) => Ok(response),
         (Err(status), Some(pipeline)) if status.code() == Code::NotFound => {
             Err(HttpError::from(status).with_resource("pipeline", pipeline))
         }
@@ -147,12 +143,11 @@ pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewJob>) 
     let field_paths = FieldPaths::of(&new);
     new.pipeline_id.as_deref().map(pipeline_id).transpose()?;
     let file = new.file().await?;
-    let warnings = file.script_warning().into_iter().collect();
 
     let request = GetSchedulingDecisionRequest { job: None, spec: Some(file.into_spec()) };
     let response = api.scheduler.get_scheduling_decision(call, request).await;
     let response = response.map_err(|status| field_paths.translate(status))?;
-    Ok(Json(ids::with_prefixes(json::value(json::Explanation { warnings, ..json::Explanation::from(&response) }))))
+    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&response)))))
 }
 
 impl NewJob {

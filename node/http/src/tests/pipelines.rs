@@ -164,7 +164,8 @@ async fn the_parameters_of_a_file_are_listed_without_values() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipeline_keeps_the_warnings_about_its_file() {
     let node = Node::start().await;
-    let file = json!({"version": 2, "name": "p", "jobs": {"test": {"run": "#!/bin/bash\nfalse\ntrue"}}});
+    let test = json!({"run": "true", "matrix": {"os": ["linux"]}, "if": "${matrix.os} != linx"});
+    let file = json!({"name": "p", "jobs": {"test": test}});
     let body = json!({"file": file.to_string()});
     let (_, checked) = node.post("/api/v1/pipelines/check", "", &body).await;
     assert!(checked["warnings"].is_array(), "{checked}");

@@ -294,7 +294,6 @@ fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
         }
         let file = jobfile::parse(&source.file).map_err(bad_file)?;
         feature_level = file.feature_level();
-        warnings.extend(file.script_warning());
         warnings.extend(pattern_warnings(&file.into_spec()));
     }
 

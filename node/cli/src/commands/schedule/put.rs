@@ -181,7 +181,6 @@ async fn text_for_nodes(client: &Client, text: String, job: JobFile) -> Result<S
         }
     }
 
-    output::warn(job.script_warning().as_slice());
     Ok(resolved_text(job))
 }
 

@@ -39,7 +39,6 @@ impl LocalJob {
         let (text, _name) = read_text(path, "job")?;
         let (file, keys) =
             jobfile::parse_local(&text).map_err(|bad| rejection(path, &text, bad, Content::Job, verb))?;
-        output::warn(file.script_warning().as_slice());
         Self::resolve(file, keys, path)
     }
 

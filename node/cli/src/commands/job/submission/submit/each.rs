@@ -186,7 +186,6 @@ fn parse_job(line: &str, path: &Path, mut options: Options) -> Result<Job, Failu
     // Drop the parser's "line 1": the caller adds the line number within the file.
     let invalid = |bad: JobFileError| bad_file(&bad, bad.to_string().replace(" line 1 column ", " column "));
     let (file, keys) = jobfile::parse_local(line).map_err(|bad| invalid(bad.with_suggestion()))?;
-    output::warn(file.script_warning().as_slice());
 
     let unsupported = [
         ("hold", keys.hold == Some(true), "cannot be combined with --each"),
