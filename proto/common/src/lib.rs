@@ -75,6 +75,9 @@ pub mod token;
 #[cfg(feature = "full")]
 pub mod verify;
 
+/// The variable in which `--here` and `sbatch` name the Unix user who has submitted a job.
+pub const SUBMITTER_VARIABLE: &str = "HODEI_SUBMIT_USER";
+
 /// The prefix of the message for a job that ran, but is reported as `could_not_start` because it wrote invalid values.
 pub const VALUES_REFUSED: &str = "the job ran, but its $HODEI_VALUES was refused";
 

@@ -35,7 +35,6 @@ pub fn request(
 ) -> Result<Request, Failure> {
     let name = program.rsplit('/').next().unwrap_or(program);
     let mut request = Request::new(settings, name, submitter, warnings)?;
-    request.exports.all = !request.exports.logs_in;
     // Allow only one attempt: Slurm requeues only the jobs of `sbatch`.
     request.file.retry = Retry { max_attempts: Some(1), ..Retry::default() };
     Ok(request)

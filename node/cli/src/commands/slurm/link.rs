@@ -7,10 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{NAMES, sbatch::placement::Fleet};
+use super::NAMES;
 use crate::{
     Global,
-    commands::worker::read_workers,
     exit::{CommandResult, Failure},
     output,
 };
@@ -27,15 +26,13 @@ pub struct Args {
 }
 
 impl Args {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandResult {
         let program = env::current_exe().map_err(|error| Failure::other(format!("cannot find hodei-node: {error}")))?;
         let names = link(&self.directory, &program)?;
 
         let line = format!("linked {} in {}", names.join(", "), self.directory.display());
         output::print_value(global.output, &line, names, "")?;
-        output::note("hodei: as in Slurm, sbatch and srun send all your environment variables to the job");
         output::warn(path_warning(&self.directory).as_slice());
-        output::warn(isolation_warning(global).await.as_slice());
         Ok(0)
     }
 }
@@ -47,20 +44,6 @@ fn path_warning(directory: &Path) -> Option<String> {
     let is_found = first.and_then(|entry| entry.canonicalize().ok()) == directory.canonicalize().ok();
     (!is_found)
         .then(|| format!("put {} at the start of your PATH, so that tools find these links", directory.display()))
-}
-
-async fn isolation_warning(global: &Global) -> Option<String> {
-    let reading = async { read_workers(&global.client()?, false, false).await };
-    let workers = match reading.await {
-        Ok((workers, _)) => workers,
-        Err(failure) => return Some(format!("cannot tell whether the workers isolate jobs: {failure}")),
-    };
-
-    let unisolated = workers.iter().filter(|worker| !Fleet::isolates(worker)).count();
-    let total = workers.len();
-    (unisolated > 0).then(|| {
-        format!("{unisolated} of {total} workers run without --isolate, so other jobs there can read your variables")
-    })
 }
 
 /// Creates all links, unless another file has one of the names. A link to another `hodei-node` is updated. Returns

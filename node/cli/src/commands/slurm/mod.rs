@@ -20,7 +20,6 @@ use hodei_slurm::{
     OUTAGE, VERSION,
     batch::{CLIENT_VARIABLE, DIRECTORY_VARIABLE},
 };
-use nix::unistd::{Uid, User};
 
 use crate::{
     Global,
@@ -51,7 +50,7 @@ pub enum Command {
 impl Command {
     pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Link(args) => Box::pin(args.run(global)),
+            Self::Link(args) => Box::pin(std::future::ready(args.run(global))),
             Self::Named(words) => Box::pin(async move { run_named(global, &words).await }),
         }
     }
@@ -112,14 +111,6 @@ fn outage_line(name: &str) -> String {
         _ => format!("{name}: error"),
     };
     format!("{context}: {OUTAGE}")
-}
-
-/// The name of this process's Unix user.
-fn unix_user() -> String {
-    let uid = Uid::current();
-    // A statically linked program cannot look up LDAP users, so fall back to $USER.
-    let name = User::from_uid(uid).ok().flatten().map(|user| user.name);
-    name.or_else(|| env::var("USER").ok()).unwrap_or_else(|| uid.to_string())
 }
 
 /// The directory of the batch job in which this process runs.

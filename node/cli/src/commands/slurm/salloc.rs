@@ -83,7 +83,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     let Submission { request, fleet, warnings, .. } = &mut submission;
     launch.add_to(request, &settings, fleet, warnings)?;
     let message = submission.message(&settings)?;
-    submission.print_warnings(&operands.join(" "));
+    output::warn(&submission.warnings);
 
     if settings.has("test-only") {
         return submission::explain(global, &client, message).await;

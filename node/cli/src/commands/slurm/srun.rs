@@ -110,7 +110,7 @@ pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     }
 
     let message = submission.message(&settings)?;
-    submission.print_warnings(&command.join(" "));
+    output::warn(&submission.warnings);
     if settings.has("test-only") {
         return submission::explain(global, &client, message).await;
     }

@@ -1,44 +1,30 @@
 //! `--here`: a job runs in the current directory, with the current environment.
 //!
 //! An environment may hold tokens, so the job lists the variables that it has captured, and the cluster shows their
-//! values only to its owner. On a worker without isolation, other jobs can still read them. So only the variables for
-//! paths, conda and modules are sent, unless the cluster's rights are `private` or the user asks for all of them.
+//! values only to its owner.
 
 use std::{
     collections::BTreeMap,
     env, fs,
     io::{self, IsTerminal as _},
     os::unix::{fs::MetadataExt as _, process::parent_id},
-    path::Path,
     sync::Once,
 };
 
 use hodei_api_types::jobfile::{Command, JobFile, Script, Shell};
-use hodei_proto::v1::{StatusRequest, StatusResponse};
+use hodei_common::SUBMITTER_VARIABLE;
 use hodei_slurm::{batch::DIRECTORY_VARIABLE, mpi::is_world_variable};
-use hodei_state::{access::Rights, captured, spec::CAPTURE_LEVEL};
+use hodei_state::captured;
 use nix::{
     sys::stat::{self, Mode},
-    unistd::{Whence, lseek},
+    unistd::{Uid, User, Whence, lseek},
 };
 
-use crate::{client::Client, exit::Failure, output};
+use crate::{exit::Failure, output};
 
 /// Variables that describe this machine, login or job, and would be wrong elsewhere. `*` is a wildcard.
 const LOCAL_VARIABLES: &str = "HODEI_* SLURM* SRUN_* *_VISIBLE_DEVICES CUDA_DEVICE_ORDER GPU_DEVICE_ORDINAL HOSTNAME TMPDIR \
     XDG_RUNTIME_DIR PWD OLDPWD SHLVL SHELLOPTS BASHOPTS _ BASH_FUNC_srun* BASH_FUNC_sbatch* BASH_FUNC_scontrol*";
-/// Variables that are safe to send even if other users can read them. So is any variable that holds an existing path.
-const PUBLIC_VARIABLES: &str = "HOME USER LOGNAME LANG LC_* TZ *PATH VIRTUAL_ENV \
-    CONDA_PREFIX* CONDA_DEFAULT_ENV CONDA_SHLVL CONDA_PROMPT_MODIFIER _CE_* \
-    LOADEDMODULES _LMFILES_* MODULE* __MODULES_* LMOD_* __LMOD_* _ModuleTable* EBVERSION* \
-    BASH_FUNC_module* BASH_FUNC__module* BASH_FUNC_ml%% BASH_FUNC_ml() BASH_FUNC_conda* BASH_FUNC___conda*";
-/// Names that suggest a secret. They do not count as public, even if they match [`PUBLIC_VARIABLES`].
-pub const SECRET_VARIABLES: &str = "*TOKEN* *SECRET* *PASSWORD* *_KEY";
-/// Variables that logins, terminals and tools set. Jobs do not need them, so warnings omit them.
-const SESSION_VARIABLES: &str = "SHELL TERM* COLORTERM LS_COLORS LESS* PAGER EDITOR VISUAL MAIL HIST* PS1 PS2 PROMPT_COMMAND DISPLAY \
-    LANGUAGE MOTD_SHOWN SSH_* XDG_* DBUS_* TMUX* STY WINDOW* VSCODE_* SUDO_* SBATCH_* BASH_FUNC_* ENVIRONMENT _*";
-/// How many withheld variables a warning names, besides those that the command uses.
-const MAX_LISTED_VARIABLES: usize = 8;
 /// The default umask of a service, which jobs inherit from the agent.
 const DEFAULT_UMASK: u32 = 0o022;
 /// Shell code that makes reads from stdin fail, by opening stdin write-only. If stdin is /dev/null, a program can still
@@ -48,106 +34,50 @@ const MAKE_STDIN_UNREADABLE: &str =
 
 pub type Variables = BTreeMap<String, String>;
 
-/// The current environment, split into the variables that are sent with a job and those that are withheld.
+/// The variables that are sent with a job.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     pub sent: Variables,
-    /// The names of the variables that are not sent, because other users could read their values.
-    pub withheld: Vec<String>,
-    /// Whether the cluster hides captured values from other users.
-    pub is_protected: bool,
-    /// Whether all variables are sent, although the cluster does not protect them.
-    pub is_exposed: bool,
 }
 
 impl Environment {
-    /// Reads the environment, and decides from the cluster's privacy settings which variables are safe to send.
-    /// `wants_all` means that the user has asked to send every variable.
-    pub async fn read(client: &Client, wants_all: bool) -> Result<Self, Failure> {
-        let status = client.read_from_healthy_node(&StatusRequest {}, |status| status.quorum).await?;
-        Ok(Self::for_cluster(variables(), &status, wants_all))
+    /// The environment of this process, without the variables that would be wrong elsewhere.
+    pub fn current() -> Self {
+        Self::portable(variables())
     }
 
-    pub fn for_cluster(all: Variables, status: &StatusResponse, wants_all: bool) -> Self {
-        let is_protected = status.feature_level >= CAPTURE_LEVEL;
-        let sends_all = status.rights == Rights::Private.as_str() || (wants_all && is_protected);
-        let divided = Self::divide(all, sends_all, |path| Path::new(path).exists());
-        Self { is_protected, is_exposed: sends_all && !is_protected, ..divided }
-    }
-
-    fn divide(all: Variables, sends_all: bool, exists: fn(&str) -> bool) -> Self {
-        let mut divided = Self::default();
+    fn portable(mut sent: Variables) -> Self {
         // A batch job exports Slurm's commands as shell functions. They work only in that job, so do not send them.
         let is_command = |name: &str, value: &str| name.starts_with("BASH_FUNC_") && value.contains("HODEI_SLURM");
-        let is_local = |name: &str, value: &str| {
-            matches_any(LOCAL_VARIABLES, name) || is_world_variable(name) || is_command(name, value)
-        };
-
-        for (name, value) in all.into_iter().filter(|(name, value)| !is_local(name, value)) {
-            let is_path = value.starts_with('/') && exists(&value);
-            if sends_all || is_path || (matches_any(PUBLIC_VARIABLES, &name) && !matches_any(SECRET_VARIABLES, &name)) {
-                divided.sent.insert(name, value);
-            } else {
-                divided.withheld.push(name);
-            }
-        }
-        divided
+        sent.retain(|name, value| {
+            !matches_any(LOCAL_VARIABLES, name) && !is_world_variable(name) && !is_command(name, value)
+        });
+        Self { sent }
     }
 
-    /// Gives a job the variables that it does not set itself.
+    /// Gives a job the variables that it does not set itself, and names the Unix user whose environment this is.
     pub fn add_to(self, file: &mut JobFile) {
         file.captured_env = captured::names(&file.captured_env, &file.env).into_iter().collect();
+        if !self.sent.is_empty() {
+            file.env.insert(SUBMITTER_VARIABLE.to_owned(), unix_user());
+        }
 
         for (name, value) in self.sent {
             let is_secret = file.secrets.iter().any(|secret| secret.env.as_ref() == Some(&name));
-            if is_secret || file.env.contains_key(&name) {
-                continue;
-            }
-
-            if self.is_protected {
+            if !is_secret && !file.env.contains_key(&name) {
                 file.captured_env.push(name.clone());
+                file.env.insert(name, value);
             }
-            file.env.insert(name, value);
         }
     }
+}
 
-    /// Warns about withheld variables. The warnings name the variables that `command` expands. They also name the
-    /// variables that the user seems to have set, because the program may read them. `advice` says how to send them.
-    pub fn print_warnings(&self, command: &str, advice: &str) {
-        if self.is_exposed {
-            output::warn(&[format!(
-                "administrators and the job's team can read all your variables, because the cluster is below feature level {CAPTURE_LEVEL}"
-            )]);
-        }
-        if self.withheld.is_empty() {
-            return;
-        }
-
-        let readers = if self.is_protected { "other jobs on a worker may" } else { "other users can" };
-        output::note(format_args!(
-            "hodei: {readers} read a job's variables, so only those for paths, conda and modules are sent; {advice}"
-        ));
-        output::warn(&self.warnings(command));
-    }
-
-    fn warnings(&self, command: &str) -> Vec<String> {
-        let (used, mut others): (Vec<_>, Vec<_>) =
-            self.withheld.iter().map(String::as_str).partition(|name| expands_variable(command, name));
-        others.retain(|name| !matches_any(SESSION_VARIABLES, name));
-        // List short names first: they are more likely to be the user's own than a tool's.
-        others.sort_by_key(|name| name.len());
-
-        let mut warnings = Vec::new();
-        if !used.is_empty() {
-            warnings.push(format!("the job uses {}, but does not get your value", used.join(", ")));
-        }
-        if !others.is_empty() {
-            let rest = others.split_off(others.len().min(MAX_LISTED_VARIABLES)).len();
-            let rest = if rest == 0 { String::new() } else { format!(" and {rest} more") };
-            warnings.push(format!("the job does not get {}{rest}", others.join(", ")));
-        }
-        warnings
-    }
+/// The name of the Unix user that runs this process.
+pub fn unix_user() -> String {
+    let uid = Uid::current();
+    // A statically linked program cannot look up LDAP users, so fall back to $USER.
+    let name = User::from_uid(uid).ok().flatten().map(|user| user.name);
+    name.or_else(|| env::var("USER").ok()).unwrap_or_else(|| uid.to_string())
 }
 
 /// The environment of this process, without variables that a job cannot have, such as those that are not UTF-8.
@@ -282,63 +212,23 @@ pub fn matches_any(patterns: &str, name: &str) -> bool {
     })
 }
 
-/// Whether a shell would expand the variable in this text.
-fn expands_variable(text: &str, name: &str) -> bool {
-    let mut expansions = text.split('$').skip(1).filter_map(|rest| rest.trim_start_matches('{').strip_prefix(name));
-    expansions.any(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric() || next == '_'))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn tokens_go_only_to_a_private_cluster() {
-        let public = "BASH_FUNC_module%%=() CONDA_DEFAULT_ENV=ml DATA=/data LOADEDMODULES=gcc PYTHONPATH=.";
-        let secret = "AWS=/x9Zk CONDA_TOKEN=a HF_TOKEN=b MODULE_SECRET=c RATE=0.1";
-        let local = "CUDA_VISIBLE_DEVICES=0 HODEI_IDENTITY=/data PMIX_RANK=1 SLURM_JOB_ID=1 TMPDIR=/data";
-        let parse = |lists: &[&str]| -> Variables {
-            let pairs = lists.iter().flat_map(|list| list.split(' ')).filter_map(|pair| pair.split_once('='));
-            pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
-        };
-        let divide =
-            |is_private| Environment::divide(parse(&[public, secret, local]), is_private, |path| path == "/data");
-        assert_eq!(divide(false).sent, parse(&[public]));
-        assert_eq!(divide(false).withheld, parse(&[secret]).into_keys().collect::<Vec<_>>());
-        assert_eq!((divide(true).sent, divide(true).withheld), (parse(&[public, secret]), vec![]));
-    }
+    fn all_variables_are_captured_but_those_of_this_machine() {
+        let all =
+            "SEED=7 HF_TOKEN=b RATE=1 CUDA_VISIBLE_DEVICES=0 HODEI_IDENTITY=/id PMIX_RANK=1 SLURM_JOB_ID=1 TMPDIR=/t";
+        let pairs = all.split(' ').filter_map(|pair| pair.split_once('='));
+        let environment = Environment::portable(pairs.map(|(name, value)| (name.into(), value.into())).collect());
+        let mut file = JobFile { env: [("RATE".into(), "2".into())].into(), ..JobFile::default() };
 
-    #[test]
-    fn all_variables_are_sent_on_request_once_the_cluster_protects_them() {
-        // Whether a token is sent, is named as captured, and causes a warning.
-        for (rights, feature_level, wants_all, expected) in [
-            ("shared", 5, true, [false, false, false]),
-            ("shared", 6, false, [false, false, false]),
-            ("shared", 6, true, [true, true, false]),
-            ("private", 5, false, [true, false, true]),
-            ("private", 6, false, [true, true, false]),
-        ] {
-            let status = StatusResponse { rights: rights.to_owned(), feature_level, ..StatusResponse::default() };
-            let environment = Environment::for_cluster([("TOKEN".into(), "mine".into())].into(), &status, wants_all);
-            let mut file = JobFile::default();
-            environment.clone().add_to(&mut file);
-            let found = [file.env.contains_key("TOKEN"), file.captured_env == ["TOKEN"], environment.is_exposed];
-            assert_eq!(found, expected, "{rights} at level {feature_level}");
-        }
-    }
+        environment.add_to(&mut file);
 
-    #[test]
-    fn withheld_variables_are_named_unless_a_login_sets_them() {
-        let withheld = ["LR", "SEED", "SSH_TTY", "TERM"].map(str::to_owned).into();
-        assert_eq!(
-            Environment { withheld, ..Environment::default() }.warnings("train $SEED"),
-            ["the job uses SEED, but does not get your value", "the job does not get LR"]
-        );
-        let withheld = ('A'..='J').map(String::from).collect();
-        assert_eq!(
-            Environment { withheld, ..Environment::default() }.warnings(""),
-            ["the job does not get A, B, C, D, E, F, G, H and 2 more"]
-        );
+        assert_eq!(file.captured_env, ["HF_TOKEN", "SEED"]);
+        assert_eq!(file.env.keys().collect::<Vec<_>>(), ["HF_TOKEN", SUBMITTER_VARIABLE, "RATE", "SEED"]);
+        assert_eq!(file.env["RATE"], "2");
     }
 
     #[test]
@@ -349,12 +239,6 @@ mod tests {
             ("BASH_FUNC_squeue%%", "() { \"${HODEI_SLURM_DIR}\"/bin/squeue; }"),
         ];
         let all = without_job_commands(all.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
-        assert_eq!(Environment::divide(all, true, |_| false).sent, [("PATH".to_owned(), "/bin".to_owned())].into());
-    }
-
-    #[test]
-    fn a_variable_is_used_by_its_whole_name() {
-        assert!(["a $LR", "${LR:-1}", "$LR2 \"$LR\""].iter().all(|text| expands_variable(text, "LR")));
-        assert!(!["LR", "$LR_MAX", "$XLR"].iter().any(|text| expands_variable(text, "LR")));
+        assert_eq!(Environment::portable(all).sent, [("PATH".to_owned(), "/bin".to_owned())].into());
     }
 }

@@ -320,15 +320,11 @@ impl Options {
     }
 
     /// Inherits the caller's team and, with `--here`, their directory and environment. This may query the cluster.
-    pub async fn inherit(&mut self, global: &Global, command: &[String]) -> Result<(), Failure> {
+    pub async fn inherit(&mut self, global: &Global) -> Result<(), Failure> {
         self.team.inherit(global).await?;
         if self.here {
             let directory = here::directory()?;
-            let mut environment = Environment::read(&global.client()?, false).await?;
-
-            environment.withheld.retain(|name| self.env.iter().all(|pair| pair.key != *name));
-            environment.print_warnings(&command.join(" "), "--env NAME=VALUE adds one");
-
+            let mut environment = Environment::current();
             environment.sent.insert("PWD".to_owned(), directory.clone());
             self.inherited = environment;
             self.working_directory = Some(directory);

@@ -109,7 +109,7 @@ impl Args {
         let file = self.options.adopt(job)?;
         self.options.read_env_files()?;
         output::warn(ignored_directives_warning(&self.command).as_slice());
-        self.options.inherit(global, &self.command).await?;
+        self.options.inherit(global).await?;
         if mode == InputMode::NONE && !reads_file_from_stdin {
             self.options.stdin = Stdin::Sendable;
         }

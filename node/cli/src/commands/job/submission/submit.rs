@@ -106,7 +106,7 @@ impl Args {
         let file = self.options.adopt(job)?;
 
         self.options.read_env_files()?;
-        self.options.inherit(global, &self.command).await?;
+        self.options.inherit(global).await?;
         let reads_jobs_from_stdin = self.file.iter().chain(&self.each).any(|file| file.as_os_str() == "-");
         if !reads_jobs_from_stdin {
             self.options.stdin = Stdin::Unsendable;

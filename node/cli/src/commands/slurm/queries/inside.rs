@@ -84,8 +84,7 @@ impl RunningJob {
     /// Runs the job's `srun` with these arguments, and with the directory, umask and environment of this process.
     pub async fn run_step(&self, global: &Global, words: &[String], mode: InputMode) -> CommandResult {
         // The environment does not travel in the arguments, which all users of a worker can read.
-        let wants_all = true;
-        let mut environment = Environment::read(&global.client()?, wants_all).await?;
+        let mut environment = Environment::current();
         environment.sent.extend(users_slurm_variables(here::variables()));
         let json = serde_json::to_string(&environment.sent).expect("strings can be encoded");
         let env = vec![format!("{CALLER_VARIABLE}={json}")];

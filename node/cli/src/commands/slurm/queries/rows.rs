@@ -19,7 +19,7 @@ use nix::{
 };
 
 use super::nodes::{address, short_name};
-use crate::{commands::slurm::unix_user, output::printable};
+use crate::{commands::job::submission::here::unix_user, output::printable};
 
 /// The cancel reason that `scancel` records. The caller's uid is appended.
 pub const CANCEL_REASON: &str = "scancel by uid ";

@@ -6,7 +6,7 @@ use super::{
     options::Settings,
     request::{Exports, Submitter},
 };
-use crate::commands::job::submission::here::{SECRET_VARIABLES, Variables, matches_any};
+use crate::commands::job::submission::here::{Variables, matches_any};
 
 /// The `SLURM_*` variables that describe a job, a step or a real Slurm cluster. A new job gets its own, or none.
 const JOB_VARIABLES: &str = "JOB* ARRAY_* STEP* SUBMIT_* SRUN_* LAUNCH_* TOPOLOGY_* PTY_* HET_* PMI* CLUSTER_NAME CONF \
@@ -15,7 +15,7 @@ const JOB_VARIABLES: &str = "JOB* ARRAY_* STEP* SUBMIT_* SRUN_* LAUNCH_* TOPOLOG
 /// Inside a job, these variables repeat that job's options. Elsewhere, they are the user's defaults.
 const OPTION_VARIABLES: &str = "SLURM_DISTRIBUTION SLURM_GPU_BIND SLURM_OPEN_MODE SLURM_OVERCOMMIT SRUN_CPUS_PER_TASK";
 /// Further names of credentials. They are sent only if `--export` names them.
-const CREDENTIAL_VARIABLES: &str = "*JWT* *PASS*";
+const CREDENTIAL_VARIABLES: &str = "*TOKEN* *SECRET* *_KEY *JWT* *PASS*";
 
 #[derive(Debug)]
 pub struct Inherited {
@@ -60,6 +60,6 @@ pub fn users_slurm_variables(mut variables: Variables) -> Variables {
 
 fn is_users_slurm_variable(name: &str) -> bool {
     let describes_job = name.strip_prefix("SLURM_").is_some_and(|rest| matches_any(JOB_VARIABLES, rest));
-    let is_secret = matches_any(SECRET_VARIABLES, name) || matches_any(CREDENTIAL_VARIABLES, name);
+    let is_secret = matches_any(CREDENTIAL_VARIABLES, name);
     matches_any("SLURM* SRUN_*", name) && !name.starts_with("SLURMD_") && !describes_job && !is_secret
 }

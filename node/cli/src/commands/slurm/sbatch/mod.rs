@@ -78,14 +78,6 @@ Example:
   hodei-node sbatch train.sh --epochs 10
   hodei-node sbatch --parsable --gres=gpu:1 --wrap 'python train.py'";
 
-/// How the command was called.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum InvokedAs {
-    /// `hodei-node sbatch`, which sends the whole environment only on request.
-    Hodei,
-    Slurm,
-}
-
 /// Submit a Slurm batch script, to run in this directory with this environment.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -97,18 +89,13 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        run_as(InvokedAs::Hodei, global, &self.words).await
+        run(global, &self.words).await
     }
-}
-
-/// Runs `sbatch` when it is called through a link or as `hodei-node slurm sbatch`.
-pub async fn run(global: &Global, words: &[String]) -> CommandResult {
-    run_as(InvokedAs::Slurm, global, words).await
 }
 
 /// Parses the options and submits the script. Inside another batch job, a failure may also make that job fail; see
 /// [`refusal`].
-async fn run_as(invoked_as: InvokedAs, global: &Global, words: &[String]) -> CommandResult {
+pub async fn run(global: &Global, words: &[String]) -> CommandResult {
     // A failed dry run must not fail the enclosing batch job. Parsing may fail too, so first guess from the raw words
     // whether this is a dry run, and refine the guess after each stage.
     let mut is_dry_run = words.iter().any(|word| ["--test-only", "--help", "-h"].contains(&word.as_str()));
@@ -127,7 +114,7 @@ async fn run_as(invoked_as: InvokedAs, global: &Global, words: &[String]) -> Com
         let submitter = Submitter::current()?;
         let (settings, warnings) = Settings::merge(&script, &submitter.variables, flags)?;
         is_dry_run = settings.has("test-only");
-        submit(invoked_as, global, &settings, script, &submitter, warnings).await
+        submit(global, &settings, script, &submitter, warnings).await
     };
 
     let result = running.await;
@@ -140,32 +127,27 @@ async fn run_as(invoked_as: InvokedAs, global: &Global, words: &[String]) -> Com
 }
 
 async fn submit(
-    invoked_as: InvokedAs,
     global: &Global,
     settings: &Settings,
     script: Script,
     submitter: &Submitter,
     mut warnings: Vec<String>,
 ) -> CommandResult {
-    let script_text = script.text.clone();
     let mut request = Request::new(settings, &script.name, submitter, &mut warnings)?;
     request.file.env.insert("ENVIRONMENT".to_owned(), "BATCH".to_owned());
-    if invoked_as == InvokedAs::Slurm && !request.exports.logs_in {
-        request.exports.all = true;
-    }
     let launch = Launch::new(settings, script, &request)?;
 
     let client = global.client()?;
     let mut submission = Submission::prepare(global, &client, settings, request, warnings).await?;
     let Submission { request, fleet, warnings, .. } = &mut submission;
     let form = launch.add_to(request, settings, fleet, warnings)?;
-    if form == Form::Frozen && invoked_as == InvokedAs::Slurm {
+    if form == Form::Frozen {
         warnings.push("until the upgrade is finished, few of Slurm's commands work inside this job".to_owned());
     }
 
     let message = submission.message(settings)?;
     if settings.has("test-only") {
-        submission.print_warnings(&script_text);
+        output::warn(&submission.warnings);
         return submission::explain(global, &client, message).await;
     }
 
@@ -178,7 +160,7 @@ async fn submit(
     if !is_silent {
         output::print_value(global.output, &line, SubmittedJob::from(&answer), &number)?;
     }
-    submission.print_warnings(&script_text);
+    output::warn(&submission.warnings);
     output::warn(&answer.warnings);
 
     if settings.has("wait") { wait(&client, answer.id, settings.has("array")).await } else { Ok(0) }

@@ -91,7 +91,7 @@ impl Fleet {
     }
 
     pub fn isolates(worker: &Worker) -> bool {
-        worker.labels.get("hodei.isolate").is_some_and(|value| value == "true")
+        worker.labels.contains_key("hodei.isolate")
     }
 
     fn partition(&self, settings: &Settings, warnings: &mut Vec<String>) -> Option<Constraint> {

@@ -16,14 +16,14 @@ use super::{dependency, inherited::Inherited, options::Settings, resources::Reso
 use crate::{
     commands::{
         job::submission::here::{self, Environment, Variables},
-        slurm::{time, unix_user},
+        slurm::time,
     },
     exit::Failure,
 };
 
 /// How many times a job may requeue itself. This is the highest number of retries that the cluster accepts.
 const MAX_REQUEUES: u32 = 1_000;
-/// A worker with `--isolate` gives each job its own instance of these directories, and deletes it with the job.
+/// A worker gives each isolated job its own instance of these directories, and deletes it with the job.
 const TEMPORARY_DIRECTORIES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// Variables that a login sets. A job gets them even without `--export=ALL`.
 const LOGIN_VARIABLES: [&str; 3] = ["HOME", "USER", "LOGNAME"];
@@ -50,7 +50,7 @@ impl Submitter {
     pub fn current() -> Result<Self, Failure> {
         let variables = here::variables();
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned();
-        let user = unix_user();
+        let user = here::unix_user();
         Ok(Self {
             directory: here::directory()?,
             host,
@@ -66,8 +66,6 @@ impl Submitter {
 /// The parsed `--export` option.
 #[derive(Debug, Default)]
 pub struct Exports {
-    /// Whether all of the submitter's variables are requested, as with `ALL`.
-    pub all: bool,
     /// Whether `--export` is given without `ALL`. The job then gets a login environment instead of the submitter's.
     pub logs_in: bool,
     /// Items of the form `NAME=VALUE`. They become ordinary variables of the job, as with `--env`.
@@ -162,23 +160,20 @@ impl Request {
         };
         self.output_directories(batch).into_iter().filter(is_temporary).map(|directory| {
             let directory = directory.display();
-            format!("on a worker with --isolate, output in {directory} is deleted with the job; `job logs` keeps it")
+            format!("if the job is isolated, output in {directory} is deleted with the job; `job logs` keeps it")
         })
     }
 
-    /// Adds the submitter's variables to the job. Reduces `environment.withheld` to the names that deserve a warning.
-    pub fn capture(&mut self, environment: &mut Environment) {
+    /// Adds the submitter's variables to the job.
+    pub fn capture(&mut self, mut environment: Environment) {
         let Self { file, exports, inherited, .. } = self;
         if exports.logs_in {
             environment.sent.retain(|name, _| LOGIN_VARIABLES.contains(&name.as_str()));
-            environment.withheld.clear();
-            environment.is_exposed = false;
         }
 
-        environment.withheld.retain(|name| !file.env.contains_key(name) && !exports.named.contains_key(name));
         environment.sent.extend(inherited.variables.clone());
         environment.sent.extend(exports.named.clone());
-        environment.clone().add_to(file);
+        environment.add_to(file);
     }
 }
 
@@ -243,9 +238,10 @@ fn exports(settings: &Settings, submitter: &Submitter, warnings: &mut Vec<String
     let mut exports = Exports::default();
     let Some(setting) = settings.get("export") else { return exports };
 
+    exports.logs_in = true;
     for item in values::exports(&setting.value) {
         match (item.split_once('='), submitter.variables.get(&item)) {
-            _ if item.eq_ignore_ascii_case("ALL") => exports.all = true,
+            _ if item.eq_ignore_ascii_case("ALL") => exports.logs_in = false,
             _ if item.eq_ignore_ascii_case("NONE") => {}
             (Some((name, value)), _) => {
                 exports.given.insert(name.to_owned(), value.to_owned());
@@ -257,8 +253,6 @@ fn exports(settings: &Settings, submitter: &Submitter, warnings: &mut Vec<String
             (None, None) => warnings.push(format!("--export: {item} is not set")),
         }
     }
-
-    exports.logs_in = !exports.all;
     exports
 }
 

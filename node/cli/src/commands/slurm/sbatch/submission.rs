@@ -16,10 +16,7 @@ use crate::{
     commands::{
         job::{
             status::explain::SchedulingDecision,
-            submission::{
-                file::bad_file,
-                here::{self, Environment},
-            },
+            submission::{file::bad_file, here::Environment},
         },
         slurm::numbers::unused_id,
         team::{flag::TeamFlag, own::Memberships},
@@ -36,7 +33,6 @@ pub struct Submission {
     pub warnings: Vec<String>,
     pub number: u32,
     pub id: String,
-    environment: Environment,
 }
 
 impl Submission {
@@ -61,12 +57,11 @@ impl Submission {
             request.file.notify = Some(Notify(notify_on(settings)));
         }
 
-        let mut environment = Environment::for_cluster(here::variables(), &status, request.exports.all);
-        request.capture(&mut environment);
+        request.capture(Environment::current());
 
         warnings.extend(set_teams(global, settings.text("account"), &mut request.file).await?);
         dependency::resolve(global, client, settings, fleet.feature_level, &mut request.file).await?;
-        Ok(Self { request, fleet, warnings, number, id, environment })
+        Ok(Self { request, fleet, warnings, number, id })
     }
 
     pub fn message(&self, settings: &Settings) -> Result<SubmitJobRequest, Failure> {
@@ -74,14 +69,6 @@ impl Submission {
         let after_same_name =
             singleton::is_requested(settings) && singleton::is_resolved_by_cluster(self.fleet.feature_level);
         Ok(SubmitJobRequest { after_same_name, ..message })
-    }
-
-    /// Prints the warnings, and says which variables the job with this `command` does not get.
-    pub fn print_warnings(&self, command: &str) {
-        let advice =
-            if self.environment.is_protected { "--export=ALL sends all" } else { "--export=ALL,NAME adds one" };
-        self.environment.print_warnings(command, advice);
-        output::warn(&self.warnings);
     }
 }
 

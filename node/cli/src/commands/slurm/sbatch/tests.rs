@@ -44,7 +44,7 @@ fn translate_for(fleet: &Fleet, lines: &str, flags: &str) -> Result<(JobSpec, Ve
     let mut request = Request::new(&settings, &script.name, &submitter, &mut warnings)?;
     let launch = Launch::new(&settings, script, &request)?;
     fleet.place(&mut request, &settings, &mut warnings)?;
-    request.capture(&mut Environment { is_protected: true, ..Environment::default() });
+    request.capture(Environment::default());
     launch.add_to(&mut request, &settings, fleet, &mut warnings)?;
     Ok((validated_request(Uuid::now_v7().to_string(), request.file, false)?.job.unwrap().spec.unwrap(), warnings))
 }
