@@ -10,6 +10,7 @@ use std::{
 };
 
 use hodei_agent::{
+    attempts::executor::plan::Isolation,
     host::job_dir::{User, as_user},
     store::key::AttemptKey,
 };
@@ -27,15 +28,20 @@ struct Worker {
     agent: Option<Agent>,
     cluster: Arc<Cluster>,
     node: Node,
+    isolation: Isolation,
     /// It is below `/tmp`, so sandboxes cover it.
     dir: Dir,
 }
 
 impl Worker {
     fn new(capacity: u32) -> Self {
+        Self::isolating(Isolation::All, capacity)
+    }
+
+    fn isolating(isolation: Isolation, capacity: u32) -> Self {
         let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
-        let mut worker = Self { agent: None, node: Node::start(&cluster), cluster, dir };
+        let mut worker = Self { agent: None, node: Node::start(&cluster), cluster, isolation, dir };
         worker.restart(capacity);
         worker
     }
@@ -43,13 +49,17 @@ impl Worker {
     fn restart(&mut self, capacity: u32) {
         self.agent = None;
         let (data, servers) = (self.dir.path().join("agent"), vec![self.node.address.clone()]);
-        self.agent = Some(Agent::changed(&data, servers, |agent| (agent.isolates, agent.capacity) = (true, capacity)));
+        self.agent = Some(Agent::changed(&data, servers, |agent| {
+            (agent.isolation, agent.capacity) = (self.isolation, capacity)
+        }));
     }
 
-    /// `owner` is a name, or `name=account`.
+    /// `owner` is a name, or `name=account`. Only `admin` is an administrator.
     async fn start(&self, owner: &str, spec: JobSpec) -> AttemptKey {
         let (name, account) = owner.split_once('=').unwrap_or((owner, ""));
-        let owner = JobOwner { id: name.into(), name: name.into(), account: account.into(), is_admin: false };
+        let is_admin = name == "admin";
+        let owner =
+            JobOwner { id: name.into(), name: name.into(), account: account.into(), is_admin, is_confined: !is_admin };
         let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 42 };
         let run = self.cluster.request(key, spec, Duration::from_secs(60)).await;
         self.cluster.send(Kind::RunJob(RunJob { owner: Some(owner), ..run })).await;
@@ -171,6 +181,36 @@ async fn the_working_directory_is_visible_below_tmp_and_nothing_beside_it() {
     let closed = worker.start("ana", within("closed/open", "true")).await;
     assert_eq!(worker.cluster.result(closed).await.reason.unwrap().kind, "could_not_start");
     assert!(at("project/file").exists(), "removing a sandbox spares what was mounted in it");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn without_the_flag_only_the_jobs_of_plain_users_are_isolated() {
+    let worker = Worker::isolating(Isolation::Users, 1);
+    let mark = tempfile::NamedTempFile::new_in("/var/tmp").unwrap();
+    let describe =
+        || script(&format!("echo $(id -un) $(ls {} 2>/dev/null | wc -l) $(pwd | grep -c /of-)", mark.path().display()));
+
+    // The jobs take turns in one slot.
+    for _ in 0..2 {
+        assert_eq!(worker.run("ana", describe()).await, "hodei-ana 0 1\n");
+        assert_eq!(worker.run("admin", describe()).await, "root 1 0\n");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn only_an_administrator_without_an_account_runs_as_the_submitter() {
+    let worker = Worker::new(1);
+    for (owner, submitter, expected) in [
+        ("admin", "daemon", "daemon\n"),
+        ("admin", "no-user-of-that-name", "hodei-admin\n"),
+        ("admin=bin", "daemon", "bin\n"),
+        ("ana", "root", "hodei-ana\n"),
+    ] {
+        let env = [(hodei_common::SUBMITTER_VARIABLE.to_owned(), submitter.to_owned())].into();
+        assert_eq!(worker.run(owner, JobSpec { env, ..script("id -un") }).await, expected, "{owner} {submitter}");
+    }
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ use std::{
 };
 
 use hodei_agent::{
+    attempts::executor::plan::Isolation,
     host::{clock::BootTime, gpu::Gpus},
     process::{spawn::c_string, start_error::StartErrorKind},
     startup::serve::Options,
@@ -597,7 +598,7 @@ async fn only_a_reused_process_that_runs_out_of_memory_earns_a_cold_attempt() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn an_isolated_process_keeps_its_sandbox_and_serves_only_its_owner() {
-    let worker = Worker::changed(|options| options.isolates = true);
+    let worker = Worker::changed(|options| options.isolation = Isolation::All);
     let look = |own| {
         worker.sending(&[("code", ""), (own, "")], call("echo $USER * $(ls /tmp | grep -c mark); touch new /tmp/mark"))
     };

@@ -5,6 +5,7 @@ mod member;
 use std::{
     fs,
     net::SocketAddr,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -117,6 +118,9 @@ impl Cluster {
     /// If no temporary directory can be created.
     pub fn empty() -> Self {
         let dir = tempfile::Builder::new().prefix("hodei-test-").tempdir().expect("a temporary directory");
+        // Isolated jobs must reach their directories.
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).expect("the directory is ours");
+
         Self {
             agents: Vec::new(),
             nodes: Vec::new(),

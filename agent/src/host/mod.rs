@@ -14,6 +14,7 @@ pub mod gpu_usage;
 pub mod holder;
 pub mod job_dir;
 pub mod job_processes;
+pub mod keys;
 pub mod lifetime;
 pub mod metrics;
 pub mod pipe;

@@ -1,6 +1,6 @@
 //! The user that a job runs as.
 
-use std::{collections::BTreeSet, io, path::Path, sync::OnceLock};
+use std::{io, path::Path, sync::OnceLock};
 
 use nix::unistd::{User, geteuid};
 
@@ -18,6 +18,12 @@ pub struct Account {
     pub ids: job_dir::User,
     /// Whether the agent has [generated](super::owners) the account, because the job's owner has no Unix account.
     pub is_generated: bool,
+}
+
+impl Account {
+    pub fn with_home(&self) -> (&job_dir::User, &Path) {
+        (&self.ids, Path::new(&self.home))
+    }
 }
 
 /// The user's name and shell, as a login shell exports them.
@@ -88,14 +94,6 @@ impl Accounts {
         let default = self.default_user.iter().map(|name| ("--job-user", name));
         let all = default.chain(self.allowed.iter().map(|name| ("--allow-user", name)));
         all.filter_map(|(flag, name)| Some((flag, resolve(name, None).err()?)))
-    }
-
-    /// The uids that any job may run as. A job that may run as root can also become every other user. Blocking.
-    pub fn uids(&self) -> BTreeSet<u32> {
-        if self.default_user.is_none() {
-            return [geteuid().as_raw()].into();
-        }
-        self.names().into_iter().filter_map(|name| Some(users::by_name(name).ok()??.uid.as_raw())).collect()
     }
 }
 

@@ -265,7 +265,13 @@ mod tests {
         use StartErrorKind::{NoAccount, NotPermitted};
         let dir = tempfile::tempdir().unwrap();
         let owner = |account: &str, is_admin| {
-            Some(JobOwner { id: "1".into(), name: "ana".into(), account: account.into(), is_admin })
+            Some(JobOwner {
+                id: "1".into(),
+                name: "ana".into(),
+                account: account.into(),
+                is_admin,
+                is_confined: !is_admin,
+            })
         };
         let any = Accounts::default();
         let listed = Accounts { default_user: Some("nobody".into()), allowed: Vec::new() };

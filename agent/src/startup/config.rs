@@ -60,13 +60,13 @@ pub struct Config {
     /// A worker label, key=value; may be repeated
     #[arg(long = "label", value_parser = label, value_name = "K=V")]
     pub labels: Vec<(String, String)>,
-    /// Run each job as its owner, with its own /tmp and without a view of other users' processes; needs root
+    /// Also isolate administrators' jobs: each runs as its owner, with its own /tmp, apart from other processes; needs root
     #[arg(long, env = "HODEI_ISOLATE")]
     pub isolate: bool,
     /// Let each job open only its own NVIDIA GPUs; needs root and cgroup v2
     #[arg(long, env = "HODEI_ISOLATE_GPUS")]
     pub isolate_gpus: bool,
-    /// The user that jobs run as unless they name one; default: the agent's own user
+    /// The user that jobs run as unless they are isolated or name one; default: the agent's own user
     #[arg(long, env = "HODEI_JOB_USER", value_name = "NAME")]
     pub job_user: Option<String>,
     /// Another user that jobs may run as, even root; may be repeated. Without --job-user, any user is allowed

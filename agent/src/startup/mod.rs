@@ -6,6 +6,7 @@ pub mod services;
 
 use std::{fs, sync::Arc, time::Duration};
 
+use hodei_common::certificate;
 use nix::{
     sys::resource::{Resource, getrlimit, setrlimit},
     unistd::{geteuid, getpid},
@@ -17,7 +18,7 @@ use self::{
     serve::{Options, serve},
 };
 use crate::{
-    attempts::shutdown::Shutdown,
+    attempts::{executor::plan::Isolation, shutdown::Shutdown},
     host::{
         clock::BootTime,
         container::{self, Container},
@@ -63,12 +64,14 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
     };
     check_accounts(&config)?;
 
-    // In a provisioned container, `--isolate` is ignored: the container isolates jobs, and they run as the image's
-    // user.
-    let isolates = config.isolate && container.is_none();
-    if isolates && !geteuid().is_root() {
-        return Err(FatalError::bad_input("--isolate: the agent must run as root"));
-    }
+    // A provisioned container needs no sandboxes: it serves one owner, and its jobs run as the image's user.
+    let wanted_isolation = match (config.isolate, geteuid().is_root()) {
+        _ if container.is_some() => Isolation::Off,
+        (true, true) => Isolation::All,
+        (true, false) => return Err(FatalError::bad_input("--isolate: the agent must run as root")),
+        (false, true) => Isolation::Users,
+        (false, false) => Isolation::Off,
+    };
 
     container::create_data_parent(&config.data_dir)
         .map_err(|error| FatalError::other(format!("data directory {}: {error}", config.data_dir.display())))?;
@@ -86,7 +89,8 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
 
     let dir_existed = config.data_dir.exists();
     load_token(&mut config)?;
-    let dir = open_data_dir(&config, isolates)?;
+    let dir = Arc::new(DataDir::open(&config.data_dir)?);
+    let isolation = prepare_isolation(&config, &dir, wanted_isolation)?;
 
     let enrolling = async {
         services::wait_for(&config.wait_for_service).await?;
@@ -114,6 +118,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
 
     let options = Options {
         worker_id,
+        cluster_id: certificate::parts(&identity.certificate.uri).map_or_default(|[cluster, ..]| cluster.to_owned()),
         issued,
         servers,
         capacity: config.capacity(),
@@ -129,7 +134,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
         allows_exec: !config.no_exec,
         input_cache_mb: config.input_cache_mb,
         accounts: config.accounts(),
-        isolates,
+        isolation,
         cgroup: config.cgroup.clone(),
         watchdog: Program::default(),
         container,
@@ -141,20 +146,6 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
         never = scanner.watch(gpu_sender) => match never {},
         () = renewal.run() => unreachable!("it never ends"),
     }
-}
-
-fn open_data_dir(config: &Config, isolates: bool) -> Result<Arc<DataDir>, FatalError> {
-    let dir = Arc::new(DataDir::open(&config.data_dir)?);
-
-    let switches_user = isolates || config.job_user.is_some();
-    if switches_user && let Some(writable) = dir.open_to_others() {
-        tracing::warn!(dir = %writable.display(), "another user can replace the agent's files; let only the agent's user write here");
-    }
-
-    if isolates {
-        prepare_isolation(&dir)?;
-    }
-    Ok(dir)
 }
 
 /// Checks the users named in flags. At the first start, an unknown user is probably a typo, and is an error. Later it
@@ -170,12 +161,39 @@ fn check_accounts(config: &Config) -> Result<(), FatalError> {
     Ok(())
 }
 
-/// Tests that jobs can be isolated here, before enrollment consumes the token. This blocks, which is harmless so early.
-fn prepare_isolation(dir: &DataDir) -> Result<(), FatalError> {
-    // Raise the limit of open files, because each sandbox uses ten descriptors.
-    let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
-    sandbox::self_test(&Program::default(), &dir.owners(), &dir.work())
-        .map_err(|error| FatalError::bad_input(format!("--isolate: {error}")))
+/// Tests that jobs can be isolated here, before enrollment consumes the token, and returns whose jobs will be. This
+/// blocks, which is harmless so early.
+fn prepare_isolation(config: &Config, dir: &DataDir, wanted: Isolation) -> Result<Isolation, FatalError> {
+    if wanted == Isolation::Off {
+        return Ok(Isolation::Off);
+    }
+
+    let open_dir = dir.open_to_others();
+    let tested = match &open_dir {
+        // Without a flag, nobody has accepted that another user could gain root through the agent's files.
+        Some(open) if wanted == Isolation::Users => Err(format!("another user can write to {}", open.display())),
+        _ => sandbox::self_test(&Program::default(), &dir.owners(), &dir.work()),
+    };
+    if let Some(open) = open_dir.filter(|_| config.isolate || config.job_user.is_some()) {
+        tracing::warn!(dir = %open.display(), "another user can replace the agent's files; let only the agent's user write here");
+    }
+
+    match tested {
+        Ok(()) => {
+            // Raise the limit of open files, because each sandbox uses ten descriptors.
+            let limits = getrlimit(Resource::RLIMIT_NOFILE);
+            let _ = limits.and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+            Ok(wanted)
+        }
+        Err(reason) if wanted == Isolation::All => Err(FatalError::bad_input(format!("--isolate: {reason}"))),
+        Err(reason) => {
+            tracing::info!(
+                reason,
+                "cannot isolate jobs, so this worker runs only those of administrators or of its team"
+            );
+            Ok(Isolation::Off)
+        }
+    }
 }
 
 /// Reads the token file, and rejects a missing or malformed token before the data directory is created. An enrolled

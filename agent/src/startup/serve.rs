@@ -23,7 +23,12 @@ use super::config;
 use crate::{
     attempts::{
         capacity::WorkerCapacity,
-        executor::{Executor, limits::Limiter, plan::JobSettings, slots::Slots},
+        executor::{
+            Executor,
+            limits::Limiter,
+            plan::{Isolation, JobSettings},
+            slots::Slots,
+        },
         files::{Files, cache::Cache, nodes::Nodes},
         health::HealthCheck,
         history::saver::Saver,
@@ -41,13 +46,18 @@ use crate::{
         error::FatalError,
         gpu::Gpus,
         gpu_isolation::GpuIsolation,
+        keys::KeySearch,
         lifetime::Lifetime,
         metrics::{self, Metrics},
         procfs,
         shortage::ShortageMonitor,
     },
     link::{Dial, VERSION, renewal::IssueTime, servers::Servers},
-    process::{account::Accounts, mirrors, spawn::Program},
+    process::{
+        account::{Account, Accounts},
+        mirrors,
+        spawn::Program,
+    },
     session::{Session, Shared, start_checks::StartChecks},
     store::data_dir::DataDir,
 };
@@ -60,12 +70,11 @@ pub const ISOLATION: &str = "hodei.isolation";
 pub const LIMITS: &str = "hodei.limits";
 /// The label that lists the users that jobs may run as. It is absent if jobs may run as any user.
 pub const USERS: &str = "hodei.users";
-/// The label that lists the lowest uids that any job may run as, for `doctor`. It is absent if jobs run as their
-/// owners.
-pub const UIDS: &str = "hodei.uids";
-const MAX_UIDS: usize = 20;
-/// The label that is `true` if jobs run as their owners, and in sandboxes. The scheduler relies on it.
+/// The label that says whose jobs run as their owners, and in sandboxes: `true` for all, or `users`. The scheduler
+/// relies on it.
 pub const ISOLATE: &str = "hodei.isolate";
+/// The label of an agent that cannot isolate jobs, and whose jobs could read keys when it started.
+const READS_KEYS: &str = "hodei.reads-keys";
 /// The label with the agent's capability level. Each level adds to the one before:
 ///
 /// - 2: reads the values and progress that jobs write.
@@ -74,7 +83,8 @@ pub const ISOLATE: &str = "hodei.isolate";
 /// - 5: runs batch scripts and forwards ports.
 /// - 6: saves and restores checkpoints.
 /// - 7: saves several directories, or the job's whole directory, as one checkpoint; reports each GPU.
-pub const KIND: (&str, &str) = ("hodei.agent", "7");
+/// - 8: keeps the jobs of plain users from the keys of nodes and administrators.
+pub const KIND: (&str, &str) = ("hodei.agent", "8");
 /// The label of an agent that runs a health check.
 const HEALTH_CHECK: &str = "hodei.health-check";
 /// The longest value of a label.
@@ -83,6 +93,7 @@ const MAX_LABEL_LEN: usize = 256;
 pub struct Options {
     /// The worker's id, from the certificate.
     pub worker_id: String,
+    pub cluster_id: String,
     /// When the certificate in use was issued.
     pub issued: IssueTime,
     /// The addresses of the nodes to connect to first.
@@ -109,8 +120,7 @@ pub struct Options {
     /// The limit of the cache for inputs; `None`: it depends on the size of the disk.
     pub input_cache_mb: Option<u64>,
     pub accounts: Accounts,
-    /// Whether jobs run as their owners, and in sandboxes.
-    pub isolates: bool,
+    pub isolation: Isolation,
     /// The parent cgroup of jobs, as a path from the root of the hierarchy. Defaults to the agent's own cgroup.
     pub cgroup: Option<String>,
     pub watchdog: Program,
@@ -142,13 +152,14 @@ pub async fn serve<D: Dial>(
             "cannot create cgroups: if a job's watchdog and guardian both die, some of its processes may survive"
         );
     }
-    if options.isolates {
+    if options.isolation != Isolation::Off {
         let owners = dir.owners();
         blocking(move || owners.migrate_homes()).await;
     }
 
     let id = dir.journal().session().to_string();
-    let labels = worker_labels(&options, cgroups.as_ref(), &limiter).await;
+    let keys = Arc::new(KeySearch::new(options.cluster_id.clone()));
+    let labels = worker_labels(&options, cgroups.as_ref(), &limiter, &keys).await;
     let gpus = options.gpus.borrow().clone();
     let registration = registration(&id, &options, gpus.offered.len(), labels, &recovered, &dir);
 
@@ -163,7 +174,7 @@ pub async fn serve<D: Dial>(
         work: dir.work(),
         program: options.watchdog.clone(),
     };
-    let settings = job_settings(id, &dir, &options, &recovered, limiter, worker_capacity.memory_mb());
+    let settings = job_settings(id, &dir, &options, &recovered, limiter, keys, worker_capacity.memory_mb());
     if settings.is_alone {
         dir.allow_traversal();
     }
@@ -203,7 +214,7 @@ async fn run_session<D: Dial>(
         never = usage::sample_processes(&shared.roster) => match never {},
         never = usage::sample_gpus(&shared.roster) => match never {},
         never = shared.executor.histories.run(&shared.executor.files.nodes, &shared.roster) => match never {},
-        never = refresh_mirrors(&shared.executor.settings), if options.isolates => match never {},
+        never = refresh_mirrors(&shared.executor.settings), if options.isolation != Isolation::Off => match never {},
     };
 
     // No job may outlive an orderly exit. The next agent process reports the jobs that are killed here.
@@ -317,6 +328,7 @@ fn job_settings(
     options: &Options,
     recovered: &Recovered,
     limiter: Limiter,
+    keys: Arc<KeySearch>,
     memory_mb: u64,
 ) -> JobSettings {
     // An attempt of an earlier agent process may still use the first job's directory.
@@ -328,7 +340,9 @@ fn job_settings(
         limiter,
         gpu_isolation: options.gpu_isolation.clone(),
         accounts: options.accounts.clone(),
-        owners: options.isolates.then(|| dir.owners()),
+        isolation: options.isolation,
+        owners: (options.isolation != Isolation::Off).then(|| dir.owners()),
+        keys,
         container: options.container.clone(),
         is_alone: options.container.is_some() && options.capacity == 1,
         awaits_first_job: (options.container.is_some() && is_unused).into(),
@@ -399,14 +413,20 @@ fn build_shared(
 }
 
 /// The configured labels, plus the built-in ones that describe the agent.
-async fn worker_labels(options: &Options, cgroups: Option<&CgroupRoot>, limiter: &Limiter) -> BTreeMap<String, String> {
+async fn worker_labels(
+    options: &Options,
+    cgroups: Option<&CgroupRoot>,
+    limiter: &Limiter,
+    keys: &Arc<KeySearch>,
+) -> BTreeMap<String, String> {
     let isolation = cgroups.map_or("process-tree", CgroupRoot::kind);
-    let isolate = if options.isolates { "true" } else { "" };
-
-    let accounts = (!options.isolates).then(|| options.accounts.clone());
-    let users = accounts.as_ref().map_or_default(|accounts| accounts.names().join(","));
-    let uids = blocking(move || accounts.as_ref().map_or_default(Accounts::uids)).await;
-    let uids = uids.iter().take(MAX_UIDS).map(u32::to_string).collect::<Vec<_>>().join(",");
+    let (isolate, users) = match options.isolation {
+        Isolation::All => ("true", String::new()),
+        Isolation::Users => ("users", options.accounts.names().join(",")),
+        Isolation::Off => ("", options.accounts.names().join(",")),
+    };
+    let may_expose_keys = options.isolation == Isolation::Off && options.container.is_none();
+    let reads_keys = if may_expose_keys && jobs_read_keys(options, keys).await { "true" } else { "" };
 
     // The scheduler trusts `ISOLATE`, so `--label` must not set it.
     let mut labels = options.labels.clone();
@@ -415,14 +435,31 @@ async fn worker_labels(options: &Options, cgroups: Option<&CgroupRoot>, limiter:
         labels.insert(HEALTH_CHECK.to_owned(), "true".to_owned());
     }
 
-    let built_in =
-        [KIND, (ISOLATION, isolation), (LIMITS, limiter.kinds()), (USERS, &users), (ISOLATE, isolate), (UIDS, &uids)];
+    let built_in = [
+        KIND,
+        (ISOLATION, isolation),
+        (LIMITS, limiter.kinds()),
+        (USERS, &users),
+        (ISOLATE, isolate),
+        (READS_KEYS, reads_keys),
+    ];
     for (key, value) in built_in {
         if !value.is_empty() && value.len() <= MAX_LABEL_LEN {
             labels.insert(key.to_owned(), value.to_owned());
         }
     }
     labels
+}
+
+/// Whether a job that names no user could read the keys of a node or an administrator now.
+async fn jobs_read_keys(options: &Options, keys: &Arc<KeySearch>) -> bool {
+    let accounts = options.accounts.clone();
+    let keys = Arc::clone(keys);
+    blocking(move || {
+        let Ok(user) = accounts.resolve("") else { return false };
+        keys.find(user.as_ref().map(Account::with_home)).is_ok_and(|key| key.is_some())
+    })
+    .await
 }
 
 fn registration(

@@ -12,9 +12,9 @@
 //! work/first/              the private directory of a container's first job
 //! work/job-<hash>/         the private directory of a job with checkpoints, in all its attempts and retries
 //! work/<id>-<n>/           a private directory that several short jobs use, one after the other
-//! work/of-<uid>/           with `--isolate`: the gate, a directory that holds one user's private directories
-//! work/<id>.tmp/           with `--isolate`: the temporary files of a slot's jobs
-//! users/<uid>              with `--isolate`: a link that names the owner to whom this uid is assigned
+//! work/of-<uid>/           for isolation: the gate, a directory that holds one user's private directories
+//! work/<id>.tmp/           for isolation: the temporary files of a slot's jobs
+//! users/<uid>              for isolation: a link that names the owner to whom this uid is assigned
 //! homes/of-<uid>/home/     the home of that owner; `homes/<uid>` is a link to it
 //! homes/of-<uid>/account   a link whose target is the account's name, for messages
 //! mirrors/<uid>/           what the jobs of that owner see as `/etc`
@@ -153,7 +153,7 @@ impl DataDir {
         self.root.join("slots")
     }
 
-    /// Opens the store of the Unix accounts that an agent with `--isolate` generates for the owners of jobs.
+    /// Opens the store of the Unix accounts that an isolating agent generates for the owners of jobs.
     pub fn owners(&self) -> Owners {
         Owners::new(self.root.join("users"), self.homes(), self.root.join("mirrors"))
     }

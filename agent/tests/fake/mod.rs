@@ -20,7 +20,7 @@ use std::{
 
 use futures::Stream;
 use hodei_agent::{
-    attempts::shutdown::Shutdown,
+    attempts::{executor::plan::Isolation, shutdown::Shutdown},
     host::{container::Container, error::FatalError, gpu::Gpus, lifetime::Lifetime},
     link::{Dial, renewal::IssueTime, tls},
     log::{LogTotals, entries},
@@ -469,7 +469,8 @@ impl Agent {
             allows_exec: true,
             input_cache_mb: None,
             accounts: Accounts::default(),
-            isolates: false,
+            isolation: Isolation::Off,
+            cluster_id: "1".to_owned(),
             cgroup: None,
             watchdog: Program(env!("CARGO_BIN_EXE_hodei-agent").into()),
             container: Container::of_this_process(),

@@ -108,13 +108,12 @@ pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<Str
     both.flat_map(|((command, released), (_, now))| differences(command, released, now)).collect()
 }
 
-/// Removes the findings that a later run cannot reproduce. Those about a worker that shares its machine with a node depend
-/// on the machine and its boot. That about missing copies of logs ends as soon as the restarted nodes have made them.
+/// Removes the findings that a later run cannot reproduce. That about missing copies of logs ends as soon as the restarted
+/// nodes have made them. `upgrade_restricts_users` has replaced the others.
 fn drop_passing_findings(findings: &mut Value) {
-    let is_about_worker = |finding: &Value| finding["message"].as_str().is_some_and(|text| text.contains("on worker "));
+    let codes = ["logs_one_copy", "jobs_as_root", "jobs_read_keys", "shared_rights"];
     if let Some(all) = findings.as_array_mut() {
-        all.retain(|finding| finding["code"] != "jobs_read_keys" || !is_about_worker(finding));
-        all.retain(|finding| finding["code"] != "logs_one_copy");
+        all.retain(|finding| codes.iter().all(|code| finding["code"] != *code));
     }
 }
 

@@ -3,7 +3,7 @@
 use hodei_scheduler::{Liveness, Plan, plan, provision};
 use hodei_state::{
     Now, State,
-    access::{Rights, TokenBinding},
+    access::{CONFINEMENT_LEVEL, Rights, TokenBinding},
     agent,
     command::{
         AccessCommand, Command, CreateToken, Envelope, Init, OpenSession, PutPool, PutProvider, SubmitJob, UseToken,
@@ -111,9 +111,11 @@ impl World {
         planned
     }
 
-    /// A cluster without workers, with two users who are both in the team.
+    /// A cluster without workers, with two users who are both in the team. With shared rights, it has the last level
+    /// that knows them.
     pub fn with_users(rights: Rights) -> Self {
-        let mut world = Self::with_workers([]);
+        let level = if rights == Rights::Shared { CONFINEMENT_LEVEL - 1 } else { FEATURE_LEVEL };
+        let mut world = Self::at_level(level, []);
         let members: Vec<_> = [ANA, BOB].into_iter().filter_map(Caller::user).collect();
         for user in &members {
             world.create_token(user.0, Role::User, None);
@@ -165,7 +167,8 @@ impl World {
 
     pub fn enrol(&mut self, token: u128, worker: WorkerId, capacity: Capacity, isolates: bool) {
         self.use_token_as(token, Role::Agent, worker.0);
-        let labels = [("hodei.agent".into(), "4".into()), ("hodei.isolate".into(), isolates.to_string())].into();
+        let labels =
+            [("hodei.agent".into(), agent::NEWEST.to_string()), ("hodei.isolate".into(), isolates.to_string())].into();
         self.connect(worker, AgentInfo { capacity, labels, ..AgentInfo::default() });
     }
 

@@ -68,6 +68,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_owner_gets_one_message_for_each_kind_of_work() {
     let (mailbox, cluster) = Mailbox::with_cluster(1).await;
     let ana = enrol(&cluster, "ana").await;

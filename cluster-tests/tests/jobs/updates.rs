@@ -7,6 +7,7 @@ use cluster_tests::{Cluster, wait};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_user_extends_a_job_through_a_follower_unless_its_worker_is_reserved() {
     let mut cluster = Cluster::start(3).await;
     cluster.agent(&[0], &[]).await;

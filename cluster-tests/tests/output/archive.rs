@@ -74,7 +74,6 @@ async fn logs_and_files_outlive_their_jobs_and_all_disks() {
 
     // Private rights hold in the archive, too. The reader is a plain user who has taken over the jobs.
     let (admin, cli) = (cluster.cli(), enrol(&cluster, "ana").await);
-    admin.ok(&["cluster", "set", "--rights", "private"]).await;
     for id in [&known, &job, &array] {
         assert_refused(&cli, &["job", "logs", id], "is private to").await;
         assert_refused(&cli, &["job", "download", id, "--to", "out"], "is private to").await;

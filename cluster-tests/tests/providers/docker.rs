@@ -231,11 +231,6 @@ async fn a_worker_has_its_provider_for_constraints_and_for_doctor() {
     let job = docker.ok(&[submit.as_slice(), &["--", "sleep", "600"]].concat());
     docker.runs(&job).await;
     assert_eq!(docker.json(&["worker", "list"])[0]["provider"], "docker");
-
-    // Root in a container needs no `--isolate`.
-    let findings = docker.run(&["doctor", "--output", "json"]);
-    let findings = String::from_utf8_lossy(&findings.stdout);
-    assert!(findings.contains("shared_rights") && !findings.contains("jobs_as_root"), "{findings}");
 }
 
 #[tokio::test]

@@ -64,6 +64,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn users_manage_jobs_and_administrators_manage_everything() {
     let mut cluster = Cluster::start(3).await;
     cluster.agent(&[1], &[]).await;

@@ -119,6 +119,7 @@ async fn a_wrong_clock_refuses_only_people_whose_certificate_has_ended() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_revoked_user_is_refused_at_once_and_an_administrator_can_regain_access() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;

@@ -2,6 +2,7 @@
 
 mod audit;
 mod ca;
+mod confinement;
 mod enroll;
 mod identity;
 mod privacy;

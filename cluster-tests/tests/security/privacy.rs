@@ -14,7 +14,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::security::rights::{assert_refused, enrol};
+use crate::security::{
+    confinement::prevent_isolation,
+    rights::{assert_refused, enrol},
+};
 
 fn client(cluster: &Cluster, user: &str) -> Client {
     Client::new(cluster.nodes[0].address, &cluster.dir().join(user)).unwrap()
@@ -34,6 +37,7 @@ async fn first_bundle(client: &Client, job: &str, inputs: bool) -> hodei_proto::
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_team_shares_its_jobs_until_a_member_is_removed() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
@@ -46,7 +50,6 @@ async fn a_team_shares_its_jobs_until_a_member_is_removed() {
     fs::write(&file, "name = 'ci'\n[jobs.test]\nrun = 'false'\n").unwrap();
     ana.run(&["pipeline", "run", "-f", &file, "--team", "web"]).await.expect(1);
     ana.ok(&["schedule", "put", "nightly", "-f", &file, "--team", "web", "--cron=0 0 29 2 *"]).await;
-    admin.ok(&["cluster", "set", "--rights", "private"]).await;
 
     let got = bob.run(&["job", "get", "serve"]).await.expect(0);
     assert!(got.stderr.contains(r#""serve" means the job of ana"#), "{}", got.stderr);
@@ -74,6 +77,7 @@ async fn a_team_shares_its_jobs_until_a_member_is_removed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_removed_member_gets_no_further_input_into_a_job_of_the_team() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
@@ -96,8 +100,7 @@ async fn a_removed_member_gets_no_further_input_into_a_job_of_the_team() {
 #[tokio::test]
 async fn a_digest_grants_nothing_but_the_same_bytes_do() {
     let cluster = Cluster::one().await;
-    let (admin, ana, bob) = (cluster.cli(), enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
-    admin.ok(&["cluster", "set", "--rights", "private"]).await;
+    let (ana, bob) = (enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
     // Small bundles take another way than large ones.
     for size in [100, 200_000] {
         fs::write(cluster.dir().join("data"), (0..size).map(|_| rand::random()).collect::<Vec<u8>>()).unwrap();
@@ -128,7 +131,6 @@ async fn a_second_laptop_is_the_same_user_until_its_key_is_replaced() {
     let cluster = Cluster::one().await;
     let (admin, first) = (cluster.cli(), enrol(&cluster, "ana").await);
     let job = first.ok(&["-o", "quiet", "job", "submit", "--", "true"]).await;
-    admin.ok(&["cluster", "set", "--rights", "private"]).await;
     let laptop = async |name: &str, flags: &[&str]| {
         let token = admin.ok(&[&["-o", "quiet", "token", "create", "--for", "ana"], flags].concat()).await;
         let user = cluster.cli().with_identity(cluster.dir().join(name));
@@ -147,12 +149,14 @@ async fn a_second_laptop_is_the_same_user_until_its_key_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_captured_environment_reaches_the_job_and_no_other_user() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &["--cpus", "1"]).await;
     let admin = cluster.cli();
     let ana = enrol(&cluster, "ana").await.env(&[("API_TOKEN".into(), "token-of-ana".into())]);
-    ana.ok(&["sbatch", "--export=ALL,RATE=given", "-J", "fit", "--array=1-2%1", "--wrap", "sleep 600"]).await;
+    ana.ok(&["sbatch", "--export=ALL,RATE=given", "-J", "fit", "--array=1-2%1", "-o/dev/null", "--wrap", "sleep 600"])
+        .await;
     let array = ana.ok(&["-o", "quiet", "job", "list"]).await;
     let task = format!("{array}[1]");
     cluster.wait_state(&task, "Running").await;
@@ -177,9 +181,9 @@ async fn a_captured_environment_reaches_the_job_and_no_other_user() {
 #[tokio::test]
 async fn a_dry_run_gets_the_answer_of_the_leader_through_every_node() {
     let mut cluster = Cluster::start(3).await;
+    prevent_isolation(&cluster);
     cluster.agent(&[0], &[]).await;
     enrol(&cluster, "ana").await;
-    cluster.cli().ok(&["cluster", "set", "--rights", "private"]).await;
 
     for node in 0..3 {
         let ana = cluster.cli_at(node).with_identity(cluster.dir().join("ana"));

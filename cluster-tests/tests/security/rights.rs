@@ -1,4 +1,4 @@
-//! Two users with names: neither gets the other's secret, and with owners' rights neither changes the other's work.
+//! Two users with names: neither gets the other's secret, and neither changes the other's work.
 
 use std::fs;
 
@@ -22,16 +22,30 @@ pub async fn assert_refused(user: &Cli, args: &[&str], why: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
     let (admin, ana, bob) = (cluster.cli(), enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
+    admin.ok(&["cluster", "set", "--rights", "owners"]).await;
+    admin.ok(&["team", "put", "web", "--member", "ana", "--member", "bob"]).await;
     admin.run_with_input(&["secret", "put", "db", "--for", "Ana"], Some("hunter2")).await.expect(0);
     let file = cluster.dir().join("read.toml").display().to_string();
     fs::write(&file, WITH_SECRET).unwrap();
 
-    let reading =
-        ["-o", "quiet", "job", "submit", "--secret", "db=DB", "--", "sh", "-c", "test $DB = hunter2 && sleep 600"];
+    let reading = [
+        "-o",
+        "quiet",
+        "job",
+        "submit",
+        "--team=web",
+        "--secret",
+        "db=DB",
+        "--",
+        "sh",
+        "-c",
+        "test $DB = hunter2 && sleep 600",
+    ];
     let job = ana.ok(&reading).await;
     cluster.wait_state(&job, "Running").await;
     for (user, jobs) in [("ana", job.as_str()), ("bob", "")] {
@@ -42,29 +56,19 @@ async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
     let exec = bob.run(&["job", "exec", &job, "--", "env"]).await;
     assert!(exec.stderr.contains("belongs to ana") && exec.text().is_empty(), "{}", exec.stderr);
     assert_refused(&bob, &["schedule", "put", "steal", "-f", &file, CRON], denied).await;
-    ana.ok(&["schedule", "put", "own", "-f", &file, CRON]).await;
+    ana.ok(&["schedule", "put", "own", "-f", &file, "--team=web", CRON]).await;
     ana.ok(&["template", "put", "read", "-f", &file]).await;
     ana.ok(&["schedule", "put", "nightly", "--template", "read", CRON]).await;
-    assert_refused(&bob, &["schedule", "run", "nightly"], denied).await;
-
-    // A version that bob adds gets the secret neither for bob nor for ana.
-    fs::write(&file, WITH_SECRET.replace("true", "env")).unwrap();
-    bob.ok(&["template", "put", "read", "-f", &file]).await;
-    for user in [&bob, &ana] {
-        let output = user.run(&["pipeline", "run", "--template", "read"]).await;
-        assert!(output.stderr.contains(denied), "{}", output.stderr);
-    }
-    assert_refused(&ana, &["schedule", "run", "nightly"], denied).await;
+    assert_refused(&bob, &["schedule", "run", "own"], denied).await;
+    assert_refused(&bob, &["schedule", "run", "nightly"], "belongs to ana").await;
+    assert_refused(&bob, &["template", "put", "read", "-f", &file], "belongs to ana").await;
+    let output = bob.run(&["pipeline", "run", "--template", "read"]).await;
+    assert!(output.stderr.contains(denied), "{}", output.stderr);
     assert_eq!(admin.json(&["pipeline", "list"]).await, serde_json::json!([]));
 
-    let has_notice = async || admin.run(&["doctor", "-o", "json"]).await.text().contains("shared_rights");
-    assert!(has_notice().await);
-    let set = admin.run(&["cluster", "set", "--rights", "owners"]).await.expect(0);
-    assert!(set.stderr.contains("schedule nightly stays on read@1"), "{}", set.stderr);
-    assert!(!has_notice().await);
-    assert_refused(&bob, &["job", "cancel", &job], "belongs to ana").await;
-    assert_refused(&bob, &["schedule", "run", "nightly"], "belongs to ana").await;
-    admin.ok(&["cluster", "set", "--rights", "shared"]).await;
+    // Only a team changes each other's work.
+    let shared = admin.run(&["cluster", "set", "--rights", "shared"]).await.expect(2);
+    assert!(shared.stderr.contains("form a team"), "{}", shared.stderr);
     bob.ok(&["job", "cancel", &job]).await;
     cluster.wait_state(&job, "Cancelled").await;
     assert_refused(&bob, &["job", "retry", &job], denied).await;
@@ -88,24 +92,22 @@ async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_rollback_of_a_revoked_user_is_held_and_is_a_finding() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
     let admin = cluster.cli();
     let ana = enrol(&cluster, "ana").await;
-    let gate = cluster.dir().join("gate");
-    let file = format!(
-        "version = 2\nname = 'release'\njobs.deploy.run = 'until test -e {}; do sleep 0.1; done; false'\n\
-         jobs.back = {{depends_on = 'deploy', if = 'failure', undoes = 'deploy', run = 'true'}}",
-        gate.display()
-    );
+    let file = "name = 'release'\njobs.deploy.run = 'until test -e gate; do sleep 0.1; done; false'\n\
+                jobs.back = {depends_on = 'deploy', if = 'failure', undoes = 'deploy', run = 'true'}";
     fs::write(cluster.dir().join("release.toml"), file).unwrap();
     ana.ok(&["pipeline", "submit", "-f", "release.toml"]).await;
     cluster.wait_state("deploy", "Running").await;
     admin.ok(&["user", "revoke", "ana"]).await;
     let is_found = || async { admin.run(&["doctor", "--output", "json"]).await.text().contains("rollback_held") };
     assert!(!is_found().await);
-    fs::write(gate, "").unwrap();
+    // The job may end before the command does.
+    admin.run(&["job", "exec", "deploy", "--", "touch", "gate"]).await;
     wait::until_true("doctor finds the rollback", SETTLE_TIMEOUT, is_found).await;
     admin.ok(&["job", "release", "back"]).await;
     cluster.wait_state("back", "Succeeded").await;
@@ -113,11 +115,13 @@ async fn the_rollback_of_a_revoked_user_is_held_and_is_a_finding() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_download_on_a_terminal_asks_before_a_name_means_another_users_job() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
     let ana = enrol(&cluster, "ana").await;
     let bob = enrol(&cluster, "bob").await;
+    cluster.cli().ok(&["cluster", "set", "--rights", "owners"]).await;
     ana.ok(&["job", "run", "--name", "train", "--output-file", "model", "--", "touch", "model"]).await;
 
     for (user, answer, is_downloaded) in [(&bob, "n", false), (&bob, "y", true), (&ana, "n", true)] {

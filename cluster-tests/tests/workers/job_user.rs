@@ -1,19 +1,13 @@
 //! Jobs can run as other users, who cannot read the agent's files.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
+use std::{fs, time::Instant};
 
 use cluster_tests::{Cluster, timing};
-
-/// Lets jobs of other users reach their directories.
-fn open_up(cluster: &Cluster) {
-    fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o711)).unwrap();
-}
 
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_job_runs_as_the_user_that_it_names_with_that_users_environment() {
     let mut cluster = Cluster::one().await;
-    open_up(&cluster);
     cluster.agent(&[0], &[]).await;
     let look = "id -un; id -Gn; echo $HOME $USER $LOGNAME; pwd >/dev/null && touch mine && stat -c %U . mine";
     let job = cluster.submit(&["--user", "nobody"], &["bash", "-c", look]).await;
@@ -36,7 +30,6 @@ async fn a_job_runs_as_the_user_that_it_names_with_that_users_environment() {
 #[ignore = "needs root"]
 async fn by_default_jobs_run_as_the_user_that_the_agent_is_told_and_cannot_read_its_files() {
     let mut cluster = Cluster::one().await;
-    open_up(&cluster);
     let agent = cluster.agent(&[0], &["--job-user", "nobody"]).await;
     let data = cluster.agents[agent].data.clone();
     let look = format!(
@@ -69,7 +62,6 @@ async fn by_default_jobs_run_as_the_user_that_the_agent_is_told_and_cannot_read_
 #[ignore = "needs root"]
 async fn files_and_commands_reach_an_isolated_job() {
     let mut cluster = Cluster::one().await;
-    open_up(&cluster);
     cluster.agent(&[0], &["--isolate"]).await;
     let work = "id -u >/tmp/uid; until [ -e /dev/shm/gate ]; do sleep 0.01; done; cp /tmp/uid out";
     let job = cluster.submit(&["--output-file", "out"], &["sh", "-c", work]).await;
@@ -86,7 +78,6 @@ async fn files_and_commands_reach_an_isolated_job() {
 #[ignore = "needs root"]
 async fn isolated_tasks_run_at_four_fifths_of_the_rate() {
     let mut cluster = Cluster::one().await;
-    open_up(&cluster);
     cluster.agent(&[0], &["--label", "kind=plain"]).await;
     cluster.agent(&[0], &["--label", "kind=isolated", "--isolate"]).await;
     let (rounds, tasks) = if timing::is_enforced() { (5, "1-2000") } else { (1, "1-20") };

@@ -25,10 +25,13 @@ pub fn worker_text(worker: &WorkerVerdict, time: FormatTime) -> String {
         "lacking" => format!("gets no jobs; it lacks {}", worker.lacking),
         "ends_soon" => format!("ends {}, too soon for the job's timeout", time(worker.ends_at_ms).unwrap_or_default()),
         "other_team" => "runs only the jobs of its team".to_owned(),
-        "not_isolating" => "the rights are private, and its agent runs without --isolate".to_owned(),
+        "not_isolating" => {
+            "cannot isolate jobs, so it runs only those of administrators, or those submitted with its --team"
+                .to_owned()
+        }
         "on_request" => "runs only jobs that name its pool".to_owned(),
         "over_limit" => "the job is exclusive, and its limits allow no worker of this size".to_owned(),
-        "other_owner" => "the rights are private, and it has served another owner".to_owned(),
+        "other_owner" => "it has served another owner".to_owned(),
         "tasks_fail" => "avoided for now, because the array's tasks fail quickly there".to_owned(),
         "declines" => "lacks the job's working directory, account or program".to_owned(),
         "takes_none" => format!("takes no jobs: {}", worker.state),

@@ -5,7 +5,7 @@
 //! members advertise in their Hellos:
 //!
 //! 1. One node begins, once every member is reachable and supports the new level, and either all of them agree or an
-//!    administrator requests it. The node writes the new level into its data directory, which the previous release
+//!    administrator requests it. Only an administrator begins if users would lose something. The node writes the new level into its data directory, which the previous release
 //!    rejects from then on, and advertises the new level.
 //! 2. That Hello is committed, so all members see it. Each of them writes and advertises the new level too. It does not
 //!    matter which node leads, or whether the first node is still up.
@@ -24,7 +24,7 @@
 
 use std::collections::BTreeMap;
 
-use hodei_state::{State, ids::NodeId};
+use hodei_state::{State, access::CONFINEMENT_LEVEL, ids::NodeId, tenancy::ConfinementLosses};
 
 /// The upgrade status in a node's Hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,9 @@ pub struct UnfinalizedUpgrade {
     pub outdated: Vec<NodeId>,
     /// Members that let finalization begin only if an administrator asks for it.
     pub manual_only: Vec<NodeId>,
-    /// The time until all members agree, or `None` if a member is unreachable, outdated or never agrees.
+    /// What finalization would take from users. If there is anything, it begins only if an administrator asks for it.
+    pub losses: ConfinementLosses,
+    /// The time until finalization begins by itself, or `None` if a member or a loss prevents that.
     pub due_in_ms: Option<u64>,
 }
 
@@ -84,6 +86,7 @@ pub fn pending(state: &State, advertised: u32, reachable: &ReachableMembers) -> 
         unreachable: vec![],
         outdated: vec![],
         manual_only: vec![],
+        losses: if level >= CONFINEMENT_LEVEL { state.confinement_losses() } else { ConfinementLosses::default() },
         due_in_ms: Some(0),
     };
     for member in current_members(state).filter(|member| member.feature_level < level) {
@@ -97,7 +100,9 @@ pub fn pending(state: &State, advertised: u32, reachable: &ReachableMembers) -> 
         }
     }
 
-    if !pending.unreachable.is_empty() || !pending.outdated.is_empty() || !pending.manual_only.is_empty() {
+    let is_blocked =
+        [&pending.unreachable, &pending.outdated, &pending.manual_only].iter().any(|nodes| !nodes.is_empty());
+    if is_blocked || pending.losses != ConfinementLosses::default() {
         pending.due_in_ms = None;
     }
     Some(pending)

@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_common::SUBMITTER_VARIABLE;
 use hodei_proto::v1::{self, Checkpoint, JobOwner, JobSpec, OutputPolicy, command::Kind};
 use nix::libc;
 
@@ -39,6 +40,7 @@ use crate::{
         gpu::{self, GpuId},
         gpu_isolation::GpuIsolation,
         job_dir::{self, Access, JobDir, User, gate},
+        keys::KeySearch,
         slow_mounts,
     },
     log::capture::WhenFull,
@@ -99,6 +101,15 @@ pub struct Job {
     pub was_excused: bool,
 }
 
+/// Whose jobs run as their owners, and in sandboxes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Isolation {
+    Off,
+    /// Those that the node calls [confined](JobOwner::is_confined): the jobs of plain users.
+    Users,
+    All,
+}
+
 /// The settings that apply to all jobs of a session.
 pub struct JobSettings {
     pub session: String,
@@ -108,8 +119,10 @@ pub struct JobSettings {
     /// Set if jobs can open only their own GPUs.
     pub gpu_isolation: Option<GpuIsolation>,
     pub accounts: Accounts,
-    /// Set if jobs run as their owners, and in sandboxes.
+    pub isolation: Isolation,
+    /// Set if any jobs are isolated.
     pub owners: Option<Owners>,
+    pub keys: Arc<KeySearch>,
     /// The environment and working directory that jobs inherit from the agent's container.
     pub container: Option<Container>,
     /// Whether each job is the only job that runs in the agent's container.
@@ -252,7 +265,7 @@ impl Plan {
         if self.settings.owners.is_some()
             && let Ok(user) = &user
         {
-            self.move_behind_gate(&mut workspace, user.as_ref());
+            self.choose_parent_dir(&mut workspace, user.as_ref());
         }
         let has_dir = user.as_ref().is_ok_and(|user| self.claim_stable_dir(user.as_ref()));
 
@@ -283,9 +296,12 @@ impl Plan {
         }
     }
 
-    /// Changes the path of an isolated job's private directory to lie inside its user's [`gate`] directory.
-    fn move_behind_gate(&mut self, workspace: &mut Workspace, user: Option<&Account>) {
-        let mut private = gate::path(job_dir::work_dir_of(&self.dirs.private), user.map(|user| &user.ids));
+    /// Puts an isolated job's private directory inside its user's [`gate`] directory, and any other job's outside: a
+    /// reusable directory may still have the path of an earlier job.
+    fn choose_parent_dir(&mut self, workspace: &mut Workspace, user: Option<&Account>) {
+        let work = job_dir::work_dir_of(&self.dirs.private);
+        let mut private =
+            if self.owners().is_some() { gate::path(work, user.map(|user| &user.ids)) } else { work.to_owned() };
         private.extend(self.dirs.private.file_name());
         self.set_private_dir(workspace, private);
     }
@@ -436,11 +452,53 @@ impl Plan {
         }
         secrets?;
 
+        let user = match self.owners() {
+            Some(owners) => self.isolated_user(owners)?,
+            None => self.settings.accounts.resolve(&self.job.spec.user)?,
+        };
+        if self.is_confined() && !user.as_ref().is_some_and(|user| user.is_generated) {
+            self.check_keys(user.as_ref())?;
+        }
+        Ok(user)
+    }
+
+    fn is_confined(&self) -> bool {
+        self.job.owner.as_ref().is_some_and(|owner| owner.is_confined)
+    }
+
+    /// The accounts of owners, if this job is isolated.
+    fn owners(&self) -> Option<&Owners> {
+        self.settings.owners.as_ref().filter(|_| self.settings.isolation == Isolation::All || self.is_confined())
+    }
+
+    /// Refuses to run the job as a user who can read the keys of a node or an administrator.
+    fn check_keys(&self, user: Option<&Account>) -> Result<(), StartError> {
+        let found = self.settings.keys.find(user.map(Account::with_home));
+        let Some(key) = found.map_err(|error| StartError::io("the search for readable keys", &error))? else {
+            return Ok(());
+        };
+
+        let name = user.map_or_else(Login::own, |user| user.login.clone()).name;
+        Err(StartError::not_permitted(format!(
+            "this worker cannot isolate the job from {}, which its Unix user {name} can read; use another account",
+            key.display()
+        )))
+    }
+
+    fn isolated_user(&self, owners: &Owners) -> Result<Option<Account>, StartError> {
         let accounts = &self.settings.accounts;
         let requested = &self.job.spec.user;
-        let Some(owners) = &self.settings.owners else { return accounts.resolve(requested) };
-        let user = owners.account(self.job.owner.as_ref(), requested, accounts)?;
 
+        // An administrator may name any user. So a job of `--here` can run as the submitter, whose directory it needs.
+        if requested.is_empty()
+            && self.job.owner.as_ref().is_some_and(|owner| owner.is_admin && owner.account.is_empty())
+            && let Some(submitter) = self.job.spec.env.get(SUBMITTER_VARIABLE).filter(|name| !name.is_empty())
+            && let Ok(user) = accounts.resolve(submitter)
+        {
+            return Ok(user);
+        }
+
+        let user = owners.account(self.job.owner.as_ref(), requested, accounts)?;
         let uses_owner_home = requested.is_empty() && !self.job.spec.env.contains_key("HOME");
         if uses_owner_home
             && let Some(user) = &user
@@ -485,7 +543,7 @@ impl Plan {
             _ => StartError::shortage("private directory", &error),
         })?;
 
-        if !is_reused && let Some(owners) = &self.settings.owners {
+        if !is_reused && let Some(owners) = self.owners() {
             workspace.sandbox =
                 self.layout(user.as_ref()).map(|layout| slot.sandbox(layout, &owners.mirrors)).transpose()?;
         }
@@ -496,9 +554,9 @@ impl Plan {
         self.process_spec(user.as_ref()).map(Readiness::Ready)
     }
 
-    /// The sandbox of the job, if the agent isolates jobs.
+    /// The sandbox of the job, if it is isolated.
     fn layout(&self, user: Option<&Account>) -> Option<Layout> {
-        let owners = self.settings.owners.as_ref()?;
+        let owners = self.owners()?;
         let requested = Path::new(&self.job.spec.working_directory);
         Some(Layout::new(user, job_dir::work_dir_of(&self.dirs.private), &owners.homes, requested))
     }
@@ -690,7 +748,7 @@ impl Plan {
             inherited("LANG", "C.UTF-8"),
             inherited("TMPDIR", "/tmp"),
         ]);
-        if self.settings.owners.is_some() {
+        if self.owners().is_some() {
             env.insert("TMPDIR".to_owned(), "/tmp".to_owned());
         }
 

@@ -379,7 +379,9 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
         S::Restricted(Restriction::OverLimit) => {
             unsuitable("the job is exclusive, and its limits allow no worker of this size")
         }
-        S::Restricted(_) => unsuitable("private rights require each worker to be a separate container or machine"),
+        S::Restricted(_) => unsuitable(
+            "its workers cannot isolate jobs, so they run only those of administrators, or those submitted with its --team",
+        ),
         S::OverQuota => unsuitable("the job would borrow beyond a quota, and pools do not grow for that"),
         S::Declines => unsuitable("its machines lack the job's working directory, account or program"),
         S::TooSmall(lacks) => {

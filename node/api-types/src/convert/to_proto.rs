@@ -3,6 +3,7 @@
 use hodei_proto::v1;
 use hodei_scheduler::upgrade::UnfinalizedUpgrade;
 use hodei_state::{
+    State,
     flapping::{SetAside, SetAsidePolicy},
     ids::{AttemptRef, Caller, Millis, Role, WallTime},
     job::{
@@ -16,9 +17,17 @@ use hodei_state::{
 use crate::reason::{cause_text, worker_lost_text};
 
 /// An upgrade that is not finalized.
-pub fn pending_upgrade(pending: UnfinalizedUpgrade) -> v1::PendingUpgrade {
-    let UnfinalizedUpgrade { level, begun, unreachable, outdated, manual_only, due_in_ms } = pending;
-    v1::PendingUpgrade { feature_level: level, begun, off: unreachable, old: outdated, never: manual_only, due_in_ms }
+pub fn pending_upgrade(state: &State, pending: UnfinalizedUpgrade) -> v1::PendingUpgrade {
+    let UnfinalizedUpgrade { level, begun, unreachable, outdated, manual_only, losses, due_in_ms } = pending;
+    v1::PendingUpgrade {
+        feature_level: level,
+        begun,
+        off: unreachable,
+        old: outdated,
+        never: manual_only,
+        losses: crate::upgrade::describe_losses(state, &losses),
+        due_in_ms,
+    }
 }
 
 pub fn attempt_ref(attempt: &AttemptRef) -> v1::AttemptRef {
@@ -36,7 +45,7 @@ pub fn identity(caller: &Caller) -> v1::Identity {
 }
 
 /// Converts an identity, including the user's current name.
-pub fn named_identity(state: &hodei_state::State, caller: &Caller) -> v1::Identity {
+pub fn named_identity(state: &State, caller: &Caller) -> v1::Identity {
     v1::Identity { name: state.name_of(*caller).unwrap_or_default().to_owned(), ..identity(caller) }
 }
 
@@ -252,7 +261,7 @@ pub fn reason(reason: &Reason) -> v1::Reason {
 }
 
 /// As [`reason`], with the names of the job and the user that it refers to.
-pub fn named_reason(state: &hodei_state::State, end: &Reason) -> v1::Reason {
+pub fn named_reason(state: &State, end: &Reason) -> v1::Reason {
     super::names::reason(state, reason(end))
 }
 

@@ -98,7 +98,9 @@ pub struct Upgrade {
     pub old: Vec<u64>,
     /// Nodes on which `finalize_after` is `never`. If there are any, an administrator must finalize the upgrade.
     pub never: Vec<u64>,
-    /// Milliseconds until finalization begins automatically; null: a node in `off`, `old` or `never` prevents that.
+    /// What finalization would take from users, with the remedies. If there is anything, an administrator must finalize.
+    pub losses: Vec<String>,
+    /// Milliseconds until finalization begins automatically; null: an entry of `off`, `old`, `never` or `losses` prevents that.
     pub due_in_ms: Option<u64>,
 }
 
@@ -148,7 +150,7 @@ view! {
 
 impl From<&v1::PendingUpgrade> for Upgrade {
     fn from(upgrade: &v1::PendingUpgrade) -> Self {
-        let v1::PendingUpgrade { feature_level, begun, off, old, never, due_in_ms } = upgrade.clone();
-        Self { feature_level, begun, off, old, never, due_in_ms }
+        let v1::PendingUpgrade { feature_level, begun, off, old, never, losses, due_in_ms } = upgrade.clone();
+        Self { feature_level, begun, off, old, never, losses, due_in_ms }
     }
 }

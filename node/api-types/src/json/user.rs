@@ -21,7 +21,7 @@ pub struct User {
     pub enrolled_at: Option<String>,
     /// When the user was revoked.
     pub revoked_at: Option<String>,
-    /// The Unix account under which workers with `--isolate` run the user's jobs.
+    /// The Unix account under which isolating workers run the user's jobs.
     pub account: Option<String>,
     /// The teams of which the user is a member.
     pub teams: Vec<String>,
@@ -68,7 +68,7 @@ view! {
 pub struct UserAccount {
     /// The user.
     pub user: UserRef,
-    /// The account under which workers with `--isolate` run the user's jobs; null: none.
+    /// The account under which isolating workers run the user's jobs; null: none.
     pub account: Option<String>,
 }
 

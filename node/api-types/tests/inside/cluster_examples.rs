@@ -41,6 +41,7 @@ pub fn cluster() -> StatusResponse {
             off: vec![3],
             old: vec![1, 2],
             never: vec![1],
+            losses: vec!["plain users lose these pools: local".into()],
             due_in_ms: Some(604_800_000),
         }),
         findings: vec![finding()],

@@ -131,6 +131,7 @@ impl Args {
         };
         let enrolled = Enrolled { subject: admitted.subject, directory: identity_path, servers, default: is_default };
         output::print(global.output, &enrolled)?;
+        output::warn(&admitted.response.warnings);
         Ok(0)
     }
 }

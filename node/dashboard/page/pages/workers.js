@@ -248,7 +248,7 @@ export function worker(view) {
           ["Reliability score", worker.recent === undefined ? null : `${worker.recent / 10} %`],
           ["GPU model", worker.labels["hodei.gpu"]],
           ["Pool", worker.labels["hodei.pool"]],
-          ["Isolates jobs", worker.labels["hodei.isolate"] === "true" && "yes"],
+          ["Isolates jobs", { true: "yes", users: "plain users' jobs" }[worker.labels["hodei.isolate"]]],
           ["Labels", tags(ownLabels(worker))],
           ["Id", code(worker.id)],
         ]),

@@ -4,9 +4,7 @@
 use std::collections::BTreeMap;
 
 use hodei_state::{
-    State,
-    access::Rights,
-    fit,
+    State, fit,
     footprint::{Footprint, MaxWorkerSize},
     ids::{Caller, Millis, WorkerId},
     index::{
@@ -178,7 +176,7 @@ pub(crate) struct DemandKey {
 }
 
 pub(crate) fn key_of(state: &State, job: &Job, class: JobClass, duration_ms: Option<u64>) -> DemandKey {
-    let owner_matters = state.rights() == Rights::Private || state.charged_team_of(job.id).is_some();
+    let owner_matters = state.separates_owners() || state.charged_team_of(job.id).is_some();
     DemandKey { fit: fit_of(class), owner: owner_matters.then_some(job.owner), duration_ms }
 }
 

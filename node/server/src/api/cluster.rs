@@ -111,8 +111,9 @@ impl Cluster {
         _: FinalizeUpgradeRequest,
     ) -> Result<FinalizeUpgradeResponse, Status> {
         self.probe_members().await;
+        let losses = self.finalizer.pending().map_or_default(|upgrade| upgrade.losses);
         let feature_level = self.finalizer.finalize(call.deadline).await?;
-        Ok(FinalizeUpgradeResponse { feature_level })
+        Ok(FinalizeUpgradeResponse { feature_level, losses })
     }
 
     /// Commits a command, and turns a refusal into an error.

@@ -75,7 +75,7 @@ fn of_access(state: &State, command: &AccessCommand) -> String {
     };
 
     match command {
-        AccessCommand::CreateNamedToken { token, name, .. } => {
+        AccessCommand::CreateNamedToken { token, name, .. } | AccessCommand::InviteUser { token, name, .. } => {
             format!("{}, for {name} with role {}", token.token, token.role.as_str())
         }
         AccessCommand::RenameUser { user, name, .. } => format!("{user}, to {name}"),

@@ -13,7 +13,6 @@ mod archive;
 mod checkpoints;
 mod copies;
 mod gpus;
-mod job_users;
 mod local;
 mod lost_capacity;
 pub mod memory;
@@ -46,8 +45,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    alerts::AlertSender, job_users::THIS_MACHINE, local::LocalChecks, lost_capacity::LostCapacity, rules::Facts,
-    schedules::Definitions,
+    alerts::AlertSender, local::LocalChecks, lost_capacity::LostCapacity, rules::Facts, schedules::Definitions,
 };
 pub use self::{
     nodes::even_count_warning,
@@ -195,13 +193,7 @@ impl Doctor {
             finding("logs_space", Severity::Warning, String::new(), message, "hodei-node cluster retention")
         }));
 
-        findings.extend(job_users::examine_root(&view.state));
-        // Add each node's local findings. This node's own report may be seconds old, so its `JOBS_READ_KEYS` finding
-        // is left out and computed afresh.
-        let about_me = format!("node/{me}");
-        let is_recomputed = |finding: &Finding| finding.code == job_users::JOBS_READ_KEYS && finding.about == about_me;
-        findings.extend(reported.into_iter().filter(|finding| !is_recomputed(finding)));
-        findings.extend(job_users::examine_keys(&view.state, me, &THIS_MACHINE));
+        findings.extend(reported);
         findings.extend(memory::examine_cluster(&self.handle));
 
         for member in view.state.members() {
@@ -305,7 +297,6 @@ impl Doctor {
             found.extend(archive::examine(self.archive.as_ref(), &self.handle, is_leader, self.logs.is_full()));
             found.extend(self.examine_host());
             found.extend(slowness::examine(node, peers.slowest_member(), self.handle.sustained_write_latency()));
-            found.extend(job_users::examine_keys(&self.handle.view().state, node, &THIS_MACHINE));
             if is_leader {
                 found.extend(unfit_workers::examine(&self.handle.view().state, peers.warnings.defects()));
             }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use hodei_api_types::{convert::to_proto, upgrade::describe_blocking_nodes};
+use hodei_api_types::upgrade::describe_blocking_nodes;
 use hodei_proto::v1::Finding;
 use hodei_state::State;
 
@@ -21,7 +21,13 @@ pub fn examine(finalizer: &Finalizer, state: &State) -> Vec<Finding> {
         finding("mixed_releases", Notice, String::new(), message, "hodei-node cluster status")
     });
 
-    let pending = finalizer.pending().map(to_proto::pending_upgrade).map(|upgrade| {
+    let upgrade = finalizer.pending();
+    let losses = upgrade.iter().map(|upgrade| &upgrade.losses).filter(|losses| !losses.is_empty()).map(|losses| {
+        let message = format!("only an administrator finalizes the upgrade, because then {}", losses.join(". Also, "));
+        finding("upgrade_restricts_users", Notice, String::new(), message, "hodei-node cluster upgrade finalize")
+    });
+
+    let pending = upgrade.as_ref().map(|upgrade| {
         let manual = || format!("only an administrator finalizes it on {}", node_list(&upgrade.never));
         let reason =
             describe_blocking_nodes(&upgrade.off, &upgrade.old).or_else(|| (!upgrade.never.is_empty()).then(manual));
@@ -29,5 +35,5 @@ pub fn examine(finalizer: &Finalizer, state: &State) -> Vec<Finding> {
         finding("upgrade_pending", Notice, String::new(), message, "hodei-node cluster upgrade finalize")
     });
 
-    mixed.into_iter().chain(pending).collect()
+    mixed.into_iter().chain(pending).chain(losses).collect()
 }

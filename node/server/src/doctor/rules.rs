@@ -59,7 +59,6 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     findings.extend(expiring_api_keys(facts));
     findings.extend(stalled_upgrade(facts));
     findings.extend(offline_workers(facts));
-    findings.extend(super::rights::examine(facts.state));
     findings.extend(super::rights::held_rollbacks(facts.state));
     findings.extend(backup_settings(&facts.backup_settings));
     findings.extend(differing_settings(&facts.archive_settings, "archive", "another place or another keep"));

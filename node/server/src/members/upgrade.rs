@@ -10,10 +10,11 @@ mod record;
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_api_types::upgrade::describe_blocking_nodes;
+use hodei_api_types::{convert::to_proto, upgrade::describe_blocking_nodes};
 use hodei_common::blocking::spawn_blocking;
+use hodei_proto::v1::PendingUpgrade;
 use hodei_raft::{Handle, Leadership, Topic};
-use hodei_scheduler::upgrade::{self, ReachableMembers, UnfinalizedUpgrade, UpgradeStep};
+use hodei_scheduler::upgrade::{self, ReachableMembers, UpgradeStep};
 use hodei_state::command::Command;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -111,8 +112,10 @@ impl Finalizer {
     }
 
     /// The upgrade that is not finalized, if there is one.
-    pub fn pending(&self) -> Option<UnfinalizedUpgrade> {
-        upgrade::pending(&self.handle.view().state, self.myself.announcer.announcement().level, &self.member_statuses())
+    pub fn pending(&self) -> Option<PendingUpgrade> {
+        let state = self.handle.view().state;
+        let pending = upgrade::pending(&state, self.myself.announcer.announcement().level, &self.member_statuses())?;
+        Some(to_proto::pending_upgrade(&state, pending))
     }
 
     /// Takes the next step, and returns it.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{Command, CreateToken, PutSecret};
 use crate::format::extensions::Extensions;
 use crate::model::{
-    access::{Rights, TokenBinding},
+    access::{CONFINEMENT_LEVEL, Rights, TokenBinding},
     ids::{KeyId, UserId},
     key::Scope,
     notification::NOTIFICATIONS_LEVEL,
@@ -86,6 +86,14 @@ pub enum AccessCommand {
         email: Option<String>,
         extensions: Extensions,
     },
+    /// Like `CreateNamedToken`. Also gives the user a Unix account, and a team to belong to and be charged to.
+    InviteUser {
+        token: CreateToken,
+        name: String,
+        account: Option<String>,
+        team: Option<String>,
+        extensions: Extensions,
+    },
 }
 
 impl AccessCommand {
@@ -105,6 +113,7 @@ impl AccessCommand {
             Self::SetDefaultTeam { .. } => CHARGING_LEVEL,
             Self::SetMember { .. } => HANDOVER_LEVEL,
             Self::SetEmail { .. } => NOTIFICATIONS_LEVEL,
+            Self::InviteUser { .. } => CONFINEMENT_LEVEL,
         }
     }
 }

@@ -2,9 +2,9 @@
 //! next level gets its own.
 
 use hodei_state::{
-    command::{Command, Envelope, NodeHello},
+    command::{AccessCommand, Command, CreateToken, Envelope, NodeHello},
     extensions::Extensions,
-    ids::{Caller, JobId, RequestId},
+    ids::{Caller, JobId, RequestId, Role, TokenId},
 };
 
 use super::{ADMIN, History};
@@ -25,5 +25,19 @@ pub fn history() -> Vec<(u64, Envelope)> {
     let pin = Command::PinSelector { selector: JobId(0x900).to_string(), extensions: Extensions::default() };
     history.push(ADMIN, pin.clone());
     history.push(ADMIN, pin.at_most_once(RequestId(0x90)));
+
+    let team = "vision".to_string();
+    history.push(
+        ADMIN,
+        AccessCommand::PutTeam { name: team.clone(), members: Vec::new(), extensions: Extensions::default() }.into(),
+    );
+    let invite = AccessCommand::InviteUser {
+        token: CreateToken { token: TokenId(0x901), role: Role::User, secret: [0x91; 32], ttl_ms: 60_000, uses: 1 },
+        name: "ana".to_string(),
+        account: Some("ana".to_string()),
+        team: Some(team),
+        extensions: Extensions::default(),
+    };
+    history.push(ADMIN, invite.into());
     history.entries
 }

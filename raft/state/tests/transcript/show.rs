@@ -411,6 +411,7 @@ fn upgrade(state: &State, arguments: &Arguments<'_>) -> Result<String, Box<dyn E
         unreachable: off,
         outdated: old,
         manual_only: never,
+        losses: _,
         due_in_ms,
     }) = step
     else {

@@ -8,11 +8,10 @@ use crate::{Global, exit::CommandResult, output};
 
 /// Change the settings of the cluster.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  hodei-node cluster set --rights private")]
+#[command(after_help = "Example:\n  hodei-node cluster set --rights owners")]
 pub struct Args {
-    /// Who may change a job, pipeline, schedule or template: shared (every user) or owners (its owner and administrators).
-    /// private is like owners, and in addition only the owner, the team and administrators read commands, output and files
-    #[arg(long, value_name = "RIGHTS")]
+    /// private: only a job's owner, its team and administrators read or change it. owners: every user may read it
+    #[arg(long, value_name = "RIGHTS", value_parser = parse_rights)]
     rights: Rights,
 }
 
@@ -22,16 +21,10 @@ impl Args {
         let answer = global.client()?.write(&SetRightsRequest { rights: rights.to_owned() }).await?;
         output::warn(&answer.warnings);
 
-        let text = match self.rights {
-            Rights::Shared => {
-                "rights: shared; every user may change the jobs, pipelines, schedules and templates of others"
-            }
-            Rights::Private => {
-                "rights: private; only their owners, their teams and administrators read the content of jobs, pipelines and schedules"
-            }
-            Rights::Owners => {
-                "rights: owners; users may change only their own jobs, pipelines, schedules and templates"
-            }
+        let text = if self.rights == Rights::Private {
+            "rights: private; only their owners, their teams and administrators read the content of jobs, pipelines and schedules"
+        } else {
+            "rights: owners; users may read all jobs, pipelines, schedules and templates, but change only their own"
         };
         output::print_value(
             global.output,
@@ -40,4 +33,8 @@ impl Args {
             rights,
         )
     }
+}
+
+fn parse_rights(text: &str) -> Result<Rights, String> {
+    text.parse().map_err(|expected| format!("expected {expected}"))
 }

@@ -37,8 +37,8 @@ impl Output for ClusterStatus {
     fn table(&self) -> String {
         let status = &self.0;
         let leader = status.leader.map_or_else(|| "none known".to_owned(), |leader| format!("node {leader}"));
-        let is_shared = status.rights.is_empty() || status.rights == Rights::Shared.as_str();
-        let rights = if is_shared { String::new() } else { format!("\nrights: {}", status.rights) };
+        let is_default = status.rights == Rights::Private.as_str();
+        let rights = if is_default { String::new() } else { format!("\nrights: {}", status.rights) };
         let nodes = nodes_table(&status.nodes, status.leader);
         let upgrade = status.upgrade.as_ref().map_or_default(|upgrade| format!("\n\n{}", upgrade_text(upgrade)));
 
@@ -59,7 +59,7 @@ impl Output for ClusterStatus {
 
 /// Describes a pending upgrade, and when it will be finalized.
 fn upgrade_text(upgrade: &PendingUpgrade) -> String {
-    let PendingUpgrade { feature_level, begun, off, old, never, due_in_ms } = upgrade;
+    let PendingUpgrade { feature_level, begun, off, old, never, losses, due_in_ms } = upgrade;
     let blocker = describe_blocking_nodes(off, old);
     if *begun {
         let blocker = blocker.map_or_default(|blocker| format!(" It waits because {blocker}."));
@@ -69,13 +69,16 @@ fn upgrade_text(upgrade: &PendingUpgrade) -> String {
     let next = match (blocker, due_in_ms) {
         (Some(blocker), _) => format!("Finalization waits because {blocker}."),
         (None, Some(ms)) => format!("It will be finalized in {}, or now by {FINALIZE}.", rounded_duration(*ms)),
+        (None, None) if never.is_empty() => format!("Only {FINALIZE} finalizes it."),
         (None, None) => {
             let nodes: Vec<_> = never.iter().map(u64::to_string).collect();
             format!("Only {FINALIZE} finalizes it: `finalize_after` is `never` on node {}.", nodes.join(", "))
         }
     };
+    let losses: Vec<_> = losses.iter().map(|loss| format!("\nAfter finalization, {loss}.")).collect();
     format!(
-        "The upgrade to feature level {feature_level} is not finalized: nodes can return to the previous release.\n{next}"
+        "The upgrade to feature level {feature_level} is not finalized: nodes can return to the previous release.\n{next}{}",
+        losses.concat()
     )
 }
 

@@ -25,7 +25,7 @@ use crate::{
 /// Create a token.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n  hodei-node token create --role user --name ana\n  hodei-node token create --for ana\n  hodei-node token create --role agent --team web\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei/node"
+    after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n  hodei-node token create --role user --name ana --account ana\n  hodei-node token create --for ana\n  hodei-node token create --role agent --team web\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei/node"
 )]
 pub struct Args {
     /// Role that the token grants: node, agent, user (jobs) or admin (everything)
@@ -46,9 +46,12 @@ pub struct Args {
     /// With --for: revoke the user's other keys, API keys too
     #[arg(long, requires = "user", conflicts_with_all = ["name", "team"])]
     replace: bool,
-    /// With --role agent: the workers run only the jobs of this team
-    #[arg(long, value_name = "TEAM", conflicts_with = "name", value_parser = NonEmptyStringValueParser::new())]
+    /// With --name: the user joins this team, which is charged for the user's jobs. With --role agent: the workers run only this team's jobs
+    #[arg(long, value_name = "TEAM", value_parser = NonEmptyStringValueParser::new())]
     team: Option<String>,
+    /// With --name: the Unix account that runs the user's jobs [default: a generated one]
+    #[arg(long, value_name = "ACCOUNT", requires = "name", value_parser = NonEmptyStringValueParser::new())]
+    account: Option<String>,
     /// Use the keys in this node's data directory, if all administrator identities are lost
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -102,6 +105,7 @@ impl Args {
             user: self.user.unwrap_or_default(),
             replace: self.replace,
             team: self.team.unwrap_or_default(),
+            account: self.account.unwrap_or_default(),
             ..CreateTokenRequest::default()
         };
         let created = create(&client, self.role, self.ttl, request).await?;
@@ -134,7 +138,7 @@ fn instructions(role: Role, addresses: &str, token: &str) -> String {
         }
         Role::Node => ("On the new node, run", format!("hodei-node join {servers} --token {token}")),
         Role::Agent => (
-            "On the new worker, run this. As root, add --isolate to keep the jobs of different users apart",
+            "On the new worker, run this. Only as root does it run the jobs of all users",
             format!("hodei-agent --server {servers} --token {token}"),
         ),
     };
@@ -181,6 +185,9 @@ async fn create(
     }
     if answer.team != message.team {
         return Err(too_old("--team", "teams"));
+    }
+    if answer.account != message.account {
+        return Err(too_old("--account", "accounts in tokens"));
     }
 
     let invalid = || Failure::other("invalid response from the node");

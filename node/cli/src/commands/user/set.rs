@@ -12,7 +12,7 @@ use crate::{Global, commands::notify, exit::CommandResult, output};
 #[derive(Debug, clap::Args)]
 #[command(
     group = ArgGroup::new("change").required(true).multiple(true),
-    after_help = "Workers with --isolate run the user's jobs under the account. Attempts that have started keep theirs.\nNew jobs are charged to the default team, but its members cannot read them.\n\nExample:\n  hodei-node user set ana --account ana\n  hodei-node user set ana --team vision\n  hodei-node user set ana --email ana@example.org"
+    after_help = "Workers that isolate the user's jobs run them under the account. Attempts that have started keep theirs.\nNew jobs are charged to the default team, but its members cannot read them.\n\nExample:\n  hodei-node user set ana --account ana\n  hodei-node user set ana --team vision\n  hodei-node user set ana --email ana@example.org"
 )]
 pub struct Args {
     /// The user's name or id, or at least four of the id's last digits

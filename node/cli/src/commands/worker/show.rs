@@ -40,7 +40,7 @@ impl Output for WorkerDetails {
             ("labels", labels(worker)),
             ("+pool", label(worker, Pool::LABEL)),
             ("+gpu model", label(worker, GPU_LABEL)),
-            ("+isolates", if label(worker, "hodei.isolate") == "true" { "yes".to_owned() } else { String::new() }),
+            ("+isolates", isolation_text(label(worker, "hodei.isolate").as_ref()).to_owned()),
             ("capacity", worker.capacity.as_ref().map_or_default(capacity_text)),
             ("free", worker.free.as_ref().map_or_default(capacity_text)),
             ("recent", reliability_text(worker)),
@@ -126,6 +126,14 @@ impl Output for WorkerList {
 }
 
 /// Scripts parse the word "succeeded", so only a terminal gets the accurate name.
+fn isolation_text(label: &str) -> &'static str {
+    match label {
+        "true" => "yes",
+        "users" => "plain users' jobs",
+        _ => "",
+    }
+}
+
 fn reliability_text(worker: &Worker) -> String {
     let name =
         if output::is_terminal() { "reliability (the scheduler's score, not a success rate)" } else { "succeeded" };

@@ -79,7 +79,11 @@ impl Cluster {
             members: self.addresses(),
             position: Some(position),
             secrets_key: Vec::new(),
+            warnings: Vec::new(),
         };
+        if matches!(issued, Caller::User(_)) {
+            answer.warnings.extend(super::users::missing_worker_warning(&self.handle.view().state, issued));
+        }
         if matches!(issued, Caller::Node(_)) {
             issuer.key_pem().clone_into(&mut answer.ca_key_pem);
             answer.secrets_key = self.key_ring.first_key().to_vec();

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use async_recursion::async_recursion as boxed;
-use hodei_api_types::convert::to_proto;
 use hodei_proto::v1::{
     self, MembersRequest, MembersResponse, NodeStatus, RemoveRequest, RemoveResponse, Retention, SetRetentionRequest,
     StatusRequest, StatusResponse, TransferLeaderRequest, TransferLeaderResponse,
@@ -62,7 +61,7 @@ impl Cluster {
             applied: Some(describe::position(raft.applied)),
             committed: Some(describe::position(raft.committed)),
             last_log: Some(describe::position(raft.last_log)),
-            upgrade: self.finalizer.pending().map(to_proto::pending_upgrade),
+            upgrade: self.finalizer.pending(),
             rights: view.state.rights().as_str().to_owned(),
             retention: Some(retention::settings(&view.state)),
             can_notify: view.state.feature_level() >= NOTIFICATIONS_LEVEL

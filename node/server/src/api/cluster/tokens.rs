@@ -17,7 +17,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::Cluster;
+use super::{Cluster, users::missing_worker_warning};
 use crate::{
     api::{
         Call,
@@ -45,7 +45,8 @@ impl Cluster {
             WireRole::Unspecified => return Err(error::invalid("role", "node, agent, user or admin")),
         };
 
-        let secret = request.secret_sha256.try_into().map_err(|_| error::invalid("secret_sha256", "32 bytes"))?;
+        let secret =
+            request.secret_sha256.as_slice().try_into().map_err(|_| error::invalid("secret_sha256", "32 bytes"))?;
         let token = CreateToken {
             token: token_id(&request.id)?,
             role,
@@ -58,17 +59,7 @@ impl Cluster {
             _ => None,
         };
 
-        let command = match (binding, request.name.as_str()) {
-            (None, "") => Command::CreateToken(token),
-            (None, name) => {
-                AccessCommand::CreateNamedToken { token, name: name.to_owned(), extensions: Extensions::default() }
-                    .into()
-            }
-            (Some(binding), "") => {
-                AccessCommand::CreateBoundToken { token, binding, extensions: Extensions::default() }.into()
-            }
-            (Some(_), _) => return Err(error::invalid("name", "none for a token with a user or a team")),
-        };
+        let command = token_command(token, binding, &request)?;
         let (Outcome::TokenCreated { expires_at }, position) = self.commit(call, command).await? else {
             return Err(error::internal("unexpected outcome of creating a token"));
         };
@@ -81,12 +72,20 @@ impl Cluster {
             warnings = remaining_definitions(&self.handle.view().state, user);
         }
 
+        if role == Role::User && user.is_none() {
+            call.wait_applied(&self.handle, position).await?;
+            let state = self.handle.view().state;
+            let invited = state.user_named(&request.name).unwrap_or_default();
+            warnings.extend(missing_worker_warning(&state, Caller::User(invited)));
+        }
+
         Ok(CreateTokenResponse {
             warnings,
             id: request.id,
             name: request.name,
             user,
             team: request.team,
+            account: request.account,
             ca_hash: base32::encode(&self.ca_tracker.current().hash()),
             expires_at_ms: to_proto::ms(expires_at),
         })
@@ -100,7 +99,7 @@ impl Cluster {
     ) -> Result<(Option<TokenBinding>, Option<Identity>), Status> {
         match (request.user.as_str(), request.team.as_str()) {
             ("", _) if request.replace => Err(error::invalid("replace", "a user whose keys are replaced")),
-            ("", "") => Ok((None, None)),
+            ("", team) if team.is_empty() || !request.name.is_empty() => Ok((None, None)),
             ("", team) => Ok((Some(TokenBinding::Team(team.to_owned())), None)),
             (text, "") => {
                 let state = call.view(&self.handle, false).await?.state;
@@ -164,6 +163,30 @@ fn remaining_definitions(state: &State, user: UserId) -> Vec<String> {
         warnings.push(format!("and {omitted} more: see `hodei-node schedule list` and `hodei-node template list`"));
     }
     warnings
+}
+
+/// The command that creates a token with this binding, or for the named user of the request.
+fn token_command(
+    token: CreateToken,
+    binding: Option<TokenBinding>,
+    request: &CreateTokenRequest,
+) -> Result<Command, Status> {
+    let optional = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let account = optional(&request.account);
+    let team = optional(&request.team);
+    let extensions = Extensions::default();
+
+    let command = match (binding, optional(&request.name)) {
+        (_, None) if account.is_some() => return Err(error::invalid("account", "none for a token without a name")),
+        (None, None) => return Ok(Command::CreateToken(token)),
+        (None, Some(name)) if account.is_none() && team.is_none() => {
+            AccessCommand::CreateNamedToken { token, name, extensions }
+        }
+        (None, Some(name)) => AccessCommand::InviteUser { token, name, account, team, extensions },
+        (Some(binding), None) => AccessCommand::CreateBoundToken { token, binding, extensions },
+        (Some(_), Some(_)) => return Err(error::invalid("name", "none for a token with a user")),
+    };
+    Ok(command.into())
 }
 
 fn token_id(text: &str) -> Result<TokenId, Status> {

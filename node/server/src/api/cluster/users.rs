@@ -15,6 +15,7 @@ use hodei_proto::v1::{
 };
 use hodei_state::{
     State,
+    access::UnknownRights,
     command::{AccessCommand, Command},
     extensions::Extensions,
     ids::Caller,
@@ -159,36 +160,29 @@ impl Cluster {
     /// Sets the rights mode, which decides who may read and change jobs, pipelines, schedules, templates and limits.
     #[boxed]
     pub async fn set_rights(&self, call: Call, request: SetRightsRequest) -> Result<SetRightsResponse, Status> {
-        let rights = request.rights.parse().map_err(|_| error::invalid("rights", "private, owners or shared"))?;
+        let rights =
+            request.rights.parse().map_err(|expected: UnknownRights| error::invalid("rights", expected.to_string()))?;
         let before = call.view(&self.handle, false).await?.state;
         let (_, position) =
             self.commit(call, AccessCommand::SetRights { rights, extensions: Extensions::default() }.into()).await?;
 
-        let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
-        warnings.extend(exclusion_warnings(&call.view(&self.handle, false).await?.state));
+        let warnings = definitions::warnings(&self.handle, &before, &position).await;
         Ok(SetRightsResponse { position: Some(position), warnings })
     }
 }
 
-/// Warnings about the workers and pools that do not isolate users from each other. In the rights mode `private`, they
-/// run only administrators' jobs.
-fn exclusion_warnings(state: &State) -> Vec<String> {
-    const MAX_NAMED: usize = 20;
-    let (workers, pools) = state.excluded_by_private();
-    let named = workers.iter().take(MAX_NAMED).filter_map(|id| state.worker(*id)).map(|worker| {
-        let id = worker.id;
-        let host = &worker.hostname;
-        format!("worker {id} ({host}) runs only administrators' jobs: start its agent with --isolate")
-    });
-
-    let more = workers.len().saturating_sub(MAX_NAMED);
-    let more = (more > 0).then(|| format!("{more} further workers run only administrators' jobs"));
-    let pools = pools.into_iter().map(|pool| {
+/// Says that no worker could run the jobs of a new plain user, and what to do about it.
+pub(super) fn missing_worker_warning(state: &State, user: Caller) -> Option<String> {
+    (matches!(user, Caller::User(_)) && !state.has_worker_for(user)).then(|| {
+        let name = state.name_of(user).unwrap_or("this user");
         format!(
-            "pool {pool} creates workers only for administrators: give it a provider of dedicated machines, or a --team and a provider of another kind than process"
+            "no worker can run the jobs of {name}, because none isolates them. An administrator has three remedies:\n\
+             - run hodei-agent as root;\n\
+             - put the user in a team, and run that team's agent under a Unix account of its own \
+             (`token create --role agent --team TEAM`); the user then submits with --team TEAM;\n\
+             - create the user with --role admin, which grants all rights"
         )
-    });
-    named.chain(more).chain(pools).collect()
+    })
 }
 
 /// Parses `user/ID` or `admin/ID`.

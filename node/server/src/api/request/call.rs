@@ -135,9 +135,10 @@ impl Call {
             move |envelope| handle.propose_with(envelope, self.deduplication, self.deadline).map_err(error::propose);
 
         // A log entry does not carry the API key's scope, so `apply` would grant an administrator's restricted key full
-        // rights. Check ownership here instead. A plain submission needs that check only if jobs are private.
+        // rights. Check ownership here instead. A plain submission with any other key needs no such check.
         let is_submission = matches!(envelope.command, Command::SubmitJob(_));
-        let checks_owner = self.key_scope.is_some() && (!is_submission || handle.inspect(State::is_private));
+        let is_restricted = matches!(self.caller, Caller::Admin(_)) && !self.is_admin();
+        let checks_owner = self.key_scope.is_some() && (!is_submission || is_restricted);
         // Set if the cluster is full and the command would add work.
         let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
 

@@ -24,9 +24,7 @@ use hodei_scheduler::{
     explain::{Subject, explain},
 };
 use hodei_state::{
-    Now, State,
-    access::Rights,
-    agent,
+    Now, State, agent,
     command::{Submission, SubmitJob},
     gang, gpu_fraction,
     ids::{Caller, JobId, Mono, NodeId, UserId},
@@ -68,7 +66,7 @@ enum CheckedRequest {
 struct CheckedSpec {
     spec: Box<JobSpec>,
     services: Vec<Service>,
-    /// Set only for an ordinary user under [`Rights::Private`], which restricts the workers that the user may use.
+    /// Set only for a plain user, who may use fewer workers than an administrator.
     owner: Option<Caller>,
     teams: Teams,
     machines: u32,
@@ -194,7 +192,7 @@ impl Explainer {
         call: Call,
         request: &GetSchedulingDecisionRequest,
     ) -> Result<CheckedSpec, Status> {
-        let is_confined = state.rights() == Rights::Private && matches!(call.caller, Caller::User(_));
+        let is_confined = state.separates_owners() && matches!(call.caller, Caller::User(_));
         let job = CheckedSpec::parse(request, is_confined.then_some(call.caller))?;
 
         let refused = |refusal| error::refusal(&refusal);
@@ -225,7 +223,7 @@ impl Explainer {
     }
 
     /// Answers a request that a follower has forwarded. `owner` is set if the request's spec may run only on the
-    /// workers that this user may use under [`Rights::Private`].
+    /// workers that this user may use.
     ///
     /// # Errors
     /// This node does not lead; an unknown job.

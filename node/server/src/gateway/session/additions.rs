@@ -16,7 +16,7 @@ use hodei_raft::Handle;
 use hodei_state::{
     State,
     dependencies::planned_job_id,
-    ids::{Caller, JobId},
+    ids::{Caller, JobId, WorkerId},
     job::{Attempt, Job},
     pipeline::JobOptions,
     registry::Capacity,
@@ -73,14 +73,15 @@ pub fn add_resources(held: Capacity, worker: Capacity, spec: &mut v1::JobSpec) {
     spec.env.entry("HODEI_CPUS".to_owned()).or_insert_with(|| cores.to_string());
 }
 
-/// The job's owner. An agent that runs with `--isolate` uses it to choose the Unix account that runs the job.
-pub fn owner(state: &State, job: JobId) -> Option<v1::JobOwner> {
+/// The job's owner, from which the worker's agent decides whether to isolate the job, and under which Unix account.
+pub fn owner(state: &State, job: JobId, worker: WorkerId) -> Option<v1::JobOwner> {
     let owner = state.job(job)?.owner;
     Some(v1::JobOwner {
         id: owner.user()?.to_string(),
         name: state.name_of(owner).unwrap_or("unnamed").to_owned(),
         account: state.account_of(owner).unwrap_or_default().to_owned(),
         is_admin: matches!(owner, Caller::Admin(_)),
+        is_confined: state.is_confined(owner, worker),
     })
 }
 

@@ -176,7 +176,7 @@ impl Session {
             secrets: secrets.values,
             missing_secret: secrets.missing,
             cannot_start,
-            owner: owner(state, id.job),
+            owner: owner(state, id.job, attempt.worker),
             bundles,
             resume_from: convert::checkpoints::to_wire(state, &state.checkpoints_before(id)),
             was_excused: id.attempt > 1 && was_excused(state, id.job),
@@ -199,7 +199,11 @@ impl Session {
 
             let mut spec = v1::JobSpec { secrets: Vec::new(), ..to_proto::spec(&spec, Some(&execution)) };
             if add_values(&state, id, &mut spec).is_ok() {
-                let job = Some(v1::RunJob { spec: Some(spec), owner: owner(&state, id), ..v1::RunJob::default() });
+                let job = Some(v1::RunJob {
+                    spec: Some(spec),
+                    owner: owner(&state, id, self.on.worker),
+                    ..v1::RunJob::default()
+                });
                 self.send(Kind::CheckStart(v1::CheckStart { key, round, job })).await?;
             }
         }

@@ -5,6 +5,7 @@ use crate::{
     command::{Init, NodeHello, ReplaceNode, RetireNode, validate},
     format::{extensions::RowExtensions, invalid::check},
     model::{
+        access::{CONFINEMENT_LEVEL, Rights},
         events::Event,
         flapping::SetAsidePolicy,
         ids::{Caller, Millis, NodeId},
@@ -67,6 +68,9 @@ impl State {
 
         let (admin, key) = init.admin;
         self.put_identity(Identity::new(Caller::Admin(admin), key, self.stamp()));
+        if init.feature_level >= CONFINEMENT_LEVEL {
+            self.put_rights(Rights::Private);
+        }
         self.emit(&Event::ClusterInitialised);
         Ok(Outcome::Done)
     }
@@ -239,6 +243,9 @@ impl State {
             self.canonicalize_limits();
         }
         self.emit(&Event::FeatureLevelRaised { level, by: context.caller });
+        if level >= CONFINEMENT_LEVEL && self.rights() == Rights::Shared {
+            self.set_rights(context, Rights::Private)?;
+        }
         Ok(Outcome::Done)
     }
 }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use super::teams::check_account;
 use crate::{
     apply::{Context, Result},
     command::{AccessCommand, CreateToken, PutSecret, UsersChange},
     format::{extensions::Extensions, invalid::check},
     model::{
-        access::{MAX_SECRET_USERS, Rights, User, check_user_name},
+        access::{CONFINEMENT_LEVEL, MAX_SECRET_USERS, Rights, User, check_user_name},
         events::Event,
         ids::{Caller, Role, TokenId, UserId},
         outcome::{Outcome, Refusal},
@@ -24,6 +25,9 @@ impl State {
             AccessCommand::CreateNamedToken { token, name, extensions: _ } => {
                 self.create_named_token(context, token, name)
             }
+            AccessCommand::InviteUser { token, name, account, team, extensions: _ } => {
+                self.invite_user(context, token, name, account.as_deref(), team.as_deref())
+            }
             AccessCommand::RenameUser { user, name, extensions: _ } => self.rename_user(context, *user, name),
             AccessCommand::PutRestrictedSecret { put, users, extensions: _ } => {
                 self.put_restricted(context, put, users)
@@ -31,7 +35,7 @@ impl State {
             AccessCommand::SetSecretUsers { name, change, extensions: _ } => {
                 self.set_secret_users(context, name, change)
             }
-            AccessCommand::SetRights { rights, extensions: _ } => Ok(self.set_rights(context, *rights)),
+            AccessCommand::SetRights { rights, extensions: _ } => self.set_rights(context, *rights),
             AccessCommand::CreateBoundToken { token, binding, extensions: _ } => {
                 self.create_bound_token(context, token, binding)
             }
@@ -69,6 +73,34 @@ impl State {
             self.revoke_token(context, earlier)?;
         }
         self.put_user(User { id, name: name.to_owned(), token: Some(create.token), extensions: Extensions::default() });
+        Ok(created)
+    }
+
+    fn invite_user(
+        &mut self,
+        context: Context,
+        create: &CreateToken,
+        name: &str,
+        account: Option<&str>,
+        team: Option<&str>,
+    ) -> Result {
+        // A refused command must change nothing, so check the account and the team before the token is created.
+        check_account(account)?;
+        if let Some(team) = team {
+            self.check_team_has_space(team, self.user_named(name))?;
+        }
+
+        let is_repeated = self.token(create.token).is_some();
+        let created = self.create_named_token(context, create, name)?;
+        let Some(user) = self.user_named(name).filter(|_| !is_repeated) else { return Ok(created) };
+
+        if account.is_some() {
+            self.set_account(user, account)?;
+        }
+        if let Some(team) = team {
+            self.set_member(team, user, true)?;
+            self.set_default_team(user, Some(team))?;
+        }
         Ok(created)
     }
 
@@ -182,14 +214,15 @@ impl State {
         Outcome::Done
     }
 
-    fn set_rights(&mut self, context: Context, rights: Rights) -> Outcome {
+    pub(in crate::apply) fn set_rights(&mut self, context: Context, rights: Rights) -> Result {
+        check(rights != Rights::Shared || self.feature_level() < CONFINEMENT_LEVEL, "rights", "private or owners")?;
         if self.rights() == rights {
-            return Outcome::Unchanged;
+            return Ok(Outcome::Unchanged);
         }
 
         self.put_rights(rights);
         self.emit(&Event::RightsSet { rights, by: context.caller });
-        Outcome::Done
+        Ok(Outcome::Done)
     }
 
     /// Permanently revokes a user or an administrator. The tokens that the user created are revoked too, or the user

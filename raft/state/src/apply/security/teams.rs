@@ -38,6 +38,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Checks that a team exists and can take this user; `None` is a new user.
+    pub(super) fn check_team_has_space(&self, name: &str, user: Option<UserId>) -> Result<()> {
+        self.check_team_exists(name)?;
+        let members = self.team(name).into_iter().flat_map(|team| &team.members);
+        let others = members.filter(|member| Some(**member) != user).count();
+        Ok(check(others < MAX_SECRET_USERS, "team", "a team with fewer than 150 members")?)
+    }
+
     pub(in crate::apply) fn set_member(&mut self, name: &str, user: UserId, is_member: bool) -> Result {
         let team = self.team(name).ok_or_else(|| Refusal::Unknown { object: format!("team {name}") })?;
         let others = team.members.iter().copied().filter(|member| *member != user);
@@ -125,9 +133,7 @@ impl State {
     }
 
     pub(in crate::apply) fn set_account(&mut self, user: UserId, account: Option<&str>) -> Result {
-        let is_known = |byte: u8| byte.is_ascii_graphic() && !b":/".contains(&byte);
-        let is_account = |name: &str| (1..=64).contains(&name.len()) && name.bytes().all(is_known);
-        check(account.is_none_or(is_account), "account", "a Unix user of 1 to 64 characters, without spaces, : and /")?;
+        check_account(account)?;
         self.check_user_exists(user)?;
         if self.account_of(Caller::User(user)) == account {
             return Ok(Outcome::Unchanged);
@@ -196,4 +202,10 @@ impl State {
         }
         Ok(Outcome::Done)
     }
+}
+
+pub(super) fn check_account(account: Option<&str>) -> Result<()> {
+    let is_known = |byte: u8| byte.is_ascii_graphic() && !b":/".contains(&byte);
+    let is_account = |name: &str| (1..=64).contains(&name.len()) && name.bytes().all(is_known);
+    Ok(check(account.is_none_or(is_account), "account", "a Unix user of 1 to 64 characters, without spaces, : and /")?)
 }

@@ -20,6 +20,8 @@ use crate::{
 
 /// The feature level that introduces user names, restricted secrets and [`Rights`].
 pub const ACCESS_LEVEL: u32 = 4;
+/// From this feature level on, rights are never [`Rights::Shared`], and users' jobs are kept apart under all rights.
+pub const CONFINEMENT_LEVEL: u32 = 9;
 /// Maximum number of users of one secret. They have to fit into a row.
 pub const MAX_SECRET_USERS: usize = 150;
 /// Maximum number of a user's keys that are not revoked.
@@ -91,7 +93,7 @@ pub struct SecretUsers {
 /// Who may read and change jobs, arrays, pipelines, schedules, templates and limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rights {
-    /// Every user.
+    /// Every user. Only below [`CONFINEMENT_LEVEL`].
     #[default]
     Shared,
     /// The owner and administrators. Limits belong to the administrators.
@@ -114,16 +116,23 @@ impl std::str::FromStr for Rights {
     type Err = UnknownRights;
 
     fn from_str(text: &str) -> Result<Self, UnknownRights> {
-        [Self::Shared, Self::Owners, Self::Private]
-            .into_iter()
-            .find(|rights| rights.as_str() == text)
-            .ok_or(UnknownRights)
+        match text {
+            "private" => Ok(Self::Private),
+            "owners" => Ok(Self::Owners),
+            "shared" => Err(UnknownRights::Shared),
+            _ => Err(UnknownRights::Other),
+        }
     }
 }
 
+/// Rights that cannot be chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected private, owners or shared")]
-pub struct UnknownRights;
+pub enum UnknownRights {
+    #[error("private or owners; users who want to change each other's work form a team: `hodei-node team put`")]
+    Shared,
+    #[error("private or owners")]
+    Other,
+}
 
 /// The single row with the cluster's rights. Without it, they are shared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

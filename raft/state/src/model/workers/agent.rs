@@ -2,7 +2,8 @@
 //!
 //! - `hodei.agent` is the agent's capability version. It keeps jobs away from agents that would ignore their options.
 //! - `hodei.health-check` says that the agent runs a health check, and takes jobs only while that passes.
-//! - `hodei.isolate` says that the agent isolates the jobs of different owners from each other.
+//! - `hodei.isolate` says whose jobs the agent isolates: `true` for all owners', `users` for those of plain users.
+//! - `hodei.reads-keys` says that the agent cannot isolate, and found keys that its jobs could read when it started.
 //! - `hodei.lifetime` says for how many seconds the session runs jobs (`--ends-in`). It is a duration, so the agent's
 //!   wall clock does not matter.
 
@@ -62,8 +63,10 @@ pub const USAGE_HISTORY: u32 = 7;
 pub const GPU_REPORTS: u32 = 7;
 /// The first agent version that reads and writes bundles in parts.
 pub const PARTS: u32 = 7;
+/// The first agent version that declines a user's job if it could read the keys of a node or an administrator.
+pub const KEY_CHECKS: u32 = 8;
 /// The agent version of this release.
-pub const NEWEST: u32 = 7;
+pub const NEWEST: u32 = 8;
 
 /// The agent version in a worker's labels, or 0 for agents that predate the label.
 pub fn version(labels: &std::collections::BTreeMap<String, String>) -> u32 {
@@ -96,6 +99,16 @@ impl Worker {
     /// Whether the worker's agent isolates the jobs of different owners from each other.
     pub fn isolates(&self) -> bool {
         self.labels.get("hodei.isolate").is_some_and(|value| value == "true")
+    }
+
+    /// Whether the worker's agent isolates the jobs of plain users, but not those of administrators.
+    pub fn isolates_only_users(&self) -> bool {
+        self.labels.get("hodei.isolate").is_some_and(|value| value == "users")
+    }
+
+    /// Whether the agent would decline plain users' jobs. It checks each job again, so the scheduler ignores this.
+    pub fn exposes_keys(&self) -> bool {
+        self.labels.contains_key("hodei.reads-keys")
     }
 
     pub fn has_health_check(&self) -> bool {

@@ -1,20 +1,44 @@
 //! Whose jobs a worker may run. The scheduler, provisioning, explanations and `apply` all ask [`Tenancy::restriction`].
 //!
 //! - A team's worker runs only the jobs that are charged to that team, and only while their owner may submit such jobs.
-//! - Under private rights, a team's worker runs a job that the team may not read only if the worker isolates jobs.
-//! - Under private rights, any other worker runs a user's job only if it isolates jobs, or if it is a container or a
-//!   machine that serves no other owner. Administrators' jobs need neither, but stay out of a user's container.
-//! - Under private rights, a worker that runs as a node's Unix user can read the node's keys. Unless it isolates jobs,
-//!   it serves only administrators, even if it belongs to a team.
+//! - A team's worker runs a job that the team may not read only if the worker isolates jobs.
+//! - Any other worker runs a user's job only if it isolates that job, or if it is a container or a machine that serves
+//!   no other owner. Administrators' jobs need neither, but stay out of a user's container.
+//! - A worker of the provider `process` runs as a node's Unix user, so it can read the node's keys. Unless it isolates
+//!   jobs, it serves only administrators, even if it belongs to a team. Other agents check for keys themselves.
+//!
+//! All but the first rule depend on the cluster's [`Separation`].
 
 use crate::model::{
-    access::Rights,
-    ids::{Caller, WorkerId},
+    access::{CONFINEMENT_LEVEL, Rights},
+    agent,
+    ids::{Caller, KeyId, WorkerId},
     job::Job,
+    key::{ApiKey, Scope},
     provider::{Pool, Provider, ProvisionedWorker},
     registry::Worker,
 };
 use crate::state::State;
+
+/// How strictly the jobs of different owners are kept apart.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Separation {
+    /// Below [`CONFINEMENT_LEVEL`], unless the rights are private.
+    Off,
+    /// Private rights below [`CONFINEMENT_LEVEL`]. Agents isolate only with `--isolate`, and check for no keys.
+    Private,
+    Confined,
+}
+
+/// What stops working when the cluster reaches [`CONFINEMENT_LEVEL`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConfinementLosses {
+    /// Workers and pools that would no longer run the jobs of some plain user.
+    pub workers: Vec<WorkerId>,
+    pub pools: Vec<String>,
+    /// Administrators' API keys that could no longer submit.
+    pub keys: Vec<KeyId>,
+}
 
 /// The user and the team on whose behalf a job runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,10 +65,10 @@ pub enum Tenancy {
     AllUsers,
     Team {
         name: String,
-        /// The rights are private and the worker does not isolate jobs, so it runs only jobs that the team may read.
+        /// The worker does not isolate jobs, so it runs only jobs that the team may read.
         needs_sharing: bool,
     },
-    /// The rights are private and the worker does not isolate jobs, so it runs only the jobs of administrators.
+    /// The worker does not isolate jobs, so it runs only the jobs of administrators.
     Administrators,
     /// A dedicated container or machine that has had no job yet. It will belong to the owner of its first job.
     Unused,
@@ -57,9 +81,9 @@ pub enum Tenancy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Restriction {
     OtherTeam,
-    /// The rights are private, and the worker does not isolate the jobs of different users.
+    /// The worker does not isolate the jobs of different users.
     NotIsolating,
-    /// The rights are private, and the container or machine has served another owner.
+    /// The container or machine has served another owner.
     OtherOwner,
     /// The worker's pool serves only jobs that name it.
     OnRequest,
@@ -80,6 +104,14 @@ impl Tenancy {
         }
     }
 
+    /// The tenancy of a worker that belongs to `team`, if any, and would otherwise have this one.
+    fn unless_team(self, team: Option<String>) -> Self {
+        match team {
+            Some(name) => Self::Team { name, needs_sharing: self != Self::AllUsers },
+            None => self,
+        }
+    }
+
     /// Binds an unused worker to the owner of the job that it is about to get.
     pub fn serve(&mut self, tenant: &Tenant) {
         if *self == Self::Unused {
@@ -96,54 +128,56 @@ impl State {
     }
 
     pub fn tenancy(&self, worker: &Worker) -> Tenancy {
-        let provider = || self.provider(&self.provisioned_worker(worker.id)?.provider);
-        let team = worker.team().filter(|_| worker.isolates() || self.may_serve_team(provider()));
-
-        self.resolve_tenancy(team, || {
-            if worker.isolates() {
-                return Some(Tenancy::AllUsers);
-            }
-            let provisioned = self.provisioned_worker(worker.id)?;
-            self.provider(&provisioned.provider).filter(|provider| provider.is_dedicated())?;
-            Some(if provisioned.assigned == 0 {
-                Tenancy::Unused
-            } else {
-                Tenancy::Used(provisioned.sole_user().flatten())
-            })
-        })
-    }
-
-    /// Whether a worker may run the jobs of ordinary users without being dedicated to a single user.
-    pub fn is_open_to_users(&self, worker: &Worker) -> bool {
-        let provider = worker.provider.as_ref().and_then(|name| self.provider(name));
-        self.tenancy(worker) != Tenancy::Administrators && !provider.is_some_and(Provider::is_dedicated)
+        self.tenancy_under(self.separation(), worker)
     }
 
     /// Whose jobs a new worker of this pool and provider would be allowed to run.
     pub fn tenancy_of_order(&self, pool: &Pool, provider: Option<&Provider>) -> Tenancy {
-        self.resolve_tenancy(pool.team().filter(|_| self.may_serve_team(provider)), || {
-            provider?.is_dedicated().then_some(Tenancy::Unused)
-        })
+        order_tenancy(self.separation(), pool, provider)
     }
 
-    fn may_serve_team(&self, provider: Option<&Provider>) -> bool {
-        !self.is_private() || provider.is_none_or(|provider| provider.kind != "process")
+    /// Whether the workers that a job may use depend on its owner, even if it has no team.
+    pub fn separates_owners(&self) -> bool {
+        self.separation() != Separation::Off
     }
 
-    /// Combines a worker's team with the cluster's rights. `if_private` returns the tenancy that the worker's isolation
-    /// allows under private rights, or `None` if the worker has no isolation.
-    fn resolve_tenancy(&self, team: Option<String>, if_private: impl Fn() -> Option<Tenancy>) -> Tenancy {
-        match team {
-            Some(name) => {
-                Tenancy::Team { name, needs_sharing: self.is_private() && if_private() != Some(Tenancy::AllUsers) }
-            }
-            None if self.rights() != Rights::Private => Tenancy::AllUsers,
-            None => if_private().unwrap_or(Tenancy::Administrators),
+    /// Whether the worker's agent must keep a job of this owner from the rights of others.
+    pub fn is_confined(&self, owner: Caller, worker: WorkerId) -> bool {
+        matches!(owner, Caller::User(_))
+            && self.separation() == Separation::Confined
+            && !self.provider_of_worker(worker).is_some_and(Provider::is_dedicated)
+    }
+
+    fn separation(&self) -> Separation {
+        match self.rights() {
+            _ if self.feature_level() >= CONFINEMENT_LEVEL => Separation::Confined,
+            Rights::Private => Separation::Private,
+            Rights::Shared | Rights::Owners => Separation::Off,
         }
     }
 
-    /// Records whose job a provisioned worker is about to get. Only private rights use the record, but it is always
-    /// kept, because the rights may become private later.
+    fn provider_of_worker(&self, worker: WorkerId) -> Option<&Provider> {
+        self.provider(&self.provisioned_worker(worker)?.provider)
+    }
+
+    fn tenancy_under(&self, separation: Separation, worker: &Worker) -> Tenancy {
+        let provider = self.provider_of_worker(worker.id);
+        let dedicated = self.provisioned_worker(worker.id).filter(|_| provider.is_some_and(Provider::is_dedicated));
+        let is_confining = separation == Separation::Confined && dedicated.is_none();
+        if separation == Separation::Off || worker.isolates() || (is_confining && worker.isolates_only_users()) {
+            return Tenancy::AllUsers.unless_team(worker.team());
+        }
+
+        let tenancy = match dedicated {
+            Some(provisioned) if provisioned.assigned == 0 => Tenancy::Unused,
+            Some(provisioned) => Tenancy::Used(provisioned.sole_user().flatten()),
+            None => Tenancy::Administrators,
+        };
+        let lacks_key_checks = is_confining && agent::version(&worker.labels) < agent::KEY_CHECKS;
+        tenancy.unless_team(worker.team().filter(|_| !lacks_key_checks && !runs_as_node(provider)))
+    }
+
+    /// Records whose job a provisioned worker is about to get.
     pub(crate) fn record_tenant(&mut self, worker: WorkerId, tenant: &Tenant) {
         let Some(provisioned) = self.provisioned_worker(worker) else { return };
         let known = provisioned.sole_user().flatten();
@@ -153,14 +187,75 @@ impl State {
         }
     }
 
-    /// The workers and pools that may run only the jobs of administrators, because the rights are private.
-    pub fn excluded_by_private(&self) -> (Vec<WorkerId>, Vec<String>) {
-        let workers = self.known_workers().filter(|worker| self.tenancy(worker) == Tenancy::Administrators);
-        let is_excluded = |pool: &&Pool| {
-            let mut providers = pool.providers.iter().map(|name| self.provider(name));
-            providers.all(|provider| self.tenancy_of_order(pool, provider) == Tenancy::Administrators)
-        };
-        let pools = self.pools().filter(is_excluded);
-        (workers.map(|worker| worker.id).collect(), pools.map(|pool| pool.name.clone()).collect())
+    /// Whether any worker or pool could run a job of this user, if need be for one of the user's teams.
+    pub fn has_worker_for(&self, user: Caller) -> bool {
+        let tenants: Vec<_> = self.tenants_of(user).collect();
+        let serves = |tenancy: Tenancy| tenants.iter().any(|tenant| tenancy.restriction(tenant).is_none());
+
+        let declines = |worker: &Worker| worker.exposes_keys() && self.is_confined(user, worker.id);
+        let of_workers = self.known_workers().filter(|worker| !declines(worker)).map(|worker| self.tenancy(worker));
+        let of_pools = self.pools().flat_map(|pool| self.pool_tenancies(self.separation(), pool));
+        of_workers.chain(of_pools).any(serves)
     }
+
+    /// The tenants that a user's jobs can have: one for each of the user's teams, and one without a team.
+    fn tenants_of(&self, user: Caller) -> impl Iterator<Item = Tenant> {
+        let teams = self.teams().filter(move |team| team.has_member(user)).map(|team| Some(team.name.clone()));
+        teams.chain([None]).map(move |team| Tenant::new(Some(user), team, self.default_team(user)))
+    }
+
+    fn pool_tenancies<'a>(&'a self, separation: Separation, pool: &'a Pool) -> impl Iterator<Item = Tenancy> + 'a {
+        pool.providers.iter().map(move |name| order_tenancy(separation, pool, self.provider(name)))
+    }
+
+    /// What raising the cluster to [`CONFINEMENT_LEVEL`] would take from its users. Nothing if it has that level.
+    pub fn confinement_losses(&self) -> ConfinementLosses {
+        let today = self.separation();
+        if today == Separation::Confined {
+            return ConfinementLosses::default();
+        }
+
+        let users = self.user_identities().filter(|user| user.revoked_at.is_none()).map(|user| user.caller);
+        let plain_users = users.filter(|user| matches!(user, Caller::User(_)));
+        let tenants: Vec<_> = plain_users.flat_map(|user| self.tenants_of(user)).collect();
+        let loses = |before: &[Tenancy], after: &[Tenancy]| {
+            let serves = |all: &[Tenancy], tenant| all.iter().any(|tenancy| tenancy.restriction(tenant).is_none());
+            tenants.iter().any(|tenant| serves(before, tenant) && !serves(after, tenant))
+        };
+
+        // A dedicated worker is no loss, because its pool creates another for the next user.
+        let is_shared = |worker: &&Worker| !self.provider_of_worker(worker.id).is_some_and(Provider::is_dedicated);
+        let workers = self.known_workers().filter(is_shared).filter(|worker| {
+            let after = (!worker.exposes_keys()).then(|| self.tenancy_under(Separation::Confined, worker));
+            loses(&[self.tenancy_under(today, worker)], after.as_slice())
+        });
+        let pools = self.pools().filter(|pool| {
+            let under = |separation| self.pool_tenancies(separation, pool).collect::<Vec<_>>();
+            loses(&under(today), &under(Separation::Confined))
+        });
+        let stops_submitting = |key: &&ApiKey| {
+            self.rights() == Rights::Shared
+                && matches!((key.owner, key.scope), (Caller::Admin(_), Scope::User))
+                && self.check_key_use(key, self.stamp()).is_ok()
+        };
+
+        ConfinementLosses {
+            workers: workers.map(|worker| worker.id).collect(),
+            pools: pools.map(|pool| pool.name.clone()).collect(),
+            keys: self.api_keys().filter(stops_submitting).map(|key| key.id).collect(),
+        }
+    }
+}
+
+fn order_tenancy(separation: Separation, pool: &Pool, provider: Option<&Provider>) -> Tenancy {
+    if separation == Separation::Off {
+        return Tenancy::AllUsers.unless_team(pool.team());
+    }
+
+    let tenancy = if provider.is_some_and(Provider::is_dedicated) { Tenancy::Unused } else { Tenancy::Administrators };
+    tenancy.unless_team(pool.team().filter(|_| !runs_as_node(provider)))
+}
+
+fn runs_as_node(provider: Option<&Provider>) -> bool {
+    provider.is_some_and(|provider| provider.kind == "process")
 }

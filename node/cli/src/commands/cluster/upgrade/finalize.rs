@@ -9,7 +9,7 @@ use crate::{Global, exit::CommandResult, output};
 /// Enable the new release's features; a downgrade is impossible afterwards.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "All nodes must run the new release. Without this command, the upgrade is finalized seven days after the last node was upgraded.\n\nExample:\n  hodei-node cluster upgrade finalize"
+    after_help = "All nodes must run the new release. Without this command, the upgrade is finalized seven days after the last node was upgraded, unless users would lose a worker or an API key: `cluster status` names those.\n\nExample:\n  hodei-node cluster upgrade finalize"
 )]
 pub struct Args {}
 
@@ -23,6 +23,7 @@ impl Args {
             })
             .await?;
 
+        output::warn(&answer.losses);
         let level = FeatureLevel::from(&answer);
         let text = format!("the upgrade is finalized: the cluster has feature level {}", level.feature_level);
         output::print_value(global.output, &text, &level, &level.feature_level.to_string())
