@@ -137,6 +137,11 @@ pub fn wrap(command: Command, lacks_input: bool) -> Command {
 
 /// Makes the shell code `setup` run before a script.
 fn wrap_script(Script { interpreter, content }: Script, setup: &str) -> Script {
+    // A wrapper would hide the shell from the agent, which then would not make it strict.
+    if interpreter.is_none() && hodei_proto::script::shell(&content).is_some() {
+        return Script { interpreter, content: hodei_proto::script::insert(&content, setup) };
+    }
+
     let shebang = content.strip_prefix("#!").and_then(|rest| rest.lines().next());
     let Some(interpreter) = interpreter.as_deref().or(shebang) else {
         return Script { interpreter: None, content: format!("{setup}{content}") };
@@ -240,5 +245,11 @@ mod tests {
         ];
         let all = without_job_commands(all.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
         assert_eq!(Environment::portable(all).sent, [("PATH".to_owned(), "/bin".to_owned())].into());
+    }
+
+    #[test]
+    fn a_script_that_names_a_shell_is_left_to_the_agent() {
+        let script = |content: &str| Script { interpreter: None, content: content.to_owned() };
+        assert_eq!(wrap_script(script("#!/bin/sh\nmake"), "umask 077; "), script("#!/bin/sh\numask 077; make"));
     }
 }
