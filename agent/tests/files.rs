@@ -283,7 +283,7 @@ async fn files_are_moved_as_the_jobs_user_and_no_link_is_followed() {
         let spec = JobSpec { user: user.to_owned(), ..script(&text.replace("SECRET", secret.to_str().unwrap())) };
         world.cluster.run(with_inputs(keeping(patterns, spec)))
     };
-    let key = run("nobody", &["data", "key"], "stat -c %U data >data; ln -s SECRET/key key").await;
+    let key = run("nobody", &["data", "k*"], "stat -c %U data >data; ln -s SECRET/key key").await;
     assert_eq!(world.outputs(key).await, ["data: nobody", &format!("key -> {}/key", secret.display())]);
     for (name, text) in [("data", "chmod 0 data"), ("closed", "rm data; mkdir -m 0 closed")] {
         let end = world.end(run("nobody", &["."], &format!("echo 1 >good; {text}")).await).await;

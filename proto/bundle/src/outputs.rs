@@ -249,8 +249,15 @@ impl Outputs<'_> {
             return;
         }
 
+        // A link without its target is not the file that a required output asks for by name.
         let Some(mut chain) = link::resolve(link, &|path| kind_on_disk(root, path)) else {
-            targets.dangling.push(link.display().to_string());
+            let is_link = |pattern: &Pattern| Path::new(pattern.as_str().trim_start_matches("./")) == link;
+            if self.patterns.iter().any(|(pattern, is_optional)| !is_optional && is_link(pattern)) {
+                let problem = "is missing, or outside the job's directory";
+                chosen.note_missing(format!("the target of the link {} {problem}", link.display()));
+            } else {
+                targets.dangling.push(link.display().to_string());
+            }
             return;
         };
 

@@ -11,7 +11,7 @@ fn outputs_come_with_their_folders_and_follow_no_link() {
     let link = format!("out->{}", outside.path().display());
     let root = folder(&["dist/a.deb", "dist/a.txt", "dist/sub/b.deb", "empty/", "other/c", &link]);
     shell(root.path(), "mkfifo dist/pipe.deb other/pipe; ln dist/a.deb hard");
-    let wanted = ["dist/*.deb", "out/key", "out", "empty", "empty/*", "dist/a.deb", "**/key", "dist/pipe.deb", "hard"];
+    let wanted = ["dist/*.deb", "out/key", "ou*", "empty", "empty/*", "dist/a.deb", "**/key", "dist/pipe.deb", "hard"];
     let SelectedOutputs { selection, missing, matched: found, warnings } = outputs(root.path(), &wanted, MAX_UNPACKED);
     assert_eq!(found, [true, false, true, true, false, true, false, false, true]);
     assert_eq!(names(&packed(&selection)), ["dist/", "dist/a.deb", "empty/", "hard", &link]);
@@ -20,6 +20,20 @@ fn outputs_come_with_their_folders_and_follow_no_link() {
     assert_eq!(missing.as_deref(), Some("nothing matches `out/key`"));
     let is_unmatched = |at: &usize| outputs(root.path(), &wanted[*at..=*at], MAX_UNPACKED).missing.is_some();
     assert_eq!((0..wanted.len()).filter(is_unmatched).collect::<Vec<_>>(), [1, 4, 6, 7]);
+}
+
+#[test]
+fn a_required_output_is_missing_if_it_names_a_link_without_its_target() {
+    let outside = folder(&["app"]);
+    let link = format!("result->{}", outside.path().display());
+    let root = folder(&[&link, "best->gone"]);
+    let missing = |pattern| outputs(root.path(), &[pattern], MAX_UNPACKED).missing;
+
+    for (pattern, link) in [("result", "result"), ("./result/", "result"), ("best", "best")] {
+        let expected = format!("the target of the link {link} is missing, or outside the job's directory");
+        assert_eq!(missing(pattern), Some(expected));
+    }
+    assert_eq!(["?result", "*", "."].map(missing), [None, None, None]);
 }
 
 #[test]
