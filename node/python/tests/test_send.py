@@ -5,9 +5,10 @@ import random
 import subprocess
 from pathlib import Path
 
+import pytest
 from harness import write
 
-from hodei.send import _ignore
+from hodei.send import _ignore, _selection
 
 NAMES = ["a", "b", "ab", "a.o", "b.o", ".a", "a b", "é", "#a", "!a", "[a]", "*"]
 PATTERNS = [*NAMES, "*", "**", "*.o", "a*", "a**", "**b", "?", "??", "[ab]", "[!a]", "[^a]*", "[a-c].o", r"\#a", r"\!a", r"\*", "{a,b}"]
@@ -51,6 +52,17 @@ def test_send_selects_the_files_that_the_command_line_does(cluster, fleet, tmp_p
     listing = ["find", ".", "-mindepth", "1", "-printf", r"%p %y %m %l\n"]
     ours, theirs = cluster.run(listing, send=sent), cluster.job(fleet.cli("job", "submit", "--send", sent, "--", *listing))
     assert set(ours.check().logs()) == set(theirs.check().logs()) != set()
+
+
+def test_a_directory_is_refused_if_all_its_files_are_ignored(tmp_path: Path) -> None:
+    assert _selection.bundles([tmp_path])
+
+    (tmp_path / ".hodeiignore").write_text("*\n!app")
+    with pytest.raises(ValueError, match="are ignored"):
+        _selection.bundles([tmp_path])
+
+    (tmp_path / "app").touch()
+    assert _selection.bundles([tmp_path])
 
 
 def test_gitignore_counts_only_in_a_checkout(tmp_path: Path) -> None:

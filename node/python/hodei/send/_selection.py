@@ -12,7 +12,15 @@ from . import _ignore, _links
 
 def bundles(sources: list[Sendable]) -> list[Bundle]:
     """Returns a list with one bundle that contains the files in `sources`. If there are no sources, returns an empty list."""
-    return [Bundle(dict(chosen(sources, False, {})).items())] if sources else []
+    files = dict(chosen(sources, False, {}))
+
+    # The job would run in an empty directory, and might succeed there.
+    if all(path.is_dir() for path in files.values()):
+        for root in (root for source in sources for _, root in roots(source, False)):
+            if any(path.is_file() and ".git" not in path.relative_to(root).parts for path in root.rglob("*")):
+                raise ValueError(f"send: all files of {root} are ignored; name the files, or list them in .hodeiignore after a `!`")
+
+    return [Bundle(files.items())] if sources else []
 
 
 def chosen(sources: list[Sendable], keep_packages: bool, entered: dict[str, _ignore.Rules]) -> list[tuple[str, Path]]:

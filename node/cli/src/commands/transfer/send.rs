@@ -104,9 +104,6 @@ impl Uploads {
             }
 
             let selections = retry_if_changed(|| uploads.walk(fetch_dir))?;
-            if !uploads.send.is_empty() && selections[0].files() == 0 {
-                output::note("warning: --send finds no file that is not ignored");
-            }
             warn_of_left_out(&selections);
 
             if format != Format::Quiet {
@@ -128,9 +125,12 @@ impl Uploads {
         fetch_dir: Option<&Path>,
         format: Format,
     ) -> Result<Vec<String>, Failure> {
+        let selections = self.select(fetch_dir, format).await?;
+        selections.iter().try_for_each(check_not_all_ignored)?;
+
         let mut digests = Vec::new();
         let mut parts = PartUploader::new(client);
-        for (number, mut selection) in self.select(fetch_dir, format).await?.into_iter().enumerate() {
+        for (number, mut selection) in selections.into_iter().enumerate() {
             let mut tries = 1;
             let digest = loop {
                 match self.upload_selection(client, &mut parts, number, selection).await {
@@ -222,6 +222,15 @@ impl Uploads {
         }
         Ok(selections)
     }
+}
+
+/// Rejects a `--send` whose files are all ignored: the job would run in an empty directory, and might succeed there.
+fn check_not_all_ignored(selection: &Selection) -> Result<(), Failure> {
+    let Some(first) = selection.ignored().first().filter(|_| selection.files() == 0) else { return Ok(()) };
+
+    let rules = printable_path(&first.rule_file);
+    let message = format!("--send: all files are ignored (see {rules}); --input-file also sends ignored files");
+    Err(Failure::bad_input(message).with_field("--send"))
 }
 
 fn changed(error: &Error) -> Failure {
@@ -363,5 +372,19 @@ mod tests {
         assert!(refusal(vec![at("data")], vec![]).contains("--input-file sends the file"));
         assert!(refusal(vec![], vec!["/dev/null".into()]).contains("expected a regular file"));
         assert!(refusal(vec![], vec![at("no\u{1b}such")]).contains(r"no\u{1b}such"));
+    }
+
+    #[test]
+    fn a_directory_is_refused_if_all_its_files_are_ignored() {
+        let root = tempfile::tempdir().unwrap();
+        let uploads = Uploads { send: vec![root.path().into()], input_file: Vec::new() };
+        let check = || check_not_all_ignored(&uploads.walk(None).unwrap()[0]);
+        assert!(check().is_ok(), "an empty directory lacks nothing");
+
+        fs::write(root.path().join(".hodeiignore"), "*\n!app").unwrap();
+        assert!(check().unwrap_err().message.starts_with("--send: all files are ignored"));
+
+        fs::write(root.path().join("app"), "").unwrap();
+        assert!(check().is_ok());
     }
 }
