@@ -99,6 +99,26 @@ async fn a_rollback_is_neither_cut_off_nor_forgotten() {
 }
 
 #[tokio::test]
+async fn a_retry_with_new_sources_does_not_drop_the_input_files() {
+    let cluster = Cluster::start(1).await;
+    fs::create_dir(cluster.dir().join("sources")).unwrap();
+    for (name, content) in [("a.toml", "name = 'a'\njobs.a.run = 'true'"), ("sources/main", "1"), ("data", "2")] {
+        fs::write(cluster.dir().join(name), content).unwrap();
+    }
+
+    let cli = cluster.cli();
+    cli.ok(&["pipeline", "submit", "-f", "a.toml", "--send", "sources", "--input-file", "data"]).await;
+    cli.ok(&["pipeline", "cancel", "a"]).await;
+    cli.run(&["pipeline", "wait", "a"]).await;
+
+    let retry = ["pipeline", "retry", "a", "--dry-run", "--send", "sources"];
+    let refused = cli.run(&retry).await;
+    assert!(refused.stderr.contains("give both --send and --input-file"), "{}", refused.stderr);
+    refused.expect(2);
+    cli.ok(&[&retry[..], &["--input-file", "data"]].concat()).await;
+}
+
+#[tokio::test]
 async fn a_green_run_names_its_allowed_failures() {
     let mut cluster = Cluster::start(1).await;
     cluster.agent(&[0], &[]).await;

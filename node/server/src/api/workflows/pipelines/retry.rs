@@ -200,8 +200,9 @@ impl Pipelines {
 
         if !request.bundles.is_empty() && request.bundles != source.bundles {
             if request.bundles.len() < source.bundles.len() {
-                let warning = "the new files replace all earlier uploads, both of --send and of --input-file";
-                changes.warnings.push(warning.to_owned());
+                let expected =
+                    "as many uploads as the pipeline has, because they replace all: give both --send and --input-file";
+                return Err(error::invalid("bundles", expected));
             }
             changes.has_new_uploads = true;
             source.bundles.clone_from(&request.bundles);
