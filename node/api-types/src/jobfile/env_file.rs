@@ -2,30 +2,21 @@
 //!
 //! ```text
 //! # A comment.
-//! MODEL=small     the value is all that follows `=`, including quotes and spaces
-//! SEED            the value comes from the submitter's environment
+//! MODEL=small     the value is all that follows `=`
+//! SEED            the value comes from the submitter's environment, if that has one
 //! ```
 //!
-//! Docker Compose and dotenv strip quotes, spaces and trailing comments from such files, so those get a warning. No
-//! message quotes a value, because it may be a password.
+//! Docker keeps quotes, spaces and trailing comments in a value, but Docker Compose and dotenv strip them. A file does
+//! not say which tool it was written for, so these are errors. No message quotes a value, because it may be a password.
 
 use std::collections::BTreeMap;
 
 use super::{JobFileError, hidden};
 
-const MAX_WARNINGS: usize = 10;
-
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct EnvFile {
-    pub variables: BTreeMap<String, String>,
-    /// Each warning begins with its line number.
-    pub warnings: Vec<String>,
-}
-
 /// Parses a decoded file. `lookup` gives the value for a name without `=`. The last line for a name wins.
-pub fn parse(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<EnvFile, JobFileError> {
+pub fn parse(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<BTreeMap<String, String>, JobFileError> {
     let line_end = if text.contains('\n') { '\n' } else { '\r' };
-    let mut file = EnvFile::default();
+    let mut variables = BTreeMap::new();
 
     for (number, line) in (1..).zip(text.split(line_end)) {
         let entry = line.trim_start().trim_end_matches('\r');
@@ -41,16 +32,9 @@ pub fn parse(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<EnvF
         check_entry(name, value).map_err(|problem| JobFileError::Syntax(format!("line {number}: {problem}")))?;
 
         let found = value.map(str::to_owned).or_else(|| lookup(name));
-        let warning = match value {
-            Some(value) => value_warning(value),
-            None => found.is_none().then_some("is not set in your environment, so the job does not get it"),
-        };
-        if let Some(warning) = warning.filter(|_| file.warnings.len() < MAX_WARNINGS) {
-            file.warnings.push(format!("line {number}: {name} {warning}"));
-        }
-        file.variables.extend(found.map(|value| (name.to_owned(), value)));
+        variables.extend(found.map(|value| (name.to_owned(), value)));
     }
-    Ok(file)
+    Ok(variables)
 }
 
 fn check_entry(name: &str, value: Option<&str>) -> Result<(), &'static str> {
@@ -63,19 +47,10 @@ fn check_entry(name: &str, value: Option<&str>) -> Result<(), &'static str> {
             Err("expected a name without spaces and quotes before =")
         }
         Some(value) if value.contains('\0') => Err("expected a value without NUL"),
+        Some(value) if value.starts_with(['"', '\'']) => Err("expected a value without quotes around it"),
+        Some(value) if value.contains(" #") || value.contains("\t#") => Err("expected a comment on a line of its own"),
+        Some(value) if value.trim() != value => Err("expected a value without spaces around it"),
         _ => Ok(()),
-    }
-}
-
-fn value_warning(value: &str) -> Option<&'static str> {
-    if value.trim_start().starts_with(['"', '\'']) {
-        Some("keeps its quotes, as with `docker run --env-file`")
-    } else if value.contains(" #") || value.contains("\t#") {
-        Some("keeps the text after #; a comment needs a line of its own")
-    } else if value.trim() != value {
-        Some("keeps the spaces around its value")
-    } else {
-        None
     }
 }
 
@@ -83,35 +58,19 @@ fn value_warning(value: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<EnvFile, JobFileError> {
+    fn read(text: &str) -> Result<BTreeMap<String, String>, JobFileError> {
         parse(text, |name| (name == "SEED").then(|| "7".to_owned()))
     }
 
     #[test]
     fn values_are_taken_as_written() {
-        let text = "# comment\n\n  A=old\nA=b=c#d $HOME\nEMPTY=\nSEED\n";
+        let text = "# comment\n\n  A=old\nA=b=c#d $HOME\nEMPTY=\nSEED\nUNSET\n";
         let expected = [("A", "b=c#d $HOME"), ("EMPTY", ""), ("SEED", "7")];
-        let variables = expected.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        let expected = EnvFile { variables, warnings: Vec::new() };
+        let expected = BTreeMap::from(expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
 
         for line_end in ["\n", "\r\n", "\r"] {
             assert_eq!(read(&text.replace('\n', line_end)).unwrap(), expected, "{line_end:?}");
         }
-    }
-
-    #[test]
-    fn what_other_tools_read_differently_gets_a_warning() {
-        let file = read("A=\"x\"\nB=1 # one\nUNSET\nC=2 ").unwrap();
-        assert_eq!(file.variables.into_values().collect::<Vec<_>>(), ["\"x\"", "1 # one", "2 "]);
-        assert_eq!(
-            file.warnings,
-            [
-                "line 1: A keeps its quotes, as with `docker run --env-file`",
-                "line 2: B keeps the text after #; a comment needs a line of its own",
-                "line 3: UNSET is not set in your environment, so the job does not get it",
-                "line 4: C keeps the spaces around its value",
-            ]
-        );
     }
 
     #[test]
@@ -121,6 +80,9 @@ mod tests {
             ("A = hunter2", "line 2: expected a name without spaces and quotes before ="),
             ("=hunter2", "line 2: expected a name before ="),
             ("A: hunter2", "line 2: expected NAME=VALUE or NAME; a value cannot span lines"),
+            ("A=\"hunter2\"", "line 2: expected a value without quotes around it"),
+            ("A=hunter2 # old", "line 2: expected a comment on a line of its own"),
+            ("A=hunter2 ", "line 2: expected a value without spaces around it"),
             ("\u{feff}A=hunter2", "a byte order mark (U+FEFF) at line 2 column 1: remove it"),
         ] {
             assert_eq!(read(&format!("B=1\n{line}")).unwrap_err().to_string(), expected);

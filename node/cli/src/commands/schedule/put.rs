@@ -154,11 +154,6 @@ fn resolve(LocalJob { mut file, keys }: LocalJob, uploads: &mut Uploads) -> Resu
         return Err(Failure::bad_input(format!("{key}: {problem}")).with_field(key));
     }
 
-    if !keys.env_file.is_empty() {
-        output::note(
-            "warning: the schedule stores the values of env_file, and others may read them; use secrets for passwords",
-        );
-    }
     uploads.prepend(keys.send, keys.input_file);
     if let Some(path) = &keys.entries {
         file.array = Some(replace_tasks(&file.array.take().unwrap_or_default(), None, Some(path.as_path()))?);

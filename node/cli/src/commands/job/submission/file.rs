@@ -85,11 +85,7 @@ pub fn read_env_files(field: &str, paths: &[PathBuf]) -> Result<BTreeMap<String,
         let parsed = encoding::decode(&bytes)
             .and_then(|text| env_file::parse(&text, |variable| env::var(variable).ok()))
             .map_err(|bad| invalid(format!("{name}: {bad}")))?;
-
-        for warning in parsed.warnings {
-            output::warn(&[format!("{name}: {warning}")]);
-        }
-        variables.extend(parsed.variables);
+        variables.extend(parsed);
     }
     Ok(variables)
 }
