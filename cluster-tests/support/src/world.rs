@@ -63,7 +63,7 @@ impl World {
             let (role, address, version) = (Role::Agent, String::new(), String::new());
             let used = UseToken { secret, role, nonce, key, id, address, version, feature_level: 1 };
             world.apply(NODE, Command::UseToken(used));
-            let info = AgentInfo { capacity, ..AgentInfo::default() };
+            let info = AgentInfo { capacity, labels: [isolates_users()].into(), ..AgentInfo::default() };
             let on = SessionRef { worker: WorkerId(id), session: SessionId(1) };
             let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
             world.apply(Caller::Agent(on.worker), Command::OpenSession(Box::new(open)));
@@ -134,12 +134,13 @@ impl World {
         self.enrol(id + 1_000, WorkerId(id), capacity, isolates);
     }
 
-    /// Adds a worker with an agent of this release.
+    /// Adds a worker with an agent of this release, which runs as root.
     pub fn add_agent(&mut self, worker: WorkerId, mut info: AgentInfo) {
         self.create_token(worker.0 + 1_000, Role::Agent, None);
         self.use_token_as(worker.0 + 1_000, Role::Agent, worker.0);
 
         info.labels.insert("hodei.agent".into(), agent::NEWEST.to_string());
+        info.labels.extend([isolates_users()]);
         self.connect(worker, info);
     }
 
@@ -267,4 +268,8 @@ pub fn secret(id: u128) -> [u8; 32] {
 
 pub fn session(worker: WorkerId) -> SessionRef {
     SessionRef { worker, session: SessionId(1) }
+}
+
+fn isolates_users() -> (String, String) {
+    ("hodei.isolate".into(), "users".into())
 }

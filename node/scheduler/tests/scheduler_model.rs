@@ -1,6 +1,6 @@
 //! A model of the scheduler's promises. Random workers, sizes, limits, weights, priorities, owners and teams run to the end:
 //!
-//! - no job runs on a worker of another team, and under private rights no job of a user on one that does not isolate,
+//! - no job runs on a worker of another team, and no job of a user on one that does not isolate,
 //! - capacity stays idle only for a waiting job that could start on it,
 //! - every job that fits a worker starts, although small jobs keep coming,
 //! - a job for which attempts were preempted starts as soon as they have ended,
@@ -145,7 +145,7 @@ impl Model {
         match (self.rights, worker.id.0) {
             (None, _) | (_, 1) => true,
             (_, 2) => work.is_of_team,
-            (rights, _) => rights != Some(Rights::Private) || work.user.is_none(),
+            _ => work.user.is_none(),
         }
     }
 

@@ -184,9 +184,10 @@ fn the_jobs_of_a_pipeline_are_charged_as_the_pipeline() {
 }
 
 #[test]
-fn under_private_rights_a_charged_job_needs_a_team_worker_that_isolates() {
+fn a_charged_job_needs_a_team_worker_that_isolates() {
     for (rights, isolates, expected) in [
-        (Rights::Owners, false, vec![id(2), id(3)]),
+        (Rights::Shared, false, vec![id(2), id(3)]),
+        (Rights::Owners, false, vec![id(3)]),
         (Rights::Private, true, vec![id(2), id(3)]),
         (Rights::Private, false, vec![id(3)]),
     ] {

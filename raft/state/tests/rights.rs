@@ -1,5 +1,6 @@
 //! Who may give which command: as its object's owner, as another user, and as an administrator.
 
+mod confinement;
 mod keys;
 mod names;
 mod secrets;
@@ -8,7 +9,8 @@ mod teams;
 use std::collections::BTreeSet;
 
 use hodei_state::{
-    access::{OwnedObject, Rights},
+    FEATURE_LEVEL,
+    access::{CONFINEMENT_LEVEL, OwnedObject, Rights},
     array::{TaskNumbers, TaskSet},
     command::{
         AccessCommand, Command, CreatePipeline, CreateToken, Envelope, MarkJob, PauseSchedule, PutLimit, PutSchedule,
@@ -44,7 +46,16 @@ const FOR_ADMINS: &str = "Access AddSecretsKey ChangeCa ConfigureScheduler Creat
 
 /// A cluster with a worker, and with the users `ana` and `bob`.
 fn team() -> World {
-    let mut world = World::with_workers([Capacity { slots: 4, ..Capacity::default() }]);
+    team_at(FEATURE_LEVEL)
+}
+
+/// Like [`team`], with shared rights, and so at the last level that knows them.
+fn shared_team() -> World {
+    team_at(CONFINEMENT_LEVEL - 1)
+}
+
+fn team_at(level: u32) -> World {
+    let mut world = World::at_level(level, [Capacity { slots: 4, ..Capacity::default() }]);
     for (token, name) in [(0xa0, "ana"), (0xb0, "bob")] {
         world.apply(ADMIN, invite(token, name));
         world.apply(NODE, enrol(token));
@@ -229,7 +240,7 @@ fn changes_of_anas_objects(world: &mut World) -> Vec<Command> {
 
 #[test]
 fn every_command_is_tried_as_owner_as_another_user_and_as_administrator() {
-    let mut world = team();
+    let mut world = shared_team();
     let changes = changes_of_anas_objects(&mut world);
     world.apply(BOB, limit("deploy"));
     let limits = [limit("deploy"), Command::RemoveLimit(named("deploy"))];
@@ -273,7 +284,7 @@ fn every_command_is_tried_as_owner_as_another_user_and_as_administrator() {
 
 #[test]
 fn only_its_owner_and_administrators_remove_work_even_with_shared_rights() {
-    let mut world = team();
+    let mut world = shared_team();
     changes_of_anas_objects(&mut world);
     let job = RetentionCommand::RemoveJob { job: JobId(3), extensions: Extensions::default() };
     for removal in
@@ -316,7 +327,7 @@ fn idempotency_keys_and_terminals_are_private_with_any_rights() {
 
 #[test]
 fn a_template_keeps_its_owner_until_it_is_removed() {
-    let mut world = team();
+    let mut world = shared_team();
     world.apply(ANA, template(0));
     for content in 1..=u8::try_from(MAX_VERSIONS).unwrap() {
         world.apply(BOB, template(content));
@@ -330,7 +341,7 @@ fn a_template_keeps_its_owner_until_it_is_removed() {
 
 #[test]
 fn with_owners_rights_a_schedule_follows_only_its_owner_and_administrators() {
-    let mut world = team();
+    let mut world = shared_team();
     for (user, command) in [(ANA, template(1)), (ANA, schedule()), (BOB, template(2))] {
         world.now += 1;
         world.apply(user, command);

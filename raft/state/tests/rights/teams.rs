@@ -22,11 +22,15 @@ const EVE: Caller = Caller::User(EVE_ID);
 
 /// Private rights. `ana` and `bob` are the team `web`, and `eve` is not in it.
 fn lab() -> World {
-    let mut world = team();
+    lab_with(Rights::Private)
+}
+
+fn lab_with(rights: Rights) -> World {
+    let mut world = if rights == Rights::Shared { shared_team() } else { team() };
     world.apply(ADMIN, invite(0xe0, "eve"));
     world.apply(NODE, enrol(0xe0));
     world.apply(ADMIN, put_team("web", &[ANA_ID, BOB_ID]));
-    world.apply(ADMIN, set_rights(Rights::Private));
+    world.apply(ADMIN, set_rights(rights));
     world
 }
 
@@ -216,7 +220,7 @@ fn a_name_means_ones_own_job_and_then_that_of_a_team() {
     let meant = |world: &World, name| [ANA, BOB, EVE].map(|user| world.state.find_job(name, user).map(|job| job.0));
     assert_eq!(meant(&world, "build"), [Ok(1), Err(SelectError::Unknown), Ok(3)]);
     assert_eq!(meant(&world, "shared"), [Ok(2), Ok(2), Ok(4)]);
-    world.apply(ADMIN, set_rights(Rights::Shared));
+    world.apply(ADMIN, set_rights(Rights::Owners));
     assert_eq!(meant(&world, "build"), [Ok(1), Ok(3), Ok(3)]);
 }
 
@@ -293,7 +297,6 @@ fn secrets_and_limits_take_teams_and_end_with_them() {
     assert_eq!(users(&world), [true, false]);
 
     assert!(refusal(&world, ADMIN, &limit("team:wbe")).starts_with("team: expected an existing team"));
-    world.apply(ADMIN, set_rights(Rights::Shared));
     assert!(denial(&world, ANA, &limit("team:web")).is_some());
     world.apply(ADMIN, limit("team:web"));
     for (id, user) in [(1, ANA), (2, BOB), (3, BOB)] {
@@ -439,8 +442,7 @@ fn capturing(mut command: Command) -> Command {
 #[test]
 fn a_captured_environment_stays_its_owners_in_tasks_retries_and_transfers() {
     for rights in [Rights::Shared, Rights::Owners, Rights::Private] {
-        let mut world = lab();
-        world.apply(ADMIN, set_rights(rights));
+        let mut world = lab_with(rights);
         world.apply(ANA, capturing(job(1, "train")));
         world.apply(BOB, cancel(1));
         world.apply(BOB, Command::RetryJob { job: JobId(2), of: JobId(1) });
@@ -463,8 +465,7 @@ fn a_captured_environment_stays_its_owners_in_tasks_retries_and_transfers() {
 
 #[test]
 fn only_the_owner_chooses_what_runs_with_a_captured_environment_and_where() {
-    let mut world = lab();
-    world.apply(ADMIN, set_rights(Rights::Shared));
+    let mut world = lab_with(Rights::Shared);
     world.apply(ANA, capturing(submit(SubmitWithOptions { hold: true, ..submission(1, plain()) })));
     world.apply(ANA, capturing(submit(submission(2, plain()))));
     world.apply(ANA, cancel(2));
