@@ -50,7 +50,7 @@ impl Worker {
         self.agent = None;
         let (data, servers) = (self.dir.path().join("agent"), vec![self.node.address.clone()]);
         self.agent = Some(Agent::changed(&data, servers, |agent| {
-            (agent.isolation, agent.capacity) = (self.isolation, capacity)
+            (agent.isolation, agent.capacity) = (self.isolation, capacity);
         }));
     }
 

@@ -227,7 +227,8 @@ mod tests {
             "SEED=7 HF_TOKEN=b RATE=1 CUDA_VISIBLE_DEVICES=0 HODEI_IDENTITY=/id PMIX_RANK=1 SLURM_JOB_ID=1 TMPDIR=/t";
         let pairs = all.split(' ').filter_map(|pair| pair.split_once('='));
         let environment = Environment::portable(pairs.map(|(name, value)| (name.into(), value.into())).collect());
-        let mut file = JobFile { env: [("RATE".into(), "2".into())].into(), ..JobFile::default() };
+        let mut file = JobFile::default();
+        file.env.insert("RATE".into(), "2".into());
 
         environment.add_to(&mut file);
 
