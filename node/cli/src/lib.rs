@@ -36,7 +36,8 @@ use self::{commands::slurm, output::Format};
     version,
     propagate_version = true,
     disable_help_subcommand = true,
-    args_override_self = true
+    mut_args = repeated::keep_last_value,
+    mut_subcommands = repeated::keep_last_values
 )]
 #[command(
     after_help = "Try it:\n  hodei-node dev                             a whole cluster on this machine, until Ctrl-C\n  hodei-node job run -- echo hello           in another terminal\n\nJoin your group's cluster, with a token from its administrator:\n  hodei-node enroll HOST --token TOKEN"
@@ -98,7 +99,6 @@ impl<C: Subcommand> Cli<C> {
 
         let matches = command.try_get_matches_from_mut(&args).unwrap_or_else(|error| Self::exit_with_usage(&error));
         let cli = Self::from_arg_matches(&matches).unwrap_or_else(|error| Self::exit_with_usage(&error));
-        output::warn(&repeated::warnings(&command, &matches, &args));
 
         let supports_csv = matches.subcommand_name() == Some("usage")
             || matches.subcommand_matches("job").and_then(clap::ArgMatches::subcommand_name) == Some("tasks");

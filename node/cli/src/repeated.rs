@@ -1,68 +1,52 @@
-//! Warns if a repeated option drops a file. An option with one value keeps its last one, so that an alias can be
-//! overridden. But users of other tools expect `-f a -f b` to read both files.
+//! What a repeated option means. An option with one value keeps its last one, so that an alias can be overridden. An
+//! option that takes one file is refused instead, because users of other tools expect `-f a -f b` to read both files.
 
-use std::ffi::OsString;
+use clap::{Arg, ArgAction, Command};
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
-
-/// The options whose value is a file or a directory of the user's work.
-const FILE_OPTIONS: [&str; 3] = ["file", "entries", "each"];
-
-/// A warning for each such option that `words` has more than once. `matches` is the result of parsing them.
-pub fn warnings(command: &Command, matches: &ArgMatches, words: &[OsString]) -> Vec<String> {
-    if let Some((name, matches)) = matches.subcommand() {
-        return command.find_subcommand(name).map_or_default(|command| warnings(command, matches, words));
+/// Lets an option override itself, unless it takes a file. clap refuses a repeated option by default.
+pub fn keep_last_value(option: Arg) -> Arg {
+    let has_one_value = matches!(option.get_action(), ArgAction::Set | ArgAction::SetTrue | ArgAction::SetFalse);
+    let takes_file = option.get_value_names().is_some_and(|names| names == ["FILE"]);
+    if !has_one_value || takes_file {
+        return option;
     }
 
-    let keeps_last = command.get_arguments().filter(|option| matches!(option.get_action(), ArgAction::Set));
-    let warn = |option: &Arg| {
-        let long = option.get_long().filter(|long| FILE_OPTIONS.contains(long))?;
-        let count = occurrences(option, words);
-        (count > 1).then(|| format!("--{long} is given {count} times, and only the last one is used"))
-    };
-    keeps_last.filter_map(warn).collect()
+    let id = option.get_id().clone();
+    option.overrides_with(id)
 }
 
-fn occurrences(option: &Arg, words: &[OsString]) -> usize {
-    let is_option = |word: &str| match word.strip_prefix("--") {
-        Some(long) => long.split('=').next() == option.get_long(),
-        None => word.strip_prefix('-').zip(option.get_short()).is_some_and(|(word, short)| word.starts_with(short)),
-    };
-    words.iter().take_while(|word| *word != "--").filter(|word| word.to_str().is_some_and(is_option)).count()
+/// Applies [`keep_last_value`] to a command and its subcommands.
+pub fn keep_last_values(command: Command) -> Command {
+    command.mut_args(keep_last_value).mut_subcommands(keep_last_values)
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
+    use clap::Parser as _;
 
-    use super::*;
-
-    fn warnings_of(line: &str) -> Vec<String> {
-        let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let mut command = <crate::Cli<crate::Command>>::command();
-        let matches = command.try_get_matches_from_mut(&words).unwrap();
-        warnings(&command, &matches, &words)
-    }
+    type Cli = crate::Cli<crate::Command>;
 
     #[test]
-    fn a_dropped_file_gets_a_warning() {
+    fn a_second_file_is_refused() {
         for (line, option) in [
             ("hodei-node job run -f a.yaml --file=b.yaml", "--file"),
             ("hodei-node pipeline run -fa.yaml -f b.yaml", "--file"),
             ("hodei-node job submit --entries a --entries b -- true", "--entries"),
+            ("hodei-node ca add --signed a.pem --signed b.pem", "--signed"),
         ] {
-            assert_eq!(warnings_of(line), [format!("{option} is given 2 times, and only the last one is used")]);
+            let error = Cli::try_parse_from(line.split(' ')).expect_err(line).to_string();
+            assert!(error.contains(&format!("'{option} <FILE>' cannot be used multiple times")), "{error}");
         }
     }
 
     #[test]
-    fn other_repeated_words_get_none() {
+    fn other_options_may_be_repeated() {
         for line in [
             "hodei-node job run -f a.yaml -- tar -f b.tar",
-            "hodei-node job run --send a --send b --timeout 1h --timeout 2h -- true",
-            "hodei-node job logs -f -f train",
+            "hodei-node job run --env-file a --env-file b --timeout 1h --timeout 2h -- true",
+            "hodei-node job logs -f -f train -o json -o quiet",
         ] {
-            assert_eq!(warnings_of(line), [""; 0], "{line}");
+            Cli::try_parse_from(line.split(' ')).expect(line);
         }
     }
 }

@@ -13,6 +13,8 @@ use hodei_state::{
     usage::USAGE_LEVEL,
 };
 
+use super::from_proto::FieldError;
+
 /// The name under which a limit is stored. A name that is too long or has special characters, such as a branch name, is
 /// sanitized and gets a hash suffix. A name that is empty or has a space, colon or control character is returned
 /// unchanged, for the core to validate.
@@ -25,6 +27,23 @@ pub fn stored_name(name: &str) -> String {
     let prefix: String = name.chars().take(50).map(sanitize).collect();
     let hash = hodei_bundle::Digest::of(name.as_bytes()).to_string();
     format!("{prefix}-{}", &hash[..12])
+}
+
+/// Refuses a number as the name of a limit, unless that limit is set. `--limit 4` reads like "four at once", but an unset
+/// limit allows one job at a time.
+///
+/// # Errors
+/// One of `names` is such a number.
+pub fn check_names(state: &State, names: &[String]) -> Result<(), FieldError> {
+    let Some(number) = names.iter().find(|name| is_number(name) && state.limit(name).is_none()) else { return Ok(()) };
+    let expected = format!(
+        "the name of a limit, and none is named {number}; --max-parallel {number} runs that many tasks of an array at once"
+    );
+    Err(FieldError::new("limits", expected))
+}
+
+pub fn is_number(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// The command that sets a limit. `name` is its [`stored_name`], and `level` is the cluster's feature level.

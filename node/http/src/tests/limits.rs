@@ -26,6 +26,28 @@ async fn each_printed_form_of_a_user_id_names_one_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_number_names_a_limit_only_if_that_limit_is_set() {
+    let node = Node::start().await;
+    let work = [
+        ("jobs", json!({"spec": {"run": "true", "limits": ["4"]}})),
+        ("pipelines/run", json!({"file": "name: p\nlimits: ['4']\njobs: {a: {run: x}}"})),
+        ("pipelines/run", json!({"file": "name: p\njobs: {a: {run: x, limits: ['4']}}"})),
+    ];
+    for (key, (path, body)) in work.iter().enumerate() {
+        let (status, refused) = node.post(&format!("/api/v1/{path}"), &key.to_string(), body).await;
+        assert!(status == 400 && refused.to_string().contains("--max-parallel 4"), "{body}: {refused}");
+    }
+
+    let request = Request::put("/api/v1/limits/4").header(header::CONTENT_TYPE, "application/json");
+    node.send(request.body(Body::from(r#"{"running": 2}"#)).unwrap()).await;
+    for (key, (path, body)) in work.iter().enumerate() {
+        let (status, answer) = node.post(&format!("/api/v1/{path}"), &key.to_string(), body).await;
+        assert!(status.is_success(), "{body}: {answer}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resources_are_set_one_by_one_and_usage_checks_its_parameters() {
     let node = Node::start().await;
     let put = async |name: &str, body: &'static str| {

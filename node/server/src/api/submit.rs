@@ -75,6 +75,8 @@ pub(super) fn submit_with(
     // Convert the submission before the `async` block, so that the future holds only the much smaller command.
     // Thousands of these futures may be pending at once.
     let key = idempotency_key.clone();
+    let numeric_limits: Vec<_> =
+        submission.queuing.limits.iter().filter(|name| limits::is_number(name)).cloned().collect();
     let entries = std::mem::take(&mut submission.entries);
     let upstream_tasks = std::mem::take(&mut submission.upstream_tasks);
     let mut uploads = submission.files.as_ref().map(|files| files.bundles.clone());
@@ -87,6 +89,10 @@ pub(super) fn submit_with(
 
     async move {
         let (mut warnings, seems_to_fit_nothing) = validation?;
+        if !numeric_limits.is_empty() {
+            // This node's own state may lack a limit that was just set.
+            limits::check_names(&Box::pin(call.view(handle, false)).await?.state, &numeric_limits)?;
+        }
         if let Some(uploads) = uploads {
             Box::pin(call.check_uploads(handle, uploads)).await?;
         }

@@ -12,6 +12,7 @@ use std::{
 use hodei_api_types::{
     convert::{
         files::{add_bundles, digests, pattern_warnings},
+        limits,
         templates::template_and_version,
     },
     cron::CronSchedule,
@@ -275,6 +276,8 @@ fn parse_pipeline_file(state: &State, source: &Source, rules: Rules) -> Result<P
     let bundles = source.bundles.clone();
     let run = Run::new(plan, PipelineSource { bundles, ..PipelineSource::default() }).map_err(bad_file)?;
 
+    limits::check_names(state, &run.plan.limits)?;
+
     let mut feature_level = run.plan.feature_level();
     if !run.plan.limits.is_empty() || (run.plan.has_compound_condition && rules == Rules::Current) {
         feature_level = feature_level.max(ANCESTRY_LEVEL);
@@ -312,6 +315,7 @@ fn check_blocking(state: &State, source: &Source, rules: Rules) -> Result<Missin
     let mut missing = Missing { warnings, has_notifications, ..Missing::default() };
     for job in &jobs {
         let spec = &job.job.spec;
+        limits::check_names(state, &job.queuing.limits)?;
         image::check_job(state, spec, &job.services)?;
         if let Some(owner) = source.owner {
             templates::check_secret_users(state, job, owner, source.author)?;

@@ -211,6 +211,7 @@ impl Explainer {
             ..Submission::default()
         };
         state.check_submitted_maxima(call.caller, &submission).map_err(from_proto::FieldError::from)?;
+        convert::limits::check_names(state, &submission.queuing.limits)?;
 
         if let Some(full) = self.handle.full() {
             return Err(error::full(&full));

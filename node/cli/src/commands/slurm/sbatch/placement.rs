@@ -33,7 +33,7 @@ impl Fleet {
     /// Adds a job's constraints, and spreads the job over more machines if it does not fit otherwise.
     pub fn place(&self, request: &mut Request, settings: &Settings, warnings: &mut Vec<String>) -> Result<(), Failure> {
         let constraints = &mut request.file.constraints;
-        constraints.extend(self.partition(settings, warnings));
+        constraints.extend(self.partition(settings, warnings)?);
         constraints.extend(self.hosts(settings, "nodelist", request.resources.machines, warnings)?);
         constraints.extend(self.hosts(settings, "exclude", 0, warnings)?);
         constraints.extend(self.gpu_model(settings, &request.resources)?);
@@ -94,19 +94,21 @@ impl Fleet {
         worker.labels.contains_key("hodei.isolate")
     }
 
-    fn partition(&self, settings: &Settings, warnings: &mut Vec<String>) -> Option<Constraint> {
-        let setting = settings.get("partition")?;
+    /// On a cluster without partitions, any name is accepted, so that scripts from another cluster run unchanged.
+    fn partition(&self, settings: &Settings, warnings: &mut Vec<String>) -> Result<Option<Constraint>, Failure> {
+        let Some(setting) = settings.get("partition") else { return Ok(None) };
         let known = self.values_of(PARTITION_LABEL);
         let (named, unknown): (Vec<_>, Vec<_>) = setting.value.split(',').partition(|name| known.contains(name));
-        if unknown.contains(&DEFAULT_PARTITION) {
-            return None;
-        }
 
-        if named.is_empty() {
-            warnings
-                .push(setting.message("no worker has this as its label `partition`, so the job may run on any worker"));
+        if let Some(name) = unknown.iter().find(|name| **name != DEFAULT_PARTITION) {
+            if !known.is_empty() {
+                return Err(
+                    setting.reject(format_args!("invalid partition specified: {name}; the workers have {known:?}"))
+                );
+            }
+            warnings.push(setting.message("no worker has the label `partition`, so the job may run on any worker"));
         }
-        list_constraint(&format!("label.{PARTITION_LABEL}"), "in", &named)
+        Ok(list_constraint(&format!("label.{PARTITION_LABEL}"), "in", &named).filter(|_| unknown.is_empty()))
     }
 
     /// Translates `option` (`nodelist` or `exclude`) to a constraint on host names. For `nodelist`, `needed` is

@@ -345,19 +345,25 @@ fn what_cannot_be_carried_out_is_refused_with_its_line() {
 
 #[test]
 fn what_may_surprise_is_named() {
-    let lines = "#SBATCH -p cpu -o /tmp/x -N 4\n #SBATCH -c 2\n##SBATCH -c 3\ntrue\n#SBATCH -c 4";
+    let lines = "#SBATCH -o /tmp/x -N 4\n #SBATCH -c 2\n##SBATCH -c 3\ntrue\n#SBATCH -c 4";
     let warnings = translate(lines, "SBATCH_RESERVATION=x").unwrap().1;
-    let parts = [
-        "SBATCH_RESERVATION",
-        "a.sh, line 3, 6: ignored",
-        "any worker",
-        "waits for 4 workers",
-        "--isolate, output in /tmp",
-    ];
+    let parts = ["SBATCH_RESERVATION", "a.sh, line 3, 6: ignored", "waits for 4 workers", "--isolate, output in /tmp"];
     assert!(
         warnings.len() == parts.len() && warnings.iter().zip(parts).all(|(it, part)| it.contains(part)),
         "{warnings:#?}"
     );
+}
+
+#[test]
+fn an_unknown_partition_is_refused_once_a_worker_has_one() {
+    for flags in ["-p cpu", "-p gpu,cpu", "-p default,cpu", "SBATCH_PARTITION=cpu"] {
+        let failure = translate("", flags).unwrap_err();
+        assert!(failure.message.contains("invalid partition specified: cpu"), "{flags}: {failure}");
+    }
+    assert_eq!(spec("-p gpu", "").constraints.len(), spec("-p gpu,default", "").constraints.len() + 1);
+
+    let without_partitions = Fleet { workers: vec![worker("cpu01", &[])], ..fleet() };
+    assert_eq!(translate_for(&without_partitions, "", "-p cpu").unwrap().0.queue, "cpu");
 }
 
 #[test]

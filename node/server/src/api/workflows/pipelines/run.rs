@@ -17,7 +17,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_api_types::{
     convert::{
         files::{digests, of_spec},
-        from_proto,
+        from_proto, limits,
         users::{with_charged_team, with_team},
     },
     files::{check_available, check_inherited_outputs},
@@ -485,7 +485,9 @@ fn checked_jobs(
     let jobs = run.submissions(id, state.feature_level())?;
     check_available(state, jobs.iter().filter_map(|job| job.files.clone()))?;
     check_inherited_outputs(state, run.inherited_jobs())?;
+    limits::check_names(state, &run.plan.limits)?;
     for job in &jobs {
+        limits::check_names(state, &job.queuing.limits)?;
         image::check_job(state, &job.job.spec, &job.services)?;
         templates::check_secret_users(state, job, owner, author)?;
     }
